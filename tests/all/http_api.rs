@@ -3,20 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use regex::Regex;
 use serde_json::{Value, json};
-use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use zkcells::recipes::Lock;
-use zkcells::{
-    Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, null, tree,
-};
+use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, tree};
 use zkcells_server::{Gateway, Server};
 
 use crate::support::raw::ALICE;
@@ -27,21 +22,15 @@ struct Fleet {
     http: SocketAddr,
     nyc: Server,
     admin: MemoryConn,
-    sjc: Server,
-    gateway: Gateway,
-    config: NamedTempFile,
+    _sjc: Server,
+    _gateway: Gateway,
 }
 
-/// Starts servers with `data` in `/app/config`. All such ensembles give their nodes the same zxids.
+/// Starts servers with `data` in `/app/config`.
 async fn ensemble(members: usize, data: &str) -> Server {
     let tree = json!({ "/app/config": data, "/old/child": "" }).to_string();
     let builder = Server::memory().with_members(members).with_tree(tree).unwrap();
     builder.bind("127.0.0.1:0").await.unwrap()
-}
-
-fn write_config(file: &NamedTempFile, nyc: &Server, sjc: &Server) {
-    let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
-    std::fs::write(file, json!({ "nyc": cell(nyc), "sjc": cell(sjc) }).to_string()).unwrap();
 }
 
 struct Reply {
@@ -54,14 +43,14 @@ impl Fleet {
     async fn new() -> Fleet {
         let nyc = ensemble(3, "on").await;
         let sjc = ensemble(1, "off").await;
-        let config = NamedTempFile::new().unwrap();
-        write_config(&config, &nyc, &sjc);
-        let cells = Cells::builder().config_file(config.path()).build().unwrap();
+        let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
+        let config = json!({ "nyc": cell(&nyc), "sjc": cell(&sjc) });
+        let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
         let mut gateway =
             Gateway::builder(cells).with_http_writes().bind("127.0.0.1:0").await.unwrap();
         let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
         let admin = nyc.ensemble().connect_as_superuser();
-        let fleet = Fleet { http, nyc, admin, sjc, gateway, config };
+        let fleet = Fleet { http, nyc, admin, _sjc: sjc, _gateway: gateway };
         until("readiness", || async { fleet.get("/readyz").await.status == 200 }).await;
         fleet
     }
@@ -97,40 +86,6 @@ impl Fleet {
 
     async fn get(&self, target: &str) -> Reply {
         self.send(&format!("GET {target}"), None, "").await
-    }
-
-    /// Plans the rollout `request` and applies it. Returns its status.
-    async fn roll_out(&self, credentials: Option<&str>, mut request: Value) -> Value {
-        let line = "POST /v1/rollout";
-        let planned = self.send(line, credentials, &request.to_string()).await.json().await;
-        request["plan"] = planned["plan"].clone();
-        let mut reply = self.send(line, credentials, &request.to_string()).await.json().await;
-        assert!(reply["rollout"].is_object(), "{planned} {reply}");
-        reply["rollout"].take()
-    }
-
-    async fn act(&self, rollout: &Value, credentials: Option<&str>, action: Value) -> Reply {
-        self.send(&line_of(rollout), credentials, &action.to_string()).await
-    }
-
-    /// Plans the undo of `rollout` and applies it. Returns the state of the rollout.
-    async fn undo(&self, rollout: &Value, credentials: Option<&str>) -> Value {
-        let planned =
-            self.act(rollout, credentials, json!({ "action": "undo" })).await.json().await;
-        let action = json!({ "action": "undo", "plan": planned["plan"] });
-        self.act(rollout, credentials, action).await.json().await["rollout"]["state"].take()
-    }
-
-    /// Lets the name `sjc` lead to `server`.
-    fn point_sjc_to(&self, server: &Server) {
-        write_config(&self.config, &self.nyc, server);
-        self.gateway.reload().unwrap();
-    }
-
-    /// Returns the data of `path` in `nyc` and in `sjc`.
-    async fn data(&self, path: &str) -> [Bytes; 2] {
-        let sjc = self.sjc.ensemble().connect_as_superuser();
-        [self.admin.get(path).await.unwrap().data, sjc.get(path).await.unwrap().data]
     }
 
     /// Creates `/app/private` with a child. Only Alice may use it.
@@ -178,10 +133,6 @@ impl Reply {
             async { while !self.event().await.map(|it| is_wanted(&it.0, &it.1)).unwrap() {} };
         soon("the expected event", waiting).await;
     }
-}
-
-fn line_of(rollout: &Value) -> String {
-    format!("POST /v1/rollout/{}", rollout["id"].as_str().unwrap())
 }
 
 fn resolved<'a>(document: &'a Value, part: &'a Value) -> &'a Value {
@@ -242,11 +193,9 @@ async fn each_example_of_the_description_gets_the_described_reply() {
     let _guard =
         Lock::new(Arc::new(fleet.nyc.ensemble().connect()), "/app/lock").acquire().await.unwrap();
     let document = fleet.get("/v1/openapi.json").await.json().await;
-    let rollout = fleet.roll_out(None, json!({ "path": "/app", "from": "", "to": "new" })).await;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
             let (line, body) = example(&document, method, path, operation);
-            let line = line.replace("ROLLOUT", rollout["id"].as_str().unwrap());
             let mut reply = fleet.send(&line, None, &body).await;
             assert!(reply.status == 200, "{line}: {}", reply.text().await);
             let contents = operation["responses"]["200"]["content"].as_object().unwrap();
@@ -325,152 +274,6 @@ async fn only_the_right_credentials_show_and_change_a_private_node() {
 }
 
 #[tokio::test]
-async fn only_its_author_sees_and_undoes_a_rollout_and_needs_the_permission() {
-    let fleet = Fleet::new().await;
-    fleet.create_private().await;
-    let edit = json!({ "path": "/app/private", "from": "canary", "to": "new" });
-    let rollout = fleet.roll_out(Some(ALICE), edit).await;
-    for (host, credentials) in [(1, None), (1, Some("alice:wrong")), (2, Some(ALICE))] {
-        for action in ["show", "undo"] {
-            let body = json!({ "action": action }).to_string();
-            let reply = fleet.send_from(host, &line_of(&rollout), credentials, &body).await;
-            assert_eq!(reply.status, 404, "{action} from {host} as {credentials:?}");
-        }
-    }
-    for (perms, state, data) in
-        [(Perms::READ, "partly undone", "new"), (Perms::ALL, "undone", "canary")]
-    {
-        let acl = vec![Acl::digest(perms, "alice", "secret")];
-        fleet.admin.set_acl("/app/private", acl, Version::Any).await.unwrap();
-        assert_eq!(fleet.undo(&rollout, Some(ALICE)).await, state);
-        assert_eq!(fleet.admin.get("/app/private").await.unwrap().data, data);
-    }
-}
-
-#[tokio::test]
-async fn undos_go_back_step_by_step_and_spare_the_writes_of_others() {
-    let fleet = Fleet::new().await;
-    let first = fleet.roll_out(None, json!({ "path": "/old", "from": "", "to": "one" })).await;
-    let second = fleet.roll_out(None, json!({ "path": "/old", "from": "one", "to": "two" })).await;
-    assert_eq!(fleet.undo(&second, None).await, "undone");
-    assert_eq!(fleet.data("/old").await, ["one", "one"]);
-    fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();
-    assert_eq!(fleet.undo(&first, None).await, "partly undone");
-    assert_eq!(fleet.data("/old").await, ["theirs", ""]);
-    let status = fleet.act(&first, None, json!({ "action": "show" })).await.json().await;
-    let cells = status["rollout"]["cells"].as_array().unwrap();
-    let nyc = cells.iter().find(|it| it["cell"] == "nyc").unwrap();
-    assert!(nyc["outcome"] == "changed" && nyc["problems"][0].is_string(), "{status}");
-}
-
-#[tokio::test]
-async fn a_paused_rollout_continues_once_and_only_if_its_canary_is_intact() {
-    let fleet = Fleet::new().await;
-    let next = json!({ "action": "continue", "written": 1 });
-    let edit =
-        json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true });
-    let rollout = fleet.roll_out(None, edit).await;
-    assert_eq!(fleet.data("/old").await, ["", "new"]);
-    assert_eq!(fleet.act(&rollout, None, next.clone()).await.status, 200);
-    assert_eq!(fleet.data("/old").await, ["new", "new"]);
-    assert_eq!(fleet.act(&rollout, None, next.clone()).await.status, 409);
-
-    let edit = json!({ "path": "/old", "from": "new", "to": "bad", "cells": ["nyc", "sjc"], "pause": true });
-    let rollout = fleet.roll_out(None, edit).await;
-    fleet.admin.set("/old", "reverted", Version::Any).await.unwrap();
-    assert_eq!(fleet.act(&rollout, None, next).await.status, 409);
-    assert_eq!(fleet.data("/old").await, ["reverted", "new"]);
-}
-
-#[tokio::test]
-async fn a_changed_cell_of_a_later_wave_leaves_the_rollout_paused_and_its_canary_written() {
-    let fleet = Fleet::new().await;
-    let id = "0123456789abcdef".repeat(2);
-    let mut edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["sjc", "nyc"], "pause": true, "id": id });
-    let post = async |body: &Value| fleet.send("POST /v1/rollout", None, &body.to_string()).await;
-    edit["plan"] = post(&edit).await.json().await["plan"].take();
-    for _ in 0..2 {
-        assert_eq!(post(&edit).await.json().await["rollout"]["state"], "paused");
-        assert_eq!(fleet.data("/old").await, ["", "new"]);
-    }
-    edit["plan"] = "of another edit".into();
-    assert_eq!(post(&edit).await.status, 409);
-    // The id of the request is enough to find the rollout.
-    let rollout = json!({ "id": id });
-    fleet.admin.set("/old", "theirs", Version::Any).await.unwrap();
-    let refusal = fleet.act(&rollout, None, json!({ "action": "continue", "written": 1 })).await;
-    assert_eq!(refusal.status, 409);
-    assert_eq!(fleet.data("/old").await, ["theirs", "new"]);
-    assert_eq!(fleet.undo(&rollout, None).await, "undone");
-    assert_eq!(fleet.data("/old").await, ["theirs", ""]);
-}
-
-#[tokio::test]
-async fn a_paused_rollout_does_not_continue_in_another_ensemble() {
-    let fleet = Fleet::new().await;
-    let edit =
-        json!({ "path": "/old", "from": "", "to": "new", "cells": ["nyc", "sjc"], "pause": true });
-    let rollout = fleet.roll_out(None, edit).await;
-    let next = json!({ "action": "continue", "written": 1 });
-    let other = ensemble(1, "off").await;
-    fleet.point_sjc_to(&other);
-    let refusal = fleet.act(&rollout, None, next.clone()).await.text().await;
-    assert!(refusal.contains("wrong ensemble"), "{refusal}");
-    assert_eq!(other.ensemble().connect().get("/old").await.unwrap().data, "");
-    fleet.point_sjc_to(&fleet.sjc);
-    assert_eq!(fleet.act(&rollout, None, next).await.status, 200);
-    assert_eq!(fleet.data("/old").await, ["new", "new"]);
-}
-
-#[tokio::test]
-async fn the_old_data_in_another_ensemble_does_not_count_as_an_undo() {
-    let fleet = Fleet::new().await;
-    let rollout = fleet.roll_out(None, json!({ "path": "/old", "from": "", "to": "new" })).await;
-    let other = ensemble(1, "off").await;
-    fleet.point_sjc_to(&other);
-    assert_eq!(fleet.undo(&rollout, None).await, "partly undone");
-    fleet.point_sjc_to(&fleet.sjc);
-    assert_eq!(fleet.undo(&rollout, None).await, "undone");
-    assert_eq!(fleet.data("/old").await, ["", ""]);
-}
-
-#[tokio::test]
-async fn an_undo_restores_null_data() {
-    let fleet = Fleet::new().await;
-    fleet.admin.create("/null", null::data(), Mode::Persistent).await.unwrap();
-    let rollout = fleet.roll_out(None, json!({ "path": "/null", "from": "", "to": "new" })).await;
-    assert_eq!(fleet.undo(&rollout, None).await, "undone");
-    assert!(null::is_null(&fleet.admin.get("/null").await.unwrap().data));
-}
-
-#[tokio::test]
-async fn a_shutdown_waits_for_a_running_rollout() {
-    let fleet = Fleet::new().await;
-    let mut edit = json!({ "path": "/old", "from": "", "to": "new", "cells": ["nyc", "sjc"] });
-    let post = async |body: &Value| fleet.send("POST /v1/rollout", None, &body.to_string()).await;
-    edit["plan"] = post(&edit).await.json().await["plan"].take();
-    fleet.sjc.delay(Duration::from_millis(300));
-    let first_wave = until("the first wave", || async { fleet.data("/old").await[0] == "new" });
-    tokio::select! {
-        _ = post(&edit) => {}
-        () = first_wave => {}
-    }
-    fleet.gateway.shutdown().await;
-    assert_eq!(fleet.sjc.ensemble().connect().get("/old").await.unwrap().data, "new");
-}
-
-#[tokio::test]
-async fn a_paused_rollout_is_never_displaced() {
-    let fleet = Fleet::new().await;
-    let edit = json!({ "path": "/old", "from": "", "to": "new", "pause": true });
-    let paused = fleet.roll_out(None, edit).await;
-    for _ in 0..130 {
-        fleet.roll_out(None, json!({ "path": "/old", "from": "", "to": "", "cells": [] })).await;
-    }
-    assert_eq!(fleet.undo(&paused, None).await, "undone");
-}
-
-#[tokio::test]
 async fn drift_compares_by_hash_what_has_too_long_field_names() {
     let fleet = Fleet::new().await;
     let fields: serde_json::Map<_, _> = (0..1000).map(|it| (it.to_string(), json!(0))).collect();
@@ -486,25 +289,6 @@ async fn drift_masks_secrets() {
     fleet.admin.set("/old", r#"{"password": "hunter2"}"#, Version::Any).await.unwrap();
     let events = fleet.get("/v1/drift?pattern=/zk/*/old").await.text().await;
     assert!(events.contains("***") && !events.contains("hunter2"), "{events}");
-}
-
-#[tokio::test]
-async fn a_busy_client_displaces_only_its_own_rollouts() {
-    let fleet = Fleet::new().await;
-    let mut edit = json!({ "path": "/old", "from": "", "to": "", "cells": [] });
-    edit["plan"] =
-        fleet.send("POST /v1/rollout", None, &edit.to_string()).await.json().await["plan"].take();
-    let body = edit.to_string();
-    let mut rollouts = Vec::new();
-    for host in std::iter::once(2).chain([1; 129]) {
-        let mut reply = fleet.send_from(host, "POST /v1/rollout", None, &body).await.json().await;
-        rollouts.push(reply["rollout"].take());
-    }
-    for (host, index, status) in [(2, 0, 200), (1, 1, 404), (1, 2, 200)] {
-        let line = line_of(&rollouts[index]);
-        let reply = fleet.send_from(host, &line, None, r#"{"action": "show"}"#).await;
-        assert_eq!(reply.status, status, "rollout {index}");
-    }
 }
 
 #[tokio::test]

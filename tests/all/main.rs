@@ -46,6 +46,7 @@ mod guides;
 mod history;
 mod http;
 mod http_api;
+mod http_writes;
 mod isolation;
 mod keeper;
 mod key_stores;

@@ -9,7 +9,7 @@ const { config, gateway, inspect, open, run, sleep, zk } = require("./support.cj
 let fleets = 0;
 
 /** Starts a gateway with the cells c00, c01 and so on, which share two servers. `nodesOf` returns a cell's data by path. */
-const fleet = async (count, nodesOf, options = []) => {
+const fleet = async (count, nodesOf) => {
   const root = `fleet-${process.pid}-${fleets += 1}`;
   const cells = {};
   for (let number = 0; number < count; number += 1) {
@@ -24,7 +24,7 @@ const fleet = async (count, nodesOf, options = []) => {
   }
   for (const host of ["nyc", "sjc"]) zk("cp", "-r", "--yes", "--no-undo", `dir:${run}/${root}/${host}`, `/zk/${host}/${root}`);
   const without = Object.fromEntries(Object.keys(config).map((name) => [name, undefined]));
-  return gateway(options, { ...without, ...cells });
+  return gateway([], { ...without, ...cells });
 };
 
 const rowsOf = async (page, label) => {
@@ -81,48 +81,5 @@ module.exports = {
     const { x, y } = await page.view.getByRole("link", { name: "c97" }).first().boundingBox();
     assert.ok(x < 400 && y < 400, `the outlier is at ${x}, ${y}`);
     await inspect(page, "drift-100");
-  },
-
-  async a_rollout_reaches_the_chosen_cells_in_waves_and_can_be_undone_after_a_reload(browser) {
-    const { url, config: file } = await fleet(12, (cell) => ({ "/app/config": { site: cell, pool: 10 } }), ["--write"]);
-    const changed = () => zk("--config", file, "cat", "/zk/*/app/config").match(/c\d\d(?=","pool":20)/g) ?? [];
-    const page = await open(browser, `${url}#/zk/c05/app/config`);
-    await page.press("Edit");
-    await page.getByRole("textbox", { name: "Data" }).fill('{"site":"c05","pool":20}');
-    await page.press("Review changes");
-    await page.press("Change several cells");
-    await page.getByLabel("Filter the cells to change").fill("c1");
-    assert.ok(await page.getByRole("checkbox", { name: "c05" }).isVisible());
-    await page.getByLabel("Filter the cells to change").fill("c0");
-    await page.press("Select all");
-    await page.getByRole("checkbox", { name: "c00" }).uncheck();
-    await page.getByLabel("Cells in each wave").fill("1,3");
-    await inspect(page, "rollout-cells");
-    await page.press("Plan for 9 cells");
-    await page.route(({ pathname }) => pathname === "/v1/rollout", async (route) => {
-      await route.fetch();
-      await route.abort();
-    });
-    await page.press("Start with 1 of 9 cells");
-    await page.getByText("The outcome is unknown").waitFor();
-    page.on("dialog", (leaving) => leaving.accept().catch(() => {}));
-    await page.reload();
-    await page.press("Rollouts");
-    await page.press("Open");
-    await page.getByText("Paused after 1 of 9 cells").waitFor();
-    assert.deepEqual(changed(), ["c05"]);
-    await page.getByText("The next wave is c01 c02 c03").waitFor();
-    await page.getByRole("button", { name: "Continue with 3 cells" }).dblclick({ delay: 200 });
-    await page.getByText("Paused after 4 of 9 cells").waitFor();
-    assert.deepEqual(changed(), ["c01", "c02", "c03", "c05"]);
-    await inspect(page, "rollout-paused");
-    await page.reload();
-    await page.press("Rollouts");
-    await page.press("Open");
-    await page.press("Undo");
-    await page.getByText("pool: 20 -> 10").waitFor();
-    await page.press("Undo in 4 cells");
-    await page.getByText("The rollout is undone").waitFor();
-    assert.deepEqual(changed(), []);
   },
 };

@@ -1,6 +1,7 @@
 // The editor, and deletes.
 "use strict";
 const assert = require("node:assert/strict");
+const { execSync } = require("node:child_process");
 const { bytes, gateway, inspect, open, put, zk } = require("./support.cjs");
 
 const editor = async (browser, path, data) => {
@@ -16,27 +17,27 @@ const editor = async (browser, path, data) => {
   return { page, dialog, replace, save };
 };
 
+/** Copies the command that the page shows, and runs it. */
+const runCopied = async (page) => {
+  await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
+  await page.press("Copy");
+  await page.getByRole("button", { name: "Copied" }).waitFor();
+  execSync(`${await page.evaluate(() => navigator.clipboard.readText())} --yes`, { stdio: "pipe" });
+};
+
 module.exports = {
-  async an_edit_reaches_all_cells_by_a_plan_that_fails_if_a_cell_has_changed(browser) {
-    const settings = (site, pool) => `{"site": "${site}", "pool": ${pool}}`;
+  async the_copied_command_makes_an_edit_in_all_cells(browser) {
+    const settings = (site, pool) => `{"site": "${site}", "pools": [${pool}]}`;
     put("/zk/sjc/planned", settings("sjc", 12));
     const { page, dialog, replace } = await editor(browser, "/zk/nyc/planned", settings("nyc", 10));
     await replace("10", "20");
     await page.press("Review changes");
     await page.press("Change several cells");
-    await page.press("Select all");
-    await page.getByLabel("Pause after each wave").uncheck();
-    await page.press("Plan for 3 cells");
-    await dialog.getByText("pool: 12 -> 20").waitFor();
-    await inspect(page, "plan");
-    put("/zk/sjc/planned", settings("rival", 12));
-    await page.press("Apply to 2 cells");
-    await dialog.getByText("nothing was written").waitFor();
-    await page.press("Back");
-    await page.press("Plan for 3 cells");
-    await page.press("Apply to 2 cells");
-    await dialog.getByRole("row", { name: "nyc sjc changed" }).waitFor();
-    assert.equal(zk("cat", "/zk/{nyc,sjc}/planned"), settings("nyc", 20) + settings("rival", 20));
+    await dialog.getByText("replaces a whole array").waitFor();
+    await inspect(page, "command");
+    assert.equal(zk("cat", "/zk/nyc/planned"), settings("nyc", 10));
+    await runCopied(page);
+    assert.equal(zk("cat", "/zk/{nyc,sjc}/planned"), settings("nyc", 20) + settings("sjc", 20));
   },
 
   async the_editor_keeps_all_bytes_that_it_did_not_change(browser) {

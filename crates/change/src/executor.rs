@@ -1,18 +1,18 @@
-//! Executes a change. Each write of `zk` and each rollout of the web UI takes these steps, in this order:
+//! Executes a change. Each write of `zk` takes these steps, in this order:
 //!
 //! 1. [`Proposal::assess`] finds out what the plan would destroy, and whether the user must confirm that.
 //! 2. The caller shows the plan and asks, as its medium allows.
 //! 3. [`Assessed::begin`] stores the change in the journal.
 //! 4. [`Execution::run`] writes the nodes, rolls them back after a failure, and returns the report.
 //!
-//! ```
+//! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_change::executor::{Approval, Proposal, Recording};
 //! use zkcells_change::journal::Change;
 //! use zkcells_change::rollout::{Unsupervised, plan_removal};
 //! let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
 //! let plan = plan_removal(&conn, &"/app".parse()?).await?;
-//! let proposal = Proposal::new(Change::new("rm /app".into(), plan), Recording::Off);
+//! let proposal = Proposal::new(Change::new("rm /app".into(), plan), Recording::Whole);
 //! let assessed = proposal.assess(&conn).await?;
 //! assert!(assessed.needs_confirmation, "it deletes a top node");
 //! let mut execution = assessed.begin(&conn, Approval::InAdvance).await?;
@@ -55,8 +55,6 @@ pub enum Recording {
     Whole,
     /// Only the title, so that an undo does not pass over the change.
     TitleOnly,
-    /// Nothing.
-    Off,
 }
 
 /// Whether the user has confirmed a plan.
@@ -175,7 +173,6 @@ impl Assessed {
                 // Such a change loses nothing with the journal.
                 store(&entry).ok().flatten()
             }
-            Recording::Off => None,
         };
         if let Some(file) = file.as_ref().filter(|_| self.needs_confirmation) {
             file.sync()?;

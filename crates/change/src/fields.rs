@@ -76,7 +76,7 @@ impl FieldName {
     }
 
     /// Returns the name as a JSON Pointer.
-    fn pointer(&self) -> String {
+    pub fn pointer(&self) -> String {
         let escaped = self.keys.iter().map(|key| key.replace('~', "~0").replace('/', "~1"));
         escaped.flat_map(|key| ["/".to_owned(), key]).collect()
     }

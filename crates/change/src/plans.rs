@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::Duration;
 
-use serde::Serialize;
 use similar::{DiffTag, TextDiff};
 use zkcells::{Acl, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
@@ -63,7 +62,7 @@ impl Secrets {
 }
 
 /// The same change to the same node in one or more cells.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// The [name](Edit::name) of the edits.
     pub action: &'static str,

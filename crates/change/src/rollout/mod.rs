@@ -5,13 +5,14 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-//! use zkcells_change::rollout::{self, Plan, Rollout, RolloutOptions, Unsupervised};
+//! use zkcells_change::rollout::{self, Edit, Plan, Rollout, RolloutOptions, Unsupervised};
 //! use zkcells::{ConnExt, MemoryEnsemble, wildcard};
 //! let conn = MemoryEnsemble::from_json(r#"{"/zk/nyc/pool": "10", "/zk/sjc/pool": "12"}"#)?.connect();
 //!
 //! let mut plan = Plan::default();
 //! for path in wildcard::resolve(&conn, "/zk/*/pool").await?.complete()? {
-//!     plan.extend(rollout::plan_change(&conn, &path, |_| Ok(Some("20"))).await?);
+//!     let before = rollout::read_with_acl(&conn, &path).await?;
+//!     plan.push(Edit::Set { before, data: "20".into() });
 //! }
 //! let mut rollout = Rollout::new(plan);
 //! let report = rollout.run(&conn, &RolloutOptions::default(), &Unsupervised).await;
@@ -72,7 +73,7 @@ pub(crate) use self::plan::key_of;
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
-    add_acls_to_sets, missing_ancestors, plan_change, plan_create, plan_removal, read_with_acl,
+    add_acls_to_sets, missing_ancestors, plan_create, plan_removal, read_with_acl,
 };
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
@@ -226,13 +227,6 @@ impl Rollout {
         }
     }
 
-    /// Keeps the writes to each cell in the tree to which `original` is pinned, as its undo needs.
-    pub fn copy_pins(&mut self, original: &Rollout) {
-        for (plan, progress) in original.plan.cells().iter().zip(&original.progress) {
-            self.set_pin(&plan.cell, progress.pin.clone());
-        }
-    }
-
     /// Sets what shows that a node of `cell` may be rolled back.
     pub fn set_evidence(&mut self, cell: &str, evidence: Evidence) {
         if let Some(progress) = self.progress_of(cell) {
@@ -333,7 +327,7 @@ impl Rollout {
     /// Accepts the writes of a later undo or rollback, which have these `receipts`, in place of its own.
     ///
     /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
-    pub fn accept(&mut self, receipts: &[Receipt]) {
+    pub(crate) fn accept(&mut self, receipts: &[Receipt]) {
         for receipt in receipts {
             if let Some(progress) = self.progress_of(receipt.cell()) {
                 progress.accept_later(receipt);

@@ -1,4 +1,4 @@
-//! Reads nodes, and returns the edits for a change, a create or a delete. Nothing here changes a node.
+//! Reads nodes, and returns the edits for a create or a delete. Nothing here changes a node.
 
 use std::collections::BTreeSet;
 
@@ -6,45 +6,10 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use zkcells::tree::plumbing::{BatchReader, Window};
 use zkcells::tree::{self, Entry, ScanOptions};
-use zkcells::{
-    Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Node, Read, ReadReply, Result, ZkPath,
-    if_exists,
-};
+use zkcells::{Conn, CreateOptions, Error, ErrorKind, Read, ReadReply, Result, ZkPath};
 
-use super::apply::{read_acl, read_acls};
+use super::apply::read_acls;
 use super::{Edit, Edits, OPERATION, Plan};
-
-/// Returns the edits for what [`retry_change`](zkcells::change::retry_change) would do now.
-///
-/// `compute` gets the node, or `None` if it does not exist. It returns the new data, or `None` to write nothing.
-/// Data that has not changed gives no edit. A missing node is created with its missing ancestors.
-/// See the [module](super) for an example.
-///
-/// # Errors
-///
-/// The errors of `compute`, and of reads.
-///
-/// # Cancel safety
-///
-/// It only reads.
-pub async fn plan_change<D: Into<Bytes>>(
-    conn: &dyn Conn,
-    path: &ZkPath,
-    compute: impl FnOnce(Option<&Node>) -> Result<Option<D>>,
-) -> Result<Vec<Edit>> {
-    let (node, with_acl) = tokio::join!(conn.get(path), read_acl(conn, path.clone()));
-    let node = if_exists(node)?;
-    let Some(data) = compute(node.as_ref())?.map(Into::into) else { return Ok(Vec::new()) };
-    match node {
-        Some(node) if node.data == data => Ok(Vec::new()),
-        Some(node) => {
-            let mut before = Entry::without_acl(path.clone(), node);
-            adopt_acl(&mut before, with_acl);
-            Ok(vec![Edit::Set { before, data }])
-        }
-        None => plan_create(conn, path, data, &CreateOptions::default()).await,
-    }
-}
 
 /// Returns the edits that create the missing ancestors of `path`, and then `path` itself.
 ///

@@ -16,6 +16,14 @@ fn path(cell: &str, below: &str) -> ZkPath {
     ZkPath::new(format!("/zk/{cell}/{below}")).unwrap()
 }
 
+/// Returns the edits that set or create `path`.
+async fn plan_put(conn: &dyn Conn, path: &ZkPath, data: impl Into<bytes::Bytes>) -> Vec<Edit> {
+    match zkcells::if_exists(read_with_acl(conn, path).await).unwrap() {
+        Some(before) => vec![Edit::Set { before, data: data.into() }],
+        None => plan_create(conn, path, data.into(), &CreateOptions::default()).await.unwrap(),
+    }
+}
+
 /// Each cell has `config`, and `jobs` with a raised counter and a protected child.
 async fn fleet() -> MemoryConn {
     let conn = MemoryConn::new();
@@ -36,8 +44,8 @@ async fn fleet() -> MemoryConn {
 async fn plan(conn: &dyn Conn) -> Plan {
     let mut plan = Plan::default();
     for cell in CELLS {
-        plan.extend(plan_change(conn, &path(cell, "config"), |_| Ok(Some("new"))).await.unwrap());
-        plan.extend(plan_change(conn, &path(cell, "added/leaf"), |_| Ok(Some("x"))).await.unwrap());
+        plan.extend(plan_put(conn, &path(cell, "config"), "new").await);
+        plan.extend(plan_put(conn, &path(cell, "added/leaf"), "x").await);
         let before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
         plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(Perms::FILE)] }]);
         plan.append(plan_removal(conn, &path(cell, "jobs")).await.unwrap());
@@ -327,9 +335,7 @@ async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritte
     let conn = fleet().await;
     let mut plan = Plan::default();
     for node in ["config", "jobs/kept"] {
-        plan.extend(
-            plan_change(&conn, &path("a", node), |_| Ok(Some(vec![0; 600_000]))).await.unwrap(),
-        );
+        plan.extend(plan_put(&conn, &path("a", node), vec![0; 600_000]).await);
     }
     let rival = conn.ensemble().connect();
     let meddled = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |request| {
@@ -347,8 +353,7 @@ async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritte
 async fn a_rivals_equal_node_in_place_of_a_created_one_is_not_deleted() {
     let conn = fleet().await;
     let leaf = path("a", "added/leaf");
-    let mut rollout =
-        applied(&conn, plan_change(&conn, &leaf, |_| Ok(Some(""))).await.unwrap()).await;
+    let mut rollout = applied(&conn, plan_put(&conn, &leaf, "").await).await;
     create_again(&conn, &leaf, "");
     assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), ["changed"]);
     assert!(conn.exists(leaf).await.unwrap().is_some());
@@ -358,7 +363,7 @@ async fn a_rivals_equal_node_in_place_of_a_created_one_is_not_deleted() {
 async fn old_data_does_not_return_without_its_old_acl() {
     let conn = fleet().await;
     let secret = path("a", "jobs/kept");
-    let mut edits = plan_change(&conn, &secret, |_| Ok(Some("public"))).await.unwrap();
+    let mut edits = plan_put(&conn, &secret, "public").await;
     edits.push(Edit::SetAcl {
         before: apply::read_acl(&conn, secret.clone()).await.unwrap(),
         acl: Acl::open(),
@@ -420,9 +425,7 @@ async fn with_colleague(during: &'static str, data: &'static str, is_passing: bo
     let mut plan = Plan::default();
     for cell in CELLS {
         conn.set(path(cell, "config"), "pool=1\nlog=1", Version::Any).await.unwrap();
-        plan.extend(
-            plan_change(&conn, &path(cell, "config"), |_| Ok(Some("pool=2\nlog=1"))).await.unwrap(),
-        );
+        plan.extend(plan_put(&conn, &path(cell, "config"), "pool=2\nlog=1").await);
     }
     let colleague = Colleague { conn: conn.ensemble().connect(), during, data, is_passing };
     let _ = Rollout::new(plan).run(&conn, &one_by_one(), &colleague).await;
@@ -478,9 +481,7 @@ async fn a_transaction_is_applied_once_and_whole_whatever_is_lost() {
         let conn = fleet().await;
         let mut edits = vec![sequential_create()];
         for node in ["config", "jobs/kept"] {
-            edits.extend(
-                plan_change(&conn, &path("a", node), |_| Ok(Some(vec![0; 50_000]))).await.unwrap(),
-            );
+            edits.extend(plan_put(&conn, &path("a", node), vec![0; 50_000]).await);
         }
         let lossy = faulty(&conn, 0, fault).0;
         let report =
@@ -516,7 +517,7 @@ fn create(path: ZkPath, acl: Vec<Acl>) -> Edit {
 }
 
 async fn set(conn: &dyn Conn, path: &ZkPath, data: &'static str) -> Edit {
-    plan_change(conn, path, |_| Ok(Some(data))).await.unwrap().remove(0)
+    plan_put(conn, path, data).await.remove(0)
 }
 
 /// Returns one of several different ACLs that allow everything.
@@ -740,7 +741,7 @@ async fn no_write_reaches_the_tree_to_which_the_address_has_switched() {
 
             let new = path("new", "node");
             let (cell, edits) = if is_create {
-                ("new", plan_change(&first, &new, |_| Ok(Some("x"))).await.unwrap())
+                ("new", plan_put(&first, &new, "x").await)
             } else {
                 ("a", vec![Edit::DeleteAll { path: jobs.clone(), nodes: Some(2) }])
             };

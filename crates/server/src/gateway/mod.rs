@@ -296,8 +296,7 @@ impl Gateway {
     /// Stops the gateway without failing requests in flight.
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in
-    /// flight, or after 5 s. It can resume its session at another gateway. A running rollout of the web UI gets 22 s
-    /// to finish. Rollouts that stay unfinished are logged.
+    /// flight, or after 5 s. It can resume its session at another gateway.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -324,7 +323,7 @@ impl Gateway {
         self.core.drain();
         let core = &self.core;
         let is_empty = || core.clients.lock().peers.is_empty();
-        tokio::join!(wait_until(DRAIN_TIMEOUT, is_empty), self.site.stop_rollouts());
+        wait_until(DRAIN_TIMEOUT, is_empty).await;
         // Writes that are still in flight are logged when their connections close.
         core.stop();
         if let Some(audit) = &core.audit {

@@ -268,12 +268,9 @@ mod tests {
             options.with_http_token_file(dir.join("tokens")).with_http_writer("ci")
         });
         // The requests are invalid, so those that pass the check get another status, and need no cell.
-        for line in [
-            "PUT /v1/zk/nyc/a?version=x",
-            "DELETE /v1/zk/nyc/a?version=x",
-            "POST /v1/rollout",
-            "POST /v1/rollout/1",
-        ] {
+        for line in
+            ["PUT /v1/zk/nyc/a?version=x", "DELETE /v1/zk/nyc/a?version=x", "POST /v1/command"]
+        {
             assert_ne!(rig.status(line, &[("authorization", "Bearer t0ken")]).await, 403);
             assert_eq!(rig.status(line, &[("authorization", "Bearer nameless")]).await, 403);
         }

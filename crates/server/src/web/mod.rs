@@ -5,11 +5,11 @@
 
 mod admission;
 mod cells;
+mod command;
 mod drift;
 mod examination;
 mod extract;
 mod fleet;
-mod history;
 mod listable;
 mod listener;
 pub(crate) mod login;
@@ -17,7 +17,6 @@ mod monitor;
 pub(crate) mod monitoring;
 mod nodes;
 mod reads;
-mod rollouts;
 mod sampler;
 mod searches;
 pub(crate) mod site;
@@ -82,7 +81,6 @@ const PAGE_FILES: &[(&str, &str)] = page_files![
     "node.js",
     "overview.js",
     "paths.js",
-    "rollout.js",
     "search.js",
     "theme.js",
     "tree.js",
@@ -120,8 +118,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
     let writes = if site.options.allows_writes {
         Router::new()
             .route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
-            .route("/v1/rollout", post(rollouts::plan_or_apply))
-            .route("/v1/rollout/{id}", post(rollouts::act))
+            .route("/v1/command", post(command::for_all_cells))
             .route_layer(middleware::from_fn_with_state(site.clone(), admission::require_writer))
     } else {
         Router::new()

@@ -9,7 +9,6 @@ use tokio::sync::Semaphore;
 use zkcells::{Auth, CacheOptions, Cells, Error};
 
 use super::fleet::{Fleet, MonitoredCell};
-use super::history::History;
 use super::login::{Login, LoginOptions};
 use super::sources::{HttpClient, HttpSource, HttpSources, SessionSettings};
 use crate::gateway::observe::audit::AuditLog;
@@ -62,7 +61,6 @@ pub(crate) struct Site {
     pub(crate) login: Login,
     sources: HttpSources,
     pub(super) fleet: Fleet,
-    pub(super) history: History,
     pub(super) warnings: Warnings,
     pub(super) has_metrics_port: AtomicBool,
     cells: Mutex<Cells>,
@@ -80,7 +78,6 @@ impl Site {
             login: Login::load(&options.login)?,
             sources: HttpSources::default(),
             fleet: Fleet::default(),
-            history: History::default(),
             warnings: Warnings::default(),
             has_metrics_port: AtomicBool::new(false),
             cells: Mutex::new(cells),
@@ -99,16 +96,10 @@ impl Site {
         self.sources.replace_cells(&cells);
     }
 
-    /// Closes the connections that have not been used for a while, and forgets old rollouts.
+    /// Closes the connections that have not been used for a while.
     pub(crate) fn close_if_idle(&self) {
         self.sources.close_if_idle();
         self.fleet.close_if_idle();
-        self.history.forget_old();
-    }
-
-    /// Lets the running rollouts finish, and logs those that stay unfinished.
-    pub(crate) async fn stop_rollouts(&self) {
-        self.history.stop(|line| self.warnings.emit(line)).await;
     }
 
     /// Stops all polls of the cells.

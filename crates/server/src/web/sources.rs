@@ -65,8 +65,6 @@ pub(super) struct HttpSource {
     pub(super) conn: CachedConn,
     /// The user name of the credentials.
     pub(super) user: Option<String>,
-    /// The hash of the credentials.
-    pub(super) credentials: Option<Vec<u8>>,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
     /// The bytes that this cache reserves, and the gateway's count of them.
@@ -168,7 +166,6 @@ impl HttpSource {
         let dialers = default_dialers(None).into_iter().map(of_user).collect();
         let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
         let auth = settings.auth;
-        let credentials = auth.as_ref().map(hash);
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
         let max_bytes = cache.max_bytes() / BUDGET_SHARE / users;
@@ -186,6 +183,6 @@ impl HttpSource {
         let options = cache.clone().with_max_bytes(max_bytes);
         let conn = CachedConn::with_listener(uncached.clone(), options, listener);
         let reserved = (max_bytes, cached_bytes.clone());
-        HttpSource { uncached, conn, user, credentials, changes, reserved }
+        HttpSource { uncached, conn, user, changes, reserved }
     }
 }

@@ -64,9 +64,8 @@ export const dialog = (title, ...children) => {
   const element = make("dialog", { ariaLabel: title }, make("h2", {}, visible(title)), ...children);
   const closed = new AbortController();
   const guard = (event) => element.isBusy?.() && event.preventDefault();
-  const isOnTop = () => element === [...document.querySelectorAll("dialog")].at(-1);
   // A browser ignores the refusal of a second `cancel`, but not of a key.
-  addEventListener("keydown", (event) => event.key === "Escape" && isOnTop() && guard(event), { signal: closed.signal });
+  addEventListener("keydown", (event) => event.key === "Escape" && guard(event), { signal: closed.signal });
   addEventListener("beforeunload", guard, { signal: closed.signal });
   element.addEventListener("cancel", guard);
   element.addEventListener("close", () => {

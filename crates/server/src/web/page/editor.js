@@ -1,11 +1,10 @@
 // The dialogs that write: edit, create and delete. Each names its node, and fails if that node has changed.
 
-import { bytesOf, requestNode, stream } from "./api.js";
+import { bytesOf, request, requestNode, stream } from "./api.js";
 import { diff, diffElement } from "./diff.js";
-import { ask, button, counted, dialog, faint, fill, input, labelled, make, update, visible, warning } from "./dom.js";
-import { cellNamed, fleet } from "./fleet.js";
-import { TOP, addressOfNode, belowCell, cellOf, escape, nameOf, parent } from "./paths.js";
-import { rollOut } from "./rollout.js";
+import { ask, button, counted, dialog, faint, fill, input, labelled, make, scrolling, update, visible, warning } from "./dom.js";
+import { fleet } from "./fleet.js";
+import { TOP, addressOfNode, belowCell, escape, nameOf, parent } from "./paths.js";
 
 /** The parameters of a write that fails if the node has changed, or was deleted and created again. */
 const ifUnchanged = ({ stat }) => ({ version: stat.version, czxid: stat.czxid });
@@ -46,6 +45,12 @@ const jsonError = (text) => {
 
 const textDiff = (label, before, after) => diffElement(label, diff(before.split("\n"), after.split("\n")));
 
+/** A button that copies the text of `element`. Browsers have no clipboard API without HTTPS, so it also selects the text. */
+const copyButton = (element) => button(navigator.clipboard ? "Copy" : "Select", ({ target }) => {
+  getSelection().selectAllChildren(element);
+  navigator.clipboard?.writeText(element.textContent).then(() => (target.textContent = "Copied"), () => (target.textContent = "Selected"));
+});
+
 /** Notifies the open editor of a new version of a node. */
 export let noticeChange = () => {};
 
@@ -79,10 +84,27 @@ export const edit = (opened) => {
     const saving = button(isBroken ? "Save invalid JSON" : "Save", () => save(saving, text), isBroken ? "danger" : "primary");
     saving.disabled = text === before;
     const canSpread = !isBinary && !isBroken && text !== before && fleet.cells.size > 1;
-    const spread = () => rollOut({ path: belowCell(path) || "/", from: before, to: text }, cellNamed(cellOf(path))?.name, () => element.close());
     step([faint(text === before ? "Nothing has changed." : `Changes to version ${base.stat.version}:`), textDiff("Your changes", before, text)],
-      saving, canSpread && button("Change several cells", spread),
+      saving, canSpread && button("Change several cells", () => showCommand(before, text)),
       button("Back", write), discard);
+  };
+
+  const showCommand = async (from, to) => {
+    const reviewed = content.firstChild;
+    try {
+      const { command, warnings } = await request("command", { json: { path: belowCell(path) || "/", from, to } });
+      // The user may have gone back to the text meanwhile.
+      if (!reviewed.isConnected) return;
+      const shown = scrolling("pre", "The command", command);
+      step([
+        make("p", {}, "Nothing was saved. Run this command in a shell where zk has the same cells. It shows a plan, and asks before it writes."),
+        shown,
+        ...warnings.map(warning),
+        faint("It changes every cell that has this node. To choose cells, replace the first * with a list such as {nyc,sjc}."),
+      ], copyButton(shown), button("Back", review), discard);
+    } catch (error) {
+      update(notice, warning(error.message));
+    }
   };
 
   const conflict = (theirs) => {

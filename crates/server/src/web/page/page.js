@@ -12,7 +12,6 @@ import { locksView } from "./locks.js";
 import { forgetDirectory, nodeView } from "./node.js";
 import { overview } from "./overview.js";
 import { TOP, address, belowCell, cellOf, currentRoute, literal, parent } from "./paths.js";
-import { hasRollouts, showRollouts } from "./rollout.js";
 import { searchView } from "./search.js";
 import { restoreTheme, switchTheme } from "./theme.js";
 import { forgetTree, refreshBranch, treeItem } from "./tree.js";
@@ -93,7 +92,6 @@ const drawStatus = () => {
   update(byId("live"), text);
   byId("live").className = text === "live" ? "live" : /down|^no /.test(text) ? "lost" : "";
   byId("writable").hidden = !fleet.writable;
-  byId("rollouts").hidden = !fleet.writable || !hasRollouts();
   const down = (view.cells?.() ?? []).filter(isDown).map((name) => `${name} is down: ${cellNamed(name).error}.`);
   const problems = fleet.hasGateway ? down : ["The gateway does not respond."];
   update(byId("outage"), problems.length > 0 && visible(`${problems.join(" ")} What is shown may be out of date.`));
@@ -147,7 +145,6 @@ const showKeys = () => {
 };
 
 byId("user").onclick = () => (currentUser() ? switchUser() : authenticate());
-byId("rollouts").onclick = showRollouts;
 byId("help").onclick = showKeys;
 byId("theme").onclick = switchTheme;
 byId("cell-filter").oninput = drawCells;

@@ -1,0 +1,127 @@
+//! `POST /v1/command`: returns the `zk` command that makes an edit in all cells. It reads and writes no node.
+
+use axum::Json;
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use zkcells::{ZkPath, wildcard};
+use zkcells_change::fields::{self, FieldEdit, MissingFields};
+
+use super::{Reply, error_reply, failure};
+
+/// Linux limits one argument to 128 KiB.
+const MAX_COMMAND_BYTES: usize = 100_000;
+
+const REPLACES_DATA: &str =
+    "This replaces all of the node's data, so each cell loses whatever differs there.";
+const REPLACES_VALUE: &str = "This replaces a whole array or object, so each cell loses its own entries in it. \
+                              The plan may not show all of them, so compare the cells first.";
+const KEEPS_LAYOUT: &str = "This changes only fields. It leaves out your changes to their order, to layout and to comments.";
+
+/// The body of the request.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TextEdit {
+    /// The path below each cell.
+    path: String,
+    from: String,
+    to: String,
+}
+
+/// The arguments of `zk`, and what the user should know before running it.
+struct Command {
+    arguments: Vec<String>,
+    warnings: Vec<&'static str>,
+}
+
+impl TextEdit {
+    /// Returns the `zk patch` for this edit, unless it changes no field or one that an argument cannot name.
+    fn as_patch(&self, pattern: &str) -> Option<Command> {
+        let from = self.from.as_bytes();
+        let edits = fields::edits_between(from, self.to.as_bytes()).filter(|it| !it.is_empty())?;
+        let patch = |missing| fields::patch(&ZkPath::root(), from, &edits, missing).ok();
+        let mut arguments = vec!["patch".into(), pattern.into()];
+        for edit in &edits {
+            // A JSON Pointer means the same field in every cell, and never looks like an option.
+            let name = edit.name().pointer();
+            match edit {
+                FieldEdit::Remove(_) => arguments.extend(["--remove".into(), name]),
+                _ if name.contains('=') => return None,
+                FieldEdit::Assign(_, text) => arguments.push(format!("{name}={text}")),
+                FieldEdit::Replace(_, json) => arguments.push(format!("{name}:={json}")),
+            }
+        }
+        if edits.iter().any(|edit| matches!(edit, FieldEdit::Remove(_))) {
+            arguments.push("-f".into());
+        }
+        if patch(MissingFields::default()).is_none() {
+            arguments.push("--create".into());
+        }
+        let mut warnings = Vec::new();
+        if edits
+            .iter()
+            .any(|it| matches!(it, FieldEdit::Replace(_, json) if json.starts_with(['[', '{'])))
+        {
+            warnings.push(REPLACES_VALUE);
+        }
+        if patch(MissingFields::ALLOWED)? != self.to.as_bytes() {
+            warnings.push(KEEPS_LAYOUT);
+        }
+        Some(Command { arguments, warnings })
+    }
+
+    fn as_set(&self, pattern: &str) -> Command {
+        let mut arguments = vec!["set".into(), pattern.into()];
+        if self.to.starts_with('-') {
+            arguments.push("--".into());
+        }
+        arguments.push(self.to.clone());
+        Command { arguments, warnings: vec![REPLACES_DATA] }
+    }
+}
+
+/// Returns `word` quoted for a POSIX shell.
+fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:=".contains(c);
+    // zsh expands a leading `=`.
+    if !word.is_empty() && !word.starts_with('=') && word.chars().all(is_plain) {
+        return word.into();
+    }
+    let mut text = String::new();
+    for c in word.chars() {
+        match c {
+            '\'' => text += r"'\''",
+            '\n' | '"' | '\\' => text.push(c),
+            // A character that is not printable may not survive the clipboard and the terminal.
+            _ if c.escape_debug().len() > 1 => {
+                let octal: String = c.to_string().bytes().map(|it| format!("\\{it:03o}")).collect();
+                text += &format!(r#"'"$(printf '{octal}')"'"#);
+            }
+            _ => text.push(c),
+        }
+    }
+    format!("'{text}'")
+}
+
+/// Returns the shell command that runs `zk` with `arguments`.
+fn command_line(arguments: &[String]) -> String {
+    let words: Vec<_> = arguments.iter().map(|word| quoted(word)).collect();
+    format!("zk {}", words.join(" "))
+}
+
+pub(super) async fn for_all_cells(Json(edit): Json<TextEdit>) -> Reply<Json<Value>> {
+    let path = ZkPath::new(&edit.path).map_err(|err| error_reply(&err))?;
+    let pattern = format!("/zk/*{}", wildcard::escape(path.as_str().trim_end_matches('/')));
+    let Command { arguments, warnings } =
+        edit.as_patch(&pattern).unwrap_or_else(|| edit.as_set(&pattern));
+    let command = command_line(&arguments);
+    // `zk set` takes `-` for standard input.
+    if command.len() > MAX_COMMAND_BYTES
+        || arguments.iter().any(|it| it == "-" || it.contains('\0'))
+    {
+        let edit = command_line(&["edit".into(), pattern]);
+        let why = format!("a command line cannot hold this data; use {edit}");
+        return Err(failure(StatusCode::BAD_REQUEST, why));
+    }
+    Ok(Json(json!({ "command": command, "warnings": warnings })))
+}

@@ -1,0 +1,148 @@
+//! `zk ui --write` as a process, and the commands that it shows, which run in a shell.
+
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+use zkcells::{ConnExt as _, MemoryConn, Mode};
+use zkcells_server::Server;
+
+use crate::support::soon;
+
+const ZK: &str = env!("CARGO_BIN_EXE_zk");
+
+/// `zk ui` for the cells `nyc` and `sjc`, which are on one server.
+struct Ui {
+    address: String,
+    admin: MemoryConn,
+    dir: TempDir,
+    _process: Child,
+    _server: Server,
+}
+
+impl Ui {
+    async fn start() -> Ui {
+        let tree = json!({ "/zk/nyc/app/config": "old", "/zk/sjc/app": "" });
+        let server = Server::memory().with_tree(tree.to_string()).unwrap();
+        let server = server.bind("127.0.0.1:0").await.unwrap();
+        let servers = server.connect_string();
+        let dir = TempDir::new().unwrap();
+        let config = json!({ "nyc": servers, "sjc": servers });
+        std::fs::write(dir.path().join("my cells"), config.to_string()).unwrap();
+        let mut command = Command::new(ZK);
+        command.env_clear().current_dir(&dir);
+        command.args(["--config", "my cells"]);
+        command.args(["ui", "--write", "--http", "127.0.0.1:0"]);
+        let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let line = soon("the address", lines.next_line()).await.unwrap().unwrap();
+        let address = line.split('/').nth(2).unwrap().into();
+        let admin = server.ensemble().connect_as_superuser();
+        Ui { address, admin, dir, _process: process, _server: server }
+    }
+
+    async fn begin(&self, line: &str, body: &str) -> TcpStream {
+        let request = format!(
+            "{line} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut stream = TcpStream::connect(&self.address).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream
+    }
+
+    async fn send(&self, line: &str, body: &str) -> (u16, Value) {
+        let mut reply = String::new();
+        soon(line, self.begin(line, body).await.read_to_string(&mut reply)).await.unwrap();
+        let (head, body) = reply.split_once("\r\n\r\n").unwrap();
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
+    }
+
+    /// Runs a `command` from a reply, and confirms its plan.
+    async fn run(&self, command: &Value) {
+        let command = command.as_str().unwrap();
+        let confirmed = match command.split_once(" -- ") {
+            Some((options, value)) => format!("{options} --yes -- {value}"),
+            None => format!("{command} --yes"),
+        };
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env("PATH", ZK.strip_suffix("/zk").unwrap());
+        shell.env("ZK_JOURNAL", self.dir.path().join("journal"));
+        shell.env("ZK_CLIENT_CONFIG", self.dir.path().join("my cells"));
+        let output = shell.args(["-c", &confirmed]).stdin(Stdio::null()).output().await.unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
+    }
+
+    async fn data(&self, path: &str) -> String {
+        String::from_utf8(self.admin.get(path).await.unwrap().data.into()).unwrap()
+    }
+
+    /// Creates `path` with the text `from`, in which `SITE` stands for the cell. Runs the command for the edit in `nyc`,
+    /// and returns its warnings.
+    async fn edit_all_cells(&self, path: &str, from: &str, to: &str) -> String {
+        for cell in ["nyc", "sjc"] {
+            let data = from.replace("SITE", cell);
+            self.admin.create(format!("/zk/{cell}{path}"), data, Mode::Persistent).await.unwrap();
+        }
+        let edit = json!({ "path": path, "from": from, "to": to }).to_string();
+        let (_, reply) = self.send("POST /v1/command", &edit.replace("SITE", "nyc")).await;
+        assert!(!reply["command"].as_str().unwrap().contains(['\r', '\t', '\x1b', '\u{202e}']));
+        self.run(&reply["command"]).await;
+        reply["warnings"].to_string()
+    }
+}
+
+#[tokio::test]
+async fn the_command_for_all_cells_makes_exactly_the_edit() {
+    const NO_WARNING: &str = "[]";
+    const WHOLE_DATA: &str = "all of the node's data";
+    let ui = Ui::start().await;
+    let cases = [
+        (r#"{"s":"SITE","a":1,"b":null}"#, r#"{"s":"SITE","a":null,"b":"1"}"#, NO_WARNING),
+        (r#"{"s":"SITE","a":1}"#, r#"{"s":"SITE","a":123456789012345678901.10}"#, NO_WARNING),
+        (r#"{"s":"SITE","-a":1,"x=":1}"#, r#"{"s":"SITE","--b:":-1,"":2,"~/":3}"#, NO_WARNING),
+        (r#"{"a.b":1,"a":{"b":"SITE"}}"#, r#"{"a.b":2,"a":{"b":"SITE"}}"#, NO_WARNING),
+        (r#"{"s":"SITE","token":""}"#, r#"{"s":"SITE","token":"'$(x)` \\ \"é"}"#, NO_WARNING),
+        ("s=SITE\r\n-a.b=1\r\nc=1\r\n", "s=SITE\r\n-a.b=x = y\r\nd=\r\n", NO_WARNING),
+        (r#"{"s":"SITE","a":["SITE"]}"#, r#"{"s":"SITE","a":["nyc",null]}"#, "whole array"),
+        (r#"{"a=b":1}"#, r#"{"a=b":2}"#, WHOLE_DATA),
+        (r#"{"a":1}"#, r#"{ "a": 1 }"#, WHOLE_DATA),
+        ("[1]", "[2]", WHOLE_DATA),
+        ("SITE", "--help", WHOLE_DATA),
+        ("SITE", "", WHOLE_DATA),
+        ("SITE", "~ %s\t'\x1b\u{202e}\\\r\n\n", WHOLE_DATA),
+    ];
+    for (number, (from, to, warning)) in cases.into_iter().enumerate() {
+        let warnings = ui.edit_all_cells(&format!("/{number}"), from, to).await;
+        assert!(warnings.contains(warning), "{to}: {warnings}");
+        for cell in ["nyc", "sjc"] {
+            assert_eq!(ui.data(&format!("/zk/{cell}/{number}")).await, to.replace("SITE", cell));
+        }
+    }
+    let warnings = ui.edit_all_cells("/comment", "s=SITE\na=1", "s=SITE\n# Why\na=2").await;
+    assert!(warnings.contains("comments"), "{warnings}");
+    assert_eq!(ui.data("/zk/sjc/comment").await, "s=sjc\na=2");
+}
+
+#[tokio::test]
+async fn the_command_for_all_cells_matches_no_other_node() {
+    let ui = Ui::start().await;
+    for name in ["*", "**", "confi?", "[c]onfig", "{config,b}", r"\config", "it's \"$a\" "] {
+        ui.edit_all_cells(&format!("/app/{name}"), "old", "new").await;
+        assert_eq!(ui.data(&format!("/zk/sjc/app/{name}")).await, "new");
+        assert_eq!(ui.data("/zk/nyc/app/config").await, "old", "{name}");
+    }
+}
+
+#[tokio::test]
+async fn data_that_cannot_be_an_argument_gets_no_command() {
+    let ui = Ui::start().await;
+    for to in ["-", "a\0b", &"a".repeat(200_000)] {
+        let edit = json!({ "path": "/app", "from": "", "to": to });
+        assert_eq!(ui.send("POST /v1/command", &edit.to_string()).await.0, 400);
+    }
+}
