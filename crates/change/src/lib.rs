@@ -21,6 +21,7 @@ pub mod plans;
 mod rename;
 pub mod rollout;
 mod sync;
+pub mod trees;
 
 pub use self::fingerprint::{Depth, Fingerprint};
 pub use self::rename::{PlannedRename, as_transaction, plan_rename};

@@ -1,6 +1,6 @@
 //! Ties a stored change to the trees on which it was planned. An address is not an identity.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
@@ -8,7 +8,8 @@ use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::plumbing::{Recognition, TreePin};
 use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
-use zkcells_change::rollout::{CellPlan, Edit};
+use zkcells_change::rollout::CellPlan;
+use zkcells_change::trees::lasting_identity;
 
 use super::routes::Routes;
 use super::targets::{cell_of, cell_top};
@@ -79,17 +80,7 @@ async fn tree_of(
         Some(pin) => pin.clone(),
         None => TreePin::take(conn, &path).await?,
     };
-    let mut deleted = HashSet::new();
-    for edit in plan.into_iter().flat_map(|plan| plan.edits.without_creates()) {
-        let edit: Edit = edit?;
-        let path = edit.path();
-        let may_identify = pin.czxid_of(path).is_some() || path.parent().as_ref() == Some(&top);
-        if edit.name() == "delete" && may_identify {
-            deleted.insert(path.to_string());
-        }
-    }
-    let identity =
-        pin.identity().clone().without(conn, &top, &|path| deleted.contains(path)).await?;
+    let identity = lasting_identity(conn, &top, &pin, plan).await?;
     Ok(Tree { path: path.to_string(), servers, server_path: server_path.to_string(), identity })
 }
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{FutureExt as _, stream};
-use zkcells::conn::plumbing::Rebase;
 use zkcells::tree::{
     Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
     scan_all,
 };
-use zkcells::{Address, CellName, Cells, Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
+use zkcells_change::trees;
 use zkcells_data::archive::Archive;
 use zkcells_data::offline;
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
@@ -335,16 +335,7 @@ pub(crate) fn places_of(context: &Context, scope: &Scope) -> Vec<Place> {
 
 /// Returns the servers that the connection of `context` uses for `path`.
 pub(crate) fn place_of(context: &Context, path: &ZkPath) -> Option<Place> {
-    let is_single = context.is_single_ensemble;
-    let name = if is_single { CellName::local() } else { Cells::cell_of(path).ok()? };
-    let cell = context.cells.cell(&name).ok()?;
-    let top = if is_single { ZkPath::root() } else { Cells::path_of(&name) };
-    let mounted = Rebase::new(top, cell.mount().to().clone()).apply(path)?;
-    let (servers, server_path) = match &cell.address {
-        Address::Zk(hosts) => (hosts.without_chroot().to_string(), hosts.on_servers(&mounted)),
-        other => (other.to_string(), mounted),
-    };
-    Some(Place::new(path.clone(), servers, Some(server_path)))
+    trees::place_of(&context.cells, if context.is_single_ensemble { 0 } else { 2 }, path)
 }
 
 /// Returns the connect string of `path`. Cells with the same one may share a session.

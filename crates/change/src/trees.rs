@@ -1,0 +1,47 @@
+//! Finds the address and the identity that the journal stores for a [`Tree`](crate::journal::Tree).
+
+use std::collections::HashSet;
+
+use zkcells::conn::plumbing::Rebase;
+use zkcells::tree::Place;
+use zkcells::tree::plumbing::{TreeIdentity, TreePin};
+use zkcells::{Address, CellName, Cells, Conn, Result, ZkPath};
+
+use crate::rollout::{CellPlan, Edit};
+
+/// Returns the servers of `path`. The path of a cell has `cell_depth` names: 2 in `/zk`, and 0 on a single ensemble.
+pub fn place_of(cells: &Cells, cell_depth: usize, path: &ZkPath) -> Option<Place> {
+    let is_single = cell_depth == 0;
+    let name = if is_single { CellName::local() } else { Cells::cell_of(path).ok()? };
+    let cell = cells.cell(&name).ok()?;
+    let top = if is_single { ZkPath::root() } else { Cells::path_of(&name) };
+    let mounted = Rebase::new(top, cell.mount().to().clone()).apply(path)?;
+    let (servers, server_path) = match &cell.address {
+        Address::Zk(hosts) => (hosts.without_chroot().to_string(), hosts.on_servers(&mounted)),
+        other => (other.to_string(), mounted),
+    };
+    Some(Place::new(path.clone(), servers, Some(server_path)))
+}
+
+/// Identifies the tree of `pin`, whose cell is at `top`, by nodes that `plan` does not delete.
+///
+/// # Errors
+///
+/// It fails if the cell is unavailable. See also [`Edits`](crate::rollout::Edits).
+pub async fn lasting_identity(
+    conn: &dyn Conn,
+    top: &ZkPath,
+    pin: &TreePin,
+    plan: Option<&CellPlan>,
+) -> Result<TreeIdentity> {
+    let mut deleted = HashSet::new();
+    for edit in plan.into_iter().flat_map(|plan| plan.edits.without_creates()) {
+        let edit: Edit = edit?;
+        let path = edit.path();
+        let may_identify = pin.czxid_of(path).is_some() || path.parent().as_ref() == Some(top);
+        if edit.name() == "delete" && may_identify {
+            deleted.insert(path.to_string());
+        }
+    }
+    pin.identity().clone().without(conn, top, &|path| deleted.contains(path)).await
+}
