@@ -1,16 +1,20 @@
 //! `zk ui --write` as a process, and the commands that it shows, which run in a shell.
 
 use std::process::Stdio;
+use std::time::Duration;
 
+use futures::future::join_all;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
-use zkcells::{ConnExt as _, MemoryConn, Mode};
+use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, Version, null};
 use zkcells_server::Server;
+use zkcells_wire::OpCode;
 
-use crate::support::soon;
+use crate::support::command::signal;
+use crate::support::{soon, until};
 
 const ZK: &str = env!("CARGO_BIN_EXE_zk");
 
@@ -19,12 +23,17 @@ struct Ui {
     address: String,
     admin: MemoryConn,
     dir: TempDir,
-    _process: Child,
-    _server: Server,
+    process: Child,
+    server: Server,
 }
 
 impl Ui {
     async fn start() -> Ui {
+        Ui::start_with("--config").await
+    }
+
+    /// `option` is `--config` or `--server`.
+    async fn start_with(option: &str) -> Ui {
         let tree = json!({ "/zk/nyc/app/config": "old", "/zk/sjc/app": "" });
         let server = Server::memory().with_tree(tree.to_string()).unwrap();
         let server = server.bind("127.0.0.1:0").await.unwrap();
@@ -33,15 +42,19 @@ impl Ui {
         let config = json!({ "nyc": servers, "sjc": servers });
         std::fs::write(dir.path().join("my cells"), config.to_string()).unwrap();
         let mut command = Command::new(ZK);
-        command.env_clear().current_dir(&dir);
-        command.args(["--config", "my cells"]);
-        command.args(["ui", "--write", "--http", "127.0.0.1:0"]);
+        command
+            .env_clear()
+            .current_dir(&dir)
+            .env("ZK_JOURNAL", "journal")
+            .env("ZK_CLIENT_LOCAL_CELL", "nyc");
+        command.args([option, if option == "--server" { &servers } else { "my cells" }]);
+        command.args(["ui", "--write", "--audit-log", "audit", "--http", "127.0.0.1:0"]);
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let line = soon("the address", lines.next_line()).await.unwrap().unwrap();
         let address = line.split('/').nth(2).unwrap().into();
         let admin = server.ensemble().connect_as_superuser();
-        Ui { address, admin, dir, _process: process, _server: server }
+        Ui { address, admin, dir, process, server }
     }
 
     async fn begin(&self, line: &str, body: &str) -> TcpStream {
@@ -72,9 +85,19 @@ impl Ui {
         let mut shell = Command::new("/bin/sh");
         shell.env_clear().env("PATH", ZK.strip_suffix("/zk").unwrap());
         shell.env("ZK_JOURNAL", self.dir.path().join("journal"));
-        shell.env("ZK_CLIENT_CONFIG", self.dir.path().join("my cells"));
         let output = shell.args(["-c", &confirmed]).stdin(Stdio::null()).output().await.unwrap();
         assert!(output.status.success(), "{command}: {output:?}");
+    }
+
+    fn changes(&self) -> usize {
+        std::fs::read_dir(self.dir.path().join("journal")).map_or(0, Iterator::count)
+    }
+
+    /// Stops the process, and returns its audit log.
+    async fn stop(&mut self) -> String {
+        signal(self.process.id().unwrap(), "-TERM");
+        soon("the exit", self.process.wait()).await.unwrap();
+        std::fs::read_to_string(self.dir.path().join("audit")).unwrap()
     }
 
     async fn data(&self, path: &str) -> String {
@@ -145,4 +168,119 @@ async fn data_that_cannot_be_an_argument_gets_no_command() {
         let edit = json!({ "path": "/app", "from": "", "to": to });
         assert_eq!(ui.send("POST /v1/command", &edit.to_string()).await.0, 400);
     }
+}
+
+#[tokio::test]
+async fn the_shown_command_undoes_each_write_after_the_web_ui_has_stopped() {
+    for (option, cell, real_cell) in [
+        ("--config", "nyc", "nyc"),
+        ("--config", "local", "nyc"),
+        ("--server", "server/zk/nyc", "server/zk/nyc"),
+    ] {
+        let mut ui = Ui::start_with(option).await;
+        ui.admin.set("/zk/nyc/app", null::data(), Version::Any).await.unwrap();
+        let mut replies = Vec::new();
+        for (method, target) in [
+            ("PUT", "app?version=any"),
+            ("PUT", "app/new"),
+            ("DELETE", "app/config?version=0"),
+            ("DELETE", "app?nodes=2&force_top=true"),
+        ] {
+            let (status, reply) = ui.send(&format!("{method} /v1/zk/{cell}/{target}"), "new").await;
+            assert_eq!(status, 200, "{target}: {reply}");
+            replies.push(reply);
+        }
+        assert_eq!(replies[1]["stat"]["version"], 0);
+        assert_eq!(replies[3]["deleted"], 2);
+        assert_eq!(ui.admin.exists("/zk/nyc/app").await.unwrap(), None);
+        assert_eq!(ui.stop().await.matches(&format!("\"/zk/{real_cell}/app")).count(), 5);
+        for reply in replies.iter().rev() {
+            ui.run(&reply["undo"]).await;
+        }
+        assert_eq!(ui.data("/zk/nyc/app/config").await, "old");
+        assert_eq!(ui.admin.exists("/zk/nyc/app/new").await.unwrap(), None);
+        assert!(null::is_null(&ui.admin.get("/zk/nyc/app").await.unwrap().data));
+    }
+}
+
+#[tokio::test]
+async fn a_refused_write_has_its_status_and_is_not_in_the_journal() {
+    let ui = Ui::start().await;
+    ui.admin.create("/zk/nyc/app/blind", "", Mode::Persistent).await.unwrap();
+    assert_eq!(ui.send("DELETE /v1/zk/nyc/app?nodes=2&force_top=true", "").await.0, 409);
+    for (path, perms) in [("/zk/nyc/app/blind", Perms::WRITE), ("/zk/sjc/app", Perms::READ)] {
+        ui.admin.set_acl(path, vec![Acl::world(perms)], Version::Any).await.unwrap();
+    }
+    for (line, expected) in [
+        ("PUT /v1/zk/nyc/app/config", 409),
+        ("PUT /v1/zk/nyc/app/config?version=1", 409),
+        ("PUT /v1/zk/nyc/app/config?version=0&czxid=-5", 409),
+        ("PUT /v1/zk/nyc/none?version=any", 404),
+        ("PUT /v1/zk/nyc/none?czxid=1", 404),
+        ("PUT /v1/zk/nyc/none/child", 404),
+        ("PUT /v1/zk/none/app", 404),
+        ("PUT /v1/zk/sjc/app?version=any", 403),
+        ("PUT /v1/zk/nyc/app/blind?version=any", 403),
+        ("DELETE /v1/zk/nyc/none", 404),
+        ("DELETE /v1/zk/nyc/app", 409),
+        ("DELETE /v1/zk/nyc/app?nodes=3", 400),
+        ("DELETE /v1/zk/nyc/app/config?version=1", 409),
+        ("DELETE /v1/zk/nyc/app/config?nodes=2&czxid=-5", 409),
+    ] {
+        let (status, reply) = ui.send(line, "new").await;
+        assert_eq!((status, ui.changes()), (expected, 0), "{line}: {reply}");
+    }
+    assert_eq!(ui.data("/zk/nyc/app/config").await, "old");
+}
+
+#[tokio::test]
+async fn nothing_is_written_if_the_journal_fails() {
+    let ui = Ui::start().await;
+    std::fs::write(ui.dir.path().join("journal"), "not a directory").unwrap();
+    for (method, target) in [("PUT", "new"), ("PUT", "config?version=0"), ("DELETE", "config")] {
+        let (status, reply) = ui.send(&format!("{method} /v1/zk/nyc/app/{target}"), "new").await;
+        assert_eq!(status, 503);
+        assert!(
+            reply.to_string().contains("ZK_JOURNAL to another directory, or to off"),
+            "{reply}"
+        );
+    }
+    assert_eq!(ui.data("/zk/nyc/app/config").await, "old");
+    assert_eq!(ui.admin.exists("/zk/nyc/app/new").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn concurrent_writes_conflict_only_if_they_name_a_version() {
+    for (version, expected) in [("0", 1), ("any", 8)] {
+        let ui = Ui::start().await;
+        let line = format!("PUT /v1/zk/nyc/app/config?version={version}");
+        let mut replies = join_all((0..8).map(|_| ui.send(&line, "new"))).await;
+        replies.retain(|(status, _)| *status != 409);
+        let mut versions: Vec<_> =
+            replies.iter().map(|it| it.1["stat"]["version"].as_u64().unwrap()).collect();
+        versions.sort_unstable();
+        assert_eq!(versions, Vec::from_iter(1..=expected));
+        assert_eq!(ui.changes(), versions.len());
+    }
+}
+
+#[tokio::test]
+async fn a_write_whose_reply_was_lost_succeeds_and_can_be_undone() {
+    let ui = Ui::start().await;
+    ui.server.lose_reply(Some(OpCode::SetData), "").unwrap();
+    let (status, reply) = ui.send("PUT /v1/zk/nyc/app/config?version=0", "new").await;
+    assert_eq!((status, &reply["stat"]), (200, &Value::Null), "{reply}");
+    ui.run(&reply["undo"]).await;
+    assert_eq!(ui.data("/zk/nyc/app/config").await, "old");
+}
+
+#[tokio::test]
+async fn neither_a_disconnect_nor_a_shutdown_interrupts_a_write() {
+    let mut ui = Ui::start().await;
+    ui.server.delay(Duration::from_millis(300));
+    let request = ui.begin("DELETE /v1/zk/nyc/app?nodes=2&force_top=true", "").await;
+    until("the journal", || async { ui.changes() == 1 }).await;
+    drop(request);
+    assert_eq!(ui.stop().await.matches(r#""Ok""#).count(), 2);
+    assert_eq!(ui.admin.exists("/zk/nyc/app").await.unwrap(), None);
 }

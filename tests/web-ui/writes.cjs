@@ -2,7 +2,8 @@
 "use strict";
 const assert = require("node:assert/strict");
 const { execSync } = require("node:child_process");
-const { bytes, gateway, inspect, open, put, zk } = require("./support.cjs");
+const { once } = require("node:events");
+const { background, bytes, gateway, inspect, open, put, zk } = require("./support.cjs");
 
 const editor = async (browser, path, data) => {
   put(path, data);
@@ -38,6 +39,28 @@ module.exports = {
     assert.equal(zk("cat", "/zk/nyc/planned"), settings("nyc", 10));
     await runCopied(page);
     assert.equal(zk("cat", "/zk/{nyc,sjc}/planned"), settings("nyc", 20) + settings("sjc", 20));
+  },
+
+  async zk_ui_shows_the_command_that_undoes_a_write(browser) {
+    const path = "/zk/nyc/undone";
+    put(path, "old");
+    const [line] = await once(background("zk", "ui", "--write", "--http", "127.0.0.1:0").stdout, "data");
+    const page = await open(browser, `${line.toString().match(/http\S+/)[0]}#${path}`);
+    await page.press("Edit");
+    await page.getByRole("textbox", { name: "Data" }).fill("mine");
+    await page.press("Review changes");
+    await page.press("Save");
+    await page.getByText(`Saved ${path}`).waitFor();
+    await page.shows("mine");
+    await inspect(page, "undo");
+    await runCopied(page);
+    await page.shows(/^old$/);
+    await page.press("Delete");
+    await page.getByText("zk undo restores nodes").waitFor();
+    await page.press("Delete 1 node");
+    await page.getByText(`Deleted ${path}`).waitFor();
+    await runCopied(page);
+    assert.equal(zk("cat", path), "old");
   },
 
   async the_editor_keeps_all_bytes_that_it_did_not_change(browser) {
@@ -144,7 +167,7 @@ module.exports = {
     await page.goBack();
     await page.shows("3 children");
     await page.press("Delete");
-    await page.getByText("This deletes 5 nodes").waitFor();
+    await page.getByText("This deletes 5 nodes. It cannot be undone.").waitFor();
     await page.getByLabel("Type doomed to confirm").pressSequentially("doomed");
     await page.getByLabel("delete it anyway").check();
     await inspect(page, "delete");

@@ -1,4 +1,4 @@
-//! Executes a change. Each write of `zk` takes these steps, in this order:
+//! Executes a change. Each write of a subcommand or of `zk ui` takes these steps, in this order:
 //!
 //! 1. [`Proposal::assess`] finds out what the plan would destroy, and whether the user must confirm that.
 //! 2. The caller shows the plan and asks, as its medium allows.

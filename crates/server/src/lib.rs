@@ -55,6 +55,7 @@ pub use self::limits::Limits;
 use self::listener::stream::SecurePort;
 use self::served::{InitialTree, RequestFault, Served, ServedSettings};
 use self::socket::listen_error;
+pub use self::web::site::CellsOption;
 
 /// The maximum number of members. A member's id is the first byte of its session ids.
 const MAX_MEMBERS: usize = 99;

@@ -55,11 +55,11 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
     let runtime = runtime.map_err(start_error)?;
     #[cfg(feature = "servers")]
     if let Subcommand::Server(server) = &args.subcommand {
-        let root = args.options.only_server().map(|_| zkcells::CellName::local());
         let code = runtime.block_on(servers::run(
             server,
             || args.cells(),
-            root,
+            args.options.only_server(),
+            args.options.config.as_deref(),
             args.options.files.options(),
         ));
         runtime.block_on(telemetry::flush());

@@ -296,7 +296,8 @@ impl Gateway {
     /// Stops the gateway without failing requests in flight.
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in
-    /// flight, or after 5 s. It can resume its session at another gateway.
+    /// flight, or after 5 s. It can resume its session at another gateway. Writes that use the
+    /// [journal](GatewayBuilder::with_http_journal) get 22 s to finish.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -323,7 +324,7 @@ impl Gateway {
         self.core.drain();
         let core = &self.core;
         let is_empty = || core.clients.lock().peers.is_empty();
-        wait_until(DRAIN_TIMEOUT, is_empty).await;
+        tokio::join!(wait_until(DRAIN_TIMEOUT, is_empty), self.site.finish_writes());
         // Writes that are still in flight are logged when their connections close.
         core.stop();
         if let Some(audit) = &core.audit {

@@ -14,7 +14,7 @@ use super::check;
 use crate::limits::Limits;
 use crate::listener::tls::ListenerTls;
 use crate::web::login::Login;
-use crate::web::site::WebOptions;
+use crate::web::site::{CellsOption, WebOptions};
 
 /// The options of a [`Gateway`](super::Gateway).
 #[derive(Clone, Debug)]
@@ -196,6 +196,13 @@ impl GatewayBuilder {
     /// Every user of the port may then write the nodes that unauthenticated clients may write.
     pub fn with_http_writes(mut self) -> Self {
         self.web.allows_writes = true;
+        self
+    }
+
+    /// Stores [writes through HTTP](Self::with_http_writes) in the journal of `zk undo`. The commands that the web UI
+    /// shows get the option `cells`.
+    pub fn with_http_journal(mut self, cells: CellsOption) -> Self {
+        self.web.journal = Some(cells);
         self
     }
 

@@ -68,7 +68,7 @@ fn summary(site: &Site, cell: &MonitoredCell) -> Value {
 /// Returns the cells without their servers, and whether writes are allowed.
 pub(super) fn status(site: &Site, user: &HttpUser) -> Value {
     let cells: Vec<_> = site.monitored_cells().iter().map(|cell| summary(site, cell)).collect();
-    json!({ "cells": cells, "writable": user.may_write(site) })
+    json!({ "cells": cells, "writable": user.may_write(site), "journal": site.has_journal() })
 }
 
 /// The query parameters of `GET /v1/cells`.
@@ -154,5 +154,7 @@ pub(super) async fn overview(
     let _ = tokio::time::timeout(FIRST_POLL, checked).await;
     let cells: Vec<_> =
         site.monitored_cells().iter().map(|cell| details(&site, cell, &query)).collect();
-    Json(json!({ "cells": cells, "writable": user.may_write(&site) }))
+    Json(
+        json!({ "cells": cells, "writable": user.may_write(&site), "journal": site.has_journal() }),
+    )
 }

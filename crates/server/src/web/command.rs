@@ -1,13 +1,15 @@
 //! `POST /v1/command`: returns the `zk` command that makes an edit in all cells. It reads and writes no node.
 
 use axum::Json;
+use axum::extract::State;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::{ZkPath, wildcard};
 use zkcells_change::fields::{self, FieldEdit, MissingFields};
 
-use super::{Reply, error_reply, failure};
+use super::site::{CellsOption, Site};
+use super::{AppState, Reply, error_reply, failure};
 
 /// Linux limits one argument to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 100_000;
@@ -103,23 +105,34 @@ fn quoted(word: &str) -> String {
     format!("'{text}'")
 }
 
-/// Returns the shell command that runs `zk` with `arguments`.
-fn command_line(arguments: &[String]) -> String {
-    let words: Vec<_> = arguments.iter().map(|word| quoted(word)).collect();
+/// Returns the shell command that runs `zk` with `arguments` on the cells of `site`.
+pub(super) fn command_line(site: &Site, arguments: &[String]) -> String {
+    let mut words = match &site.options.journal {
+        Some(CellsOption::Config(file)) => vec!["--config".into(), quoted(file)],
+        Some(CellsOption::Server(servers)) => vec!["--server".into(), quoted(servers)],
+        Some(CellsOption::Default) | None => Vec::new(),
+    };
+    words.extend(arguments.iter().map(|word| quoted(word)));
     format!("zk {}", words.join(" "))
 }
 
-pub(super) async fn for_all_cells(Json(edit): Json<TextEdit>) -> Reply<Json<Value>> {
+pub(super) async fn for_all_cells(
+    State(app): State<AppState>,
+    Json(edit): Json<TextEdit>,
+) -> Reply<Json<Value>> {
+    if let Some(CellsOption::Server(_)) = app.site.options.journal {
+        return Err(failure(StatusCode::BAD_REQUEST, "with --server, there is only one cell"));
+    }
     let path = ZkPath::new(&edit.path).map_err(|err| error_reply(&err))?;
     let pattern = format!("/zk/*{}", wildcard::escape(path.as_str().trim_end_matches('/')));
     let Command { arguments, warnings } =
         edit.as_patch(&pattern).unwrap_or_else(|| edit.as_set(&pattern));
-    let command = command_line(&arguments);
+    let command = command_line(&app.site, &arguments);
     // `zk set` takes `-` for standard input.
     if command.len() > MAX_COMMAND_BYTES
         || arguments.iter().any(|it| it == "-" || it.contains('\0'))
     {
-        let edit = command_line(&["edit".into(), pattern]);
+        let edit = command_line(&app.site, &["edit".into(), pattern]);
         let why = format!("a command line cannot hold this data; use {edit}");
         return Err(failure(StatusCode::BAD_REQUEST, why));
     }

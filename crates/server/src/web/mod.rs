@@ -10,6 +10,7 @@ mod drift;
 mod examination;
 mod extract;
 mod fleet;
+mod journal;
 mod listable;
 mod listener;
 pub(crate) mod login;
@@ -24,6 +25,7 @@ mod slots;
 mod sources;
 mod streams;
 mod traffic;
+mod writer;
 mod writes;
 
 use std::sync::Arc;

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use zkcells::{Auth, CacheOptions, Cells, Error};
+use zkcells_change::journal::Journal;
 
 use super::fleet::{Fleet, MonitoredCell};
 use super::login::{Login, LoginOptions};
@@ -17,10 +19,29 @@ use crate::listener::log::{ClientLog, Warnings};
 use crate::listener::tls::ListenerTls;
 use crate::top::{TopOrder, TopReport};
 
+/// How many writes may use the journal at once. Others wait.
+pub(super) const MAX_JOURNALED_WRITES: u32 = 64;
+
+/// How long a shutdown waits for these writes. A write and its rollback can each take until their deadline.
+const STOP_TIMEOUT: Duration = Duration::from_secs(22);
+
+/// The option with which `zk` finds the same cells as the web UI.
+#[derive(Clone, Debug)]
+pub enum CellsOption {
+    /// It needs no option.
+    Default,
+    /// `--config` with this file.
+    Config(String),
+    /// `--server` with this connect string.
+    Server(String),
+}
+
 /// Who may use the HTTP port, and for what.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WebOptions {
     pub(crate) allows_writes: bool,
+    /// Is set if writes go through the journal.
+    pub(crate) journal: Option<CellsOption>,
     /// The logins that may write; empty for all.
     pub(crate) writers: Vec<String>,
     /// Whether `GET /v1/traffic` is off.
@@ -61,6 +82,7 @@ pub(crate) struct Site {
     pub(crate) login: Login,
     sources: HttpSources,
     pub(super) fleet: Fleet,
+    pub(super) journaled_writes: Arc<Semaphore>,
     pub(super) warnings: Warnings,
     pub(super) has_metrics_port: AtomicBool,
     cells: Mutex<Cells>,
@@ -78,6 +100,7 @@ impl Site {
             login: Login::load(&options.login)?,
             sources: HttpSources::default(),
             fleet: Fleet::default(),
+            journaled_writes: Arc::new(Semaphore::new(MAX_JOURNALED_WRITES as usize)),
             warnings: Warnings::default(),
             has_metrics_port: AtomicBool::new(false),
             cells: Mutex::new(cells),
@@ -102,6 +125,21 @@ impl Site {
         self.fleet.close_if_idle();
     }
 
+    /// Whether `zk undo` can revert writes.
+    pub(super) fn has_journal(&self) -> bool {
+        self.options.journal.is_some() && !matches!(Journal::from_env(), Ok(None))
+    }
+
+    /// Waits for the writes that use the journal, and refuses further ones.
+    pub(crate) async fn finish_writes(&self) {
+        let all = self.journaled_writes.acquire_many(MAX_JOURNALED_WRITES);
+        let permits = tokio::time::timeout(STOP_TIMEOUT, all).await;
+        self.journaled_writes.close();
+        if permits.is_err() {
+            self.warnings.emit("a write was interrupted; see zk undo --list".into());
+        }
+    }
+
     /// Stops all polls of the cells.
     pub(crate) fn stop(&self) {
         self.fleet.stop();
@@ -110,7 +148,10 @@ impl Site {
     /// Returns the connection of requests with `auth`, or `None` if too many others are in use.
     pub(super) fn source(&self, auth: Option<Auth>, client: HttpClient) -> Option<Arc<HttpSource>> {
         let Resources { cache, cached_bytes, .. } = &self.resources;
-        let settings = SessionSettings { auth, null_data: self.options.allows_writes };
+        let settings = SessionSettings {
+            auth,
+            null_data: self.options.allows_writes && self.options.journal.is_some(),
+        };
         self.sources.get_or_open(settings, client, self.cells(), (cache, cached_bytes))
     }
 

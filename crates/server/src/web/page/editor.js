@@ -2,7 +2,7 @@
 
 import { bytesOf, request, requestNode, stream } from "./api.js";
 import { diff, diffElement } from "./diff.js";
-import { ask, button, counted, dialog, faint, fill, input, labelled, make, scrolling, update, visible, warning } from "./dom.js";
+import { ask, button, byId, counted, dialog, faint, fill, input, labelled, make, scrolling, update, visible, warning } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { TOP, addressOfNode, belowCell, escape, nameOf, parent } from "./paths.js";
 
@@ -50,6 +50,14 @@ const copyButton = (element) => button(navigator.clipboard ? "Copy" : "Select", 
   getSelection().selectAllChildren(element);
   navigator.clipboard?.writeText(element.textContent).then(() => (target.textContent = "Copied"), () => (target.textContent = "Selected"));
 });
+
+/** Sends a write, and shows the command that undoes it, if there is one. `done` is a word such as "Saved". */
+const writeNode = async (done, path, options) => {
+  const { undo } = await requestNode("zk", path, options);
+  const command = make("code", {}, undo);
+  const banner = byId("undo");
+  fill(banner, undo && [`${done} ${visible(path)}. To undo that, run`, command, copyButton(command), button("Dismiss", () => fill(banner))]);
+};
 
 /** Notifies the open editor of a new version of a node. */
 export let noticeChange = () => {};
@@ -120,7 +128,7 @@ export const edit = (opened) => {
     pressed.disabled = true;
     try {
       const body = isBinary ? unescapeBytes(text) : new TextEncoder().encode(text);
-      await requestNode("zk", path, { method: "PUT", query: ifUnchanged(base), body });
+      await writeNode("Saved", path, { method: "PUT", query: ifUnchanged(base), body });
       element.close();
     } catch (error) {
       const theirs = error.status === 409 && await requestNode("zk", path, { query: { sync: true, children: false } }).catch(() => null);
@@ -144,7 +152,7 @@ export const create = ({ path }) => {
   const data = make("textarea", { rows: 6, spellcheck: false, autocomplete: "off" });
   ask(`New child of ${path}`, [labelled("Name", name), labelled("Data", data), faint("It gets the cell's default ACL, not its parent's.")],
     make("button", { className: "primary" }, "Create"), async () => {
-      await requestNode("zk", `${path}/${name.value}`, { method: "PUT", body: data.value });
+      await writeNode("Created", `${path}/${name.value}`, { method: "PUT", body: data.value });
       location.hash = addressOfNode(`${path}/${name.value}`);
     });
 };
@@ -172,14 +180,15 @@ export const remove = async (node) => {
   let nodes = 1;
   const opened = ask(`Delete ${path}?`, fields, submit, async () => {
     if (typed && ![nameOf(path), visible(nameOf(path))].includes(typed.value)) throw new Error("That is not the name of the node.");
-    await requestNode("zk", path, { method: "DELETE", query: { ...ifUnchanged(node), nodes, force_top: Boolean(force) } });
+    await writeNode("Deleted", path, { method: "DELETE", query: { ...ifUnchanged(node), nodes, force_top: Boolean(force) } });
     location.hash = addressOfNode(parent(path));
   });
   opened.addEventListener("close", () => counting.abort());
   try {
     summary.textContent = "Counting";
     if (typed) nodes = await countNodes(path, counting.signal, (seen) => (summary.textContent = `Counting: ${counted(seen, "node")}`));
-    summary.textContent = `This deletes ${counted(nodes, "node")}, and cannot be undone.`;
+    const undo = fleet.journal ? "zk undo restores nodes, unless they are ephemeral or their ACL is masked." : "It cannot be undone.";
+    summary.textContent = `This deletes ${counted(nodes, "node")}. ${undo}`;
     Object.assign(submit, { disabled: false, textContent: `Delete ${counted(nodes, "node")}` });
   } catch (error) {
     summary.textContent = visible(error.message);

@@ -26,6 +26,7 @@ export const fleet = {
   /** The cells by name. */
   cells: new Map(),
   writable: false,
+  journal: false,
   /** The cells whose changes arrive. */
   watched: new Set(),
   hasGateway: true,
@@ -181,9 +182,9 @@ const restartViewsOf = (cell) => {
   refreshers.forEach((one) => one.cells().some(isShown) && one.restart());
 };
 
-const setStatus = ({ cells, writable, watched = [] }) => {
+const setStatus = ({ cells, writable, journal, watched = [] }) => {
   const [before, wasWatched] = [fleet.cells, fleet.watched];
-  Object.assign(fleet, { cells: new Map(cells.map((cell) => [cell.name, cell])), writable, hasGateway: true });
+  Object.assign(fleet, { cells: new Map(cells.map((cell) => [cell.name, cell])), writable, journal, hasGateway: true });
   fleet.watched = new Set(watched);
   for (const { name, revision } of cells) {
     // The session may be on a server that has just died. Only a new read can tell.

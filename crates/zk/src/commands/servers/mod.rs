@@ -172,11 +172,12 @@ fn exec_with_server(program: &OsString, args: &ServerCommand) -> io::Result<u8> 
 
 /// Serves until a signal stops this process. `cells` reads the configuration.
 ///
-/// `root` is the only cell, if there is no configuration.
+/// `server` and `config` are the values of `--server` and `--config`.
 pub(crate) async fn run(
     args: &ServerCommand,
     cells: impl FnOnce() -> Result<Cells, Error>,
-    root: Option<CellName>,
+    server: Option<String>,
+    config: Option<&Path>,
     files: OfflineOptions,
 ) -> Result<u8, Error> {
     if let Some(program) = args.command().first() {
@@ -195,10 +196,13 @@ pub(crate) async fn run(
     // Each client needs a file descriptor, and the soft limit is often 1,024. If it cannot be raised, the
     // gateway reports when it is reached.
     process::raise_max_open_files();
+    let root = server.as_ref().map(|_| CellName::local());
     let served = async {
         let served = match args {
             ServerCommand::Gateway(args) => gateway::run(args, cells()?, root, &mut stop).await,
-            ServerCommand::Ui(args) => ui::run(args, cells()?, root, &mut stop).await,
+            ServerCommand::Ui(args) => {
+                ui::run(args, cells()?, root, ui::cells_option(server, config), &mut stop).await
+            }
             ServerCommand::TestServer(args) => test_server::run(args, &files, &mut stop).await,
         };
         served.map_err(|err| err.with_op(args.name()))

@@ -2,10 +2,10 @@
 
 use std::io::IsTerminal as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use zkcells::{CellName, Cells, Error};
-use zkcells_server::{Gateway, GatewayBuilder};
+use zkcells_server::{CellsOption, Gateway, GatewayBuilder};
 
 use super::access::{ExposureArgs, LoginArgs};
 use super::listen_tls::ListenTlsArgs;
@@ -51,15 +51,29 @@ impl UiArgs {
     }
 }
 
+/// Returns the option with which `zk` finds the same cells from any directory.
+pub(super) fn cells_option(server: Option<String>, config: Option<&Path>) -> CellsOption {
+    match (server, config) {
+        (Some(server), _) => CellsOption::Server(server),
+        (None, Some(file)) => {
+            let file = std::path::absolute(file).unwrap_or_else(|_| file.into());
+            CellsOption::Config(file.display().to_string())
+        }
+        (None, None) => CellsOption::Default,
+    }
+}
+
 pub(super) async fn run(
     args: &UiArgs,
     cells: Cells,
     root: Option<CellName>,
+    cells_option: CellsOption,
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
     let tls = args.listen_tls.tls();
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let options = args.login.apply(Gateway::builder(cells).without_top());
+    let options =
+        args.login.apply(Gateway::builder(cells).without_top().with_http_journal(cells_option));
     let options = if args.no_top { options } else { options.with_http_traffic() };
     let options = root.into_iter().fold(options, GatewayBuilder::with_root);
     let options = tls.into_iter().fold(options, GatewayBuilder::with_tls);
