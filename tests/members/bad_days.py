@@ -8,7 +8,7 @@ import time
 from kazoo.security import make_digest_acl
 from servers import ALL_WORDS, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
 from support import SYNC_LIMIT, Load, background, client, command, doctor, evidence, found, hide_names, main, offline
-from support import restarter, superuser, test, tls_options, unchecked, zk
+from support import reconfig, replace_member, restarter, test, tls_options, unchecked, zk
 
 
 def start_with_last_as_leader(ensemble):
@@ -27,9 +27,9 @@ def no_gate_lets_another_tree_replace_confirmed_writes():
         server.seed({"/owner": {"data": "old" if server.id == 1 else "new"}})
     start_with_last_as_leader(ensemble)
     restart, restarted = restarter(ensemble)
-    for words in ["can-stop", 3], ["can-stop", 2], ["remove", 2, "--yes", "--allow-degraded"], ["restart", "--only", "2,3", "--yes"]:
+    for words in ["can-stop", 3], ["can-stop", 2], ["restart", "--only", "2,3", "--yes"]:
         more = ["--", *restart] if "restart" in words else []
-        assert "/owner has other data" in zk(ensemble.address, superuser(), "member", *words, SYNC_LIMIT, *more, code=5)
+        assert "/owner has other data" in zk(ensemble.address, "member", *words, SYNC_LIMIT, *more, code=5)
     assert not restarted
     # A tree that cannot be read is no proof either.
     client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
@@ -45,9 +45,9 @@ def a_voter_that_cannot_be_reached_is_not_taken_for_dead():
     hidden.settings = {**hidden.settings, "clientPort": hidden.port}
     ensemble.configure(lambda it: it.line(it is not hidden))
     start_with_last_as_leader(ensemble)
-    change = lambda *words, code: zk(f"{second.address},{leader.address}", superuser(), "member", *words, "-n", code=code)
-    assert "member 1 is unreachable" in change("remove", 1, "--allow-degraded", code=5)
-    assert "cannot tolerate" in change("remove", 1, "--skip", "trees-differ", code=5)
+    address = f"{second.address},{leader.address}"
+    assert doctor(address)["verdict"] == "unknown"
+    assert "list its address" in zk(address, "member", "can-stop", 2, "--allow-degraded", code=5)
 
 
 @test
@@ -64,7 +64,7 @@ def a_dead_voter_does_not_excuse_a_broken_port_forward():
     for fault in dead.freeze, dead.kill:
         fault()
         until("the leader drops it", lambda: "zk_synced_followers\t3" in ensemble.leader().ask("mntr"))
-        assert "member 1 is unreachable" in zk(address, superuser(), "member", "remove", 2, "--allow-degraded", "-n", code=5)
+        assert "member 1" in zk(address, "member", "can-stop", ensemble.leader().id, "--allow-degraded", code=5)
 
 
 @test
@@ -153,27 +153,19 @@ def wait_names_the_member_to_start_when_no_quorum_returns():
 
 
 @test
-def five_voters_with_two_dead_are_repaired_and_shrink_to_one():
+def dead_members_are_removed_and_replaced_as_the_guide_says():
     ensemble = Ensemble(ids=(1, 2, 3, 4, 5), settings={**RECONFIG, **ALL_WORDS}).start()
-    one, other, observer, last = ensemble.followers()
+    *dead, last, _ = ensemble.followers()
     leader = ensemble.leader()
     load = Load(leader.address)
-    change = lambda *words, code=0: zk(leader.address, superuser(), "member", *words, "--yes", code=code)
-    one.kill()
-    other.kill()
-    assert "only 2 are known to be healthy" in change("remove", last.id, "--allow-degraded", code=5)
-    change("remove", one.id)
-    change("remove", other.id)
-    assert "3 of 3 voters ok" in zk(leader.address, "status")
-    change("remove", observer.id, "--keep-as-observer", "--allow-degraded")
-    until("it observes", lambda: observer.mode() == "observer")
-    change("add", observer.id)
-    until("it votes", lambda: observer.mode() == "follower")
-    assert "already a voter" in change("add", observer.line(), code=1)
-    change("remove", observer.id, "--allow-degraded")
-    assert "cannot tolerate" in change("remove", last.id, code=5)
-    assert "one voter" in change("remove", last.id, "--allow-degraded")
-    assert "1 of 1 voter ok" in zk(leader.address, "status")
+    for server in dead:
+        server.kill()
+    for server in dead:
+        reconfig(leader, "-remove", server.id)
+        ensemble.servers.remove(server)
+    assert "3 of 3 voters ok" in zk(ensemble.address, "status")
+    last.kill()
+    replace_member(ensemble, last, 6)
     load.check()
 
 
@@ -214,7 +206,7 @@ def a_lost_quorum_is_recovered_as_the_guide_says():
     ensemble.servers = [survivor]
     for number in 4, 5:
         new = ensemble.newcomer(number)
-        zk(survivor.address, superuser(), "member", "add", new.line(), "--yes")
+        reconfig(survivor, "-add", new.line())
         ensemble.servers.append(new)
     assert "3 of 3 voters ok" in zk(ensemble.address, "status") and zk(new.address, "cat", "/kept") == "confirmed"
 

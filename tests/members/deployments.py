@@ -3,8 +3,8 @@
 To add one, write a function that changes a stopped ensemble and returns the options of `zk`, and add a row.
 """
 
-from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, Server, SlowLink, free_port, key_stores, until
-from support import SYNC_LIMIT, client, doctor, found, hide_names, main, restarter, superuser, test, tls_options, unchecked, zk
+from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, SlowLink, free_port, key_stores, until
+from support import SYNC_LIMIT, client, doctor, found, hide_names, main, restarter, test, tls_options, unchecked, zk
 
 
 def load_balancer(ensemble):
@@ -99,19 +99,12 @@ def strimzi(ensemble):
     """Clients use TLS at each pod's name. The server lines have a plain port on each pod's loopback interface."""
     port = free_port()
     line = lambda server: f"{server.line(has_client_port=False)};127.0.0.1:12181"
-    spare = Server(4, ensemble.servers[0].settings)
-    for server in *ensemble.servers, spare:
+    for server in ensemble.servers:
         server.ip = server.host = f"127.0.0.{server.id + 1}"
         server.port = port
         server.use_tls()
-    spare.configure([line(server) for server in (*ensemble.servers, spare)])
     ensemble.configure(line).start()
-    until("the new server serves", spare.start().mode)
-    options = [ensemble.servers[0].address, *tls_options()]
-    zk(*options, superuser(), "member", "add", line(spare), "--yes")
-    assert "the members are now 127.0.0.2,127.0.0.3,127.0.0.4;" in zk(*options, superuser(), "member", "remove", 4, "--yes")
-    spare.kill()
-    return options
+    return [ensemble.servers[0].address, *tls_options()]
 
 
 # The set-up, the settings of its servers, the verdict, and which of `WATCHED` stay unchecked.

@@ -1,12 +1,12 @@
-"""Restarts and replaces the members of real ensembles with `zk member`, while clients write and hold locks."""
+"""Restarts the members of real ensembles with `zk member`, and replaces them with `reconfig`, while clients write and hold locks."""
 
 import json
 import subprocess
 import threading
 import time
 
-from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port, until
-from support import SYNC_LIMIT, Load, background, client, command, main, restarter, superuser, test, zk
+from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port
+from support import SYNC_LIMIT, Load, background, client, command, main, replace_member, restarter, test, zk
 
 
 def configuration(address, **settings):
@@ -140,55 +140,12 @@ def clients_outlive_the_replacement_of_all_members():
     load = Load(f"127.0.0.1:{port}")
     epoch = ensemble.epoch()
     for number, old in enumerate([*ensemble.followers(), ensemble.leader()], start=4):
-        new = ensemble.newcomer(number)
-        replace = ensemble.address, superuser(), "member", "replace", old.id, new.line()
-        # During writes, a new server of ZooKeeper 3.8.0 can need several attempts to sync (ZOOKEEPER-4394). Each is an
-        # election, and after the fourth election `zk` refuses for a minute.
-        unsettled = f"frequent-elections: server {number} "
-        until("the new server has settled", lambda: unsettled not in zk(*replace, "--dry-run", code=None), seconds=120)
-        zk(*replace, "--yes")
-        old.kill()
-        ensemble.servers = [new if server is old else server for server in ensemble.servers]
-    assert "healthy" in zk(ensemble.address, "status") and ensemble.epoch() == epoch + 1
-    assert "reservation" not in zk(ensemble.address, "doctor", code=None)
+        replace_member(ensemble, old, number)
+    assert ensemble.epoch() == epoch + 1
     assert control.wait(60) == 4
     time.sleep(12)
     load.check(client(ensemble.address))
     assert load.kazoo.client_id[0] == load.session and all(holder.poll() is None for holder in holders)
-
-
-@test
-def risky_changes_are_refused():
-    ensemble = Ensemble(settings={**RECONFIG, **ALL_WORDS}).start()
-    one, other = ensemble.followers()
-    new = ensemble.newcomer(4)
-    stranger = Ensemble(ids=(4, 5), settings=RECONFIG).start().servers[0]
-    config = lambda: zk(ensemble.leader().address, "cat", "/zookeeper/config")
-    before = config()
-    change = lambda *words, code: zk(ensemble.address, superuser(), "member", *words, "--yes", code=code)
-    assert "start it first" in change("add", f"9=127.0.0.1:1:2;127.0.0.1:{free_port()}", code=5)
-    assert "start it first" in change("add", new.line().replace("server.4", "7"), code=5)
-    assert "is taken" in change("add", new.line().replace("server.4", "1"), code=1)
-    assert "twice" in change("add", one.line().replace(f"server.{one.id}", "7"), code=1)
-    assert "twice" in change("add", new.line().replace(f"127.0.0.1:{new.quorum_port}", f"localhost:{one.quorum_port}"), code=1)
-    assert "not-one-ensemble" in change("add", stranger.line(), code=5)
-    assert "not a member" in change("remove", 8, code=1)
-    assert "cannot tolerate a failure" in change("remove", one.id, code=5)
-    assert "permission denied" in zk(ensemble.address, "member", "add", new.line(), "--dry-run", code=1)
-    zk(ensemble.address, "member", "can-stop", one.id)
-    assert "reserved" in change("add", new.line(), code=5)
-    one.kill()
-    assert f"member {one.id}" in change("replace", other.id, new.line(), code=5)
-    assert config() == before
-    change("replace", one.id, new.line(), code=0)
-    assert "3 of 3" in zk(other.address, "status")
-    zk(other.address, "member", "can-stop", 4)
-
-
-@test
-def without_reconfiguration_the_setting_is_named():
-    ensemble = Ensemble().start()
-    assert "reconfigEnabled=true" in zk(ensemble.address, "member", "remove", 1, "--yes", code=1)
 
 
 if __name__ == "__main__":

@@ -76,11 +76,37 @@ def tls_options(days=365):
     return ["--tls-ca", servers.WORK / "ca.pem", "--tls-cert", servers.certificate(f"client-{days}", days)]
 
 
-def superuser():
-    file = servers.WORK / "superuser"
-    file.write_text(servers.SUPERUSER)
-    file.chmod(0o600)
-    return f"--auth=digest:{file}"
+def reconfig(server, *arguments):
+    """Runs `reconfig` in ZooKeeper's own shell, as the superuser."""
+    class_path = f"{servers.CLASS_PATH}:/usr/share/java/commons-cli.jar"
+    shell = ["java", "-cp", class_path, "org.apache.zookeeper.ZooKeeperMain", "-server", server.address]
+    script = f"addauth digest {servers.SUPERUSER}\nreconfig {' '.join(map(str, arguments))}\nquit\n"
+    done = subprocess.run(shell, input=script, capture_output=True, text=True, timeout=120)
+    # The election after the removal of the leader can cut off the reply.
+    assert "Committed new configuration" in done.stdout or "ConnectionLoss" in done.stderr, done.stdout + done.stderr
+
+
+def states(address):
+    """Returns the role and the state that `zk status` shows for each server id."""
+    (report,) = json.loads(zk(address, "--json", "status", code=None))
+    return {it["id"]: (it["role"], it["state"]) for it in report["members"]}
+
+
+def replace_member(ensemble, old, number):
+    """Replaces `old` with a new server, by the steps of the operating guide."""
+    others = [server for server in ensemble.servers if server is not old]
+    before = states(ensemble.address)
+    assert all(before[server.id][1] == "ok" for server in others), before
+    new = ensemble.newcomer(number)
+    servers.until("the new server is ok", lambda: states(new.address).get(number) == ("non-member", "ok"))
+    assert "degraded" in zk(new.address, "status", code=3)
+    reconfig(others[0], "-add", new.line())
+    assert states(ensemble.address)[number] == ("follower", "ok")
+    reconfig(others[0], "-remove", old.id)
+    servers.until("it is no member", lambda: states(ensemble.address).get(old.id, ["non-member"])[0] == "non-member")
+    old.kill()
+    ensemble.servers = [*others, new]
+    assert "healthy" in zk(ensemble.until_all_serve().address, "status")
 
 
 def restarter(ensemble):

@@ -1,4 +1,4 @@
-//! Examines ZooKeeper ensembles, and restarts and changes their members safely. The guide is
+//! Examines ZooKeeper ensembles, and restarts their members safely. The guide is
 //! `etc/docs/operating.md`.
 //!
 //! | question | function |
@@ -8,7 +8,6 @@
 //! | Which clients keep the servers busy? | [`TrafficMeter`] |
 //! | What is wrong, or soon will be? | [`doctor`], [`check_files`] |
 //! | May this member stop? Has it rejoined? | [`can_stop`], [`wait_for`], [`RollingRestart`] |
-//! | Can the members change without risk? | [`ChangePlan`] |
 //!
 //! The obvious signs mislead: a removed member reports "follower", and a leader with a stalled disk looks perfect. So
 //! each member must commit a transaction through its own session. `members::survey` records the servers' replies, and
@@ -35,8 +34,7 @@ mod reservation;
 
 pub use doctor::{SavedFiles, ServerConfig, check_files, check_servers, doctor, enforces_quotas};
 pub use maintenance::{
-    Change, ChangePlan, ChangeRequest, GateOptions, MemberError, Permit, RollingRestart, can_stop,
-    release, wait_for,
+    GateOptions, MemberError, Permit, RollingRestart, can_stop, release, wait_for,
 };
 pub use members::{ClientTraffic, Survey, Traffic, TrafficMeter, check_readiness, status};
 pub use model::{

@@ -203,6 +203,18 @@ mod tests {
         session.close().await.unwrap();
     }
 
+    #[tokio::test]
+    async fn reconfigure_is_unsupported_while_reconfiguration_is_off() {
+        let hosts = Hosts::parse(&LocalCells::up().unwrap().addrs("nyc").unwrap()).unwrap();
+        let limit = Duration::from_secs(60);
+        let ensemble = Servers::new(&hosts, None).survey(Moment::now(), limit).await;
+        let options = SessionOptions::default().with_session_timeout(limit);
+        let session = ServerSession::open(&ensemble.servers[0], &options).await.unwrap();
+        let refused = session.reconfigure(&[], &["1"], 0).await.unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::Unsupported);
+        session.close().await.unwrap();
+    }
+
     /// `close` reconnects, and would send all that is queued.
     #[tokio::test]
     async fn nothing_is_queued_after_the_connection_has_broken() {

@@ -1,11 +1,9 @@
-//! Stops, restarts, adds and removes members, one at a time, and only after verifying that the others can spare it.
+//! Stops and restarts members, one at a time, and only after verifying that the others can spare it.
 
-mod change;
 mod gate;
 mod proof;
 mod restart;
 
-pub use self::change::{Change, ChangePlan, ChangeRequest};
 pub use self::gate::{Permit, can_stop, release, wait_for};
 pub use self::proof::{GateOptions, MemberError};
 pub use self::restart::RollingRestart;

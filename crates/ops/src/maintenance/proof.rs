@@ -56,7 +56,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest `syncLimit` that a server is believed.
 const MAX_SYNC_LIMIT: Duration = Duration::from_secs(600);
 
-/// Why a member was not stopped, awaited or changed.
+/// Why a member was not stopped or awaited.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
@@ -202,7 +202,7 @@ impl Proof {
         };
         if srvr.mode == Some("standalone") {
             return invalid(
-                "the server is standalone, so it cannot be spared or reconfigured; an ensemble needs server lines in zoo.cfg, and standaloneEnabled=false",
+                "the server is standalone, so it cannot be spared; an ensemble needs server lines in zoo.cfg, and standaloneEnabled=false",
             );
         }
         let (Some(membership), Some(zxid)) = (roster.membership.clone(), srvr.zxid) else {
@@ -516,25 +516,6 @@ impl Proof {
         members
             .filter_map(|(_, index)| self.surveyed.survey.servers.get(*index)?.membership())
             .collect()
-    }
-
-    /// Whether a server line has several addresses for its peers. `Member` keeps only the first.
-    pub(super) fn has_several_addresses(&self) -> bool {
-        self.surveyed
-            .survey
-            .servers
-            .iter()
-            .filter_map(|it| it.config.as_ref())
-            .any(|text| text.contains('|'))
-    }
-
-    /// Returns the addresses of the servers that commit.
-    pub(super) fn addresses(&self) -> Vec<String> {
-        let servers =
-            self.indexes.values().filter_map(|index| self.surveyed.survey.servers.get(*index));
-        let mut addresses: Vec<_> = servers.map(|server| server.host.clone()).collect();
-        addresses.dedup();
-        addresses
     }
 
     fn reference_prober(&self) -> Result<&Prober, Error> {

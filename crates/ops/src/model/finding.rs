@@ -83,7 +83,7 @@ checks! {
     MemberLagging, "member-lagging", Warning, "A member does not catch up with its leader in time.",
         "its clients read stale data; check its load and its link to the leader";
     NoVote, "no-vote", Warning, "A server serves clients, but is not a member.",
-        "do not count on it for the quorum; stop it, or add it with \"zk member add\"";
+        "do not count on it for the quorum; stop it, or add it with ZooKeeper's reconfig";
     ConfigsDiffer, "configs-differ", Warning, "Members disagree about who the members are.",
         "give all members the same server lines, and restart them one at a time";
     AddressesDiffer, "addresses-differ", Warning, "Members have different addresses for the same member.",

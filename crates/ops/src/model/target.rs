@@ -98,15 +98,6 @@ impl Target {
         let (conn, root) = self.config.connect_without_chroot(Some(Duration::ZERO))?;
         Ok((Arc::new(ScopedConn::new(conn).with_timeout(timeout)), root))
     }
-
-    /// Like `connect`, but each call waits for servers that refuse connections.
-    pub(crate) fn connect_patiently(
-        &self,
-        timeout: Duration,
-    ) -> Result<(Arc<dyn Conn>, ZkPath), Error> {
-        let (conn, root) = self.config.connect_without_chroot(None)?;
-        Ok((Arc::new(ScopedConn::new(conn).with_timeout(timeout)), root))
-    }
 }
 
 /// The deadlines, limits and thresholds of checks.

@@ -1,4 +1,4 @@
-//! `zk member`: gates for restarts, rolling restarts, and changes of the members.
+//! `zk member`: gates for restarts, and rolling restarts.
 
 use std::ffi::OsString;
 use std::process::Stdio;
@@ -8,10 +8,9 @@ use tokio::process::{Child, Command};
 use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{
-    Change, ChangePlan, ChangeRequest, Check, GateOptions, MemberError, MemberStatus, Permit,
-    RollingRestart, Target, Unchecked, can_stop, release, wait_for,
+    Check, GateOptions, MemberError, MemberStatus, Permit, RollingRestart, Target, can_stop,
+    release, wait_for,
 };
-use zkcells_wire::membership::Member;
 
 use crate::context::Context;
 use crate::exit::{FAILED, NOT_ACQUIRED, Stop};
@@ -82,61 +81,8 @@ and the wait after it.
 
 Example:
   zk member restart --cell nyc -- ssh {host} sudo systemctl restart zookeeper")]
-    Restart {
-        /// Restart only these members: ids, addresses, or hosts
-        #[arg(long, value_name = "MEMBER", value_delimiter = ',')]
-        only: Vec<String>,
-        #[command(flatten)]
-        plan: PlanArgs,
-        /// The command that restarts one member
-        #[arg(last = true, required = true)]
-        command: Vec<OsString>,
-    },
-    /// Add a running server to the ensemble, or give an observer a vote
-    #[command(after_help = CHANGE_HELP)]
-    Add {
-        /// The new server line, such as '4=zk4:2888:3888;2181'; or the observer: its id, its address, or its host
-        #[arg(value_name = "SERVER")]
-        new: String,
-        #[command(flatten)]
-        plan: PlanArgs,
-    },
-    /// Remove a member from the ensemble
-    #[command(after_help = CHANGE_HELP)]
-    Remove {
-        /// The member: its id, its address, or its host
-        member: String,
-        /// Demote it to an observer instead of removing it
-        #[arg(long)]
-        keep_as_observer: bool,
-        #[command(flatten)]
-        plan: PlanArgs,
-    },
-    /// Add a running server, then remove a member
-    #[command(after_help = CHANGE_HELP)]
-    Replace {
-        /// The member that leaves: its id, its address, or its host
-        member: String,
-        /// The new server line, with a new id, such as '4=zk4:2888:3888;2181'
-        #[arg(value_name = "SERVER")]
-        new: String,
-        #[command(flatten)]
-        plan: PlanArgs,
-    },
+    Restart(RestartArgs),
 }
-
-const CHANGE_HELP: &str = "\
-This needs reconfigEnabled=true on the servers, and --auth with the super user or with an
-identity that may write /zookeeper/config. A new server must already run, with the current
-members and itself in its zoo.cfg.
-
-A step is applied only if the members have not changed since the plan, if their trees are equal,
-and if a majority of the voters before and after it is caught up and voting. Otherwise the exit
-code is 5, or 1.
-
-Examples:
-  zk member add --cell nyc --auth digest:super.txt 4      give the observer 4 a vote
-  zk member replace --cell nyc --auth digest:super.txt 1 '4=zk4:2888:3888;2181'";
 
 /// The ensemble that a subcommand is about.
 #[derive(Debug, clap::Args)]
@@ -173,9 +119,12 @@ pub(crate) struct GateArgs {
     probe: ProbeArgs,
 }
 
-/// The options of the subcommands that show a plan.
+/// The arguments of `zk member restart`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct PlanArgs {
+pub(crate) struct RestartArgs {
+    /// Restart only these members: ids, addresses, or hosts
+    #[arg(long, value_name = "MEMBER", value_delimiter = ',')]
+    only: Vec<String>,
     /// Apply the plan without asking
     #[arg(short, long)]
     yes: bool,
@@ -184,6 +133,9 @@ pub(crate) struct PlanArgs {
     dry_run: bool,
     #[command(flatten)]
     gate: GateArgs,
+    /// The command that restarts one member
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
 }
 
 impl EnsembleArgs {
@@ -219,7 +171,7 @@ impl GateArgs {
     }
 }
 
-impl PlanArgs {
+impl RestartArgs {
     /// Returns whether the plan is to be applied.
     async fn confirm(&self, context: &mut Context) -> Result<bool, Stop> {
         context.out.flush()?;
@@ -294,30 +246,8 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
                 if was_reserved { "is no longer reserved" } else { "was not reserved" }
             ))?)
         }
-        MemberCommand::Restart { only, plan, command } => {
-            restart(
-                context.named("member restart"),
-                &only,
-                &plan,
-                &command,
-                wait.unwrap_or(DEFAULT_WAIT),
-            )
-            .await
-        }
-        MemberCommand::Add { new, plan } => {
-            change(context.named("member add"), ChangeRequest::Add(&new), &plan).await
-        }
-        MemberCommand::Remove { member, keep_as_observer, plan } => {
-            let request = if keep_as_observer {
-                ChangeRequest::Demote(&member)
-            } else {
-                ChangeRequest::Remove(&member)
-            };
-            change(context.named("member remove"), request, &plan).await
-        }
-        MemberCommand::Replace { member, new, plan } => {
-            let request = ChangeRequest::Replace { old: &member, new: &new };
-            change(context.named("member replace"), request, &plan).await
+        MemberCommand::Restart(args) => {
+            restart(context.named("member restart"), &args, wait.unwrap_or(DEFAULT_WAIT)).await
         }
     }
 }
@@ -334,21 +264,15 @@ fn print_step(context: &mut Context, event: &str, permit: &Permit, text: &str) -
     context.out.flush()
 }
 
-async fn restart(
-    context: &mut Context,
-    only: &[String],
-    args: &PlanArgs,
-    command: &[OsString],
-    wait: Duration,
-) -> Result<(), Halt> {
+async fn restart(context: &mut Context, args: &RestartArgs, wait: Duration) -> Result<(), Halt> {
     let (target, options) = args.gate.open(context)?;
-    let mut restart = RollingRestart::plan(&target, only, &options).await?;
+    let mut restart = RollingRestart::plan(&target, &args.only, &options).await?;
     context
         .out
         .item(|| Item::default().with("event", "plan").with("members", restart.remaining()))?;
     for member in restart.remaining() {
         let role = member.role.map(|role| format!(", {role}")).unwrap_or_default();
-        let words = words_for(command, member);
+        let words = words_for(&args.command, member);
         let words: Vec<_> = words.iter().map(|word| shell_quoted(word.to_string_lossy())).collect();
         context.out.line(format!("plan: restart {member}{role}: {}", words.join(" ")))?;
     }
@@ -367,7 +291,7 @@ async fn restart(
         progress.reserved = Some(permit.id);
         print_new_notes(&permit, &mut noted);
         print_step(context, "restarting", &permit, "is being restarted")?;
-        let child = match spawn(command, &permit.member) {
+        let child = match spawn(&args.command, &permit.member) {
             Ok(child) => child,
             Err(why) => {
                 release(&target, &permit.id.to_string(), &options).await?;
@@ -407,18 +331,14 @@ impl Drop for RestartProgress {
 }
 
 fn print_new_notes(permit: &Permit, noted: &mut Vec<String>) {
-    for note in unchecked_lines(&permit.unchecked).into_iter().chain(permit.notes.clone()) {
+    let groups = by_reason(&permit.unchecked).into_iter();
+    let unchecked = groups.map(|(checks, reason)| format!("unchecked: {checks}: {reason}"));
+    for note in unchecked.chain(permit.notes.clone()) {
         if !noted.contains(&note) {
             print_message(&note);
             noted.push(note);
         }
     }
-}
-
-/// Returns one line for each reason in `unchecked`.
-fn unchecked_lines(unchecked: &[Unchecked]) -> Vec<String> {
-    let groups = by_reason(unchecked).into_iter();
-    groups.map(|(checks, reason)| format!("unchecked: {checks}: {reason}")).collect()
 }
 
 /// Returns the placeholder, the variable and the value of each thing that a command learns about `member`.
@@ -462,76 +382,4 @@ async fn finish(mut child: Child, wait: Duration) -> Result<(), String> {
             humantime::format_duration(wait)
         )),
     }
-}
-
-async fn change(
-    context: &mut Context,
-    request: ChangeRequest<'_>,
-    args: &PlanArgs,
-) -> Result<(), Halt> {
-    let (target, options) = args.gate.open(context)?;
-    let mut plan = ChangePlan::new(&target, request, &options).await?;
-    let version = format!("{:x}", plan.membership().version);
-    let steps: Vec<_> = plan.steps().iter().map(Change::to_string).collect();
-    context.out.item(|| {
-        Item::default()
-            .with("event", "plan")
-            .with("version", &version)
-            .with("steps", &steps)
-            .with("notes", plan.notes())
-            .with("unchecked", plan.unchecked())
-    })?;
-    for line in steps.iter().chain(plan.notes()) {
-        context.out.line(format!("plan: {line}"))?;
-    }
-    context.out.flush()?;
-    unchecked_lines(plan.unchecked()).iter().for_each(print_message);
-    if !args.confirm(context).await? {
-        return Ok(());
-    }
-    let mut printed = plan.unchecked().len();
-    let mut removed = None;
-    loop {
-        let step = plan.apply_next().await.inspect_err(|_| {
-            if let [Change::Remove(member)] = plan.steps()
-                && matches!(request, ChangeRequest::Replace { .. })
-            {
-                print_message(format!(
-                    "the new server was added; finish with \"zk member remove {}\"",
-                    member.id
-                ));
-            }
-        });
-        let Some(step) = step? else { break };
-        let version = format!("{:x}", plan.membership().version);
-        context.out.item(|| {
-            Item::default()
-                .with("event", "applied")
-                .with("step", step.to_string())
-                .with("version", &version)
-                .with("unchecked", plan.unchecked())
-        })?;
-        let new = plan.unchecked().get(printed..).unwrap_or_default();
-        unchecked_lines(new).iter().for_each(print_message);
-        printed = plan.unchecked().len();
-        context.out.line(format!("done: {step}"))?;
-        context.out.flush()?;
-        if let Change::Remove(member) = step {
-            removed = Some(member.id);
-        }
-    }
-    if let Some(id) = removed {
-        print_message(format!("stop server {id} now: a removed member keeps serving clients"));
-    }
-    let membership = plan.membership();
-    let address = |it: &Member| {
-        let stated = it.client_address().filter(|_| !membership.has_private_port(it));
-        stated.unwrap_or_else(|| it.host.clone())
-    };
-    let addresses: Vec<_> = membership.members.iter().map(address).collect();
-    print_message(format!(
-        "the members are now {}; update connect strings, and the server lines that your deployment writes, because a restart of all members with old files undoes this change",
-        addresses.join(",")
-    ));
-    Ok(())
 }

@@ -77,7 +77,7 @@ pub(super) enum Subcommand {
     Status(status::StatusArgs),
     /// Diagnose cells or a data directory, and suggest fixes
     Doctor(doctor::DoctorArgs),
-    /// Restart, add, remove and replace members safely
+    /// Restart the members of an ensemble, one at a time
     #[command(subcommand)]
     Member(member::MemberCommand),
     /// List the children of nodes
