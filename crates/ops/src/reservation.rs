@@ -1,8 +1,8 @@
-//! Reservations, with which operators exclude each other from stopping or changing members.
+//! Reservations, with which operators exclude each other from stopping members.
 //!
 //! ```text
 //! /zkcells/maintenance          outside any chroot, because all cells of an ensemble share its members
-//!     check-<random>            ephemeral: an operator is checking the members, or changing them
+//!     check-<random>            ephemeral: an operator is checking the members
 //!     stop-<random>             persistent: an operator got approval, and may have stopped the member
 //! ```
 //!
@@ -121,7 +121,7 @@ impl fmt::Display for Reservation {
                 rough(self.age)
             )
         } else {
-            write!(f, "member {member} is being checked or changed by {holder}{process}")
+            write!(f, "member {member} is being checked by {holder}{process}")
         }
     }
 }
@@ -149,15 +149,17 @@ pub(crate) async fn list(conn: &dyn Conn) -> Result<Vec<Reservation>, Error> {
 
 /// Stores `claim` for the session of `conn`, and returns its node. The inner error is the reservation in the way.
 ///
-/// A granted reservation for which `may_join` is true is no obstacle, and stays.
+/// A granted reservation with the same member and holder is no obstacle, and stays.
 pub(crate) async fn begin(
     conn: &dyn Conn,
     top_acl: &[Acl],
     claim: &ReservationData,
-    may_join: &(dyn Fn(&ReservationData) -> bool + Sync),
 ) -> Result<Result<ZkPath, Box<Reservation>>, Error> {
     const ATTEMPTS: usize = 10;
     let directory = ZkPath::new(DIRECTORY)?;
+    let is_own = |it: &Reservation| {
+        it.is_granted && it.claim.is_held_by(claim.member, claim.holder.as_deref())
+    };
     for _ in 0..ATTEMPTS {
         conn.sync("/").await?;
         let Some(stat) = conn.exists(&directory).await? else {
@@ -168,9 +170,7 @@ pub(crate) async fn begin(
                 _ => continue,
             }
         };
-        if let Some(other) =
-            list(conn).await?.into_iter().find(|it| !(it.is_granted && may_join(&it.claim)))
-        {
+        if let Some(other) = list(conn).await?.into_iter().find(|it| !is_own(it)) {
             return Ok(Err(Box::new(other)));
         }
         let path = directory.child(&format!("check-{:032x}", fastrand::u128(..)));
@@ -185,7 +185,7 @@ pub(crate) async fn begin(
 
 /// Turns the node `check` into a reservation that outlives the session. Fails if `check` is gone.
 ///
-/// It replaces the earlier reservations that `begin` has joined.
+/// It replaces the earlier reservations of the same holder.
 pub(crate) async fn grant(
     conn: &dyn Conn,
     check: &ZkPath,
@@ -217,10 +217,7 @@ mod tests {
     use super::*;
 
     async fn try_begin(conn: &dyn Conn, member: u64) -> Option<ZkPath> {
-        begin(conn, &Acl::open(), &ReservationData::new(member, None), &|_| false)
-            .await
-            .unwrap()
-            .ok()
+        begin(conn, &Acl::open(), &ReservationData::new(member, None)).await.unwrap().ok()
     }
 
     #[tokio::test]

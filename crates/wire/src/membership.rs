@@ -1,6 +1,5 @@
 //! The members of an ensemble, in the format of `/zookeeper/config` and of the `server.` lines of `zoo.cfg`.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
@@ -107,7 +106,7 @@ impl Membership {
     /// Whether the client port of `member` is on the loopback interface of its own machine, as with Strimzi.
     ///
     /// That shows when another member, on another host, has the same loopback address.
-    pub fn has_private_port(&self, member: &Member) -> bool {
+    fn has_private_port(&self, member: &Member) -> bool {
         let address = member.client_address().filter(|it| is_loopback(it));
         let has_same =
             |other: &Member| other.host != member.host && other.client_address() == address;
@@ -243,39 +242,37 @@ fn check_host(host: &str) -> Result<String, String> {
     }
 }
 
-impl fmt::Display for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Member { id, host, quorum_port, election_port, .. } = self;
-        let role = if self.is_observer { "observer" } else { "participant" };
-        write!(f, "server.{id}={host}:{quorum_port}:{election_port}:{role}")?;
-        let listener = |host: &Option<String>, port: Option<u16>| match (host, port) {
-            (_, None) => String::new(),
-            (None, Some(port)) => port.to_string(),
-            (Some(host), Some(port)) => format!("{host}:{port}"),
-        };
-        let plain = listener(&self.client_host, self.client_port);
-        let tls = listener(&self.tls_host, self.tls_port);
-        f.write_str(format!(";{plain};{tls}").trim_end_matches(';'))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn lines_are_read_in_all_their_forms() {
-        for (line, normal) in [
-            ("4=a:1:2;3", "server.4=a:1:2:participant;3"),
-            ("server.300=a:1:2:observer", "server.300=a:1:2:observer"),
-            ("server.1=a:1:2:participant;0.0.0.0:3", "server.1=a:1:2:participant;3"),
-            ("server.1=[::1]:1:2;[0:0:0:0:0:0:0:0]:3", "server.1=[::1]:1:2:participant;3"),
-            ("server.1=a:1:2|b:1:2:observer;c:3", "server.1=a:1:2:observer;c:3"),
-            // ZooKeeper 3.10 closes its TLS port if a new line lacks it.
-            ("1=a:1:2;0.0.0.0:3;0.0.0.0:4", "server.1=a:1:2:participant;3;4"),
-            ("1=a:1:2;;c:4", "server.1=a:1:2:participant;;c:4"),
+        let bare = Member {
+            id: 300,
+            host: "a".into(),
+            quorum_port: 1,
+            election_port: 2,
+            is_observer: false,
+            client_host: None,
+            client_port: None,
+            tls_host: None,
+            tls_port: None,
+        };
+        let plain = Member { client_port: Some(3), ..bare.clone() };
+        for (line, expected) in [
+            ("300=a:1:2;3", plain.clone()),
+            ("server.300=a:1:2:observer", Member { is_observer: true, ..bare.clone() }),
+            ("server.300=a:1:2:participant;0.0.0.0:3", plain.clone()),
+            ("300=[::1]:1:2;[0:0:0:0:0:0:0:0]:3", Member { host: "[::1]".into(), ..plain.clone() }),
+            (
+                "300=a:1:2|b:1:2:observer;c:3",
+                Member { is_observer: true, client_host: Some("c".into()), ..plain.clone() },
+            ),
+            ("300=a:1:2;0.0.0.0:3;0.0.0.0:4", Member { tls_port: Some(4), ..plain }),
+            ("300=a:1:2;;c:4", Member { tls_host: Some("c".into()), tls_port: Some(4), ..bare }),
         ] {
-            assert_eq!(line.parse::<Member>().unwrap().to_string(), normal);
+            assert_eq!(line.parse(), Ok(expected), "{line}");
         }
         for line in ["a:1:2", "x=a:1:2", "1=a:1", "1=a:0:2", "1=-a:1:2", "1=a b:1:2", "1=a:1:2;b:"]
         {

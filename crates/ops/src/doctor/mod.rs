@@ -161,7 +161,7 @@ struct Exam<'a> {
 
 impl<'a> Exam<'a> {
     async fn start(target: &Target, options: &'a CheckOptions) -> Self {
-        let mut surveyed = survey(target, None, options).await;
+        let mut surveyed = survey(target, options).await;
         surveyed.add_digests().await;
         if options.wants(Check::BusyClient) || options.wants(Check::ConnectionsNearLimit) {
             let servers: Vec<_> = surveyed.committing().collect();

@@ -72,12 +72,12 @@ impl Permit {
 /// - Before the leader stops, the gate checks the other voters' ports and addresses, and refuses if one of their
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
-/// - Before the leader stops or the members change, only digests from `hash` replace the comparison of trees. For other
+/// - Before the leader stops, only digests from `hash` replace the comparison of trees. For other
 ///   members, those from `mntr` are enough. If `hash` is allowed, trees are compared until each server shows a digest.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
 /// - Through a single forwarded port, the gate works only if that leads to the leader and `mntr` is allowed. Stopping
-///   the leader or changing members then requires skipping `trees-differ`.
+///   the leader then requires skipping `trees-differ`.
 ///
 /// # Examples
 ///
@@ -122,18 +122,17 @@ async fn try_to_reserve(
     name: &str,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
-    let first = Proof::start(target, None, options).await?;
+    let first = Proof::start(target, options).await?;
     let (id, _) = first.find(name)?;
     check_spare(&first, id, options)?;
     let mut claim = ReservationData::new(id, options.holder.clone());
-    let is_own = |other: &ReservationData| other.is_held_by(id, options.holder.as_deref());
-    let (session, check) = exclude_others(&first, target, &claim, &is_own).await?;
+    let (session, check) = exclude_others(&first, target, &claim).await?;
     let granted = async {
         // Only a proof from within the reservation counts: another operator may have finished just before.
-        let proof = Proof::start(target, None, options).await?;
+        let proof = Proof::start(target, options).await?;
         let evidence =
             if proof.may_lead(id) { TreeEvidence::Certain } else { TreeEvidence::NoAlarm };
-        let mut proof = proof.with_trees(evidence, target, None, options).await?;
+        let mut proof = proof.with_trees(evidence, target, options).await?;
         let others = other_voters(&proof, id);
         check_spare(&proof, id, options)?;
         if proof.may_lead(id) {
@@ -157,15 +156,14 @@ pub(super) fn other_voters(proof: &Proof, id: u64) -> Vec<u64> {
 }
 
 /// Opens a session, and stores `claim` in it. Returns the session and its node.
-pub(super) async fn exclude_others(
+async fn exclude_others(
     proof: &Proof,
     target: &Target,
     claim: &ReservationData,
-    may_join: &(dyn Fn(&ReservationData) -> bool + Sync),
 ) -> Result<(ServerSession, ZkPath), MemberError> {
     let session = proof.open(target).await.map_err(|err| MemberError::Unsafe(err.to_string()))?;
     let top_acl = reservation::directory_acl(&target.config);
-    let err = match reservation::begin(&session, &top_acl, claim, may_join).await {
+    let err = match reservation::begin(&session, &top_acl, claim).await {
         Ok(Ok(check)) => return Ok((session, check)),
         Ok(Err(other)) => in_the_way(&other),
         Err(err) => err.into(),
@@ -289,7 +287,7 @@ pub(super) fn check_spare(
     if is_down || proof.membership.voters().all(|it| it.id != id) {
         return Ok(());
     }
-    proof.check_others(Some(id))?;
+    proof.check_others(id)?;
     if !problems.is_empty() && !options.allows_degraded {
         let problems = problems.join("; ");
         return Err(MemberError::Unsafe(format!(
@@ -353,7 +351,7 @@ async fn try_to_readmit(
     seen: &mut Seen,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
-    let surveyed = Proof::survey(target, None, options).await?;
+    let surveyed = Proof::survey(target, options).await?;
     let refusing =
         surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
     seen.refusing.extend(refusing.filter_map(|it| it.address));
@@ -385,7 +383,7 @@ async fn try_to_readmit(
     let readmitted = async {
         let reservations = granted_for(&session, id).await?;
         let gap = check_restart(&proof, id, &reservations, seen)?;
-        let mut proof = proof.with_trees(TreeEvidence::NoAlarm, target, None, options).await?;
+        let mut proof = proof.with_trees(TreeEvidence::NoAlarm, target, options).await?;
         proof.checks.require(&[Check::NotRestarted], &options.checks);
         proof.checks.record(Check::NotRestarted, gap);
         proof.hold(&[id], target, options).await?;
@@ -441,10 +439,7 @@ fn check_restart(
     Ok(gap)
 }
 
-pub(super) async fn granted_for(
-    conn: &dyn Conn,
-    id: u64,
-) -> Result<Vec<Reservation>, zkcells::Error> {
+async fn granted_for(conn: &dyn Conn, id: u64) -> Result<Vec<Reservation>, zkcells::Error> {
     conn.sync("/").await?;
     let mut all = reservation::list(conn).await?;
     all.retain(|it| it.is_granted && it.claim.member == id);
@@ -470,9 +465,9 @@ pub async fn release(
     // An id needs no healthy ensemble, and may belong to a former member.
     let id = match member.parse() {
         Ok(id) => id,
-        Err(_) => Proof::start(target, None, options).await?.find(member)?.0,
+        Err(_) => Proof::start(target, options).await?.find(member)?.0,
     };
-    if survey(target, None, &options.checks).await.survey.servers.iter().any(|it| it.is_gateway()) {
+    if survey(target, &options.checks).await.survey.servers.iter().any(|it| it.is_gateway()) {
         return Err(MemberError::Invalid(
             "a gateway hides the reservations; use the addresses of the servers".into(),
         ));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::sleep;
 use zkcells::conn::servers::ServerSession;
-use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Hosts};
+use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind};
 use zkcells_wire::membership::Membership;
 
 use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS};
@@ -66,7 +66,7 @@ pub enum MemberError {
     /// The member has not rejoined in time. The text has the last reason.
     #[error("{0}")]
     NotReady(String),
-    /// The request cannot succeed as it is, or its outcome is unknown. The text explains what to do.
+    /// The request cannot succeed as it is. The text explains what to do.
     #[error("{0}")]
     Invalid(String),
     /// A request to a server has failed.
@@ -110,7 +110,7 @@ impl Default for GateOptions {
 pub(super) enum TreeEvidence {
     /// It is enough that no member reports a wrong digest, although it may have none.
     NoAlarm,
-    /// Each member has shown a digest, or its nodes. A tree is about to be dropped, or to be copied to the others.
+    /// Each member has shown a digest, or its nodes. The next leader's tree may be copied to the others.
     Certain,
 }
 
@@ -140,21 +140,19 @@ impl Proof {
     /// Surveys the members. The result is complete only after [`hold`](Self::hold).
     pub(super) async fn start(
         target: &Target,
-        newcomer: Option<(u64, Hosts)>,
         options: &GateOptions,
     ) -> Result<Proof, MemberError> {
-        Proof::of(Self::survey(target, newcomer, options).await?, options)
+        Proof::of(Self::survey(target, options).await?, options)
     }
 
     pub(super) async fn survey(
         target: &Target,
-        newcomer: Option<(u64, Hosts)>,
         options: &GateOptions,
     ) -> Result<Surveyed, MemberError> {
         if target.hosts().is_none() {
             return Err(MemberError::Invalid("a cell in memory has no members".into()));
         }
-        let mut surveyed = survey(target, newcomer, &options.checks).await;
+        let mut surveyed = survey(target, &options.checks).await;
         surveyed.add_digests().await;
         Ok(surveyed)
     }
@@ -238,7 +236,6 @@ impl Proof {
         self,
         evidence: TreeEvidence,
         target: &Target,
-        newcomer: Option<(u64, Hosts)>,
         options: &GateOptions,
     ) -> Result<Proof, MemberError> {
         if !options.checks.wants(Check::TreesDiffer) {
@@ -266,7 +263,7 @@ impl Proof {
         let mut pace = Pace::new(&options.checks, &count);
         let trees = self.surveyed.compare_trees(target, &options.checks, &mut pace).await;
         // That may have taken minutes.
-        let mut surveyed = Self::survey(target, newcomer, options).await?;
+        let mut surveyed = Self::survey(target, options).await?;
         surveyed.survey.trees = Some(trees);
         let proof = Proof::of(surveyed, options)?;
         proof.require_all_voters(evidence)?;
@@ -369,7 +366,7 @@ impl Proof {
     }
 
     /// Whether `id` is a voter that may be healthy or down, because this machine could not ask it.
-    pub(super) fn is_unchecked_voter(&self, id: u64) -> bool {
+    fn is_unchecked_voter(&self, id: u64) -> bool {
         let voter = self.report.member(id).filter(|it| it.role == Some(Role::Voter));
         voter.is_some_and(|it| match it.state {
             MemberState::Unchecked => true,
@@ -390,7 +387,7 @@ impl Proof {
             })
     }
 
-    /// Whether an election may follow if the member `id` stops, or loses its vote.
+    /// Whether an election may follow if the member `id` stops.
     ///
     /// If the leader is unknown, even a voter that refuses this machine's connections may be the one.
     pub(super) fn may_lead(&self, id: u64) -> bool {
@@ -402,17 +399,17 @@ impl Proof {
     /// Fails if a member other than `leaving` keeps looking for a leader, or has a wrong tree.
     ///
     /// No majority makes up for such a tree: its member can win the next election, and copy it to the others.
-    pub(super) fn check_others(&self, leaving: Option<u64>) -> Result<(), MemberError> {
+    pub(super) fn check_others(&self, leaving: u64) -> Result<(), MemberError> {
         self.check_findings(&[Check::FrequentElections, Check::TreesDiffer], leaving)
     }
 
     /// Fails if a member other than `leaving` has a wrong tree.
     pub(super) fn check_trees(&self, leaving: u64) -> Result<(), MemberError> {
-        self.check_findings(&[Check::TreesDiffer], Some(leaving))
+        self.check_findings(&[Check::TreesDiffer], leaving)
     }
 
-    fn check_findings(&self, checks: &[Check], leaving: Option<u64>) -> Result<(), MemberError> {
-        let is_obstacle = |it: &&Finding| checks.contains(&it.check) && it.member != leaving;
+    fn check_findings(&self, checks: &[Check], leaving: u64) -> Result<(), MemberError> {
+        let is_obstacle = |it: &&Finding| checks.contains(&it.check) && it.member != Some(leaving);
         self.report.findings.iter().find(is_obstacle).map_or(Ok(()), |it| Err(refusal(it)))
     }
 

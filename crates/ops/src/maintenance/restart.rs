@@ -41,7 +41,7 @@ impl<'a> RollingRestart<'a> {
         members: &[String],
         options: &'a GateOptions,
     ) -> Result<Self, MemberError> {
-        let mut proof = Proof::start(target, None, options).await?;
+        let mut proof = Proof::start(target, options).await?;
         let all: Vec<_> = proof.membership.members.iter().map(|it| it.id.to_string()).collect();
         let mut remaining = Vec::new();
         for name in if members.is_empty() { &all } else { members } {
@@ -69,7 +69,7 @@ impl<'a> RollingRestart<'a> {
         }
         // What would refuse the leader's stop should do so before the first restart.
         if let Some(last) = remaining.last().and_then(|it| it.id).filter(|id| proof.may_lead(*id)) {
-            proof = proof.with_trees(TreeEvidence::Certain, target, None, options).await?;
+            proof = proof.with_trees(TreeEvidence::Certain, target, options).await?;
             proof.check_trees(last)?;
             // A restart is the cure for a closed port or an old certificate, so those count only at the leader's turn.
             let mut early = options.clone();

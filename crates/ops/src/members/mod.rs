@@ -86,7 +86,7 @@ async fn report_of(target: &Target, options: &CheckOptions) -> Report {
     if target.hosts().is_none() {
         return in_memory();
     }
-    let mut surveyed = survey::survey(target, None, options).await;
+    let mut surveyed = survey::survey(target, options).await;
     surveyed.add_digests().await;
     let mut checks = ALSO_IN_STATUS.to_vec();
     checks.extend(Check::ALL.iter().filter(|check| check.decides_verdict()));

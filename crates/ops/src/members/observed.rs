@@ -76,8 +76,6 @@ pub(crate) enum Source {
     Membership,
     /// It is a member's host with the port of the connect string.
     Guess,
-    /// It is about to be added.
-    Newcomer,
     /// A load balancer has led one session to this server. Four-letter words go to any server there.
     Balancer,
 }

@@ -90,14 +90,10 @@ struct Surveyor<'a> {
     session_options: SessionOptions,
 }
 
-/// Surveys the servers of `target`, and `newcomer`, an id and an address that no configuration has yet.
-pub(crate) async fn survey(
-    target: &Target,
-    newcomer: Option<(u64, Hosts)>,
-    options: &CheckOptions,
-) -> Surveyed {
+/// Surveys the servers of `target`.
+pub(crate) async fn survey(target: &Target, options: &CheckOptions) -> Surveyed {
     let surveyor = Surveyor::new(target, options, Reach::AllMembers);
-    let mut all = surveyor.try_all(newcomer.clone()).await;
+    let mut all = surveyor.try_all().await;
     // A load balancer may have chosen the one member that does not serve.
     for _ in 1..SAMPLES_PER_MEMBER {
         let [only] = &all[..] else { break };
@@ -106,7 +102,7 @@ pub(crate) async fn survey(
         {
             break;
         }
-        all = surveyor.try_all(newcomer.clone()).await;
+        all = surveyor.try_all().await;
     }
     // If the reply to `srvr` and the timeout came from different members, they would pass for one unhealthy server.
     let is_alone = all.iter().all(|it| it.session.is_none());
@@ -117,7 +113,7 @@ pub(crate) async fn survey(
         && !has_entered(&all)
         && all.iter().any(|it| may_be_balancer(&it.observed) && has_timed_out(&it.observed))
     {
-        all = surveyor.try_again_at_once(all, newcomer).await;
+        all = surveyor.try_again_at_once(all).await;
     }
     let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
     let mut survey = Survey { hidden_leader, ..surveyor.record(&all) };
@@ -144,7 +140,7 @@ fn has_timed_out(server: &Observed) -> bool {
 /// Tries only the servers in the connect string of `target`, and does not compare them.
 pub(crate) async fn survey_listed(target: &Target, options: &CheckOptions) -> Survey {
     let surveyor = Surveyor::new(target, options, Reach::Listed);
-    let mut all = surveyor.try_all(None).await;
+    let mut all = surveyor.try_all().await;
     surveyor.close(&mut all).await;
     surveyor.record(&all)
 }
@@ -175,12 +171,8 @@ impl<'a> Surveyor<'a> {
     /// Repeats the survey `failed` of one address, behind which a load balancer may have chosen a frozen member.
     ///
     /// The attempts run concurrently, because each can cost a timeout.
-    async fn try_again_at_once(
-        &self,
-        failed: Vec<Tried>,
-        newcomer: Option<(u64, Hosts)>,
-    ) -> Vec<Tried> {
-        let attempts = (0..SAMPLES_PER_MEMBER).map(|_| self.try_all(newcomer.clone()));
+    async fn try_again_at_once(&self, failed: Vec<Tried>) -> Vec<Tried> {
+        let attempts = (0..SAMPLES_PER_MEMBER).map(|_| self.try_all());
         let mut attempts = join_all(attempts).await;
         attempts.insert(0, failed);
         let has_session = |all: &Vec<Tried>| all.iter().any(|it| it.session.is_some());
@@ -191,19 +183,14 @@ impl<'a> Surveyor<'a> {
         chosen
     }
 
-    async fn try_all(&self, newcomer: Option<(u64, Hosts)>) -> Vec<Tried> {
+    async fn try_all(&self) -> Vec<Tried> {
         let Some(hosts) = self.target.hosts() else { return Vec::new() };
         let mut steps: FuturesUnordered<BoxFuture<'_, Discovery>> = FuturesUnordered::new();
         // One lookup for each host, so that a slow name does not hide the others.
         let each = hosts.hosts().iter().filter_map(|host| host.parse().ok());
         let listed =
             each.map(|hosts| Lead { hosts, source: Source::ConnectString, expected_id: None });
-        let newcomer = newcomer.map(|(id, hosts)| Lead {
-            hosts,
-            source: Source::Newcomer,
-            expected_id: Some(id),
-        });
-        steps.extend(listed.chain(newcomer).map(|lead| self.resolve(lead).boxed()));
+        steps.extend(listed.map(|lead| self.resolve(lead).boxed()));
 
         let mut known: Vec<(Lead, String, Option<SocketAddr>)> = Vec::new();
         let mut followed = HashSet::new();

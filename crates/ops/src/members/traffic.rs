@@ -94,7 +94,7 @@ impl TrafficMeter {
     /// If the future is dropped, its sessions expire.
     pub async fn start(target: &Target, options: &CheckOptions) -> Result<TrafficMeter, String> {
         target.hosts().ok_or("a cell in memory has no servers")?;
-        let surveyed = survey(target, None, options).await;
+        let surveyed = survey(target, options).await;
         let mut meter = TrafficMeter { servers: Vec::new(), unchecked: Vec::new() };
         for row in &Roster::of(&surveyed.survey).rows {
             let prober = row.seen.and_then(|(index, _)| surveyed.probers.get(index)?.clone());
