@@ -68,25 +68,22 @@ def a_dead_voter_does_not_excuse_a_broken_port_forward():
 
 
 @test
-def a_leader_that_was_standalone_is_not_foreign_behind_a_load_balancer():
-    alone = Ensemble(ids=(1,)).start()
-    zk(alone.address, "create", "/kept")
-    alone.servers[0].kill()
-    ensemble = Ensemble(settings=ALL_WORDS)
-    first, second, third = ensemble.servers
-    shutil.copytree(alone.servers[0].data / "version-2", first.data / "version-2")
-    hide_names(ensemble)
-    first.start()
-    second.start()
-    assert ensemble.leader() is first
-    third.start()
-    ensemble.until_all_serve()
-    report = doctor(f"127.0.0.1:{SlowLink(first.port, second.port, third.port).port}")
-    assert found(report) == [], report
+def members_behind_a_load_balancer_or_one_port_forward_are_unknown():
+    ensemble = hide_names(Ensemble(settings=ALL_WORDS)).start()
+    balancer = SlowLink(*(server.port for server in ensemble.servers))
+    follower = ensemble.followers()[0]
+    advice = "list the address of each member"
+    # The load balancer chooses at random, so one run proves little.
+    for address in [f"127.0.0.1:{balancer.port}"] * 10 + [ensemble.leader().address, follower.address]:
+        report = doctor(address)
+        assert (report["verdict"], found(report)) == ("unknown", []) and advice in report["summary"], report
+        assert "node-near-limit" not in unchecked(report), report
+        assert advice in zk(address, "member", "can-stop", follower.id, "--skip", "trees-differ", code=5)
+        assert advice in zk(address, "top", "--once", code=1)
 
 
 @test
-def a_load_balancer_is_not_taken_for_its_frozen_member():
+def a_load_balancer_with_a_frozen_member_is_neither_healthy_nor_a_second_leader():
     ensemble = Ensemble(settings=ALL_WORDS).start()
     address = f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"
     frozen = ensemble.followers()[0]
@@ -94,7 +91,8 @@ def a_load_balancer_is_not_taken_for_its_frozen_member():
     for _ in range(8):
         report = doctor(address)
         assert "two-leaders" not in str(report["findings"]), report
-        assert address not in [member.get("address") for member in report["members"]], report
+        assert ["member-frozen", frozen.id] in found(report) or "list the address of each" in str(report), report
+        assert report["verdict"] != "healthy", report
 
 
 @test

@@ -3,50 +3,8 @@
 To add one, write a function that changes a stopped ensemble and returns the options of `zk`, and add a row.
 """
 
-from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, SlowLink, free_port, key_stores, until
+from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port, key_stores
 from support import SYNC_LIMIT, client, doctor, found, hide_names, main, restarter, test, tls_options, unchecked, zk
-
-
-def load_balancer(ensemble):
-    hide_names(ensemble).start()
-    return [f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"]
-
-
-def load_balancer_with_a_dead_member(ensemble):
-    (address,) = load_balancer(ensemble)
-    stopped = ensemble.followers()[0]
-    stopped.kill()
-    # The load balancer chooses at random, so one run proves little.
-    for _ in range(5):
-        assert found(doctor(address)) == [["member-down", stopped.id]]
-    zk(address, "member", "can-stop", stopped.id, SYNC_LIMIT)
-    stopped.start()
-    zk(address, "member", "wait", stopped.id, SYNC_LIMIT)
-    return [address]
-
-
-def load_balancer_with_a_frozen_member(ensemble):
-    (address,) = load_balancer(ensemble)
-    frozen = ensemble.followers()[0]
-    frozen.freeze()
-    until("the leader drops it", lambda: "zk_synced_followers\t1" in ensemble.leader().ask("mntr"))
-    for _ in range(3):
-        report = doctor(address)
-        assert found(report) == [["member-down", frozen.id]], report
-    zk(address, "member", "can-stop", ensemble.leader().id, SYNC_LIMIT, code=5)
-    zk(address, "member", "can-stop", frozen.id, SYNC_LIMIT)
-    frozen.thaw()
-    zk(address, "member", "wait", frozen.id, SYNC_LIMIT)
-    return [address]
-
-
-def port_forward_to_the_leader(ensemble):
-    hide_names(ensemble).start()
-    follower = ensemble.followers()[0]
-    assert "or else the leader's" in zk(follower.address, "member", "can-stop", follower.id, code=5)
-    leader = ensemble.leader()
-    assert "--skip trees-differ" in zk(leader.address, "member", "can-stop", leader.id, code=5)
-    return [leader.address, "--skip", "trees-differ"]
 
 
 def three_port_forwards(ensemble):
@@ -107,23 +65,19 @@ def strimzi(ensemble):
     return [ensemble.servers[0].address, *tls_options()]
 
 
-# The set-up, the settings of its servers, the verdict, and which of `WATCHED` stay unchecked.
+# The set-up, the settings of its servers, and which of `WATCHED` stay unchecked.
 WATCHED = {"member-down", "disk-stalled", "trees-differ"}
 DEPLOYMENTS = [
-    (load_balancer, {}, "healthy", {"disk-stalled", "trees-differ"}),
-    (load_balancer_with_a_dead_member, ALL_WORDS, "healthy", {"disk-stalled", "trees-differ"}),
-    (load_balancer_with_a_frozen_member, ALL_WORDS, "healthy", {"disk-stalled", "trees-differ"}),
-    (port_forward_to_the_leader, ALL_WORDS, "unknown", {"member-down", "disk-stalled"}),
-    (three_port_forwards, ALL_WORDS, "healthy", set()),
-    (prometheus_provider, ALL_WORDS, "healthy", set()),
-    (digests_off_on_one_member, ALL_WORDS, "healthy", {"trees-differ"}),
-    (only_tls, ALL_WORDS, "healthy", set()),
-    (admin_server_with_https, {}, "healthy", set()),
-    (strimzi, {**RECONFIG, **ALL_WORDS}, "healthy", set()),
+    (three_port_forwards, ALL_WORDS, set()),
+    (prometheus_provider, ALL_WORDS, set()),
+    (digests_off_on_one_member, ALL_WORDS, {"trees-differ"}),
+    (only_tls, ALL_WORDS, set()),
+    (admin_server_with_https, {}, set()),
+    (strimzi, {**RECONFIG, **ALL_WORDS}, set()),
 ]
 
 
-def check(set_up, settings, verdict, gaps):
+def check(set_up, settings, gaps):
     ensemble = Ensemble(settings=settings)
     address, *options = set_up(ensemble)
     # Servers list a digest after every 128th transaction, and each check commits a few.
@@ -131,7 +85,7 @@ def check(set_up, settings, verdict, gaps):
         report = doctor(address, *options)
         if "no digest yet" not in str(report["unchecked"]):
             break
-    assert (report["verdict"], found(report), unchecked(report) & WATCHED) == (verdict, [], gaps), report
+    assert (report["verdict"], found(report), unchecked(report) & WATCHED) == ("healthy", [], gaps), report
     restart, restarted = restarter(ensemble)
     output = zk(address, "--timeout", "90s", "member", "restart", "--yes", SYNC_LIMIT, *options, "--", *restart, "{host}")
     assert sorted(restarted) == [1, 2, 3] and "next-election" in output, output

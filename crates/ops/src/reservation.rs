@@ -71,8 +71,6 @@ pub(crate) struct Run {
     pub(crate) loads: Option<u64>,
     /// How many milliseconds that took in all, and for the snapshot. Two processes seldom have the same numbers.
     pub(crate) load_times: [Option<u64>; 2],
-    /// How often the leader has synced a member. It shows a rejoin of a member that cannot be reached.
-    pub(crate) leader_syncs: Option<u64>,
 }
 
 impl ReservationData {

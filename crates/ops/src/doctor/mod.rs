@@ -296,8 +296,10 @@ impl<'a> Exam<'a> {
             let row = usable.min_by_key(|row| {
                 (row.status.state != MemberState::Ok, row.status.role == Some(Role::Leader))
             });
-            let (index, _) = row.and_then(|row| row.seen).ok_or(NO_SERVER)?;
-            self.surveyed.connect(index, target, self.options).await
+            let index = row.and_then(|row| row.seen).map(|(index, _)| index);
+            // A load balancer has no row, but nodes can be read through it.
+            let index = index.or(self.surveyed.survey.reference()).ok_or(NO_SERVER)?;
+            self.surveyed.connect(index, target, self.options)
         } else {
             target.connect(self.options.read_timeout)
         };

@@ -76,8 +76,7 @@ impl Permit {
 ///   members, those from `mntr` are enough. If `hash` is allowed, trees are compared until each server shows a digest.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
-/// - Through a single forwarded port, the gate works only if that leads to the leader and `mntr` is allowed. Stopping
-///   the leader then requires skipping `trees-differ`.
+/// - Each other voter must be reachable at an address that leads to it alone, so a load balancer is not enough.
 ///
 /// # Examples
 ///
@@ -192,7 +191,6 @@ fn run_of(proof: &Proof, id: u64) -> Run {
         elections: metric("looking_count"),
         loads: metric("cnt_dbinittime"),
         load_times: [metric("sum_dbinittime"), metric("sum_startup_snap_load_time")],
-        leader_syncs: proof.leader_syncs(),
     }
 }
 
@@ -215,15 +213,8 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
     if before.was_down {
         return Restart::Yes;
     }
-    let Some(session) = now.session else {
-        let is_same = before.leader_syncs == now.leader_syncs;
-        return if is_same {
-            Restart::Unclear("the leader has synced no member since")
-        } else {
-            Restart::Rejoined
-        };
-    };
-    let is_same_term = before.session.is_some_and(|other| other.abs_diff(session) < SAME_TERM);
+    let sessions = before.session.zip(now.session);
+    let is_same_term = sessions.is_some_and(|(earlier, later)| earlier.abs_diff(later) < SAME_TERM);
     // A process loads its tree once, unless it must drop transactions.
     let has_new_load = before.loads.is_some() && now.loads == Some(1);
     if has_new_load && (before.loads, before.load_times) != (now.loads, now.load_times) {

@@ -3,8 +3,6 @@
 //! A member is *healthy* if the configuration has it, a transaction commits through its own session, and it writes its
 //! log. `mntr` shows the last. Without `mntr`, its connection must outlast `syncLimit`, after which the leader drops a
 //! follower that has acknowledged nothing. That does not test the leader's own disk.
-//!
-//! A voter that this machine cannot reach counts if the leader has all its followers, before and after `syncLimit`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,9 +18,9 @@ use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS};
 use crate::members::judge::{NO_MEMBERSHIP, OUTNUMBERED, address_conflict};
 use crate::members::observed::{Observed, has_opened, parse};
 use crate::members::pace::Pace;
-use crate::members::roster::{Roster, voting_followers};
-use crate::members::survey::{Surveyed, srvr_of, survey};
-use crate::members::words::{FLUSHES, Numbers, Prober, WordReply};
+use crate::members::roster::Roster;
+use crate::members::survey::{Surveyed, survey};
+use crate::members::words::{FLUSHES, Prober, WordReply};
 use crate::model::text::{exact, grouped, listed};
 use crate::model::{
     Check, CheckOptions, Checklist, Finding, MemberState, MemberStatus, Report, Role, Severity,
@@ -119,15 +117,13 @@ pub(super) struct Proof {
     surveyed: Surveyed,
     pub(super) report: Report,
     pub(super) membership: Membership,
-    /// `None` if it cannot be reached, or only through a load balancer.
+    /// `None` if it cannot be reached.
     pub(super) leader: Option<u64>,
     pub(super) epoch: i64,
     /// The index in the survey of the leader, or else of another server that commits.
     reference: usize,
     /// The index in the survey of each server that commits.
     indexes: BTreeMap<u64, usize>,
-    /// Whether the leader counts all voters as its followers.
-    has_all_followers: bool,
     /// Whether the leader has lost at least as many followers as there are voters that seem unhealthy.
     confirms_down: bool,
     /// Why a server is not healthy, although its state does not show that.
@@ -188,6 +184,9 @@ impl Proof {
         }
         let roster = Roster::of(&surveyed.survey);
         let invalid = |why: &str| Err(MemberError::Invalid(why.into()));
+        if let Some(problem) = roster.balancer_problem() {
+            return Err(MemberError::Unsafe(problem));
+        }
         let reference = surveyed.survey.reference().and_then(|index| {
             let server = surveyed.survey.servers.get(index).filter(|it| !it.is_gateway())?;
             Some((index, server.latest()))
@@ -217,7 +216,6 @@ impl Proof {
         let indexes = committing.filter_map(|row| Some((row.status.id?, row.seen?.0))).collect();
         let suspects = roster.voters().filter(|row| row.status.state != MemberState::Ok);
         Ok(Proof {
-            has_all_followers: leader.is_some() && roster.lost_followers() == Some(0),
             confirms_down: roster.lost_followers() >= Some(suspects.count()),
             report,
             membership,
@@ -337,32 +335,22 @@ impl Proof {
         let Some(status) = self.report.member(id) else {
             return Some(format!("server {id} could not be queried"));
         };
-        let is_direct = self.observed(id).is_some_and(|it| !it.is_behind_balancer());
         let is_reference = self.indexes.get(&id) == Some(&self.reference);
         match status.state {
-            _ if self.is_vouched_for(id) => self.problems.get(&id).cloned(),
-            MemberState::Unchecked if status.address.is_none() => Some(format!(
-                "{} (list its address, or else the leader's, with mntr allowed)",
-                status.with_problem()
-            )),
-            MemberState::Ok if is_direct && status.role == Some(Role::Voter) => {
+            MemberState::Unchecked if status.address.is_none() => {
+                Some(format!("{} (list its address)", status.with_problem()))
+            }
+            MemberState::Ok if status.role == Some(Role::Voter) => {
                 Some(format!("{status} neither leads nor follows"))
             }
             MemberState::Ok
-                if is_direct
-                    && !is_reference
-                    && self.observed(id).is_some_and(|it| it.resumption.is_none()) =>
+                if !is_reference && self.observed(id).is_some_and(|it| it.resumption.is_none()) =>
             {
                 Some(format!("the leader could not confirm that {status} is in its ensemble"))
             }
             MemberState::Ok => self.problems.get(&id).cloned(),
             _ => Some(status.with_problem()),
         }
-    }
-
-    /// Whether only the leader's count of its followers shows that the voter `id` works.
-    fn is_vouched_for(&self, id: u64) -> bool {
-        self.has_all_followers && self.is_unchecked_voter(id)
     }
 
     /// Whether `id` is a voter that may be healthy or down, because this machine could not ask it.
@@ -566,13 +554,7 @@ impl Proof {
         let holds: Vec<_> = ids.iter().map(|id| self.hold_one(*id, time, target)).collect();
         let problems: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
         self.problems.extend(problems);
-        let reference = self
-            .surveyed
-            .survey
-            .servers
-            .get(self.reference)
-            .ok_or(Error::from(ErrorKind::NotSent))?;
-        let reply = srvr_of(self.reference_prober()?, reference).await;
+        let reply = self.reference_prober()?.srvr().await;
         let now = parse(&reply);
         let has_resigned = self.leader.is_some() && now.mode != Some("leader");
         if has_resigned || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {
@@ -581,31 +563,10 @@ impl Proof {
         Ok(())
     }
 
-    /// Checks that the leader has all its followers after `time`, and has not synced one again meanwhile.
-    async fn hold_by_leader(&self, time: Duration) -> Result<(), String> {
-        sleep(time).await;
-        let leader = self.reference_prober().map_err(|err| err.to_string())?;
-        let metrics = leader.metrics().await.unwrap_or_default();
-        let followers = self.membership.voters().count() as u64 - 1;
-        let is_steady = syncs_in(&metrics) == self.leader_syncs();
-        if voting_followers(&metrics) == Some(followers) && is_steady {
-            return Ok(());
-        }
-        Err(format!(
-            "it cannot be reached, and the leader has lost a follower within {}",
-            exact(time)
-        ))
-    }
-
-    /// Returns how often the leader has synced a member.
-    pub(super) fn leader_syncs(&self) -> Option<u64> {
-        syncs_in(&self.observed(self.leader?)?.metrics.as_ref()?.1)
-    }
-
     /// Commits through the server `id` before and after `time`, on one connection. Returns why that has failed.
     async fn hold_one(&self, id: u64, time: Duration, target: &Target) -> Option<(u64, String)> {
         let holding = async {
-            let Some(index) = self.indexes.get(&id) else { return self.hold_by_leader(time).await };
+            let index = self.indexes.get(&id).ok_or("it commits no transaction")?;
             let session = self.open_at(*index, target).await.map_err(|err| err.to_string())?;
             let held = async {
                 if !has_opened(id, session.id()) {
@@ -627,10 +588,6 @@ impl Proof {
         };
         holding.await.err().map(|why: String| (id, format!("member {id}: {why}")))
     }
-}
-
-fn syncs_in(metrics: &Numbers) -> Option<u64> {
-    metrics.get("diff_count")?.checked_add(*metrics.get("snap_count")?)
 }
 
 /// Returns the refusal for `finding`, which the operator can skip.

@@ -8,9 +8,6 @@ use crate::model::{Check, MemberState};
 /// The reason for all checks that a refused word prevents. They share it, so that they share one line.
 pub(crate) const WORD_REFUSED: &str = "set 4lw.commands.whitelist=srvr,mntr,conf,cons,hash,dump,wchc on the servers, or pass --admin-port";
 
-pub(crate) const BEHIND_BALANCER: &str =
-    "a load balancer sends four-letter words to any member; list the address of each";
-
 /// Why `Check::NextElection` is never made.
 pub(crate) const NO_VIEW_OF_PEERS: &str = "no client can see whether the voters reach each other, accept each other's \
     quorum certificates, and catch up within initLimit";
@@ -18,22 +15,6 @@ pub(crate) const NO_VIEW_OF_PEERS: &str = "no client can see whether the voters 
 /// Why `Check::DiskFull` and its siblings are not made for running servers.
 pub(crate) const NEEDS_FILES: &str =
     "servers do not show it; run zk doctor --offline zoo.cfg on each";
-
-/// The checks that need four-letter words from the server itself.
-const NEED_WORDS: [Check; 12] = [
-    Check::NotOneEnsemble,
-    Check::TwoLeaders,
-    Check::DiskStalled,
-    Check::MemberLagging,
-    Check::MixedVersions,
-    Check::FrequentElections,
-    Check::SettingsDiffer,
-    Check::CertificateExpires,
-    Check::BusyClient,
-    Check::ConnectionsNearLimit,
-    Check::LocalSessions,
-    Check::UnsafeSetting,
-];
 
 impl Survey {
     /// Returns why `check` cannot be made for `row`. A server that is known to be out of order has its own finding.
@@ -52,14 +33,6 @@ impl Survey {
         };
         match check {
             Check::NotOneEnsemble if server.resumption.is_some() => None,
-            Check::CertificateExpires
-                if self.servers.iter().all(|it| it.certificate_expiry.is_none()) =>
-            {
-                None
-            }
-            _ if server.is_behind_balancer() && NEED_WORDS.contains(&check) => {
-                Some(BEHIND_BALANCER.into())
-            }
             Check::NotOneEnsemble if self.reference() != Some(index) => {
                 Some("a session could not be resumed on another server".into())
             }
@@ -96,8 +69,7 @@ impl Survey {
                 .clone()
                 .or((!is_compared).then(|| format!("{} was not compared", row.status)));
         }
-        let others =
-            self.servers.iter().filter(|it| it.session().is_some() && !it.has_several_servers);
+        let others = self.servers.iter().filter(|it| it.session().is_some());
         if others.count() < 2 {
             return None;
         }

@@ -128,7 +128,8 @@ impl Judge<'_> {
         let rows = &self.roster.rows;
         let unchecked =
             rows.iter().filter(|row| row.status.state == MemberState::Unchecked).count();
-        let is_hidden = !self.roster.balancers.is_empty() || rows.iter().any(Row::rejects_client);
+        let is_hidden =
+            self.roster.balancer_problem().is_some() || rows.iter().any(Row::rejects_client);
         !self.commits() && !is_hidden && unchecked * 2 <= rows.len() && !rows.is_empty()
     }
 
@@ -163,11 +164,8 @@ impl Judge<'_> {
                     .into(),
             );
         }
-        if let Some(server) = roster.balancers.first().filter(|_| !self.commits()) {
-            return Some(format!(
-                "{} leads to several servers; list each server's own address",
-                server.host
-            ));
+        if let Some(problem) = roster.balancer_problem() {
+            return Some(problem);
         }
         if roster.is_outnumbered() {
             return Some(OUTNUMBERED.into());
@@ -192,9 +190,9 @@ impl Judge<'_> {
         if roster.membership.is_none() && self.commits() && !is_standalone {
             return Some(NO_MEMBERSHIP.into());
         }
-        let is_leader_known =
-            roster.leader().is_some() || roster.rows.iter().any(Row::is_behind_balancer);
-        (!is_leader_known)
+        roster
+            .leader()
+            .is_none()
             .then(|| "none of the queried servers reports that it is the leader".into())
     }
 
@@ -233,6 +231,8 @@ impl Judge<'_> {
             |row: &&Row<'_>| row.observed().is_some_and(|it| it.first().mode == Some("follower"));
         if rows.iter().all(|row| row.status.state == MemberState::Down) {
             finding.with_advice("check the address and the network, and start the servers")
+        } else if rows.len() == 1 {
+            finding.with_advice("check that server and the network; a port for TLS needs --tls; if the ensemble has other members, list the address of each, because they may have a quorum")
         } else if rows.iter().all(|row| row.status.state == MemberState::Frozen) {
             finding.with_advice("check the network and the machines; a port for TLS needs --tls")
         } else if rows.iter().filter(follows).count() * 2 > rows.len() {
@@ -695,15 +695,17 @@ impl Judge<'_> {
             None if healthy < voters => Verdict::Degraded,
             None => Verdict::Healthy,
         };
-        self.report.summary = match picture {
-            Some(why) if !is_counted && self.roster.lost_followers() == Some(0) => {
-                format!("the leader has all its followers, but {why}")
-            }
-            picture => picture.unwrap_or(summary),
-        };
+        self.report.summary = picture.unwrap_or(summary);
         // "Degraded" and "failing" say that the ensemble works.
         if self.commits() || self.lacks_quorum() {
             self.apply_findings();
+        }
+        // Behind one address, it is chance whether a member's problem shows.
+        if self.report.verdict == Verdict::Degraded
+            && let Some(why) = self.roster.balancer_problem()
+        {
+            self.report.verdict = Verdict::Unknown;
+            self.report.summary = why;
         }
     }
 

@@ -61,8 +61,8 @@ pub(crate) fn max_concurrent_surveys() -> usize {
 ///   lost it.
 /// - Without `hash`, a different tree goes unnoticed on a member with `digest.enabled=false`.
 /// - `mntr` is understood with both the default and the Prometheus metrics provider.
-/// - Through a load balancer, a frozen member can, rarely, cause a false report of a second leader. Through a single
-///   forwarded port, the verdict is `Unknown`.
+/// - Through a load balancer or a single forwarded port, the verdict is `Unknown`, unless the addresses in the server
+///   lines are reachable, too. It can be `Down` if the load balancer chooses a member that does not serve.
 /// - 128 ensembles are checked concurrently, or `ulimit -Hn` / 16 if that is more. A call takes longer only if more
 ///   ensembles than that do not respond.
 ///

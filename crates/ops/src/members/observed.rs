@@ -28,8 +28,6 @@ pub struct Survey {
     pub(crate) time: u64,
     /// When the certificate of this client expires, in seconds since 1970.
     pub(crate) client_certificate_expiry: Option<u64>,
-    /// The metrics of the leader, if it was reached only through a load balancer.
-    pub(crate) hidden_leader: Option<Numbers>,
     /// The ports of the voters by id, if they were tried.
     #[serde(default)]
     pub(crate) peer_ports: BTreeMap<u64, PeerPorts>,
@@ -76,8 +74,6 @@ pub(crate) enum Source {
     Membership,
     /// It is a member's host with the port of the connect string.
     Guess,
-    /// A load balancer has led one session to this server. Four-letter words go to any server there.
-    Balancer,
 }
 
 /// The outcome of a new session, and of one transaction in it.
@@ -126,9 +122,6 @@ pub(crate) struct Observed {
     pub(crate) admin_problem: Option<String>,
     /// When its certificate expires, in seconds since 1970.
     pub(crate) certificate_expiry: Option<u64>,
-    /// Whether sessions at this address have reached several servers.
-    #[serde(default)]
-    pub(crate) has_several_servers: bool,
     pub(crate) properties: Option<BTreeMap<String, String>>,
     /// The metrics before the write test, and when the log was written or the time was up.
     pub(crate) metrics: Option<(Numbers, Numbers)>,
@@ -147,7 +140,7 @@ impl Survey {
     /// Of two ensembles, the one with more committing servers counts. So a member that has lost its data, and leads an
     /// ensemble of its own, does not make the others look foreign.
     pub(crate) fn reference(&self) -> Option<usize> {
-        let commits = |it: &&Observed| it.session().is_some() && !it.has_several_servers;
+        let commits = |it: &&Observed| it.session().is_some();
         let committing = || self.servers.iter().filter(commits);
         let voters = |server: &Observed| {
             Some(server.membership()?.voters().map(|it| it.id).collect::<Vec<_>>())
@@ -182,6 +175,17 @@ impl Survey {
     pub(crate) fn membership(&self) -> Option<Membership> {
         self.authority()?.membership()
     }
+
+    /// Whether `server` is at the only host of the connect string, and no server line leads to that address.
+    ///
+    /// Each of its replies may then come from another member. A port forward looks the same.
+    pub(crate) fn may_be_balancer(&self, server: &Observed) -> bool {
+        let mut listed = self.servers.iter().filter(|it| it.source == Source::ConnectString);
+        let names_hosts = |all: Membership| all.members.iter().any(|it| !it.has_wildcard_host());
+        server.expected_id.is_none()
+            && listed.all(|it| it.host == server.host)
+            && self.membership().is_some_and(names_hosts)
+    }
 }
 
 impl Observed {
@@ -200,7 +204,6 @@ impl Observed {
             settings: None,
             admin_problem: None,
             certificate_expiry: None,
-            has_several_servers: false,
             properties: None,
             metrics: None,
             lag: None,
@@ -213,32 +216,12 @@ impl Observed {
 
     /// Returns the first reply to `srvr`, which does not count the session of this check.
     pub(crate) fn first(&self) -> SrvrReply<'_> {
-        self.own_part(&self.srvr)
+        parse(&self.srvr)
     }
 
     pub(crate) fn latest(&self) -> SrvrReply<'_> {
         let later = self.later_srvr.as_ref().filter(|it| parse(it).mode.is_some());
-        self.own_part(later.unwrap_or(&self.srvr))
-    }
-
-    /// Parses `reply`. Behind a load balancer it is from any member, so only its zxid is of use, for the epoch.
-    fn own_part<'a>(&self, reply: &'a WordReply) -> SrvrReply<'a> {
-        let all = parse(reply);
-        if !self.is_behind_balancer() {
-            return all;
-        }
-        let mut common = SrvrReply::default();
-        common.zxid = all.zxid;
-        common
-    }
-
-    pub(crate) fn is_behind_balancer(&self) -> bool {
-        self.source == Source::Balancer
-    }
-
-    /// Whether it has committed a transaction, and four-letter words at its address reach it alone.
-    pub(crate) fn commits_directly(&self) -> bool {
-        self.session().is_some() && !self.is_behind_balancer() && !self.has_several_servers
+        parse(later.unwrap_or(&self.srvr))
     }
 
     /// Whether it computes digests of its tree; `None` if it has not shown one. Without them, it lists zeros.

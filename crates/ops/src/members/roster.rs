@@ -11,8 +11,8 @@ use crate::model::{MemberState, MemberStatus, Role};
 pub(crate) struct Roster<'a> {
     pub(crate) membership: Option<Membership>,
     pub(crate) rows: Vec<Row<'a>>,
-    /// Addresses that lead to several servers, such as load balancers.
-    pub(crate) balancers: Vec<&'a Observed>,
+    /// An address that may lead to several servers, unless each member was also tried at its own.
+    balancer: Option<&'a Observed>,
     /// How many voters follow the leader, by its own count.
     pub(crate) synced_followers: Option<u64>,
 }
@@ -39,10 +39,6 @@ impl<'a> Row<'a> {
         matches!(self.status.role, Some(Role::Leader | Role::Follower | Role::Voter))
     }
 
-    pub(crate) fn is_behind_balancer(&self) -> bool {
-        self.observed().is_some_and(Observed::is_behind_balancer)
-    }
-
     pub(crate) fn rejects_client(&self) -> bool {
         self.observed().is_some_and(|it| matches!(it.write, Some(WriteTest::Rejected(_))))
     }
@@ -58,15 +54,20 @@ impl<'a> Roster<'a> {
     pub(crate) fn of(survey: &'a Survey) -> Self {
         let membership = survey.membership();
         let mut roster =
-            Roster { membership, rows: Vec::new(), balancers: Vec::new(), synced_followers: None };
+            Roster { membership, rows: Vec::new(), balancer: None, synced_followers: None };
         for (index, server) in survey.servers.iter().enumerate() {
-            if is_balancer(server) {
-                roster.balancers.push(server);
+            if has_mixed_replies(server, survey) {
+                roster.balancer = Some(server);
             } else if !is_unused_family(server, survey) && !roster.is_false_lead(server, survey) {
                 roster.add(index, server, survey);
             }
         }
         roster.add_missing_members(survey);
+        if roster.knows_all_members() {
+            roster.balancer = None;
+        }
+        let unconfirmed = roster.committing().find(|(_, it)| survey.may_be_balancer(it));
+        roster.balancer = roster.balancer.or(unconfirmed.map(|(_, it)| it));
         // The order matters: a role needs the final id of its row, and the corrections below need the roles.
         for row in &mut roster.rows {
             row.status.role = role_of(row, roster.membership.as_ref());
@@ -74,8 +75,7 @@ impl<'a> Roster<'a> {
         }
         roster.find_silent_leader();
         let metrics = roster.leader().and_then(Row::observed).and_then(|it| it.metrics.as_ref());
-        let metrics = metrics.map(|(_, later)| later).or(survey.hidden_leader.as_ref());
-        roster.synced_followers = metrics.and_then(voting_followers);
+        roster.synced_followers = metrics.and_then(|(_, later)| voting_followers(later));
         roster.reconcile();
         let is_outside =
             |row: &Row<'_>| row.status.id.is_none() || row.status.role == Some(Role::NonMember);
@@ -247,6 +247,14 @@ impl<'a> Roster<'a> {
         }
     }
 
+    /// Returns what to do if it is unknown which members are behind an address.
+    pub(crate) fn balancer_problem(&self) -> Option<String> {
+        let host = &self.balancer?.host;
+        Some(format!(
+            "{host} may be a load balancer or a port forward; list the address of each member"
+        ))
+    }
+
     /// Returns how many voters do not follow the leader, by its own count.
     pub(crate) fn lost_followers(&self) -> Option<usize> {
         let synced = usize::try_from(self.synced_followers?).ok()?;
@@ -324,7 +332,7 @@ fn is_standalone(row: &Row<'_>) -> bool {
 }
 
 /// Returns how many voters follow the leader that has these `metrics`.
-pub(crate) fn voting_followers(metrics: &Numbers) -> Option<u64> {
+fn voting_followers(metrics: &Numbers) -> Option<u64> {
     metrics.get("synced_followers")?.checked_sub(*metrics.get("synced_non_voting_followers")?)
 }
 
@@ -355,15 +363,22 @@ fn real_host(row: &Row<'_>, membership: Option<&Membership>) -> Option<String> {
     let is_forwarded = |it: &Observed| {
         it.expected_id.is_none() && it.address.is_some_and(|address| address.ip().is_loopback())
     };
-    let is_indirect = row.observed().is_none_or(|it| it.is_behind_balancer() || is_forwarded(it));
-    is_indirect.then(|| member.host.clone())
+    row.observed().is_none_or(is_forwarded).then(|| member.host.clone())
 }
 
-/// Whether sessions have reached several servers, or `conf` and the session came from different ones.
-fn is_balancer(server: &Observed) -> bool {
-    let stated = server.setting("serverId").filter(|_| server.membership().is_some());
-    server.has_several_servers
-        || stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session))
+/// Whether the four-letter words and the write test at `server` cannot be attributed to one member.
+fn has_mixed_replies(server: &Observed, survey: &Survey) -> bool {
+    match server.write {
+        Some(WriteTest::Committed { session, .. }) => {
+            let stated = server.setting("serverId").filter(|_| server.membership().is_some());
+            stated.is_some_and(|id| !has_opened(id, session))
+        }
+        // The leader's words and a frozen member's timeout would pass for a second leader.
+        Some(WriteTest::Failed(_) | WriteTest::TimedOut) => {
+            survey.may_be_balancer(server) && survey.reference().is_some()
+        }
+        Some(WriteTest::Rejected(_)) | None => false,
+    }
 }
 
 /// Whether this is the IPv6 address of a host that serves on IPv4, or the reverse.
@@ -418,7 +433,7 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
         problem,
         version: latest.version.map(printable),
         certificate_expiry: server.certificate_expiry,
-        zxid: latest.zxid.filter(|_| !server.is_behind_balancer()).map(|zxid| format!("{zxid:#x}")),
+        zxid: latest.zxid.map(|zxid| format!("{zxid:#x}")),
         lag: server.lag.filter(|_| state != MemberState::Foreign),
         nodes: latest.nodes,
         // The reply to `srvr` counts the connection that has asked for it.
@@ -452,19 +467,6 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
         (_, None) => (MemberState::NotServing, "it is starting, or is not part of a quorum".into()),
         _ if server.resumption == Some(Resumption::Unknown) => {
             (MemberState::Foreign, "the other servers do not know its sessions".into())
-        }
-        _ if server.is_behind_balancer() && server.config.as_deref() == Some("") => {
-            // A leader that has started from the data of a standalone server lists none either.
-            let members = survey.membership().unwrap_or_default().members;
-            let has_id = |session| members.iter().any(|it| has_opened(it.id, session));
-            // The sessions of every standalone server look like member 1's, so that id proves nothing either way.
-            let may_be_member = server.session().is_some_and(has_id);
-            let state = if may_be_member { MemberState::Unchecked } else { MemberState::Foreign };
-            (
-                state,
-                "it is behind the load balancer and lists no members, so it may be standalone"
-                    .into(),
-            )
         }
         (_, Some(WriteTest::Rejected(why))) => (MemberState::Unchecked, why.clone()),
         _ if server.first().mode == Some("read-only") => {

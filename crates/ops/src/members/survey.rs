@@ -2,12 +2,10 @@
 //!
 //! 1. Each address is asked for `srvr`, opens a session, reads the configuration, and commits a transaction that
 //!    changes nothing. Members that a configuration names are tried as soon as it is read.
-//! 2. If some members have no usable address, more sessions show whether the connect string is a load balancer.
-//! 3. The leader reports its zxid, and each other server must reach it.
-//! 4. The leader resumes the session of each other server. A leader of another ensemble does not know it.
+//! 2. The leader reports its zxid, and each other server must reach it.
+//! 3. The leader resumes the session of each other server. A leader of another ensemble does not know it.
 //!
-//! The addresses are tried concurrently, so any number of frozen servers costs one timeout. A single address
-//! that times out costs two, because it may be a load balancer.
+//! The addresses are tried concurrently, so any number of frozen servers costs one timeout.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -16,17 +14,15 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
-use futures::stream::{self, FuturesUnordered, StreamExt as _};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::conn::plumbing::wall_clock;
 use zkcells::conn::servers::{ProbedServer, ServerSession, Servers};
-use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, ScopedConn, SessionOptions, ZkPath,
-};
-use zkcells_wire::membership::{CONFIG_NODE, Member, is_loopback};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions, ZkPath};
+use zkcells_wire::membership::{CONFIG_NODE, is_loopback};
 
-use super::observed::{Observed, Resumption, Source, Survey, WriteTest, opener_of, parse};
-use super::words::{FLUSHES, Numbers, Prober, WordReply};
+use super::observed::{Observed, Resumption, Source, Survey, WriteTest, parse};
+use super::words::{FLUSHES, Prober, WordReply};
 use crate::model::{CheckOptions, Lag, Target};
 use crate::reservation;
 
@@ -40,11 +36,6 @@ const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_millis(100);
 /// How often a server may hang up on a new session before it counts as not serving.
 const MAX_HANDSHAKES: usize = 10;
-/// How many sessions are opened through a load balancer for each member, at most. With three members that are chosen
-/// at random, one in 5,000 surveys misses one.
-const SAMPLES_PER_MEMBER: usize = 8;
-/// How long one of those sessions may take before the next is opened beside it.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// A path whose parent never exists.
 const MISSING: &str = "/zookeeper/config/missing/probe";
 
@@ -94,29 +85,7 @@ struct Surveyor<'a> {
 pub(crate) async fn survey(target: &Target, options: &CheckOptions) -> Surveyed {
     let surveyor = Surveyor::new(target, options, Reach::AllMembers);
     let mut all = surveyor.try_all().await;
-    // A load balancer may have chosen the one member that does not serve.
-    for _ in 1..SAMPLES_PER_MEMBER {
-        let [only] = &all[..] else { break };
-        if !only.observed.first().is_not_serving
-            && (only.observed.srvr != WordReply::HungUp || only.session.is_some())
-        {
-            break;
-        }
-        all = surveyor.try_all().await;
-    }
-    // If the reply to `srvr` and the timeout came from different members, they would pass for one unhealthy server.
-    let is_alone = all.iter().all(|it| it.session.is_none());
-    let may_be_balancer = |it: &Observed| {
-        it.source == Source::ConnectString && (is_alone || it.expected_id.is_none())
-    };
-    if target.hosts().is_some_and(|it| it.hosts().len() == 1)
-        && !has_entered(&all)
-        && all.iter().any(|it| may_be_balancer(&it.observed) && has_timed_out(&it.observed))
-    {
-        all = surveyor.try_again_at_once(all).await;
-    }
-    let hidden_leader = surveyor.look_behind_balancer(&mut all).await;
-    let mut survey = Survey { hidden_leader, ..surveyor.record(&all) };
+    let mut survey = surveyor.record(&all);
     if let Some(session) = survey.reference().and_then(|index| all.get(index)?.session.as_ref()) {
         let listed = timeout(options.probe_timeout, reservation::list(session)).await;
         survey.reservations = listed.ok().and_then(Result::ok);
@@ -126,15 +95,6 @@ pub(crate) async fn survey(target: &Target, options: &CheckOptions) -> Surveyed 
     }
     surveyor.close(&mut all).await;
     Surveyed { survey, probers: all.into_iter().map(|tried| tried.prober).collect() }
-}
-
-/// Whether an address of the connect string has a session.
-fn has_entered(all: &[Tried]) -> bool {
-    all.iter().any(|it| it.observed.source == Source::ConnectString && it.session.is_some())
-}
-
-fn has_timed_out(server: &Observed) -> bool {
-    server.srvr == WordReply::Silent || server.write == Some(WriteTest::TimedOut)
 }
 
 /// Tries only the servers in the connect string of `target`, and does not compare them.
@@ -166,21 +126,6 @@ impl<'a> Surveyor<'a> {
         let closing = join_all(sessions.iter().map(|it| it.close()));
         // A session that cannot be closed expires.
         let _ = timeout(self.options.probe_timeout, closing).await;
-    }
-
-    /// Repeats the survey `failed` of one address, behind which a load balancer may have chosen a frozen member.
-    ///
-    /// The attempts run concurrently, because each can cost a timeout.
-    async fn try_again_at_once(&self, failed: Vec<Tried>) -> Vec<Tried> {
-        let attempts = (0..SAMPLES_PER_MEMBER).map(|_| self.try_all());
-        let mut attempts = join_all(attempts).await;
-        attempts.insert(0, failed);
-        let has_session = |all: &Vec<Tried>| all.iter().any(|it| it.session.is_some());
-        let best = attempts.iter().position(|all| has_entered(all));
-        let best = best.or_else(|| attempts.iter().position(has_session));
-        let chosen = attempts.swap_remove(best.unwrap_or(0));
-        self.close(&mut attempts.into_iter().flatten().collect::<Vec<_>>()).await;
-        chosen
     }
 
     async fn try_all(&self) -> Vec<Tried> {
@@ -335,109 +280,6 @@ impl<'a> Surveyor<'a> {
         prober.find_admin(admin_ports, &https, self.target.transport()).await
     }
 
-    /// Adds the members that only a load balancer leads to. Returns the leader's metrics if some are still missing.
-    async fn look_behind_balancer(&self, all: &mut Vec<Tried>) -> Option<Numbers> {
-        let members = self.record(all).membership()?.members;
-        let has_address = |member: &Member| {
-            let is_own = |it: &&Tried| it.observed.expected_id == Some(member.id);
-            all.iter().filter(is_own).any(|it| {
-                it.observed.session().is_some()
-                    || it.observed.source == Source::Membership
-                        && matches!(it.observed.srvr, WordReply::Refused(_) | WordReply::Silent)
-            })
-        };
-        // A single member may be one that has lost its data, beside the real ensemble.
-        if self.target.hosts()?.hosts().len() > 1
-            || (members.len() > 1 && members.iter().all(has_address))
-        {
-            return None;
-        }
-        let entrance = all.iter().find(|it| {
-            let Observed { source, expected_id, .. } = it.observed;
-            source == Source::ConnectString && expected_id.is_none() && it.session.is_some()
-        })?;
-        let prober = entrance.prober.clone()?;
-        let mut found = self.sample(&entrance.observed, &prober, members.len().max(2)).await;
-        if found.len() < 2 {
-            self.close(&mut found).await;
-            return None;
-        }
-        // The name of a load balancer may have several addresses.
-        for tried in all.iter_mut().filter(|it| it.observed.source == Source::ConnectString) {
-            tried.observed.has_several_servers = true;
-        }
-        let missing = members.len().saturating_sub(found.len());
-        all.extend(found);
-        if missing == 0 {
-            return None;
-        }
-        // The missing member may refuse a request, or be frozen. Concurrent requests keep it from hiding the leader.
-        let requests = (0..SAMPLES_PER_MEMBER * members.len()).map(|_| prober.metrics());
-        let mut replies =
-            stream::iter(requests.collect::<Vec<_>>()).buffer_unordered(SAMPLES_PER_MEMBER);
-        while let Some(reply) = replies.next().await {
-            if reply.as_ref().is_some_and(|metrics| metrics.contains_key("synced_followers")) {
-                return reply;
-            }
-        }
-        None
-    }
-
-    /// Opens sessions at the address `entrance`, until each member has one. There are at least `members`.
-    async fn sample(
-        &self,
-        entrance: &Observed,
-        prober: &Arc<Prober>,
-        mut members: usize,
-    ) -> Vec<Tried> {
-        let deadline = Instant::now() + 2 * self.options.probe_timeout;
-        let mut found: Vec<Tried> = Vec::new();
-        let mut pending = FuturesUnordered::new();
-        let mut started = 0;
-        let mut was_slow_or_failed = false;
-        while found.len() < members {
-            // If all attempts reach the same server at once, the address is probably a port forward, so fewer are enough.
-            let is_one_server = found.len() < 2 && !was_slow_or_failed;
-            let limit = SAMPLES_PER_MEMBER * if is_one_server { 1 } else { members };
-            let may_start = started < limit && Instant::now() < deadline;
-            if may_start {
-                started += 1;
-                pending.push(self.sample_one(entrance, prober));
-            }
-            // An attempt that has reached a frozen member must not use up the time of the others.
-            let tried = tokio::select! {
-                Some(tried) = pending.next() => tried,
-                () = sleep(SAMPLE_INTERVAL), if may_start => None,
-                else => break,
-            };
-            let Some(mut tried) = tried else {
-                was_slow_or_failed = true;
-                continue;
-            };
-            members = members.max(tried.observed.membership().map_or(0, |it| it.members.len()));
-            let opener = |it: &Tried| it.observed.session().map(opener_of);
-            if found.iter().any(|other| opener(other) == opener(&tried)) {
-                self.close(std::slice::from_mut(&mut tried)).await;
-            } else {
-                found.push(tried);
-            }
-        }
-        let surplus: Vec<_> = pending.collect().await;
-        self.close(&mut surplus.into_iter().flatten().collect::<Vec<_>>()).await;
-        found
-    }
-
-    /// Opens one session at the address `entrance`. A server that fails does not report which one it is.
-    async fn sample_one(&self, entrance: &Observed, prober: &Arc<Prober>) -> Option<Tried> {
-        let mut observed =
-            Observed::new(entrance.host.clone(), Source::Balancer, entrance.srvr.clone());
-        observed.address = entrance.address;
-        let mut session = None;
-        let writing = self.write(&prober.server, &mut session, &mut observed.config);
-        observed.write = Some(timeout(self.options.probe_timeout, writing).await.ok()?.ok()?);
-        Some(Tried { observed, prober: Some(prober.clone()), session })
-    }
-
     async fn write(
         &self,
         server: &ProbedServer,
@@ -460,14 +302,7 @@ impl<'a> Surveyor<'a> {
         if observed.is_gateway() {
             return;
         }
-        let srvr = srvr_of(reference, observed).await;
-        if observed.is_behind_balancer() {
-            // Only the epoch can be learned through a load balancer.
-            if let Some(observed) = survey.servers.get_mut(index) {
-                observed.later_srvr = Some(srvr);
-            }
-            return;
-        }
+        let srvr = reference.srvr().await;
         let goal = parse(&srvr).zxid.filter(|_| parse(&srvr).mode == Some("leader"));
         let mut comparisons = Vec::new();
         for (position, (tried, observed)) in all.iter().zip(&mut survey.servers).enumerate() {
@@ -485,10 +320,11 @@ impl<'a> Surveyor<'a> {
         }
         join_all(comparisons).await;
 
-        let counts = survey.servers.iter().filter(|it| it.commits_directly());
+        let counts = survey.servers.iter().filter(|it| it.session().is_some());
         let counts: HashSet<_> = counts.map(|it| it.latest().nodes).collect();
         if counts.len() > 1 {
-            let pairs = all.iter().zip(&mut survey.servers).filter(|(_, it)| it.commits_directly());
+            let pairs =
+                all.iter().zip(&mut survey.servers).filter(|(_, it)| it.session().is_some());
             let pairs =
                 pairs.filter_map(|(tried, observed)| Some((tried.prober.as_ref()?, observed)));
             let counts: Vec<_> =
@@ -509,7 +345,7 @@ impl<'a> Surveyor<'a> {
         let start = Instant::now();
         let mut looks = Looks::during(wait);
         let mut first = None;
-        while !observed.is_behind_balancer() && looks.next().await {
+        while looks.next().await {
             let reply = prober.srvr().await;
             let zxid = parse(&reply).zxid;
             observed.later_srvr = Some(reply);
@@ -542,18 +378,6 @@ async fn open_session(
         }
     }
     ServerSession::open(server, options).await
-}
-
-/// Asks `server` for `srvr`. A load balancer may choose a member that is down, so it gets several tries.
-pub(crate) async fn srvr_of(prober: &Prober, server: &Observed) -> WordReply {
-    let mut reply = prober.srvr().await;
-    for _ in 1..SAMPLES_PER_MEMBER {
-        if !server.is_behind_balancer() || parse(&reply).zxid.is_some() {
-            break;
-        }
-        reply = prober.srvr().await;
-    }
-    reply
 }
 
 /// Resumes `session` on `reference`, and closes it there. `None` if that shows nothing.
@@ -618,12 +442,12 @@ impl Looks {
 }
 
 impl Surveyed {
-    /// Returns the servers that have committed a transaction, and can be asked with four-letter words.
+    /// Returns the servers that have committed a transaction.
     pub(crate) fn committing(&mut self) -> impl Iterator<Item = (&Prober, &mut Observed)> {
         let pairs = self.probers.iter().zip(&mut self.survey.servers);
         pairs
             .filter_map(|(prober, observed)| Some((prober.as_deref()?, observed)))
-            .filter(|(_, it)| it.commits_directly())
+            .filter(|(_, it)| it.session().is_some())
     }
 
     /// Asks for the recent digests of each tree.
@@ -640,42 +464,21 @@ impl Surveyed {
         self.probers.get(index)?.as_deref()
     }
 
-    /// Opens a session on the server `index`. Through a load balancer, it tries until that server is chosen.
+    /// Opens a session on the server `index`.
     pub(crate) async fn open(
         &self,
         index: usize,
         options: &SessionOptions,
     ) -> Result<ServerSession, Error> {
-        let server = self.survey.servers.get(index).ok_or(ErrorKind::NotSent)?;
         let prober = self.prober(index).ok_or(ErrorKind::NotSent)?;
-        let failed = |kind| Error::new("connect", prober.server.host(), kind);
-        let mut timeouts = 0;
-        for _ in 0..SAMPLES_PER_MEMBER * self.survey.servers.len() {
-            let opening = timeout(prober.probe_timeout, open_session(&prober.server, options));
-            let opened = opening.await.unwrap_or_else(|_| Err(failed(ErrorKind::Timeout)));
-            match opened {
-                opened if !server.is_behind_balancer() => return opened,
-                Ok(session) if server.session().map(opener_of) == Some(opener_of(session.id())) => {
-                    return Ok(session);
-                }
-                // A session that cannot be closed expires.
-                Ok(session) => drop(session.close().await),
-                // The load balancer may have chosen a frozen member.
-                Err(err) if err.kind() == ErrorKind::Timeout => {
-                    timeouts += 1;
-                    if timeouts == SAMPLES_PER_MEMBER {
-                        return Err(err);
-                    }
-                }
-                Err(_) => {}
-            }
-        }
-        Err(failed(ErrorKind::NotSent)
-            .with_detail("the load balancer no longer leads to that member"))
+        let opening = timeout(prober.probe_timeout, open_session(&prober.server, options));
+        opening
+            .await
+            .map_err(|_| Error::new("connect", prober.server.host(), ErrorKind::Timeout))?
     }
 
     /// Connects to the whole tree of the server `index` alone. Also returns the root of the cell in it.
-    pub(crate) async fn connect(
+    pub(crate) fn connect(
         &self,
         index: usize,
         target: &Target,
@@ -689,12 +492,6 @@ impl Surveyed {
             let name = server.host.rsplit_once(':').map(|(name, _)| name.trim_matches(['[', ']']));
             tls.server_name = tls.server_name.take().or(name.map(String::from));
         }
-        if !server.is_behind_balancer() {
-            return target.connect(options.read_timeout);
-        }
-        let root = target.hosts().ok_or(ErrorKind::NotSent)?.on_servers(target.config.mount().to());
-        // A connection that reconnects would reach any member.
-        let session = self.open(index, &target.config.session_options(None)).await?;
-        Ok((Arc::new(ScopedConn::new(session).with_timeout(options.read_timeout)), root))
+        target.connect(options.read_timeout)
     }
 }

@@ -75,6 +75,19 @@ fn a_voter_whose_address_refuses_is_not_down_if_it_must_be_the_leader() {
     assert_eq!(report.member(expected_id.unwrap()).unwrap().state, MemberState::Unchecked);
 }
 
+/// Sessions at the three IP addresses of a load balancer can reach three members by chance.
+#[test]
+fn one_name_that_no_server_line_confirms_is_unknown() {
+    let mut survey = recorded("healthy");
+    for server in &mut survey.servers {
+        server.host = "balancer:2181".into();
+        server.expected_id = None;
+    }
+    let report = survey.judge(&CheckOptions::default());
+    assert_eq!(report.verdict, Verdict::Unknown);
+    assert!(report.summary.ends_with("list the address of each member"), "{}", report.summary);
+}
+
 #[test]
 fn hostile_replies_are_not_printed_as_they_are() {
     let mut survey = recorded("healthy");

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::gaps::BEHIND_BALANCER;
+use super::judge::NO_SERVER;
 use super::observed::parse;
 use super::roster::Roster;
 use super::survey::survey;
@@ -96,7 +96,11 @@ impl TrafficMeter {
         target.hosts().ok_or("a cell in memory has no servers")?;
         let surveyed = survey(target, options).await;
         let mut meter = TrafficMeter { servers: Vec::new(), unchecked: Vec::new() };
-        for row in &Roster::of(&surveyed.survey).rows {
+        let roster = Roster::of(&surveyed.survey);
+        if let Some(problem) = roster.balancer_problem() {
+            return Err(problem);
+        }
+        for row in &roster.rows {
             let prober = row.seen.and_then(|(index, _)| surveyed.probers.get(index)?.clone());
             match prober.zip(row.status.address.clone()) {
                 _ if row.status.role == Some(Role::Gateway) => {
@@ -105,7 +109,6 @@ impl TrafficMeter {
                             .into(),
                     );
                 }
-                _ if row.is_behind_balancer() => return Err(BEHIND_BALANCER.into()),
                 // A member that is down now may recover, and one under too much load may not commit in time.
                 Some((prober, address)) => {
                     meter.servers.push(MeteredServer { address, prober, last: None })
@@ -115,7 +118,7 @@ impl TrafficMeter {
         }
         let first = meter.sample().await;
         if meter.servers.iter().all(|server| server.last.is_none()) {
-            return Err(first.unchecked.into_iter().next_back().unwrap_or(BEHIND_BALANCER.into()));
+            return Err(first.unchecked.into_iter().next_back().unwrap_or(NO_SERVER.into()));
         }
         Ok(meter)
     }

@@ -83,8 +83,8 @@ impl Surveyed {
         options: &CheckOptions,
         pace: &mut Pace<'_>,
     ) -> Result<Comparison, Error> {
-        let (one, _) = self.connect(one, target, options).await?;
-        let (other, _) = match self.connect(other, target, options).await {
+        let (one, _) = self.connect(one, target, options)?;
+        let (other, _) = match self.connect(other, target, options) {
             Ok(connected) => connected,
             // A session that cannot be closed expires.
             Err(err) => return one.close().await.and(Err(err)),

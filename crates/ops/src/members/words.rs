@@ -27,7 +27,7 @@ const LIST_BYTES: usize = 64 << 20;
 const CONNECTIONS_BYTES: usize = 12 << 20;
 
 /// The values of `mntr` that checks use.
-const METRICS: [&str; 15] = [
+const METRICS: [&str; 13] = [
     "looking_count",
     "uptime",
     FLUSHES,
@@ -36,8 +36,6 @@ const METRICS: [&str; 15] = [
     "cnt_dbinittime",
     "sum_dbinittime",
     "sum_startup_snap_load_time",
-    "diff_count",
-    "snap_count",
     "digest_mismatches_count",
     "local_sessions",
     "synced_followers",

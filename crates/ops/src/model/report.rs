@@ -124,7 +124,7 @@ pub struct MemberStatus {
     /// When the certificate of its client port expires, in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expiry: Option<u64>,
-    /// The host in its server line, if `address` is a load balancer's, a forwarded port, or unknown.
+    /// The host in its server line, if `address` is missing or a forwarded port.
     #[serde(skip)]
     pub(crate) real_host: Option<String>,
 }
@@ -156,7 +156,7 @@ impl MemberStatus {
 
     /// Returns the host of [`address`](Self::address), without brackets.
     ///
-    /// Behind a load balancer or a forwarded port, it is the host in the member's server line.
+    /// Behind a forwarded port, it is the host in the member's server line.
     pub fn host(&self) -> Option<&str> {
         let of_address = || Some(self.address.as_ref()?.rsplit_once(':')?.0);
         Some(self.real_host.as_deref().or_else(of_address)?.trim_matches(['[', ']']))
