@@ -6,8 +6,8 @@ import socket
 import time
 
 from kazoo.security import make_digest_acl
-from servers import ALL_WORDS, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
-from support import SYNC_LIMIT, Load, background, client, command, doctor, evidence, found, hide_names, main, offline
+from servers import ALL_WORDS, MNTR, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
+from support import Load, background, client, command, doctor, evidence, found, hide_names, main, offline
 from support import reconfig, replace_member, restarter, test, tls_options, unchecked, zk
 
 
@@ -22,24 +22,25 @@ def start_with_last_as_leader(ensemble):
 
 @test
 def no_gate_lets_another_tree_replace_confirmed_writes():
-    ensemble = Ensemble(settings=RECONFIG)
+    # Without digests, only the nodes show the difference.
+    ensemble = Ensemble(settings=ALL_WORDS, properties=["-Dzookeeper.digest.enabled=false"])
     for server in ensemble.servers:
         server.seed({"/owner": {"data": "old" if server.id == 1 else "new"}})
     start_with_last_as_leader(ensemble)
     restart, restarted = restarter(ensemble)
     for words in ["can-stop", 3], ["can-stop", 2], ["restart", "--only", "2,3", "--yes"]:
         more = ["--", *restart] if "restart" in words else []
-        assert "/owner has other data" in zk(ensemble.address, "member", *words, SYNC_LIMIT, *more, code=5)
+        assert "/owner has other data" in zk(ensemble.address, "member", *words, *more, code=5)
     assert not restarted
     # A tree that cannot be read is no proof either.
     client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
     zk(ensemble.address, "set", "/owner", "newer")
-    assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, SYNC_LIMIT, code=5)
+    assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, code=5)
 
 
 @test
 def a_voter_that_cannot_be_reached_is_not_taken_for_dead():
-    ensemble = Ensemble(settings=RECONFIG)
+    ensemble = Ensemble(settings={**RECONFIG, **MNTR})
     hidden, second, leader = ensemble.servers
     # Its line has no client port, so only a connect string can lead to it.
     hidden.settings = {**hidden.settings, "clientPort": hidden.port}
@@ -97,10 +98,10 @@ def a_load_balancer_with_a_frozen_member_is_neither_healthy_nor_a_second_leader(
 
 @test
 def faults_that_only_the_next_leader_or_a_missing_permission_hides_are_not_healthy():
-    ensemble = start_with_last_as_leader(Ensemble(settings=RECONFIG))
+    ensemble = start_with_last_as_leader(Ensemble(settings={**RECONFIG, **MNTR}))
     first, second, leader = ensemble.servers
     with socket.create_server(("127.0.0.1", second.quorum_port)):
-        assert "listens on its quorum port" in zk(ensemble.address, "member", "can-stop", 3, SYNC_LIMIT, code=5)
+        assert "listens on its quorum port" in zk(ensemble.address, "member", "can-stop", 3, code=5)
     first.kill()
     assert doctor(leader.address, "--skip", "member-down")["verdict"] == "degraded"
     admin = client(leader.address)
@@ -250,7 +251,7 @@ def wait_sees_a_restart_after_a_reset_of_the_statistics_and_after_an_election():
         kazoo = client(ensemble.until_all_serve().address)
         for _ in range(100):
             kazoo.set("/", b"")
-        assert "not-restarted" not in zk(ensemble.address, "--timeout", "30s", "member", "wait", member.id)
+        zk(ensemble.address, "--timeout", "30s", "member", "wait", member.id)
 
 
 @test

@@ -4,7 +4,7 @@ To add one, write a function that changes a stopped ensemble and returns the opt
 """
 
 from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port, key_stores
-from support import SYNC_LIMIT, client, doctor, found, hide_names, main, restarter, test, tls_options, unchecked, zk
+from support import client, doctor, found, hide_names, main, restarter, test, tls_options, unchecked, zk
 
 
 def three_port_forwards(ensemble):
@@ -87,7 +87,7 @@ def check(set_up, settings, gaps):
             break
     assert (report["verdict"], found(report), unchecked(report) & WATCHED) == ("healthy", [], gaps), report
     restart, restarted = restarter(ensemble)
-    output = zk(address, "--timeout", "90s", "member", "restart", "--yes", SYNC_LIMIT, *options, "--", *restart, "{host}")
+    output = zk(address, "--timeout", "90s", "member", "restart", "--yes", *options, "--", *restart, "{host}")
     assert sorted(restarted) == [1, 2, 3] and "next-election" in output, output
     assert all(f" {server.host}\n" in output for server in ensemble.servers), output
 

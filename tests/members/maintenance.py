@@ -2,11 +2,10 @@
 
 import json
 import subprocess
-import threading
 import time
 
-from servers import ALL_WORDS, RECONFIG, WORK, Ensemble, free_port
-from support import SYNC_LIMIT, Load, background, client, command, main, replace_member, restarter, test, zk
+from servers import ALL_WORDS, MNTR, RECONFIG, WORK, Ensemble, free_port, until
+from support import Load, background, client, command, main, replace_member, restarter, test, zk
 
 
 def configuration(address, **settings):
@@ -23,15 +22,15 @@ def hold_lock(prefix, path):
 
 @test
 def a_rolling_restart_loses_no_session_and_causes_one_election():
-    for settings in {}, ALL_WORDS:
+    for settings in MNTR, ALL_WORDS:
         ensemble = Ensemble(settings=settings, observers=(4,)).start()
         load = Load(ensemble.address)
         holders = [hold_lock(command(ensemble.address), f"/lock{number}") for number in range(3)]
         leader, epoch = ensemble.leader(), ensemble.epoch()
         restart, restarted = restarter(ensemble)
         assert "--yes" in zk(ensemble.address, "member", "restart", "--", *restart, code=1) and not restarted
-        output = zk(ensemble.address, "member", "restart", "--yes", SYNC_LIMIT, "--", *restart)
-        assert ("unchecked: disk-stalled" in output) == (not settings)
+        output = zk(ensemble.address, "member", "restart", "--yes", "--", *restart)
+        assert "disk-stalled" not in output
         assert sorted(restarted) == [1, 2, 3, 4] and restarted[-1] == leader.id, restarted
         assert ensemble.epoch() == epoch + 1
         load.check()
@@ -90,16 +89,24 @@ def the_gate_refuses_a_second_member():
 
 
 @test
-def a_member_that_fails_while_another_is_being_held_closes_the_gate():
-    ensemble = Ensemble()
-    ensemble.servers[0].settings |= ALL_WORDS
-    ensemble.servers[0].configure([server.line() for server in ensemble.servers])
-    for server in ensemble.servers[1:]:
-        server.start()
-    leader = ensemble.leader()
-    ensemble.servers[0].start()
-    threading.Timer(3, ensemble.until_all_serve().servers[0].kill).start()
-    assert "member 1" in zk(ensemble.address, "member", "can-stop", leader.id, SYNC_LIMIT, code=5)
+def gates_refuse_without_mntr_until_the_first_restart_of_the_guide():
+    ensemble = Ensemble().start()
+    load = Load(ensemble.address)
+    for words in ["can-stop", 1], ["wait", 1], ["restart", "--yes", "--", "false"]:
+        assert "4lw.commands.whitelist" in zk(ensemble.address, "member", *words, code=1)
+    assert "was not reserved" in zk(ensemble.address, "member", "release", ensemble.servers[0].address)
+    for server in ensemble.servers:
+        server.settings["4lw.commands.whitelist"] = "srvr,mntr,conf,cons,hash,dump,wchc"
+    order = [*ensemble.configure().followers(), ensemble.leader()]
+    for server in order:
+        assert "healthy: 3 of 3 voters ok, 1 to spare" in zk(ensemble.address, "doctor", "--compare", code=None)
+        server.restart()
+        until("all members work", lambda: ": healthy: " in zk(ensemble.address, "status", code=None))
+        if server is not order[-1]:
+            assert "4lw.commands.whitelist" in zk(ensemble.address, "member", "can-stop", server.id, code=5)
+    zk(ensemble.address, "--timeout", "90s", "member", "can-stop", order[0].id)
+    load.check()
+    assert load.kazoo.client_id[0] == load.session
 
 
 @test
@@ -118,15 +125,14 @@ def two_operators_are_never_both_approved():
 
 @test
 def a_stalled_disk_closes_the_gate():
-    for settings in {}, ALL_WORDS:
-        ensemble = Ensemble(settings=settings).start()
-        one, other = ensemble.followers()
-        for stalled in [one, ensemble.leader()] if settings else [one]:
-            stalled.stall_disk()
-            assert f"member {stalled.id}" in zk(ensemble.address, "member", "can-stop", other.id, SYNC_LIMIT, code=5)
-            stalled.mend_disk()
-            zk(ensemble.address, "member", "wait", stalled.id, SYNC_LIMIT)
-        zk(ensemble.address, "member", "can-stop", other.id, SYNC_LIMIT, "--strict", code=0 if settings else 1)
+    ensemble = Ensemble(settings=ALL_WORDS).start()
+    one, other = ensemble.followers()
+    for stalled in one, ensemble.leader():
+        stalled.stall_disk()
+        assert f"member {stalled.id}" in zk(ensemble.address, "member", "can-stop", other.id, code=5)
+        stalled.mend_disk()
+        zk(ensemble.address, "member", "wait", stalled.id)
+    zk(ensemble.address, "member", "can-stop", other.id, "--strict")
 
 
 @test

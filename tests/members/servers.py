@@ -25,6 +25,7 @@ CLASS_PATH = os.environ.get("ZKCELLS_CLASS_PATH", DEBIAN)
 SUPERUSER = "replicator:local"
 SUPER_DIGEST = "replicator:E/bFhlGe9VVwRnuqZfisjA3pRAQ="
 ALL_WORDS = {"4lw.commands.whitelist": "*"}
+MNTR = {"4lw.commands.whitelist": "mntr"}
 RECONFIG = {"reconfigEnabled": "true", "standaloneEnabled": "false", "DigestAuthenticationProvider.superDigest": SUPER_DIGEST}
 
 WORK = Path(tempfile.mkdtemp(prefix="zkcells-members-"))

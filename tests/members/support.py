@@ -17,8 +17,6 @@ from kazoo.exceptions import KazooException
 logging.disable(logging.CRITICAL)
 cleanups = []
 tests = []
-# syncLimit plus one, times tickTime.
-SYNC_LIMIT = "--sync-limit=5500ms"
 
 
 def test(function):

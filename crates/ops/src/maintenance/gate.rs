@@ -61,8 +61,8 @@ impl Permit {
 /// Reserves `member`, which is an id, an address or a host, if the ensemble can spare it. Tries for `wait`.
 ///
 /// All other voters must be caught up and voting. The reservation makes the gate refuse everybody else, until
-/// [`wait_for`] or [`release`] clears it. Without `mntr`, that takes as long as `syncLimit`. Without
-/// digests, it compares the trees of all members.
+/// [`wait_for`] or [`release`] clears it. It needs `mntr` or the admin server. Without digests, it compares the trees of
+/// all members.
 ///
 /// # Limits
 ///
@@ -93,7 +93,8 @@ impl Permit {
 /// # Errors
 ///
 /// `Unsafe` if the member cannot be spared. `Invalid` if there is no such member, if the ensemble is standalone or has
-/// weighted votes, or if strict options meet something unchecked. `Failed` if the reservation cannot be stored; after `OutcomeUnknown` it may exist.
+/// weighted votes, if no member shows its metrics, or if strict options meet something unchecked.
+/// `Failed` if the reservation cannot be stored; after `OutcomeUnknown` it may exist.
 ///
 /// # Cancel safety
 ///
@@ -121,7 +122,7 @@ async fn try_to_reserve(
     name: &str,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
-    let first = Proof::start(target, options).await?;
+    let first = Proof::start_with_metrics(target, options).await?;
     let (id, _) = first.find(name)?;
     check_spare(&first, id, options)?;
     let mut claim = ReservationData::new(id, options.holder.clone());
@@ -137,7 +138,7 @@ async fn try_to_reserve(
         if proof.may_lead(id) {
             proof.check_election(id, &others, options).await?;
         }
-        proof.hold(&others, target, options).await?;
+        proof.confirm(&others, target, options).await?;
         check_spare(&proof, id, options)?;
         claim.run = run_of(&proof, id);
         let permit = Permit::new(name, &proof, options)?;
@@ -199,10 +200,8 @@ fn run_of(proof: &Proof, id: u64) -> Run {
 enum Restart {
     Yes,
     No,
-    /// The evidence, given here, rather speaks for the old process. So the reservation stays.
+    /// The evidence, given here, also fits the old process. So the reservation stays.
     Unclear(&'static str),
-    /// It has joined the leader anew, and no counter shows whether it is the same process.
-    Rejoined,
 }
 
 /// Compares the process of a server `now` with the one `before`.
@@ -227,7 +226,7 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
         return Restart::Unclear("its session ids show no rejoin");
     }
     if now.loads.is_none_or(|loads| loads == 0) {
-        return Restart::Rejoined;
+        return Restart::Unclear("it has rejoined, but srst has reset its counters");
     }
     // The old process would have looked for a leader once more.
     match (before.elections, now.elections) {
@@ -294,13 +293,12 @@ pub(super) fn check_spare(
 /// If the ensemble has no quorum, [`on_message`](GateOptions::on_message) gets the remedy at once.
 /// [`can_stop`] has an example.
 ///
-/// If the evidence of a restart conflicts, the reservation stays. Without `mntr`, the function may see only that the
-/// member has rejoined, as the old process also does after an election. It then ends the reservation, with
-/// `not-restarted` unchecked.
+/// If the evidence of a restart conflicts, the reservation stays.
 ///
 /// # Errors
 ///
-/// `NotReady` if the time is up; the reservation stays. `Invalid` if there is no such member.
+/// `NotReady` if the time is up; the reservation stays. `Invalid` if there is no such member, or if no member shows its
+/// metrics.
 ///
 /// # Cancel safety
 ///
@@ -334,6 +332,7 @@ struct Seen {
     /// The addresses that have refused connections, so that any server there is a new process.
     refusing: BTreeSet<SocketAddr>,
     has_lacked_quorum: bool,
+    has_lacked_metrics: bool,
 }
 
 async fn try_to_readmit(
@@ -365,6 +364,11 @@ async fn try_to_readmit(
         return Err(MemberError::Unsafe(remedy));
     }
     let proof = Proof::of(surveyed, options)?;
+    let metrics = proof.require_metrics();
+    // An election that begins during the survey hides the metrics, too, but only once.
+    if std::mem::replace(&mut seen.has_lacked_metrics, metrics.is_err()) {
+        metrics?;
+    }
     let (id, _) = proof.find(name)?;
     let check_healthy = |proof: &Proof| {
         proof.problem(id).map_or(Ok(()), |problem| Err(MemberError::Unsafe(problem)))
@@ -373,11 +377,9 @@ async fn try_to_readmit(
     let session = proof.open(target).await?;
     let readmitted = async {
         let reservations = granted_for(&session, id).await?;
-        let gap = check_restart(&proof, id, &reservations, seen)?;
+        check_restart(&proof, id, &reservations, seen)?;
         let mut proof = proof.with_trees(TreeEvidence::NoAlarm, target, options).await?;
-        proof.checks.require(&[Check::NotRestarted], &options.checks);
-        proof.checks.record(Check::NotRestarted, gap);
-        proof.hold(&[id], target, options).await?;
+        proof.confirm(&[id], target, options).await?;
         check_healthy(&proof)?;
         let mut permit = Permit::new(name, &proof, options)?;
         let others =
@@ -394,30 +396,23 @@ async fn try_to_readmit(
     readmitted
 }
 
-/// Fails if the member `id` seems to be the process that has the `reservations`. Returns why that is unchecked, if it is.
+/// Fails if the member `id` may still be the process that has the `reservations`.
 fn check_restart(
     proof: &Proof,
     id: u64,
     reservations: &[Reservation],
     seen: &Seen,
-) -> Result<Option<String>, MemberError> {
+) -> Result<(), MemberError> {
     let server = proof.observed(id);
     let uptime = server.and_then(|it| it.metric("uptime")).map(Duration::from_millis);
     // A forwarded port or a load balancer refuses connections for reasons of its own.
     let address = server.filter(|it| it.expected_id == Some(id)).and_then(|it| it.address);
     let was_down = address.is_some_and(|address| seen.refusing.contains(&address));
-    let mut gap = None;
     for it in reservations {
         let before = Run { was_down: was_down || it.claim.run.was_down, ..it.claim.run };
         let has_rejoined = uptime.map(|uptime| uptime <= it.age + CLOCK_SKEW);
         let problem = match has_restarted(before, run_of(proof, id), has_rejoined) {
             Restart::Yes => continue,
-            Restart::Rejoined => {
-                let why = "the member has rejoined, but the old process would also rejoin after an election or a pause; only \
-                           mntr can show a restart, unless srst has reset its counters";
-                gap = Some(why.into());
-                continue;
-            }
             Restart::No => format!(
                 "member {id} has not restarted since it was reserved; if it will not be stopped"
             ),
@@ -427,7 +422,7 @@ fn check_restart(
         };
         return Err(MemberError::Unsafe(format!("{problem}, run \"zk member release {id}\"")));
     }
-    Ok(gap)
+    Ok(())
 }
 
 async fn granted_for(conn: &dyn Conn, id: u64) -> Result<Vec<Reservation>, zkcells::Error> {
@@ -485,14 +480,26 @@ pub async fn release(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::members::Survey;
     use crate::members::survey::Surveyed;
     use crate::members::tests::recorded;
     use crate::model::{MemberState, Role};
 
     /// Returns the state and the role of each member that may stop, according to a recorded survey.
     fn spare(name: &str) -> Vec<(MemberState, Role)> {
+        let mut survey = recorded(name);
+        // Some faults were recorded without `mntr`, which alone would close the gate.
+        let metrics =
+            recorded("healthy").servers.into_iter().find(|it| !it.leads()).unwrap().metrics;
+        for server in survey.servers.iter_mut().filter(|it| it.session().is_some()) {
+            server.metrics = server.metrics.take().or(metrics.clone());
+        }
+        spare_in(survey)
+    }
+
+    fn spare_in(survey: Survey) -> Vec<(MemberState, Role)> {
         let options = GateOptions::default();
-        let surveyed = Surveyed { survey: recorded(name), probers: Vec::new() };
+        let surveyed = Surveyed { survey, probers: Vec::new() };
         let Ok(proof) = Proof::of(surveyed, &options) else { return Vec::new() };
         let ids = proof.membership.members.iter().map(|it| it.id);
         let spare = ids.filter(|id| check_spare(&proof, *id, &options).is_ok());
@@ -511,6 +518,25 @@ mod tests {
         assert_eq!(spare("stalled-leader"), [(MemberState::DiskStalled, Role::Leader)]);
         assert_eq!(spare("stalled-follower"), [(MemberState::DiskStalled, Role::Follower)]);
         assert_eq!(spare("trees-differ"), [(MemberState::Ok, Role::Follower)]);
+    }
+
+    #[test]
+    fn the_gate_relies_on_no_voter_whose_log_it_cannot_see() {
+        for metrics in [None, Some(Default::default())] {
+            let mut survey = recorded("healthy");
+            survey.servers.iter_mut().find(|it| it.leads()).unwrap().metrics = metrics;
+            assert_eq!(spare_in(survey), [(MemberState::Ok, Role::Leader)]);
+        }
+    }
+
+    #[test]
+    fn the_whitelist_is_named_without_mntr_but_not_for_a_member_that_is_down() {
+        let check = |name| {
+            let surveyed = Surveyed { survey: recorded(name), probers: Vec::new() };
+            Proof::of(surveyed, &GateOptions::default()).unwrap().require_metrics()
+        };
+        assert!(check("defaults").unwrap_err().to_string().contains("4lw.commands.whitelist"));
+        check("down-and-not-listed").unwrap();
     }
 
     fn run(term: i64, elections: u64, loads: u64, load_time: u64) -> Run {
@@ -533,9 +559,8 @@ mod tests {
             assert!(matches!(has_restarted(before, now, Some(true)), Restart::Unclear(_)));
         }
         // `srst` has reset the counters, so they have fallen without a restart.
-        assert_eq!(has_restarted(before, run(9000, 0, 0, 0), Some(true)), Restart::Rejoined);
-        let without_mntr = |term: i64| Run { session: Some(term << 16), ..Run::default() };
-        assert_eq!(has_restarted(without_mntr(5000), without_mntr(9000), None), Restart::Rejoined);
+        let reset = run(9000, 0, 0, 0);
+        assert!(matches!(has_restarted(before, reset, Some(true)), Restart::Unclear(_)));
     }
 
     #[test]

@@ -1,15 +1,13 @@
 //! `Proof`: which members are caught up and vote, right now, and what could not be checked.
 //!
 //! A member is *healthy* if the configuration has it, a transaction commits through its own session, and it writes its
-//! log. `mntr` shows the last. Without `mntr`, its connection must outlast `syncLimit`, after which the leader drops a
-//! follower that has acknowledged nothing. That does not test the leader's own disk.
+//! log. Only `mntr` or the admin server shows the last, so gates need one of them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::sleep;
 use zkcells::conn::servers::ServerSession;
 use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind};
 use zkcells_wire::membership::Membership;
@@ -21,7 +19,7 @@ use crate::members::pace::Pace;
 use crate::members::roster::Roster;
 use crate::members::survey::{Surveyed, survey};
 use crate::members::words::{FLUSHES, Prober, WordReply};
-use crate::model::text::{exact, grouped, listed};
+use crate::model::text::{grouped, listed};
 use crate::model::{
     Check, CheckOptions, Checklist, Finding, MemberState, MemberStatus, Report, Role, Severity,
     Target, Unchecked,
@@ -51,8 +49,10 @@ const MIN_CERTIFICATE_TIME: Duration = Duration::from_secs(600);
 const NODES_PER_MESSAGE: usize = 500_000;
 /// The timeout of the sessions that hold a check. If `zk` is killed, others wait this long.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest `syncLimit` that a server is believed.
-const MAX_SYNC_LIMIT: Duration = Duration::from_secs(600);
+
+/// What to do about a member that shows no metrics.
+const ALLOW_MNTR: &str = "pass --admin-port, or add mntr to 4lw.commands.whitelist and restart by hand, as in \
+    \"Allow more four-letter words\" in the operating guide";
 
 /// Why a member was not stopped or awaited.
 #[derive(Debug, thiserror::Error)]
@@ -82,8 +82,6 @@ pub struct GateOptions {
     pub allows_degraded: bool,
     /// Whether the gates refuse if a check that is not skipped cannot be made. Default: no.
     pub is_strict: bool,
-    /// `syncLimit` plus one, times `tickTime`, for servers that do not show them. Default: 12 s.
-    pub sync_limit: Duration,
     /// A name that no other operator uses. With it, a repeated request is not blocked by its own reservation.
     pub holder: Option<String>,
     /// Gets the progress of long steps, and advice that cannot wait for the result. Default: ignores them.
@@ -96,7 +94,6 @@ impl Default for GateOptions {
             checks: CheckOptions::default(),
             allows_degraded: false,
             is_strict: false,
-            sync_limit: Duration::from_secs(12),
             holder: None,
             on_message: |_| {},
         }
@@ -129,16 +126,30 @@ pub(super) struct Proof {
     /// Why a server is not healthy, although its state does not show that.
     problems: BTreeMap<u64, String>,
     /// The checks on which the gate has relied so far.
-    pub(super) checks: Checklist,
+    checks: Checklist,
 }
 
 impl Proof {
-    /// Surveys the members. The result is complete only after [`hold`](Self::hold).
+    /// Surveys the members. The result is complete only after [`confirm`](Self::confirm).
     pub(super) async fn start(
         target: &Target,
         options: &GateOptions,
     ) -> Result<Proof, MemberError> {
         Proof::of(Self::survey(target, options).await?, options)
+    }
+
+    /// Like [`start`](Self::start), but fails if no member shows its metrics.
+    pub(super) async fn start_with_metrics(
+        target: &Target,
+        options: &GateOptions,
+    ) -> Result<Self, MemberError> {
+        let mut proof = Self::start(target, options).await?;
+        if proof.require_metrics().is_err() {
+            // An election that begins during the survey hides the metrics, too.
+            proof = Self::start(target, options).await?;
+            proof.require_metrics()?;
+        }
+        Ok(proof)
     }
 
     pub(super) async fn survey(
@@ -229,6 +240,24 @@ impl Proof {
         })
     }
 
+    /// Fails if no member shows the metrics that gates need. If only some lack them, that is their `problem`.
+    pub(super) fn require_metrics(&self) -> Result<(), MemberError> {
+        let servers = &self.surveyed.survey.servers;
+        if servers.iter().any(|it| it.metric(FLUSHES).is_some()) {
+            return Ok(());
+        }
+        if servers.iter().any(|it| it.metrics.is_some()) {
+            let why = "mntr lacks the metrics of ZooKeeper 3.6 and later; check metricsProvider.className, or restart the members by hand";
+            return Err(MemberError::Invalid(why.into()));
+        }
+        let admin = servers.iter().find_map(|it| it.admin_problem.as_ref());
+        let admin =
+            admin.map(|why| format!(" (no admin server was found; {why})")).unwrap_or_default();
+        Err(MemberError::Invalid(format!(
+            "no member replies to mntr{admin}, so a stalled disk or a restart would go unnoticed; {ALLOW_MNTR}"
+        )))
+    }
+
     /// Compares the nodes of all members, unless digests give the `evidence`. Then it surveys them again.
     pub(super) async fn with_trees(
         self,
@@ -266,7 +295,7 @@ impl Proof {
         let proof = Proof::of(surveyed, options)?;
         proof.require_all_voters(evidence)?;
         match proof.tree_gap().filter(|_| evidence == TreeEvidence::Certain) {
-            Some(gap) => Err(proof.uncompared(&format!("{gap}, or allow mntr and hash"))),
+            Some(gap) => Err(proof.uncompared(&format!("{gap}, or allow hash"))),
             None => Ok(proof),
         }
     }
@@ -276,7 +305,7 @@ impl Proof {
         let unreachable = self.membership.voters().find(|it| self.is_unchecked_voter(it.id));
         match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
             Some(it) => Err(self.uncompared(&format!(
-                "member {} is unreachable; list its address, or repair its port forward; if its machine is off, recover the other voters, and allow mntr so that the leader can confirm that it is down",
+                "member {} is unreachable; list its address, or repair its port forward; if its machine is off, recover the other voters, so that the leader can confirm that it is down",
                 it.id
             ))),
             None => Ok(()),
@@ -335,6 +364,7 @@ impl Proof {
         let Some(status) = self.report.member(id) else {
             return Some(format!("server {id} could not be queried"));
         };
+        let writes_log = self.observed(id).is_some_and(|it| it.growth(FLUSHES) > Some(0));
         let is_reference = self.indexes.get(&id) == Some(&self.reference);
         match status.state {
             MemberState::Unchecked if status.address.is_none() => {
@@ -347,6 +377,13 @@ impl Proof {
                 if !is_reference && self.observed(id).is_some_and(|it| it.resumption.is_none()) =>
             {
                 Some(format!("the leader could not confirm that {status} is in its ensemble"))
+            }
+            MemberState::Ok if self.observed(id).is_none_or(|it| it.metrics.is_none()) => {
+                Some(format!("{status} does not reply to mntr ({ALLOW_MNTR})"))
+            }
+            // An observer acknowledges nothing, and need not keep a log.
+            MemberState::Ok if !writes_log && status.role != Some(Role::Observer) => {
+                Some(format!("mntr does not show that {status} writes its transaction log"))
             }
             MemberState::Ok => self.problems.get(&id).cloned(),
             _ => Some(status.with_problem()),
@@ -522,15 +559,13 @@ impl Proof {
         let may_be_healthy = |id: &u64| self.problem(*id).is_none() || self.is_unchecked_voter(*id);
         let ids: Vec<_> = ids.iter().copied().filter(may_be_healthy).collect();
         self.checks.require(&OF_EACH_MEMBER, &options.checks);
-        // `hold` tests the disks of all others.
-        let leaders: Vec<_> = ids.iter().copied().filter(|id| self.may_lead(*id)).collect();
         for check in OF_EACH_MEMBER {
-            self.record(check, if check == Check::DiskStalled { &leaders } else { &ids });
+            self.record(check, &ids);
         }
     }
 
     /// Completes the proof for the servers in `ids` that seem healthy, and checks that the leader has stayed.
-    pub(super) async fn hold(
+    pub(super) async fn confirm(
         &mut self,
         ids: &[u64],
         target: &Target,
@@ -538,21 +573,8 @@ impl Proof {
     ) -> Result<(), MemberError> {
         self.rely_on(ids, options);
         let ids: Vec<_> = ids.iter().copied().filter(|id| self.problem(*id).is_none()).collect();
-        let stated = self.surveyed.survey.servers.iter().filter_map(|it| {
-            it.setting("tickTime")?.checked_mul(it.setting("syncLimit")?.checked_add(1)?)
-        });
-        let limit = stated
-            .max()
-            .map_or(options.sync_limit, |millis| Duration::from_millis(millis).min(MAX_SYNC_LIMIT));
-        let is_proven = |id: &u64| {
-            self.observed(*id).is_some_and(|it| it.growth(FLUSHES) > Some(0))
-                || self.leader == Some(*id)
-                || self.membership.member(*id).is_some_and(|it| it.is_observer)
-        };
-        // All are held equally long, so that no proof is old when the last one ends.
-        let time = if ids.iter().all(is_proven) { Duration::ZERO } else { limit };
-        let holds: Vec<_> = ids.iter().map(|id| self.hold_one(*id, time, target)).collect();
-        let problems: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
+        let commits: Vec<_> = ids.iter().map(|id| self.commit_through(*id, target)).collect();
+        let problems: Vec<_> = join_all(commits).await.into_iter().flatten().collect();
         self.problems.extend(problems);
         let reply = self.reference_prober()?.srvr().await;
         let now = parse(&reply);
@@ -563,30 +585,20 @@ impl Proof {
         Ok(())
     }
 
-    /// Commits through the server `id` before and after `time`, on one connection. Returns why that has failed.
-    async fn hold_one(&self, id: u64, time: Duration, target: &Target) -> Option<(u64, String)> {
-        let holding = async {
+    /// Commits through the server `id` once more. Returns why that has failed.
+    async fn commit_through(&self, id: u64, target: &Target) -> Option<(u64, String)> {
+        let committing = async {
             let index = self.indexes.get(&id).ok_or("it commits no transaction")?;
             let session = self.open_at(*index, target).await.map_err(|err| err.to_string())?;
-            let held = async {
-                if !has_opened(id, session.id()) {
-                    return Err("its address also leads to another server".into());
-                }
-                session
-                    .sync("/")
-                    .await
-                    .map_err(|err| format!("it commits no transaction: {}", err.kind()))?;
-                sleep(time).await;
-                session.sync("/").await.map_err(|_| {
-                    format!("it stopped committing within {}; it may have failed, or its disk may have stalled", exact(time))
-                })
-            };
-            let held = held.await;
+            let synced = session.sync("/").await;
             // A session that cannot be closed expires.
             let _ = session.close().await;
-            held
+            if !has_opened(id, session.id()) {
+                return Err("its address also leads to another server".into());
+            }
+            synced.map_err(|err| format!("it commits no transaction: {}", err.kind()))
         };
-        holding.await.err().map(|why: String| (id, format!("member {id}: {why}")))
+        committing.await.err().map(|why: String| (id, format!("member {id}: {why}")))
     }
 }
 

@@ -41,7 +41,7 @@ impl<'a> RollingRestart<'a> {
         members: &[String],
         options: &'a GateOptions,
     ) -> Result<Self, MemberError> {
-        let mut proof = Proof::start(target, options).await?;
+        let mut proof = Proof::start_with_metrics(target, options).await?;
         let all: Vec<_> = proof.membership.members.iter().map(|it| it.id.to_string()).collect();
         let mut remaining = Vec::new();
         for name in if members.is_empty() { &all } else { members } {

@@ -104,8 +104,6 @@ checks! {
         "clients are treated differently after each reconnect; give all members the same settings, and apply them with \"zk member restart\"";
     CertificateExpires, "certificate-expires", Warning, "The certificate of a member, or of this client, expires within 14 days.",
         "renew it; open connections outlive the expiry, and then all fail together at the next reconnect";
-    NotRestarted, "not-restarted", Warning, "A reserved member is still the old process. Only `zk member wait` checks this.",
-        "restart the member, or clear its reservation with \"zk member release\"";
     Reservation, "reservation", Notice, "A member is reserved for a stop.",
         "no other member may stop meanwhile; \"zk member wait\" or \"zk member release\" clears the reservation";
     ZxidNearEnd, "zxid-near-end", Warning, "The transaction counter of the epoch is nearly used up.",

@@ -34,6 +34,7 @@ Exits with 0 only if all other voters are caught up and voting, and no member is
 The reservation then makes every further request fail, until \"zk member wait\" or
 \"zk member release\" clears it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
 
+This needs mntr in 4lw.commands.whitelist, or --admin-port; so do wait and restart.
 Unless the members show digests, their trees are compared. What could not be checked is
 printed; before the leader stops, that always includes next-election and disk-full.
 
@@ -109,9 +110,6 @@ pub(crate) struct GateArgs {
     /// A name that only this run uses. With it, a repeated can-stop is not refused by its own reservation
     #[arg(long, value_name = "NAME")]
     holder: Option<String>,
-    /// Without mntr, how long each follower must stay connected: (syncLimit + 1) × tickTime, unless conf shows them
-    #[arg(long, value_name = "DURATION", default_value = "12s", value_parser = humantime::parse_duration)]
-    sync_limit: Duration,
     /// Leave out these checks of zk doctor, such as next-election; their findings are ignored, too
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
     skip: Vec<Check>,
@@ -164,7 +162,6 @@ impl GateArgs {
         options.checks.skipped = self.skip.clone();
         options.allows_degraded = self.allow_degraded;
         options.is_strict = self.strict;
-        options.sync_limit = self.sync_limit;
         options.holder = self.holder.clone();
         options.on_message = |text| print_message(text);
         Ok((self.ensemble.target(context)?, options))
