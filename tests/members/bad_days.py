@@ -1,6 +1,7 @@
 """Faults from post-mortems, at which a wrong verdict, wrong advice or a wrong approval does harm."""
 
 import json
+import os
 import shutil
 import socket
 import time
@@ -208,6 +209,26 @@ def a_lost_quorum_is_recovered_as_the_guide_says():
         reconfig(survivor, "-add", new.line())
         ensemble.servers.append(new)
     assert "3 of 3 voters ok" in zk(ensemble.address, "status") and zk(new.address, "cat", "/kept") == "confirmed"
+
+
+@test
+def a_member_with_another_tree_is_resynced_as_the_guide_says():
+    ensemble = Ensemble(settings=ALL_WORDS)
+    for server in ensemble.servers:
+        server.seed({"/owner": {"data": "old" if server.id == 1 else "new"}})
+    odd, other, _ = start_with_last_as_leader(ensemble).servers
+    assert found(doctor(ensemble.address, "--compare")) == [["trees-differ", odd.id]]
+    for server in odd, other:
+        zk(server.address, "backup", "/", "-o", server.directory / "tree.zst")
+    for saved in odd.directory / "tree.zst", odd.data:
+        # An absolute path would name a node.
+        files = map(os.path.relpath, [saved, other.directory / "tree.zst"])
+        assert "owner" in zk(ensemble.address, "diff", *files, code=None)
+    odd.kill()
+    (odd.data / "version-2").rename(odd.directory / "kept")
+    until("it serves", odd.start().mode)
+    assert "healthy" in zk(ensemble.address, "doctor", "--compare")
+    assert zk(odd.address, "cat", "/owner") == "new"
 
 
 @test

@@ -79,8 +79,8 @@ pub async fn check_files(
         Err(why) => {
             report.summary = "the tree cannot be read".into();
             let finding = Finding::new(Check::DamagedFile, why).with_severity(Severity::Failure);
-            let advice = "if the server has a dataLogDir, pass its zoo.cfg to --offline; otherwise check the disk, and \
-                          let the server copy the tree from a healthy leader";
+            let advice = "if the server has a dataLogDir, pass its zoo.cfg to --offline; otherwise back up the \
+                          directory, check the disk, and see the recovery guide";
             let is_complete =
                 files.log_dir.is_some() || files.config.is_some() || !files.name.is_dir();
             // This finding cannot be skipped, because the other checks would seem to pass.

@@ -135,8 +135,7 @@ pub(super) fn check(
     {
         obstacles.add(
             format!("{} has logs, but no snapshot", directory.display()),
-            "restore its snapshots; if the other members have a quorum, move version-2 out of dataDir and dataLogDir \
-             instead; after an upgrade from 3.4, set snapshot.trust.empty=true",
+            "restore its snapshots; after an upgrade from 3.4, set snapshot.trust.empty=true",
         );
     }
     let has_epochs = directory.join("version-2/currentEpoch").exists();
@@ -217,9 +216,9 @@ impl Obstacles {
     fn check_epochs(&mut self, store: &Path, last_zxid: Option<i64>) {
         let [current_file, accepted_file] =
             ["currentEpoch", "acceptedEpoch"].map(|name| store.join(name));
-        let rejoin = "if the other members have a quorum, move version-2 out of dataDir and dataLogDir, so that this server copies their tree";
-        let current = self.number_in(&current_file, rejoin);
-        let accepted = self.number_in(&accepted_file, rejoin);
+        let advice = "back up the directory, and see the recovery guide";
+        let current = self.number_in(&current_file, advice);
+        let accepted = self.number_in(&accepted_file, advice);
         let Some(logged) = last_zxid.map(|zxid| zxid >> 32) else {
             self.gap =
                 Some("the last transaction is unknown, so the epochs were not compared".into());
@@ -234,7 +233,7 @@ impl Obstacles {
             self.add(
                 evidence,
                 format!(
-                    "{rejoin}; otherwise back up the directory, and write {needed} into that file"
+                    "{advice}; if the other members have no quorum, write {needed} into that file"
                 ),
             );
         };

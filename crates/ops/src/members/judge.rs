@@ -58,10 +58,6 @@ pub(crate) const OUTNUMBERED: &str = "half or more of the servers in the connect
 pub(crate) const NO_MEMBERSHIP: &str = "no server lists the members; allow conf in 4lw.commands.whitelist, or pass --auth \
     credentials that may read /zookeeper/config, which needs ZooKeeper 3.5 or later";
 
-/// The advice that destroys a tree. It needs a majority of the voters with another one.
-const REPLACE_TREE: &str = "a majority has the other tree; back up this member's tree, stop it, move version-2 out of \
-    its dataDir and its dataLogDir, and start it while a member of that majority is the leader";
-
 /// From this age, a reservation has probably been forgotten.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
 
@@ -538,7 +534,7 @@ impl Judge<'_> {
             return vec![finding];
         }
         let odd: BTreeSet<_> = groups.iter().filter(|it| !is_majority(it)).flatten().collect();
-        odd.into_iter().map(|id| finding.clone().of(*id).with_advice(REPLACE_TREE)).collect()
+        odd.into_iter().map(|id| finding.clone().of(*id)).collect()
     }
 
     fn different_settings(&mut self) {

@@ -89,6 +89,12 @@ fn one_name_that_no_server_line_confirms_is_unknown() {
 }
 
 #[test]
+fn the_advice_for_different_trees_does_not_trust_the_majority() {
+    let report = recorded("trees-differ").judge(&CheckOptions::default());
+    assert!(report.findings[0].advice.contains("back up each member"), "{:?}", report.findings);
+}
+
+#[test]
 fn hostile_replies_are_not_printed_as_they_are() {
     let mut survey = recorded("healthy");
     let text = "Zookeeper version: 1\u{1b}[2J\nMode: \u{1b}[2J\nZxid: 0xffffffffffffffff\n\

@@ -71,7 +71,7 @@ checks! {
     TwoLeaders, "two-leaders", Failure, "A former leader still claims its role.",
         "its clients read stale data; check its network, and restart it if this outlasts syncLimit";
     TreesDiffer, "trees-differ", Failure, "Members have different nodes after the same transactions.",
-        "no majority shows which tree is right; back up each member with zk --server, and compare the backups before you change anything";
+        "even a majority can have the wrong tree; back up each member with zk --server, and compare the backups before you change anything";
     DiskStalled, "disk-stalled", Failure, "A member no longer writes its transaction log.",
         "it does not count towards the quorum, so do not stop another member; check its disk, then restart it";
     MemberDown, "member-down", Warning, "A member refuses connections, or the leader has lost it.",
@@ -123,7 +123,7 @@ checks! {
     LogsOnlyGrow, "logs-only-grow", Warning, "Snapshots and transaction logs are not purged.",
         "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3, or run zkCleanup.sh regularly";
     DamagedFile, "damaged-file", Warning, "A snapshot or a transaction log is damaged.",
-        "check the disk; if the server does not start, let it copy the tree from a healthy leader";
+        "back up the directory, and check the disk; if the server does not start, see the recovery guide";
     WillNotStart, "will-not-start", Failure, "The server would refuse to start from its data directory.",
         "back up the directory, and correct that file";
     DiskFull, "disk-full", Warning, "The disk of a data directory has little room for the next snapshot or log.",
