@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use zkcells::replication::{Promotion, Replicate};
+use zkcells::internal::replication::{Promotion, Replicate};
 use zkcells::{
     Conn, ConnExt as _, Error, GlobalConn, GlobalOptions, Mode, Require, SessionOptions, Version,
     ZkConn, ZkPath, tree,

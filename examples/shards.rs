@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use zkcells::recipes::{Shard, ShardContender, ShardLock, Token, shard_contenders};
+use zkcells::recipes::{Shard, ShardContender, ShardLock, Token};
 use zkcells::{Cells, Conn, ConnExt as _, MemoryEnsemble, MetaConn, Mode, tree};
 
 /// The number of rows.
@@ -218,7 +218,7 @@ pub async fn three_passes(connect: Connect, path: &str) -> Result<(), Failure> {
     let witness = connect().await?;
     let there = async |workers: &[Worker], is_so: fn(&ShardContender) -> bool| {
         until(workers, async || {
-            let all = shard_contenders(&witness, path).await?;
+            let all = ShardLock::new(witness.clone(), path).contenders().await?;
             Ok(all.len() == workers.len() && all.iter().all(is_so))
         })
         .await

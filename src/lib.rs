@@ -73,9 +73,11 @@
 //! | coordination | [`change`]; [`recipes`]: locks, read-write locks, semaphores, elections, barriers, queues, counters, groups, typed nodes, shard locks, PID nodes, fenced registers |
 //! | service discovery | [`naming`] |
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
-//! | your own connections, servers and tools | [`conn::plumbing`], [`conn::servers`], [`conn::store`], [`tree::plumbing`] |
+//! | your own connections | [`Conn`], [`conn::plumbing`] |
 //! | logs and metrics | [`telemetry`] |
 //! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`], [`Intercept`]; the crates `zkcells-server` (a test server) and `zkcells-testkit` |
+//!
+//! SemVer covers only this crate, and not the crates `zkcells-*`.
 //!
 //! # Features
 //!
@@ -99,8 +101,33 @@ pub mod change {
     pub use crate::conn::change::{ChangeOptions, Changed, retry_change};
 }
 pub mod conn;
+#[doc(hidden)]
+pub mod internal;
 mod model;
 pub mod naming;
+pub mod null {
+    //! Null data, which ZooKeeper distinguishes from empty data.
+    //!
+    //! Java clients create nodes with null data, and some of them fail on empty data in its place. Most
+    //! programs need not care: here, null is empty [`Bytes`](crate::Bytes) that [`is_null`] recognizes. So exact copies
+    //! keep it, and all other code sees empty data.
+    //!
+    //! Sessions with servers keep null only if [`SessionOptions::with_null_data`](crate::SessionOptions::with_null_data)
+    //! is set. Otherwise they read and write empty data.
+    //!
+    //! ```
+    //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    //! use zkcells::{ConnExt, MemoryConn, Mode, null};
+    //! let conn = MemoryConn::new();
+    //! conn.create("/brokers", null::data(), Mode::Persistent).await?;
+    //! let node = conn.get("/brokers").await?;
+    //! assert!(node.data.is_empty() && null::is_null(&node.data));
+    //! assert!(!null::is_null(b""));
+    //! # Ok(()) }
+    //! ```
+
+    pub use crate::model::null::{data, is_null};
+}
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
 /// The traits and types that nearly every program needs: `use zkcells::prelude::*`.
@@ -119,14 +146,7 @@ mod spy;
 #[cfg(test)]
 extern crate self as zkcells;
 #[doc = include_str!("../etc/docs/replication.md")]
-pub mod replication {
-    pub use crate::conn::global::relayed::Primary;
-    pub use crate::conn::global::status::Report;
-    pub use crate::conn::global::{
-        EnsembleStatus, Existing, Lag, Progress, Promotion, PromotionPlan, Replicate, Risk,
-        RiskKind, Role, Setup,
-    };
-}
+pub mod replication {}
 pub mod telemetry;
 pub mod tree;
 pub mod view;
@@ -134,7 +154,7 @@ pub mod wildcard;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
-pub use cells::{Address, CellConfig, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};
+pub use cells::{Address, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::{GlobalConn, GlobalOptions};
@@ -144,15 +164,13 @@ pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
 pub use conn::scoped::ScopedConn;
 pub use conn::zk::ZkConn;
-pub use conn::{
-    Conn, ConnExt, Intercept, LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot, Pending,
-};
+pub use conn::{Conn, ConnExt, Intercept, MemoryConn, MemoryEnsemble, Pending};
 pub use model::{
     Acl, Auth, BoxError, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind,
     Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,
     Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session,
     SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath,
-    fault, if_exists, is_directory, null,
+    fault, is_directory,
 };
 
 /// The examples of the README.

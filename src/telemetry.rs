@@ -38,7 +38,7 @@
 //! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and operations whose reply was lost or late |
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
-//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s: see [`replication::EnsembleStatus`] |
+//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s |
 //! | `zkcells_failover_ready` | `cell` | gauge of a replicated cell, updated every 15 s: 1 if [a failover](GlobalConn::plan_failover) would succeed without accepting a loss |
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
@@ -48,6 +48,5 @@
 //! replicator, it can be 0 for the first 15 s. The other gauges of a replicated cell trust a killed replicator's
 //! records for up to 3 s by the system clock, so keep clocks in sync.
 
-pub use crate::runtime::reports::{flush, send};
 #[cfg(doc)]
 use crate::{ConnCache, GlobalConn, SessionOptions, recipes, replication};

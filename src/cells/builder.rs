@@ -164,7 +164,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Distinguishes [null data](crate::model::null) from empty data in all cells, which exact copies need.
+    /// Distinguishes [null data](crate::null) from empty data in all cells, which exact copies need.
     pub fn null_data(mut self) -> Self {
         self.null_data = true;
         self
@@ -286,6 +286,7 @@ impl CellsBuilder {
     /// # Errors
     ///
     /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
+    #[doc(hidden)]
     pub fn file_for_new(&self, cell: &crate::model::CellName) -> Result<PathBuf> {
         let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
         let named = self.explicit_file().or(variable.map(PathBuf::from));

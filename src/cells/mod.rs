@@ -67,6 +67,7 @@
 
 mod address;
 mod builder;
+pub(crate) mod config;
 mod embedded;
 mod environment;
 mod file;
@@ -84,7 +85,6 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -93,13 +93,15 @@ pub use builder::CellsBuilder;
 pub use replicas::{Reads, Replicas, Require};
 pub use subprocess::Subprocess;
 
-use crate::model::{Acl, Auth, CellName, Error, ErrorKind, Rebase, Result, Tls, ZkPath};
+use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};
 
+pub(crate) use config::CellConfig;
+use config::LOG_TARGET;
 use embedded::Embedded;
 use file::FileEntries;
 pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
-pub use missing_root::TopLevel;
+pub(crate) use missing_root::TopLevel;
 
 /// A snapshot of the configuration: the known cells, their addresses and settings.
 ///
@@ -126,82 +128,6 @@ struct CellTable {
     local: Local,
     settings: CellsBuilder,
     embedded: Embedded,
-}
-
-/// The configuration of one cell.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CellConfig {
-    /// The name of the cell. It is never `local`.
-    pub name: CellName,
-    /// The address of its servers.
-    pub address: Address,
-    /// The node on the servers that `/zk/<cell>` stands for. `None` if the servers store whole paths.
-    pub root: Option<ZkPath>,
-    /// The credentials for the servers.
-    pub auth: Vec<Auth>,
-    /// How to encrypt the connections; `None` sends plain text.
-    pub tls: Option<Tls>,
-    /// The ACL for nodes that are created without an explicit ACL; `None` is the open ACL.
-    pub acl: Option<Vec<Acl>>,
-    /// The session timeout to request. `None` uses the default of the connection.
-    pub session_timeout: Option<Duration>,
-    /// The `jute.maxbuffer` of its servers in bytes, if it is not the default. It limits the size of
-    /// requests and of nodes.
-    pub max_request: Option<usize>,
-    /// Whether sessions distinguish [null data](crate::model::null) from empty data.
-    pub null_data: bool,
-    /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
-    pub allow_read_only: bool,
-    /// Whether sessions [follow changes of the members](crate::SessionOptions::with_members_followed).
-    pub follow_members: bool,
-    /// Whether the servers may have [local sessions](crate::SessionOptions::with_local_sessions_disabled).
-    pub local_sessions: bool,
-    /// Whether sessions [merge reads](crate::SessionOptions::with_read_merging_disabled).
-    pub merge_reads: bool,
-    /// The [bound for replies in flight](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
-    pub max_read_bytes: Option<usize>,
-    /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
-    pub(crate) gateway_port: Option<u16>,
-    /// Whether a missing root may be created, whatever else the ensemble has.
-    pub(crate) is_new: bool,
-    /// The index of this ensemble in a replicated cell, from 0.
-    pub replica: usize,
-    /// The in-memory ensembles of this configuration.
-    pub(crate) embedded: Embedded,
-}
-
-impl CellConfig {
-    /// The cell `name` with default settings.
-    fn new(name: CellName, address: Address) -> Self {
-        CellConfig {
-            name,
-            address,
-            root: None,
-            auth: Vec::new(),
-            tls: None,
-            acl: None,
-            session_timeout: None,
-            max_request: None,
-            null_data: false,
-            allow_read_only: false,
-            follow_members: false,
-            local_sessions: true,
-            merge_reads: true,
-            max_read_bytes: None,
-            gateway_port: None,
-            is_new: false,
-            replica: 0,
-            embedded: Embedded::default(),
-        }
-    }
-
-    /// Returns the mapping from paths of callers to paths on the servers: `/zk/<cell>/x` to `<root>/x`.
-    pub fn mount(&self) -> Rebase {
-        let top = Cells::path_of(&self.name);
-        let root = self.root.clone().unwrap_or_else(|| top.clone());
-        Rebase::new(top, root)
-    }
 }
 
 impl Cells {
@@ -242,11 +168,13 @@ impl Cells {
     }
 
     /// Returns the settings from which this configuration was built.
+    #[doc(hidden)]
     pub fn settings(&self) -> CellsBuilder {
         self.0.settings.clone()
     }
 
     /// Returns this configuration with other TLS settings and credentials for all cells, where they are given.
+    #[doc(hidden)]
     pub fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.tls = tls.or(settings.tls);
@@ -257,6 +185,7 @@ impl Cells {
     }
 
     /// Returns this configuration, in which `cells` are empty rather than wrong while their roots are missing.
+    #[doc(hidden)]
     pub fn with_new_cells(&self, cells: Vec<CellName>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.new_cells = cells;
@@ -318,6 +247,7 @@ impl Cells {
 
     /// Returns the children of `/zk`: the [known](Self::known) cells, and `global` if only an unknown local cell
     /// hides it. Searches then report that cell as failed, and do not leave it out silently.
+    #[doc(hidden)]
     pub fn listed(&self) -> Vec<CellName> {
         let mut listed = self.known();
         if self.has_site_globals()
@@ -335,6 +265,7 @@ impl Cells {
     }
 
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
+    #[doc(hidden)]
     pub fn wrong_local_cell(&self) -> Option<Error> {
         self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
     }
@@ -383,6 +314,7 @@ impl Cells {
     /// # Errors
     ///
     /// `UnknownCell` if there is no such cell. The message lists the known ones.
+    #[doc(hidden)]
     pub fn cell(&self, cell: &CellName) -> Result<CellConfig> {
         let name = self.resolve(cell)?;
         let Some(entry) = self.entry(&name)? else {
@@ -417,6 +349,7 @@ impl Cells {
     /// assert_eq!(cells.gateway_ports(), [("nyc".parse()?, 2182)]);
     /// # Ok::<(), zkcells::Error>(())
     /// ```
+    #[doc(hidden)]
     pub fn gateway_ports(&self) -> Vec<(CellName, u16)> {
         let port = |name: &CellName| self.entry(name).ok()??.gateway_port;
         self.known().into_iter().filter_map(|name| port(&name).map(|port| (name, port))).collect()
@@ -434,7 +367,7 @@ impl Cells {
     ///
     /// # Errors
     ///
-    /// The errors of [`cell_of`](Self::cell_of) and [`cell`](Self::cell).
+    /// The errors of [`cell_of`](Self::cell_of), and `UnknownCell` if the cell is not configured.
     #[doc(alias = "ZkPathToZkAddr")]
     pub fn address_of(&self, path: &ZkPath) -> Result<Address> {
         let cell = Self::cell_of(path)?;
@@ -493,9 +426,6 @@ impl Cells {
         Ok(has(&key).then_some(key))
     }
 }
-
-/// The log target of warnings about the configuration.
-pub const LOG_TARGET: &str = "zkcells::cells";
 
 /// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
 fn warn_once(warning: &str) {

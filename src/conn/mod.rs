@@ -26,25 +26,11 @@ pub(crate) mod zk;
 ///
 /// Programs that only use connections do not need them.
 pub mod plumbing {
-    #[cfg(feature = "cache")]
-    pub use super::cached::subtree::Notification;
-    pub use super::meta::dialer::{CellConnection, Dialer, default_dialers};
     pub use super::pending::Responder;
-    pub use crate::model::limits::largest_request;
     pub use crate::model::{
-        LeaseFrom, LeaseSender, LeaveWatch, MAX_REQUEST, Op, Rebase, Reply, Request, SessionSender,
-        TreeSender, Unclaimed, WatchKind, WatchSender, wall_clock,
+        LeaseFrom, LeaseSender, LeaveWatch, MAX_REQUEST, Op, Reply, Request, SessionSender,
+        TreeSender, Unclaimed, WatchSender,
     };
-    pub use crate::runtime::backoff::Backoff;
-}
-
-/// The individual servers of an ensemble, for proxies and for tools that examine one server.
-///
-/// They share name lookup, probing and TLS with [`ZkConn`](crate::ZkConn). Programs that only use nodes do not need them.
-pub mod servers {
-    pub use super::zk::dial::servers::{ProbedEnsemble, ProbedServer, Servers, connect_to_host};
-    pub use super::zk::dial::stream::ServerStream;
-    pub use super::zk::server_session::ServerSession;
 }
 
 use std::fmt::{Debug, Display};
@@ -53,7 +39,7 @@ use std::time::Duration;
 
 pub use ext::ConnExt;
 pub use intercept::Intercept;
-pub use memory::{LocalSessions, MemoryConn, MemoryEnsemble, MemorySnapshot, store};
+pub use memory::{MemoryConn, MemoryEnsemble};
 pub use pending::Pending;
 pub(crate) use pending::Responder;
 

@@ -32,12 +32,14 @@ impl Secret {
     /// The error is one line.
     ///
     /// Rejects files that other users may write: they could replace the secret with their own.
+    #[doc(hidden)]
     pub fn from_file(file: &Path) -> Result<Secret, String> {
         let secret = Some(Self::from_file_or_empty(file)?).filter(|it| !it.expose().is_empty());
         secret.ok_or_else(|| format!("the file {} is empty", file.display()))
     }
 
     /// Like [`from_file`](Self::from_file), but an empty file is no error.
+    #[doc(hidden)]
     pub fn from_file_or_empty(file: &Path) -> Result<Secret, String> {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");
@@ -102,6 +104,7 @@ pub(crate) struct AuthFile {
 
 impl Auth {
     /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
+    #[doc(hidden)]
     pub const KERBEROS: &str = "kerberos";
 
     /// Credentials for any scheme.
@@ -110,6 +113,7 @@ impl Auth {
     }
 
     /// Like [`new`](Self::new), but checks what the known schemes need. The error is one line.
+    #[doc(hidden)]
     pub fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
         match scheme {
             "" => Err("the scheme is empty; expected digest, sasl or kerberos".into()),

@@ -240,6 +240,7 @@ impl Error {
 
     /// Sets or removes the index of the failed operation in a `multi`.
     #[must_use]
+    #[doc(hidden)]
     pub fn at_index(mut self, index: Option<usize>) -> Self {
         Arc::make_mut(&mut self.0).index = index;
         self
@@ -280,6 +281,7 @@ impl Error {
 
     /// Records that another request of the same call may have written something.
     #[must_use]
+    #[doc(hidden)]
     pub fn after_write(mut self) -> Self {
         Arc::make_mut(&mut self.0).is_after_write = true;
         self
@@ -287,6 +289,7 @@ impl Error {
 
     /// Calls [`after_write`](Self::after_write) if `has_written`.
     #[must_use]
+    #[doc(hidden)]
     pub fn after_write_if(self, has_written: bool) -> Self {
         if has_written { self.after_write() } else { self }
     }
@@ -362,6 +365,7 @@ impl Error {
     }
 
     /// Whether the configuration does not lead to the nodes of this cell. Other cells may work.
+    #[doc(hidden)]
     pub fn is_misconfigured_cell(&self) -> bool {
         matches!(self.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
     }

@@ -47,6 +47,7 @@ impl OpKind {
     }
 
     /// Whether this kind includes `exact`, the most specific kind of a request.
+    #[doc(hidden)]
     pub fn includes(self, exact: OpKind) -> bool {
         match self {
             OpKind::Any => exact != OpKind::Ping,
@@ -74,6 +75,7 @@ impl From<OpKind> for Target {
 
 impl Target {
     /// Removes the first target that matches a request. Returns whether there was one.
+    #[doc(hidden)]
     pub fn take_first_match(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
         match targets.iter().position(|target| target.matches(kind, paths)) {
             Some(place) => {

@@ -41,17 +41,21 @@ impl Hosts {
     pub const PORT: u16 = 2181;
 
     /// The cell name of an ensemble that is known only by its address.
+    #[doc(hidden)]
     pub const UNNAMED_CELL: &str = "server";
 
     /// Returns the address `text` for a message, with `***` in place of `user:password`.
+    #[doc(hidden)]
     pub fn without_credentials(text: &str) -> String {
         text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
     }
 
     /// The optional start of a connect string.
+    #[doc(hidden)]
     pub const SCHEME: &str = "zk://";
 
     /// The start of a connect string whose servers are listed by SRV records.
+    #[doc(hidden)]
     pub const SRV_SCHEME: &str = "dns-srv://";
 
     /// Parses a connect string. The error is the reason, and contains no password.
@@ -60,6 +64,7 @@ impl Hosts {
     }
 
     /// Returns `text` without `zk://`, `hbase+zk://` or BookKeeper's `zk+LAYOUT://`; `None` if it has none of them.
+    #[doc(hidden)]
     pub fn after_scheme(text: &str) -> Option<&str> {
         let (scheme, rest) = text.split_once("://")?;
         let layout = scheme.strip_prefix("zk+");
@@ -94,6 +99,7 @@ impl Hosts {
     }
 
     /// Returns the same servers without the chroot.
+    #[doc(hidden)]
     pub fn without_chroot(&self) -> Hosts {
         Hosts { hosts: self.hosts.clone(), chroot: ZkPath::root() }
     }
@@ -109,6 +115,7 @@ impl Hosts {
     }
 
     /// The path on the servers of `path`, which is relative to the chroot.
+    #[doc(hidden)]
     pub fn on_servers(&self, path: &ZkPath) -> ZkPath {
         path.components().fold(self.chroot.clone(), |below, name| below.child(name))
     }

@@ -116,6 +116,7 @@ impl Request {
     }
 
     /// The size of the request in bytes, never underestimated.
+    #[doc(hidden)]
     pub fn wire_size(&self) -> usize {
         let body = match &self.op {
             Op::Create { data, options } => create_size(&self.path, data, options),
@@ -139,6 +140,7 @@ impl Request {
 
 impl MultiOp {
     /// The size of the operation in a request, in bytes.
+    #[doc(hidden)]
     pub fn wire_size(&self) -> usize {
         MULTI_HEADER
             + match self {

@@ -12,7 +12,7 @@ pub(crate) mod limits;
 mod moment;
 mod multi;
 mod node;
-pub mod null;
+pub(crate) mod null;
 mod partial;
 mod path;
 mod path_conversions;

@@ -178,11 +178,13 @@ impl Acl {
     }
 
     /// Whether the server has hidden the password hash, as it does from clients without `ADMIN`.
+    #[doc(hidden)]
     pub fn is_hidden(&self) -> bool {
         self.scheme == "digest" && self.id.ends_with(":x")
     }
 
     /// Whether both entries are for the same clients. If a hash is hidden, only users are compared.
+    #[doc(hidden)]
     pub fn is_same_identity(&self, other: &Acl) -> bool {
         if self.is_hidden() || other.is_hidden() {
             return self.scheme == other.scheme

@@ -1,22 +1,4 @@
-//! Null data, which ZooKeeper distinguishes from empty data.
-//!
-//! Java clients create nodes with null data, and some of them fail on empty data in its place. Most
-//! programs need not care: here, null is empty [`Bytes`] that [`is_null`] recognizes. So exact copies
-//! keep it, and all other code sees empty data.
-//!
-//! Sessions with servers keep null only if [`SessionOptions::with_null_data`](crate::SessionOptions::with_null_data)
-//! is set. Otherwise they read and write empty data.
-//!
-//! ```
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-//! use zkcells::{ConnExt, MemoryConn, Mode, null};
-//! let conn = MemoryConn::new();
-//! conn.create("/brokers", null::data(), Mode::Persistent).await?;
-//! let node = conn.get("/brokers").await?;
-//! assert!(node.data.is_empty() && null::is_null(&node.data));
-//! assert!(!null::is_null(b""));
-//! # Ok(()) }
-//! ```
+//! Null data: an empty slice that is recognized by its address.
 
 use bytes::Bytes;
 

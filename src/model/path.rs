@@ -78,6 +78,7 @@ impl ZkPath {
 
     /// Whether this is a [`sequence_prefix`](Self::sequence_prefix) that ends in a slash. Only
     /// sequential creates accept it.
+    #[doc(hidden)]
     pub fn is_bare_prefix(&self) -> bool {
         self.0.len() > 1 && self.0.ends_with('/')
     }
@@ -115,6 +116,7 @@ impl ZkPath {
     /// Appends a `name` that a server has listed, or that is a literal. For any other text, use [`join`](Self::join).
     ///
     /// The name is not checked. If it is empty, `.` or `..`, or has a `/`, the result is invalid or names another node.
+    #[doc(hidden)]
     pub fn child(&self, name: &str) -> ZkPath {
         ZkPath(self.concat(name).into())
     }
@@ -274,7 +276,7 @@ impl IntoPath for &ZkPath {
 /// Maps paths below one node to paths below another, for mounts, chroots and `local`.
 ///
 /// ```
-/// use zkcells::conn::plumbing::Rebase;
+/// use zkcells::internal::Rebase;
 /// use zkcells::ZkPath;
 /// let mount = Rebase::new(ZkPath::new("/zk/nyc")?, ZkPath::new("/app")?);
 /// let inner = mount.apply(&ZkPath::new("/zk/nyc/motd")?).unwrap();

@@ -195,6 +195,7 @@ impl Op {
     }
 
     /// Returns the kind of one-shot watch that the operation sets, if any.
+    #[doc(hidden)]
     pub fn watch_kind(&self) -> Option<WatchKind> {
         match self {
             Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),

@@ -141,6 +141,7 @@ impl Session {
     }
 
     /// A number that grows whenever the session loses its connection or ends.
+    #[doc(hidden)]
     pub fn interruptions(&self) -> u64 {
         self.0.commits.lock().interruptions
     }

@@ -91,6 +91,7 @@ impl From<Secret> for StorePassword {
 
 impl Tls {
     /// These settings, with missing values taken from `other`. A certificate never gets the key of another.
+    #[doc(hidden)]
     pub fn or(self, other: Tls) -> Tls {
         let either = |own: Vec<String>, other| if own.is_empty() { other } else { own };
         Tls {

@@ -238,6 +238,7 @@ impl TreeWatch {
     ///
     /// `receiver` runs on the thread of the connection, before any later reply. It must be fast and
     /// must not use the connection.
+    #[doc(hidden)]
     pub fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
         let rebases = std::mem::take(&mut self.rebases);
         let mut receiver = move |event| receiver(rebase_event(&rebases, event));

@@ -200,7 +200,7 @@ fn ip<T: std::str::FromStr>(object: &Map<String, Value>, name: &str) -> Result<O
 /// Whether `label` can stand between two dots of a DNS name: 1 to 63 ASCII letters, digits, `-` or `_`.
 ///
 /// ```
-/// assert!(zkcells::naming::is_label("web-7") && !zkcells::naming::is_label("web.7"));
+/// assert!(zkcells::internal::naming::is_label("web-7") && !zkcells::internal::naming::is_label("web.7"));
 /// ```
 pub fn is_label(label: &str) -> bool {
     (1..=MAX_LABEL_LEN).contains(&label.len()) && label.chars().all(is_label_char)

@@ -25,8 +25,8 @@
 //!
 //! The crate `zkcells-server` serves these names as DNS, as in `zk gateway --dns` and `zk pdns`.
 
-mod entry;
-mod lookup;
+pub(crate) mod entry;
+pub(crate) mod lookup;
 
-pub use entry::{Service, ServiceEntry, is_label};
-pub use lookup::{ServiceTarget, is_member, lookup, read, register, write};
+pub use entry::{Service, ServiceEntry};
+pub use lookup::{ServiceTarget, lookup, read, register, write};

@@ -34,8 +34,8 @@
 //! | [`TypedNode`] | a value with serde, compare-and-set, and a live copy that survives bad writes | `<path>` | any client that reads and writes JSON |
 //! | [`FencedRegister`] | a value that holders of older tokens cannot write | `<path>` | none |
 //!
-//! [`contenders`] lists holders and waiters, including clients of the other systems. For ranges use
-//! [`shard_contenders`], for semaphores [`SemaphoreState`], and for barriers [`BarrierState`].
+//! Locks and elections list their holders and waiters, including clients of the other systems: see
+//! [`Lock::contenders`]. The command `zk who` also shows semaphores and barriers.
 //!
 //! # Clients of other libraries
 //!
@@ -96,47 +96,43 @@
 //!   a promise rests: the caller's writes through a guard, barriers, and limits of semaphores.
 
 mod barrier;
-mod barrier_state;
+pub(crate) mod barrier_state;
 pub(crate) mod common;
 mod counter;
-mod cyclic_barrier;
-mod double_barrier;
+pub(crate) mod cyclic_barrier;
+pub(crate) mod double_barrier;
 mod election;
 mod fence;
 mod group;
 mod lock;
-mod node_kind;
+pub(crate) mod node_kind;
 mod pid_node;
 mod queue;
 mod queue_lock;
 mod rw_lock;
 mod semaphore;
 mod semaphore_layout;
-mod semaphore_state;
-mod shard_lock;
+pub(crate) mod semaphore_state;
+pub(crate) mod shard_lock;
 mod typed_node;
 mod wait_for;
 
 pub use barrier::Barrier;
-pub use barrier_state::BarrierState;
 pub use common::{
-    Contender, Grant, Guard, GuardState, Layout, LockMode, Owner, PartyInfo, Released, Token, Wait,
-    contenders, mixed_names_warning,
+    Contender, Grant, Guard, GuardState, Layout, LockMode, Owner, Released, Token, Wait,
 };
 pub use counter::Counter;
-pub use cyclic_barrier::{CyclicBarrier, CyclicSnapshot};
-pub use double_barrier::{DoubleBarrier, DoubleSnapshot, Inside};
+pub use cyclic_barrier::CyclicBarrier;
+pub use double_barrier::{DoubleBarrier, Inside};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
 pub use group::{Group, LiveMembers, Member, Membership};
 pub use lock::Lock;
-pub use node_kind::NodeKind;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem};
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;
-pub use semaphore_state::{PermitContender, SemaphoreState};
-pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock, shard_contenders};
+pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock};
 pub use typed_node::{LiveValue, TypedNode, Versioned};
 pub use wait_for::wait_for;

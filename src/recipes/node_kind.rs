@@ -10,7 +10,7 @@ use super::shard_lock::is_shard_group;
 /// The role of a node in a recipe, as far as its name or its data shows it. It is for tools that search a tree.
 ///
 /// ```
-/// use zkcells::recipes::NodeKind;
+/// use zkcells::internal::recipes::NodeKind;
 /// assert_eq!(NodeKind::of_name("lock-0000000007"), Some(NodeKind::Contender));
 /// assert_eq!(NodeKind::of_name("motd"), None);
 /// ```

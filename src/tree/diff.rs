@@ -249,7 +249,7 @@ impl Pair {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use futures::TryStreamExt;
-/// use zkcells::tree::{self, Aspects, Subtree};
+/// use zkcells::internal::tree::{self, Aspects, Subtree};
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
 /// let a = Subtree::at(&conn, "/a")?;
 /// let b = Subtree::at(&conn, "/b")?;

@@ -16,8 +16,8 @@ use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session,
 /// Where and when a saved tree was read.
 ///
 /// ```
+/// use zkcells::internal::tree::{Origin, Place};
 /// use zkcells::ZkPath;
-/// use zkcells::tree::{Origin, Place};
 /// let mut origin = Origin::default();
 /// origin.places.push(Place::new(ZkPath::root(), "zk1:2181", None));
 /// assert_eq!(origin.places[0].servers, "zk1:2181");

@@ -30,7 +30,7 @@ const OPERATION: &str = "scan";
 pub struct Entry {
     /// The absolute path.
     pub path: ZkPath,
-    /// The data, which may be [null](crate::model::null).
+    /// The data, which may be [null](crate::null).
     pub data: Bytes,
     /// The metadata.
     pub stat: Stat,
@@ -152,10 +152,10 @@ impl ScanOptions {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use futures::TryStreamExt;
-/// use zkcells::{MemoryConn, Mode, tree};
+/// use zkcells::{MemoryConn, Mode, tree, internal};
 /// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/app/motd", "hello", Mode::Persistent).await?;
-/// let nodes: Vec<_> = tree::scan(&conn, "/app", Default::default()).try_collect().await?;
+/// let nodes: Vec<_> = internal::tree::scan(&conn, "/app", Default::default()).try_collect().await?;
 /// assert_eq!((nodes[1].path.as_str(), &nodes[1].data[..]), ("/app/motd", &b"hello"[..]));
 /// # Ok(()) }
 /// ```

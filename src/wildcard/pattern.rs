@@ -99,6 +99,7 @@ impl Pattern {
     }
 
     /// Whether nodes below `path` can match.
+    #[doc(hidden)]
     pub fn matches_below(&self, path: &ZkPath) -> bool {
         let mut components = self.components.iter();
         path.components().all(|name| components.next().is_some_and(|one| one.matches(name)))
@@ -108,6 +109,7 @@ impl Pattern {
     /// Extends `path`, which matches the first components, by the components up to the next wildcard.
     ///
     /// All matching nodes in its subtree are at or below the result.
+    #[doc(hidden)]
     pub fn extend_to_wildcard(&self, path: ZkPath) -> ZkPath {
         let rest = self.components.iter().skip(path.components().count());
         let names = rest.map_while(|component| match component {
@@ -125,6 +127,7 @@ impl Pattern {
     /// assert!(pattern.matches_name(1, "nyc") && !pattern.matches_name(1, "lax"));
     /// # Ok::<(), zkcells::Error>(())
     /// ```
+    #[doc(hidden)]
     pub fn matches_name(&self, level: usize, name: &str) -> bool {
         self.components.get(level).is_some_and(|component| component.matches(name))
     }

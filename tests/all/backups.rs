@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use zkcells::tree::{self, Aspects, ScanOptions, Source, Subtree};
+use zkcells::internal::tree::{Aspects, ScanOptions, Source, Subtree};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
-    Pending, Perms, SessionOptions, Version, ZkConn, null,
+    Pending, Perms, SessionOptions, Version, ZkConn, internal, null, tree,
 };
 use zkcells_change::rollout::{Edit, Rollout};
 use zkcells_change::{SyncOptions, plan_sync};
@@ -109,8 +109,10 @@ async fn round_trip(from: &dyn Conn, to: &dyn Conn, random: &mut fastrand::Rng) 
     let (next, _) = from.create(format!("{top}/"), "", Mode::PersistentSequential).await.unwrap();
     for copy in [restored, synced] {
         assert!(dump(to, &copy).await == original, "{copy}");
-        let found: Vec<_> =
-            tree::diff(&archive, &at(to, &copy), Aspects::default()).try_collect().await.unwrap();
+        let found: Vec<_> = internal::tree::diff(&archive, &at(to, &copy), Aspects::default())
+            .try_collect()
+            .await
+            .unwrap();
         assert_eq!(found, []);
         let (created, _) =
             to.create(format!("{copy}/"), "", Mode::PersistentSequential).await.unwrap();
@@ -178,7 +180,7 @@ async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
         let to = at(&target, top);
         let options = SyncOptions::default();
         let mut compared = 0;
-        let mut visit = |_: &tree::Pair| {
+        let mut visit = |_: &internal::tree::Pair| {
             compared += 1;
             if compared == 10 {
                 source.replace(Arc::new(memory()));
@@ -239,7 +241,8 @@ async fn a_scan_has_the_order_of_a_walk() {
     let conn = memory();
     plant(&conn, "/top", &mut random("scan")).await;
     fill(&conn, "/top/wide", 5000).await;
-    let scanned = tree::scan(&conn, "/top", ScanOptions::default()).map_ok(|entry| entry.path);
+    let scanned =
+        internal::tree::scan(&conn, "/top", ScanOptions::default()).map_ok(|entry| entry.path);
     assert_eq!(
         scanned.try_collect::<Vec<_>>().await.unwrap()[1..],
         tree::walk(&conn, "/top").await.unwrap()
@@ -364,7 +367,7 @@ mod real_time {
             let to = at(&faulty, "/b");
             let options = SyncOptions::default();
             let mut left = random.i32(1..600);
-            let mut visit = |_: &tree::Pair| {
+            let mut visit = |_: &internal::tree::Pair| {
                 left -= 1;
                 match (left, round % 4) {
                     (0, 0) => proxy.cut(),

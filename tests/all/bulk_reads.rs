@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::json;
+use zkcells::internal::tree;
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, MetaConn, Mode, Perms, Read, ScopedConn,
-    SessionOptions, Version, ZkConn, ZkPath, tree,
+    SessionOptions, Version, ZkConn, ZkPath,
 };
 use zkcells_server::{Gateway, Server};
 use zkcells_testkit::cells::{LocalCells, fresh_root};

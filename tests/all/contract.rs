@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use zkcells::conn::plumbing::{CellConnection, Dialer};
-use zkcells::replication::Replicate;
+use zkcells::internal::replication::Replicate;
+use zkcells::internal::{CellConfig, CellConnection, Dialer};
 use zkcells::{
-    Address, Auth, CacheOptions, CachedConn, CellConfig, CellName, Cells, Conn, ConnExt, Error,
-    ErrorKind, GlobalConn, GlobalOptions, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending,
+    Address, Auth, CacheOptions, CachedConn, CellName, Cells, Conn, ConnExt, Error, ErrorKind,
+    GlobalConn, GlobalOptions, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending,
     SessionOptions, ZkConn, ZkPath,
 };
 use zkcells_server::{Gateway, Server};

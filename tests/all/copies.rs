@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use zkcells::tree::{self, Subtree};
+use zkcells::internal::tree::Subtree;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn,
+    MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn, tree,
 };
 use zkcells_change::rollout::{Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, plan_sync};

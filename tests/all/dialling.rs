@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use zkcells::conn::servers::Servers;
+use zkcells::internal::servers::Servers;
 use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, ScopedConn, Secret, SessionOptions,
     ZkConn,

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use zkcells::internal::tree::{Aspects, Subtree};
 use zkcells::recipes::{Lock, ShardLock};
-use zkcells::tree::{self, Aspects, Subtree};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions,
-    MemoryEnsemble, Mode, Multi, Version,
+    MemoryEnsemble, Mode, Multi, Version, internal, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, BackupOptions, Format};
@@ -118,7 +118,8 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     for _ in 0..10 {
         conn.set("/a/b", "", Version::Any).await.unwrap();
     }
-    let differences = tree::diff(&here, &there, Aspects::default()).try_collect::<Vec<_>>();
+    let differences =
+        internal::tree::diff(&here, &there, Aspects::default()).try_collect::<Vec<_>>();
     assert_names(differences.await, "sequence counters");
     // Keeper's counter is now behind, but looks ahead.
     other.create("/a/c", "", Mode::Persistent).await.unwrap();

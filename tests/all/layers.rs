@@ -38,6 +38,7 @@ const LAYERS: &[&str] = &[
     "recipes",
     "naming",
     "telemetry",
+    "internal",
     "spy",
 ];
 

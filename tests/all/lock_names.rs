@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore, SemaphoreState, contenders};
+use zkcells::internal::recipes::{SemaphoreState, contenders};
+use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, ZkPath, tree,
 };

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use zkcells::conn::plumbing::{CellConnection, Dialer};
+use zkcells::internal::{CellConfig, CellConnection, Dialer};
 use zkcells::{
-    Acl, CellConfig, CellName, Cells, Conn, ConnCache, ConnExt as _, Error, ErrorKind, EventKind,
-    Intercept, MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, ReadReply, ScopedConn,
-    TreeEvent, Version, ZkPath, tree,
+    Acl, CellName, Cells, Conn, ConnCache, ConnExt as _, Error, ErrorKind, EventKind, Intercept,
+    MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, ReadReply, ScopedConn, TreeEvent, Version,
+    ZkPath, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;

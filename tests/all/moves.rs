@@ -6,10 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::tree::{self, ScanOptions, Subtree};
+use zkcells::internal::tree::{ScanOptions, Subtree};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, null,
+    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, internal, null,
+    tree,
 };
 use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, as_transaction, plan_rename};
@@ -58,11 +59,12 @@ async fn plant(conn: &dyn Conn, top: &str, extra: usize) {
 }
 
 async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, u32)> {
-    let entries = tree::scan(conn, top, ScanOptions::default().including_acls()).map_ok(|entry| {
-        let is_null = null::is_null(&entry.data);
-        let counter = entry.stat.next_sequence();
-        (entry.path.as_str()[top.len()..].into(), (entry.data, is_null, entry.acl, counter))
-    });
+    let entries =
+        internal::tree::scan(conn, top, ScanOptions::default().including_acls()).map_ok(|entry| {
+            let is_null = null::is_null(&entry.data);
+            let counter = entry.stat.next_sequence();
+            (entry.path.as_str()[top.len()..].into(), (entry.data, is_null, entry.acl, counter))
+        });
     entries.try_collect().await.unwrap()
 }
 

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::tree::{Consistency, Source as _, Subtree};
+use zkcells::internal::tree::{Consistency, Source as _, Subtree};
 use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, MetaConn, Pending, Stat, tree};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_server::{Gateway, Server};

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::tree::{self, Consistency, ScanOptions, Source as _, Subtree, Versions};
+use zkcells::internal::tree::{Consistency, ScanOptions, Source as _, Subtree, Versions};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
     MemoryConn, MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn,
+    internal, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};
@@ -73,8 +74,10 @@ async fn fill(conn: &dyn Conn, top: &str, count: usize, data: &str) {
 
 /// Returns what a sync copies of the subtree `top`.
 async fn dump(conn: &dyn Conn, top: &str) -> Vec<(String, Vec<u8>, Vec<Acl>)> {
-    let entries = tree::scan(conn, top, ScanOptions::default().including_acls());
-    let row = |it: tree::Entry| (it.path.as_str()[top.len()..].into(), it.data.to_vec(), it.acl);
+    let entries = internal::tree::scan(conn, top, ScanOptions::default().including_acls());
+    let row = |it: internal::tree::Entry| {
+        (it.path.as_str()[top.len()..].into(), it.data.to_vec(), it.acl)
+    };
     entries.map_ok(row).try_collect().await.unwrap()
 }
 
@@ -515,7 +518,7 @@ async fn a_pin_refuses_another_replicated_cell() {
     };
     let pinned = connect().await;
     let path = "/zk/global/app".parse().unwrap();
-    let pin = tree::plumbing::TreePin::take(&pinned, &path).await.unwrap();
+    let pin = internal::tree::TreePin::take(&pinned, &path).await.unwrap();
     pin.sync(&pinned, &path).await.unwrap();
     let err = pin.sync(&connect().await, &path).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::WrongEnsemble);

@@ -8,7 +8,8 @@ use futures::future::join_all;
 use tokio::sync::Notify;
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Layout, LockMode, Released, RwLock, contenders};
+use zkcells::internal::recipes::contenders;
+use zkcells::recipes::{Layout, LockMode, Released, RwLock};
 use zkcells::{
     Conn, ConnExt as _, ErrorKind, Intercept, Loss, MemoryConn, MemoryEnsemble, Mode, Pending,
     SessionOptions, Version, ZkConn, tree,

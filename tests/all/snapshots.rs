@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use zkcells::tree::{Consistency, Entries, Entry, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{self, Consistency, Entries, Entry, ScanOptions, Scope, Source};
 use zkcells::{
     Acl, Auth, ConnExt as _, Error, ErrorKind, Mode, Perms, SessionOptions, Stat, Version, ZkConn,
-    ZkPath, null, tree,
+    ZkPath, null,
 };
 use zkcells_data::archive;
 use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};

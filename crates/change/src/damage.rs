@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use futures::future::try_join_all;
 use ipnet::IpNet;
+use zkcells::internal::null;
 use zkcells::{
-    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath, null,
+    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath,
 };
 
 use crate::rollout::{CellPlan, Edit, Plan};

@@ -3,7 +3,7 @@
 use futures::stream::{self, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
-use zkcells::tree::{self, ScanOptions};
+use zkcells::internal::tree::{self, ScanOptions};
 use zkcells::{Conn, Error, ErrorKind, Result, ZkPath};
 
 use crate::plans::Secrets;

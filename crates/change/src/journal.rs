@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use zkcells::tree::plumbing::TreeIdentity;
+use zkcells::internal::tree::TreeIdentity;
 use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 

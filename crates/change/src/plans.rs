@@ -312,7 +312,7 @@ pub fn one_line(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use zkcells::Stat;
-    use zkcells::tree::Entry;
+    use zkcells::internal::tree::Entry;
 
     use super::*;
 

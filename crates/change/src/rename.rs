@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use zkcells::tree::{Entry, Pair, Subtree};
+use zkcells::internal::tree::{Entry, Pair, Subtree};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
 use zkcells_data::sources::scope_without_reserved;
 
@@ -42,7 +42,7 @@ pub struct PlannedRename {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::tree::Subtree;
+/// use zkcells::internal::tree::Subtree;
 /// use zkcells_change::rollout::Plan;
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/old/motd": "hello"}"#)?.connect();
 /// let old = Subtree::at(&conn, "/old")?;
@@ -60,7 +60,7 @@ pub struct PlannedRename {
 ///
 /// - `NodeExists` if the target exists, and `NoNode` if the source does not.
 /// - `BadArguments` if the trees overlap, a tree has several roots, or the source has an ephemeral node.
-/// - `NoAuth` if a part of the source cannot be read or copied. With [`Aspects::acl`](zkcells::tree::Aspects::acl), also
+/// - `NoAuth` if a part of the source cannot be read or copied. With [`Aspects::acl`](zkcells::internal::tree::Aspects::acl), also
 ///   if it cannot be deleted, except in a dry run.
 /// - `TooLarge` if a node does not fit into the target.
 ///

@@ -2,9 +2,8 @@
 
 use std::collections::HashSet;
 
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::Place;
-use zkcells::tree::plumbing::{TreeIdentity, TreePin};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::{Place, TreeIdentity, TreePin};
 use zkcells::{Address, CellName, Cells, Conn, Result, ZkPath};
 
 use crate::rollout::{CellPlan, Edit};

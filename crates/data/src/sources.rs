@@ -1,7 +1,6 @@
 //! What backups, copies and moves must know about the trees that they read.
 
-use zkcells::tree::plumbing::{CellList, Reserved, looks_virtual};
-use zkcells::tree::{Entry, Scope, Source};
+use zkcells::internal::tree::{CellList, Entry, Reserved, Scope, Source, looks_virtual};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
 
 /// Whether `entry` is a saved virtual node above the cells. Its blank stat does not fit a real node.

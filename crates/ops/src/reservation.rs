@@ -15,10 +15,11 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use zkcells::internal::{CellConfig, if_exists};
 use zkcells::recipes::Owner;
 use zkcells::{
-    Acl, CellConfig, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Multi, Perms,
-    Version, ZkPath, if_exists, tree,
+    Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, Multi, Perms, Version, ZkPath,
+    tree,
 };
 
 use crate::model::text::{printable, rough};

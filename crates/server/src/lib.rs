@@ -39,8 +39,9 @@ pub use ipnet::IpNet;
 use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use zkcells::tree::{ScanOptions, Scope, Source};
-use zkcells::{Error, ErrorKind, LocalSessions, MemoryEnsemble, Secret, Tls};
+use zkcells::internal::LocalSessions;
+use zkcells::internal::tree::{ScanOptions, Scope, Source};
+use zkcells::{Error, ErrorKind, MemoryEnsemble, Secret, Tls};
 use zkcells_wire::OpCode;
 pub use zkcells_wire::server::status::MemberMode;
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use zkcells::conn::servers::Servers;
-use zkcells::{CellConfig, ConnExt as _};
+use zkcells::ConnExt as _;
+use zkcells::internal::CellConfig;
+use zkcells::internal::servers::Servers;
 use zkcells_wire::membership::CONFIG_NODE;
 
 /// The pause after the members could not be read.

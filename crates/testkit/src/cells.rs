@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use zkcells::conn::plumbing::wall_clock;
+use zkcells::internal::wall_clock;
 use zkcells::{Error, ErrorKind, MemoryEnsemble};
 
 /// The cells of `cells/cells.map`, running.

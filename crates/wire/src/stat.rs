@@ -43,6 +43,7 @@ pub struct Stat {
 
 impl Stat {
     /// Whether two stats of one path show the same node with the same ACL.
+    #[doc(hidden)]
     pub fn has_acl_version_of(&self, other: &Stat) -> bool {
         (self.czxid, self.aversion) == (other.czxid, other.aversion)
     }
@@ -63,6 +64,7 @@ impl Stat {
     }
 
     /// Whether the node has gained or lost a child since it had the stat `before`.
+    #[doc(hidden)]
     pub fn has_other_children_than(&self, before: &Stat) -> bool {
         // A deletion always changes `pzxid`, and creates alone always change the count.
         self.pzxid != before.pzxid || self.num_children != before.num_children

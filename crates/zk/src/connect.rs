@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::conn::plumbing::default_dialers;
+use zkcells::internal::default_dialers;
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 use crate::read_port::ReadPortAdvice;

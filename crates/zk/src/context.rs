@@ -5,8 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::conn::plumbing::{MAX_REQUEST, largest_request};
-use zkcells::tree::plumbing::{BatchReader, Window};
+use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::internal::largest_request;
+use zkcells::internal::tree::{BatchReader, Window};
 use zkcells::wildcard::Pattern;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::CommandFactory as _;
-use zkcells::tree::{Consistency, Source};
-use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn, telemetry};
+use zkcells::internal::telemetry;
+use zkcells::internal::tree::{Consistency, Source};
+use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::child::{signals, supervisor};

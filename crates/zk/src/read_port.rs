@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use zkcells::conn::plumbing::{Reply, Request};
-use zkcells::conn::servers::Servers;
+use zkcells::internal::servers::Servers;
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Hosts, Pending, Tls, ZkPath};
 use zkcells_wire::rules::is_gateway_session;
 

@@ -135,6 +135,7 @@ impl CachedConn {
     ///
     /// `listener` learns of each change after the cache, and before any later reply. It runs on the thread
     /// of the connection. It must be fast and must not use the connection.
+    #[doc(hidden)]
     pub fn with_listener(conn: impl Conn, options: CacheOptions, listener: Listener) -> CachedConn {
         Self::start(Arc::new(conn), options, Callers::Independent, listener)
     }
@@ -172,11 +173,13 @@ impl CachedConn {
     }
 
     /// Whether changes of `path` are watched now, on a session that is connected.
+    #[doc(hidden)]
     pub fn is_watched(&self, path: &ZkPath) -> bool {
         self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
     }
 
     /// Returns the size of the cached entries, as [`CacheOptions::with_max_bytes`] counts it.
+    #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {
         // `moka` updates its total lazily.
         self.0.entries.run_pending_tasks();

@@ -73,6 +73,7 @@ impl GlobalConn {
     }
 
     /// Like [`init`](Self::init), with the operator's choices, or only with a policy for [`Existing`] nodes.
+    #[doc(hidden)]
     pub async fn init_with(&self, setup: impl Into<Setup>) -> Result<()> {
         self.set_up(setup.into()).await.map_err(Error::after_write)
     }
@@ -105,6 +106,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// `NotReplicated` if a replica is not valid or has no replicator.
+    #[doc(hidden)]
     pub async fn settled(&self) -> Result<()> {
         let cell = &self.0;
         let end = Moment::after(Duration::from_secs(3600));

@@ -26,6 +26,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// `BadArguments` if `path` is not replicated or `ensemble` is not a replica, and the first error of a read.
+    #[doc(hidden)]
     pub async fn diff(
         &self,
         ensemble: usize,
@@ -42,6 +43,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// The errors of `diff`, and `NotReplicated` if the replica does not catch up.
+    #[doc(hidden)]
     pub async fn repair(
         &self,
         ensemble: usize,

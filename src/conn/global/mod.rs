@@ -159,7 +159,7 @@ impl GlobalConn {
     /// Returns a connection to the cell on `ensembles`, which are numbered from 1. The first is the primary
     /// until another is promoted.
     ///
-    /// Each ensemble needs its own session, which should keep [null data](crate::model::null).
+    /// Each ensemble needs its own session, which should keep [null data](crate::null).
     pub fn new(ensembles: impl IntoIterator<Item = impl Conn>, options: GlobalOptions) -> Self {
         let ensembles: Vec<_> =
             ensembles.into_iter().map(|conn| Arc::new(conn) as Arc<dyn Conn>).collect();

@@ -25,6 +25,7 @@ pub struct GlobalOptions {
     /// Whether reads are compared with the replicas. Default: no.
     pub reads: Reads,
     /// Whether this connection copies changes to replicas. Default: if no other connection does.
+    #[doc(hidden)]
     pub replicate: Replicate,
     /// The node with the identity of each ensemble. Default: `/zkcells/global`.
     pub home: ZkPath,
@@ -89,6 +90,7 @@ impl GlobalOptions {
 
     /// Sets [`replicate`](Self::replicate).
     #[must_use]
+    #[doc(hidden)]
     pub fn with_replicate(self, replicate: Replicate) -> Self {
         GlobalOptions { replicate, ..self }
     }

@@ -75,6 +75,7 @@ impl GlobalConn {
     ///
     /// If the future is dropped or an ensemble fails, calls may be rejected until another promotion has finished.
     /// The next promotion may also choose the old primary.
+    #[doc(hidden)]
     pub async fn promote(&self, promotion: Promotion) -> Result<PromotionPlan> {
         let mut hand_over = HandOver::Untried;
         let mut attempts = 0;
@@ -109,6 +110,7 @@ impl GlobalConn {
     /// # Cancel safety
     ///
     /// Dropping the future has no effect.
+    #[doc(hidden)]
     pub async fn wait_for_grants(&self) -> Result<()> {
         let route = self.0.current_route().await?;
         let deadline = Moment::after(route.identity.grace + self.0.options.wait);
@@ -123,6 +125,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// The errors of `promote`, except that risks are returned in the plan.
+    #[doc(hidden)]
     pub async fn plan_promotion(&self, promotion: Promotion) -> Result<PromotionPlan> {
         let cell = &self.0;
         let survey = cell.survey_for(promotion).await?;
@@ -153,6 +156,7 @@ impl GlobalConn {
     /// # Errors
     ///
     /// `WrongEnsemble` if no replica could be promoted, even with `accept_loss`.
+    #[doc(hidden)]
     pub async fn plan_failover(&self) -> Result<PromotionPlan> {
         let cell = &self.0;
         let survey = MemberSurvey::take(cell, |_| false).await.without_primary();

@@ -152,6 +152,7 @@ impl GlobalConn {
     ///
     /// Each replica is compared with the primary, which reads both trees: a replicator gets no event for
     /// some changes of other tools. A node that this connection may not read is reported as a problem.
+    #[doc(hidden)]
     pub async fn status(&self) -> Vec<EnsembleStatus> {
         let survey = MemberSurvey::take(&self.0, |_| false).await;
         let mut all = self.0.status(&survey).await;
@@ -207,11 +208,13 @@ impl GlobalConn {
     }
 
     /// Returns the state behind the metrics, which is read every 15 s.
+    #[doc(hidden)]
     pub fn report(&self) -> Report {
         self.0.reported.lock().clone()
     }
 
     /// Like [`status`](Self::status), without comparing trees.
+    #[doc(hidden)]
     pub async fn recorded_status(&self) -> Vec<EnsembleStatus> {
         self.0.status(&MemberSurvey::take(&self.0, |_| false).await).await
     }

@@ -17,7 +17,7 @@
 //! - Expired nodes and sessions end at the next call or [`advance`](MemoryEnsemble::advance). Their
 //!   watches fire then. Under Tokio's [paused clock](MemoryConn#paused-time), they end on time.
 
-mod ensemble;
+pub(crate) mod ensemble;
 mod link;
 #[cfg(test)]
 mod tests;
@@ -26,15 +26,3 @@ pub use ensemble::MemoryEnsemble;
 pub use ensemble::age::MemorySnapshot;
 pub use ensemble::local_sessions::LocalSessions;
 pub use link::MemoryConn;
-
-/// The inside of a [`MemoryEnsemble`], for servers that give network clients access to it.
-///
-/// A server executes requests under [`MemoryEnsemble::lock`], and learns of changes as a
-/// [`Frontend`](store::Frontend). The crate `zkcells-server` is such a server.
-pub mod store {
-    pub use super::ensemble::access::ClientIdentity;
-    pub use super::ensemble::frontend::Frontend;
-    pub use super::ensemble::state::EnsembleState;
-    pub use super::ensemble::transaction::Transaction;
-    pub use super::ensemble::tree::DataNode;
-}

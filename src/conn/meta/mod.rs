@@ -81,6 +81,7 @@ impl MetaConn {
     }
 
     /// A tree of `cells` that uses the first of `dialers` that supports the address of a cell.
+    #[doc(hidden)]
     pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
         Self::from_cache(ConnCache::with_dialers(cells, dialers))
     }

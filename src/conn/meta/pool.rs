@@ -81,6 +81,7 @@ impl ConnCache {
     }
 
     /// Returns a pool that uses the first of `dialers` that supports the address of a cell.
+    #[doc(hidden)]
     pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
         let state = PoolState {
             cells,

@@ -44,6 +44,7 @@ pub struct Grant {
 
 impl Grant {
     /// Returns the connection, bound to the session of the grant. Its writes do not wait for replicas.
+    #[doc(hidden)]
     pub fn session_conn(&self) -> &dyn crate::conn::Conn {
         &self.conn
     }
@@ -121,6 +122,7 @@ impl Grant {
     }
 
     /// Same as [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
+    #[doc(hidden)]
     pub fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(self.conn.clone(), ops)
     }
@@ -130,6 +132,7 @@ impl Grant {
     /// # Errors
     ///
     /// `NotReplicated`; `BadPath` if the cell excludes `path` from replication.
+    #[doc(hidden)]
     pub async fn confirm_for_failover(&self, path: &ZkPath) -> crate::Result<()> {
         if self.token.epoch() > 0 {
             self.conn.clone().with_ack(Ack::EarlierWritesAlways).sync(path).await?;

@@ -50,6 +50,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Owner {
     /// This process, in the attempt with this `id`.
+    #[doc(hidden)]
     pub fn here(id: &str) -> Self {
         let hostname = hostname::get().map(|name| name.to_string_lossy().into_owned());
         Owner {

@@ -52,8 +52,9 @@ impl ShardContender {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use std::sync::Arc;
+/// use zkcells::internal::recipes::shard_contenders;
+/// use zkcells::recipes::ShardLock;
 /// use zkcells::MemoryConn;
-/// use zkcells::recipes::{ShardLock, shard_contenders};
 /// let conn = Arc::new(MemoryConn::new());
 /// let _shard = ShardLock::new(conn.clone(), "/table").acquire().await?;
 /// let workers = shard_contenders(&conn, "/table").await?;
@@ -64,8 +65,7 @@ impl ShardContender {
 ///
 /// # Errors
 ///
-/// The errors of `children`, except `NoNode`: a missing path has no contenders. `BadData` if a group's data
-/// is not a list. A worker whose data may not be read has no owner.
+/// Same as `ShardLock::contenders`.
 pub async fn shard_contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<ShardContender>> {
     const OP: &str = "contenders";
     let base = path.into_path().map_err(|err| err.with_op(OP))?;

@@ -206,11 +206,12 @@ impl ShardLock {
         })
     }
 
-    /// The holders of ranges and the waiters, as [`shard_contenders`].
+    /// Lists the holders by range, and then the waiters in queue order.
     ///
     /// # Errors
     ///
-    /// Same as [`shard_contenders`].
+    /// The errors of `children`, except `NoNode`: a missing path has no contenders. `BadData` if a group's data
+    /// is not a list. A worker whose data may not be read has no owner.
     pub async fn contenders(&self) -> Result<Vec<ShardContender>> {
         let path = self.path.clone().map_err(|err| err.with_op("contenders"))?;
         shard_contenders(&self.conn, path).await

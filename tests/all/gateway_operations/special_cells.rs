@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use zkcells::internal::replication::Replicate;
 use zkcells::recipes::Barrier;
-use zkcells::replication::Replicate;
 use zkcells::{
     Acl, Auth, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Perms, Secret, SessionOptions,
     Version, ZkConn, ZkPath,
@@ -179,7 +179,7 @@ async fn an_old_primary_that_returns_serves_no_client() {
     drop(admin);
     let lines = [MemoryConn::new(), servers[1].0.ensemble().connect_as_superuser()];
     let options = GlobalOptions::default().with_home(ZkPath::new("/zkcells/nyc").unwrap());
-    let mut failover = zkcells::replication::Promotion::default();
+    let mut failover = zkcells::internal::replication::Promotion::default();
     failover.old_primary_is_off = true;
     failover.accept_loss = true;
     GlobalConn::new(lines, options).promote(failover).await.unwrap();

@@ -1,7 +1,7 @@
 //! A plan shows what a promotion would lose, and the promotion agrees with it.
 
 use zkcells::conn::plumbing::Op;
-use zkcells::replication::Progress;
+use zkcells::internal::replication::Progress;
 use zkcells::{CreateOptions, MultiOp};
 
 use super::*;

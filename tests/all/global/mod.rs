@@ -18,12 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use zkcells::replication::{Existing, Promotion, PromotionPlan, Replicate, RiskKind, Role, Setup};
-use zkcells::tree::Subtree;
+use zkcells::internal::replication::{
+    Existing, Promotion, PromotionPlan, Replicate, RiskKind, Role, Setup,
+};
+use zkcells::internal::tree::Subtree;
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions, Intercept,
     MemoryConn, MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Require, ScopedConn,
-    Version, tree,
+    Version, internal, tree,
 };
 
 use crate::support::{soon, until};
@@ -127,7 +129,8 @@ impl Client {
 
 async fn differences(primary: &dyn Conn, replica: &dyn Conn, top: &str) -> Vec<String> {
     let [source, target] = [primary, replica].map(|conn| Subtree::at(conn, top).unwrap());
-    let found = tree::diff(&source, &target, Default::default()).map_ok(|pair| format!("{pair:?}"));
+    let found = internal::tree::diff(&source, &target, Default::default())
+        .map_ok(|pair| format!("{pair:?}"));
     found.try_collect().await.unwrap()
 }
 

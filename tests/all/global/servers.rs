@@ -90,10 +90,10 @@ impl Sites {
             let conns = [primary, index].map(|index| self.direct(index));
             let [source, target] =
                 conns.each_ref().map(|conn| Subtree::at(conn, &self.top).unwrap());
-            let mut aspects = tree::Aspects::default();
+            let mut aspects = zkcells::internal::tree::Aspects::default();
             aspects.acl = !is_promoted;
             aspects.counters = !is_promoted;
-            let found = tree::diff(&source, &target, aspects);
+            let found = zkcells::internal::tree::diff(&source, &target, aspects);
             assert_eq!(found.try_collect::<Vec<_>>().await.unwrap(), []);
             // A promoted replica may have higher counters, and a sealed primary may have taken an access
             // list. The next comparison of the replicator corrects both.

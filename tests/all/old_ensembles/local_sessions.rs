@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use zkcells::fault::OpKind;
+use zkcells::internal::LocalSessions;
 use zkcells::recipes::{Counter, Lock, Queue};
-use zkcells::{ConnExt as _, ErrorKind, LocalSessions, MemoryConn, Mode, Version, ZkConn};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version, ZkConn};
 use zkcells_server::Server;
 use zkcells_testkit::cells::aged_ensemble;
 use zkcells_testkit::proxy::FaultProxy;

@@ -2,7 +2,8 @@
 
 use futures::FutureExt as _;
 use futures::future::try_join_all;
-use zkcells::recipes::{Released, ShardLock, shard_contenders};
+use zkcells::internal::recipes::shard_contenders;
+use zkcells::recipes::{Released, ShardLock};
 use zkcells::{Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Version};
 
 use crate::shard_lock::mixed::waiting_for_members;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::recipes::{ShardLock, shard_contenders};
+use zkcells::internal::recipes::shard_contenders;
+use zkcells::recipes::ShardLock;
 use zkcells::{Conn as _, Moment};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 

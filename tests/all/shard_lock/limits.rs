@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Released, ShardGuard, ShardLock, shard_contenders};
+use zkcells::internal::recipes::shard_contenders;
+use zkcells::recipes::{Released, ShardGuard, ShardLock};
 use zkcells::{ErrorKind, ZkConn};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry};
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Released, ShardGuard, ShardLock, shard_contenders};
+use zkcells::internal::recipes::shard_contenders;
+use zkcells::recipes::{Released, ShardGuard, ShardLock};
 use zkcells::{
     Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
 };

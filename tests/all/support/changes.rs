@@ -1,7 +1,6 @@
 //! Plans copies, and applies them as `zk` does.
 
-use zkcells::tree::plumbing::TreePin;
-use zkcells::tree::{Source, Subtree};
+use zkcells::internal::tree::{Source, Subtree, TreePin};
 use zkcells::{Conn, Result};
 use zkcells_change::rollout::{Plan, Rollout, RolloutOptions, Unsupervised, cell_name};
 use zkcells_change::{PlannedSync, SyncOptions, plan_sync};

@@ -16,9 +16,9 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use zkcells::tree::plumbing::TreePin;
-use zkcells::tree::{Entry, get_all};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, ZkPath, if_exists};
+use zkcells::internal::if_exists;
+use zkcells::internal::tree::{Entry, TreePin, get_all};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
 use super::progress::{
     CellProgress, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,

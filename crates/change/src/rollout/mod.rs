@@ -62,7 +62,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
-use zkcells::tree::plumbing::TreePin;
+use zkcells::internal::tree::TreePin;
 use zkcells::{Conn, Error, ErrorKind, Result};
 
 use self::apply::Part;
@@ -494,7 +494,7 @@ impl Rollout {
     /// Rolls back what was applied. Nodes that other clients have written since are left.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
-    /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
+    /// their versions, except for [known counters](zkcells::internal::tree::Versions::Counters). Ephemeral nodes do not return.
     /// Containers and TTL nodes return as persistent nodes, because servers do not show these modes.
     ///
     /// # Cancel safety

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use bytes::Bytes;
-use zkcells::tree::{Entry, Versions};
+use zkcells::internal::tree::{Entry, Versions};
 use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Stat, ZkPath};
 
 use super::{Edits, OPERATION};

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use zkcells::tree::plumbing::{BatchReader, Window};
-use zkcells::tree::{self, Entry, ScanOptions};
+use zkcells::internal::tree::{self, BatchReader, Entry, ScanOptions, Window};
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Read, ReadReply, Result, ZkPath};
 
 use super::apply::read_acls;

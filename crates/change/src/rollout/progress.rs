@@ -4,8 +4,7 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 use zkcells::conn::plumbing::MAX_REQUEST;
-use zkcells::tree::Entry;
-use zkcells::tree::plumbing::TreePin;
+use zkcells::internal::tree::{Entry, TreePin};
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 

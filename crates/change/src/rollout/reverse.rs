@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use zkcells::tree::{Entry, Versions};
+use zkcells::internal::tree::{Entry, Versions};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read};

@@ -5,11 +5,11 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures::future::{OptionFuture, join_all};
 use zkcells::conn::plumbing::{MAX_REQUEST, Op, Reply, Request};
-use zkcells::tree::plumbing::{Batch, TreePin, attribute_error, counter_step};
-use zkcells::tree::{Entry, get_all};
+use zkcells::internal::if_exists;
+use zkcells::internal::tree::{Batch, Entry, TreePin, attribute_error, counter_step, get_all};
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
-    Result, Version, ZkPath, if_exists,
+    Result, Version, ZkPath,
 };
 
 use super::progress::{is_half_created, is_stored_acl};

@@ -6,9 +6,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use zkcells::tree::Entry;
+use zkcells::internal::tree::Entry;
 use zkcells::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath, null,
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
+    internal, null,
 };
 
 use super::{Edit, OPERATION};
@@ -62,7 +63,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 fn store_data(data: Bytes) -> StoredData {
-    null::to_option(data).map(|data| STANDARD.encode(data))
+    internal::null::to_option(data).map(|data| STANDARD.encode(data))
 }
 
 fn load_data(data: StoredData) -> Result<Bytes> {

@@ -3,9 +3,10 @@ use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-use zkcells::tree::{self, ScanOptions};
+use zkcells::internal::tree::ScanOptions;
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, Intercept, MemoryConn, Mode, Pending, Perms, Version, ZkPath,
+    internal, tree,
 };
 
 use super::*;
@@ -18,7 +19,7 @@ fn path(cell: &str, below: &str) -> ZkPath {
 
 /// Returns the edits that set or create `path`.
 async fn plan_put(conn: &dyn Conn, path: &ZkPath, data: impl Into<bytes::Bytes>) -> Vec<Edit> {
-    match zkcells::if_exists(read_with_acl(conn, path).await).unwrap() {
+    match zkcells::internal::if_exists(read_with_acl(conn, path).await).unwrap() {
         Some(before) => vec![Edit::Set { before, data: data.into() }],
         None => plan_create(conn, path, data.into(), &CreateOptions::default()).await.unwrap(),
     }
@@ -58,7 +59,7 @@ type CellState = BTreeMap<String, (Vec<u8>, Vec<Acl>, u32)>;
 async fn state(conn: &dyn Conn, cell: &str) -> CellState {
     let options = ScanOptions::default().including_acls();
     let entries: Vec<_> =
-        tree::scan(conn, format!("/zk/{cell}"), options).try_collect().await.unwrap();
+        internal::tree::scan(conn, format!("/zk/{cell}"), options).try_collect().await.unwrap();
     let below = entries.into_iter().skip(1);
     below
         .map(|it| (it.path.to_string(), (it.data.to_vec(), it.acl, it.stat.next_sequence())))

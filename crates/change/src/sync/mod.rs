@@ -15,8 +15,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::tree::plumbing::{COUNTER_STEP, Reserved, compared_scope};
-use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source, Subtree, pairs};
+use zkcells::internal::tree::{
+    Aspects, COUNTER_STEP, Consistency, Entry, Pair, Reserved, Source, Subtree, compared_scope,
+    pairs,
+};
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{check_root_identity, root_identity};
@@ -90,7 +92,7 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 /// - Data and ACLs are exact, and so is [null data](zkcells::null) if both connections keep it.
 /// - Sequence counters are raised to the source's values, by creating and deleting a child once for
 ///   each missing number.
-/// - [Versions](zkcells::tree::Versions) are raised to the source's values, by one write for each missing number.
+/// - [Versions](zkcells::internal::tree::Versions) are raised to the source's values, by one write for each missing number.
 /// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
@@ -103,7 +105,7 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::tree::Subtree;
+/// use zkcells::internal::tree::Subtree;
 /// use zkcells::{ConnExt, MemoryEnsemble};
 /// use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 /// let conn = MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();

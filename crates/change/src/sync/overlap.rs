@@ -3,11 +3,11 @@
 //! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
 
 use futures::future::{join_all, try_join_all};
-use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
-use zkcells::tree::plumbing::{common_scope, is_mount, repeat_if_lost};
-use zkcells::tree::{Scope, Source, Subtree};
+use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::internal::tree::{Scope, Source, Subtree, common_scope, is_mount, repeat_if_lost};
+use zkcells::internal::{Rebase, if_exists};
 use zkcells::{
-    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath, if_exists,
+    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
 };
 use zkcells_data::sources::is_one_cell;
 

@@ -4,8 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use zkcells::conn::plumbing::MAX_REQUEST;
-use zkcells::tree::Entry;
-use zkcells::tree::plumbing::{COUNTER_STEP, TreePin, counter_step, repeat_if_lost};
+use zkcells::internal::tree::{COUNTER_STEP, Entry, TreePin, counter_step, repeat_if_lost};
 use zkcells::{
     Acl, Conn, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Perms, Result, Version,
     ZkPath,

@@ -4,8 +4,7 @@ use std::iter::Peekable;
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::tree::plumbing::depth_first;
-use zkcells::tree::{Entries, Entry, ScanOptions, scan, scan_all};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, depth_first, scan, scan_all};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 use super::Archive;

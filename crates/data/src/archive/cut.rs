@@ -11,11 +11,11 @@ use std::{fmt, io};
 use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
-use zkcells::tree::plumbing::{
-    CellList, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Reserved, Tracker, Value,
-    depth_first, is_large, looks_virtual, some_of, stats_by_size,
+use zkcells::internal::tree::{
+    CellList, Consistency, Entries, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Origin,
+    Place, Reserved, ScanOptions, Scope, Source, Tracker, Value, depth_first, is_large,
+    looks_virtual, some_of, stats_by_size,
 };
-use zkcells::tree::{Consistency, Entries, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ReadReply, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
@@ -56,7 +56,7 @@ pub struct CutOptions<'a> {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::archive::{Cut, CutOptions};
 /// use futures::StreamExt;
-/// use zkcells::tree::{self, Aspects, Consistency, Source, Subtree};
+/// use zkcells::internal::tree::{self, Aspects, Consistency, Source, Subtree};
 /// use zkcells::{ConnExt, MemoryEnsemble, Version};
 /// let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let live = Subtree::at(&conn, "/app")?;

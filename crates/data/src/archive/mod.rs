@@ -3,14 +3,14 @@
 //! # Example
 //!
 //! An [`Archive`] is a [`Source`], so `zkcells_change::plan_sync` plans its restore, and
-//! [`tree::diff`](zkcells::tree::diff) compares it. This module reads and writes files with blocking calls.
+//! [`tree::diff`](zkcells::internal::tree::diff) compares it. This module reads and writes files with blocking calls.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use zkcells_data::archive::{self, Archive, BackupOptions};
 //! use futures::StreamExt;
+//! use zkcells::internal::tree::{self, Aspects, Subtree};
 //! use zkcells::MemoryEnsemble;
-//! use zkcells::tree::{self, Aspects, Subtree};
 //! let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 //! let file = tempfile::NamedTempFile::new()?;
 //! archive::backup(&Subtree::at(&conn, "/app")?, file.as_file(), BackupOptions::default(), |_| {}).await?;
@@ -33,8 +33,9 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use futures::stream;
-use zkcells::tree::plumbing::{depth_first, is_mount};
-use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{
+    Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source, depth_first, is_mount,
+};
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Consistency, Entry, ScanOptions, Source};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
@@ -27,7 +27,7 @@ const FIRST_ZXID: i64 = 1;
 /// The options of [`write_snapshot`].
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotOptions {
-    /// The path on the new servers of the source's [top](zkcells::tree::Scope::top). Default: the same path.
+    /// The path on the new servers of the source's [top](zkcells::internal::tree::Scope::top). Default: the same path.
     pub target: Option<ZkPath>,
     /// Whether all nodes are open to all clients, whatever their ACLs. This raises each `aversion`. Default: no.
     pub no_acl: bool,
@@ -72,7 +72,7 @@ pub struct WrittenSnapshot {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use zkcells_data::archive::{self, SnapshotOptions};
-/// use zkcells::tree::Subtree;
+/// use zkcells::internal::tree::Subtree;
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let source = Subtree::at(&conn, "/app")?;
 /// let dir = tempfile::tempdir()?;

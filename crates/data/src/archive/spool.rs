@@ -6,8 +6,8 @@ use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use zkcells::tree::Entry;
-use zkcells::{Acl, Error, Node, ZkPath, null};
+use zkcells::internal::tree::Entry;
+use zkcells::{Acl, Error, Node, ZkPath, internal, null};
 use zkcells_wire::{JuteRecord, WireError};
 
 use super::format::{Cursor, Saved};
@@ -49,7 +49,7 @@ impl Spool {
             Ok(Entry { path, data, stat, acl, .. }) => {
                 path.to_string().write(to);
                 (-1_i64).write(to);
-                null::to_option(data).write(to);
+                internal::null::to_option(data).write(to);
                 stat.write(to);
                 acl.into_iter().map(zkcells_wire::Acl::from).collect::<Vec<_>>().write(to);
             }

@@ -1,7 +1,9 @@
 //! Recognizes the nodes of recipes at a path whose purpose is not known.
 
-use zkcells::recipes::{Contender, Layout, LockMode, NodeKind, contenders, mixed_names_warning};
-use zkcells::{Children, Conn, ConnExt as _, Result, ZkPath, if_exists};
+use zkcells::internal::if_exists;
+use zkcells::internal::recipes::{NodeKind, contenders, mixed_names_warning};
+use zkcells::recipes::{Contender, Layout, LockMode};
+use zkcells::{Children, Conn, ConnExt as _, Result, ZkPath};
 
 /// Whether the name of `path` alone shows a contender of a lock or an election.
 pub fn is_contender(path: &ZkPath) -> bool {

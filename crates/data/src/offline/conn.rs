@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use futures::stream;
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;

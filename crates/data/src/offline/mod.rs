@@ -23,7 +23,7 @@ use std::time::SystemTime;
 use std::{fmt, io, iter};
 
 use futures::FutureExt as _;
-use zkcells::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
 pub use self::deletion::Deletion;

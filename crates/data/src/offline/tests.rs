@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use proptest::prelude::*;
 use tempfile::TempDir;
-use zkcells::tree::Subtree;
+use zkcells::internal::tree::Subtree;
 use zkcells::{Acl, ConnExt as _, MemoryEnsemble, Mode, Perms, Version};
 
 use super::*;

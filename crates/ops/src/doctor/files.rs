@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::{Consistency, ScanOptions, Source as _};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::{Consistency, ScanOptions, Source as _};
 use zkcells::{Error, ZkPath};
 use zkcells_data::offline::{NumberedFile, OfflineConn};
 

@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::conn::plumbing::{Rebase, wall_clock};
-use zkcells::recipes::{NodeKind, mixed_names_warning};
-use zkcells::tree::Entry;
-use zkcells::tree::plumbing::{BatchReader, Window};
+use zkcells::internal::recipes::{NodeKind, mixed_names_warning};
+use zkcells::internal::tree::{BatchReader, Entry, Window};
+use zkcells::internal::{Rebase, wall_clock};
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
 use zkcells_data::inspect::recipes::is_contender;
 

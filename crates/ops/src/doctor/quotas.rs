@@ -1,6 +1,6 @@
 //! Checks the quotas that concern a cell: how much of each is used, and whether servers enforce it.
 
-use zkcells::tree::{ScanOptions, scan};
+use zkcells::internal::tree::{ScanOptions, scan};
 use zkcells::{Conn, ConnExt as _, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 

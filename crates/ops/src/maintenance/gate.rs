@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use zkcells::conn::servers::ServerSession;
+use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, ZkPath};
 
 use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};

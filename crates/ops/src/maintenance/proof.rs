@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::conn::servers::ServerSession;
+use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind};
 use zkcells_wire::membership::Membership;
 

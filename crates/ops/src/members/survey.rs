@@ -16,8 +16,8 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::conn::plumbing::wall_clock;
-use zkcells::conn::servers::{ProbedServer, ServerSession, Servers};
+use zkcells::internal::servers::{ProbedServer, ServerSession, Servers};
+use zkcells::internal::wall_clock;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions, ZkPath};
 use zkcells_wire::membership::{CONFIG_NODE, is_loopback};
 

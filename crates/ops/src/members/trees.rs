@@ -5,8 +5,9 @@
 
 use futures::TryStreamExt as _;
 use futures::stream::StreamExt as _;
-use zkcells::tree::{Aspects, Entry, Subtree, pairs};
-use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath, if_exists};
+use zkcells::internal::if_exists;
+use zkcells::internal::tree::{Aspects, Entry, Subtree, pairs};
+use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 
 use super::observed::TreeComparison;
 use super::pace::Pace;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
-use zkcells::conn::servers::{ProbedServer, Servers};
+use zkcells::internal::servers::{ProbedServer, Servers};
 use zkcells::{Hosts, Tls};
 use zkcells_wire::membership::Transport;
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::conn::plumbing::largest_request;
-use zkcells::{Address, CellConfig, Cells, Conn, Error, Hosts, ScopedConn, ZkPath};
+use zkcells::internal::{CellConfig, largest_request};
+use zkcells::{Address, Cells, Conn, Error, Hosts, ScopedConn, ZkPath};
 use zkcells_wire::membership::Transport;
 
 use super::finding::Check;

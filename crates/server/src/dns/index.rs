@@ -6,8 +6,10 @@
 use std::collections::HashMap;
 
 use tracing::{Level, warn};
-use zkcells::naming::{Service, ServiceEntry, is_label, is_member};
-use zkcells::{Node, ZkPath, telemetry};
+use zkcells::internal::naming::{is_label, is_member};
+use zkcells::internal::telemetry;
+use zkcells::naming::{Service, ServiceEntry};
+use zkcells::{Node, ZkPath};
 
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;

@@ -11,10 +11,11 @@ use parking_lot::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{Level, warn};
-use zkcells::conn::plumbing::wall_clock;
-use zkcells::naming::{ServiceEntry, is_label};
+use zkcells::internal::naming::is_label;
+use zkcells::internal::{telemetry, wall_clock};
+use zkcells::naming::ServiceEntry;
 use zkcells::view::{Change, State, TreeView, ViewOptions};
-use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath, telemetry};
+use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath};
 
 use super::index::Index;
 

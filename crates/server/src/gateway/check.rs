@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::conn::plumbing::default_dialers;
-use zkcells::conn::servers::Servers;
+use zkcells::internal::servers::Servers;
+use zkcells::internal::{CellConfig, default_dialers, if_exists, tree};
 use zkcells::{
-    Acl, Address, CellConfig, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn,
-    Moment, Tls, ZkPath, if_exists, tree,
+    Acl, Address, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn, Moment,
+    Tls, ZkPath,
 };
 use zkcells_wire::rules::in_network;
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use zkcells::{Address, CellConfig, CellName, Cells, Error, Moment};
+use zkcells::internal::CellConfig;
+use zkcells::{Address, CellName, Cells, Error, Moment};
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 

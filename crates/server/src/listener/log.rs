@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::{Level, debug, info, warn};
-use zkcells::{Moment, telemetry};
+use zkcells::Moment;
+use zkcells::internal::telemetry;
 use zkcells_wire::{ErrorCode, OpCode};
 
 /// How long an event is not logged again.

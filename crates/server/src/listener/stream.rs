@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use zkcells::conn::servers::ServerStream;
+use zkcells::internal::servers::ServerStream;
 use zkcells::{Error, Tls};
 use zkcells_os::net;
 

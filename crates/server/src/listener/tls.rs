@@ -20,7 +20,8 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error as TlsError, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tracing::{Level, info};
-use zkcells::{Error, ErrorKind, StorePassword, Tls, telemetry};
+use zkcells::internal::telemetry;
+use zkcells::{Error, ErrorKind, StorePassword, Tls};
 use zkcells_os::files::Stamp;
 use zkcells_tls::{self as tls, Unlock};
 

@@ -3,7 +3,7 @@
 //! All members share one tree, so a follower never lags, and an election takes no time.
 
 use parking_lot::Mutex;
-use zkcells::conn::store::{ClientIdentity, EnsembleState, Frontend};
+use zkcells::internal::store::{ClientIdentity, EnsembleState, Frontend};
 use zkcells::{Event, ZkPath};
 use zkcells_wire::server::outbox::ConnectionEnd;
 use zkcells_wire::server::status::MemberMode;

@@ -17,9 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use zkcells::conn::store::{ClientIdentity, EnsembleState};
-use zkcells::tree::Entry;
-use zkcells::{LocalSessions, MemoryEnsemble, Result};
+use zkcells::internal::LocalSessions;
+use zkcells::internal::store::{ClientIdentity, EnsembleState};
+use zkcells::internal::tree::Entry;
+use zkcells::{MemoryEnsemble, Result};
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode};
 use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden};
@@ -192,7 +193,7 @@ impl Served {
 
     /// Like [`MemoryEnsemble::restore`], but network clients can resume their sessions, as on real servers.
     #[cfg(test)]
-    pub(crate) fn restore_with_sessions(&self, snapshot: &zkcells::MemorySnapshot) {
+    pub(crate) fn restore_with_sessions(&self, snapshot: &zkcells::internal::MemorySnapshot) {
         self.close_served_connections(None);
         self.locked(|state| {
             state.change(|store| store.load(snapshot));

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use zkcells::conn::plumbing::wall_clock;
-use zkcells::conn::store::ClientIdentity;
+use zkcells::internal::store::ClientIdentity;
+use zkcells::internal::wall_clock;
 use zkcells::{Event, Secret};
 use zkcells_wire::server::outbox::Outbox;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode};

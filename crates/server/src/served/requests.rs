@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use zkcells::conn::store::{ClientIdentity, DataNode, EnsembleState, Transaction};
-use zkcells::{Error, ErrorKind, LocalSessions, Mode, Stat, Version, ZkPath};
+use zkcells::internal::LocalSessions;
+use zkcells::internal::store::{ClientIdentity, DataNode, EnsembleState, Transaction};
+use zkcells::{Error, ErrorKind, Mode, Stat, Version, ZkPath};
 use zkcells_wire::rules::create_flags::{self, CONTAINER, TTL, TTL_SEQUENTIAL, has_ttl};
 use zkcells_wire::rules::{MAX_TTL_MILLIS, or_root};
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};

@@ -1,7 +1,7 @@
 //! `State`: the nodes of an ensemble together with its network clients, while the ensemble is locked.
 
 use parking_lot::{Mutex, MutexGuard};
-use zkcells::conn::store::EnsembleState;
+use zkcells::internal::store::EnsembleState;
 
 use super::network_clients::NetworkClients;
 

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use zkcells::tree::{ScanOptions, scan_all};
+use zkcells::internal::tree::{ScanOptions, scan_all};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of, is_json};

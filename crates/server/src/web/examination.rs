@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
-use zkcells::CellConfig;
-use zkcells::conn::servers::Servers;
+use zkcells::internal::CellConfig;
+use zkcells::internal::servers::Servers;
 use zkcells_ops::{CheckOptions, Report, Target, Verdict, check_servers};
 
 /// The time between two checks of an ensemble.

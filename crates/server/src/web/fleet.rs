@@ -7,8 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use zkcells::replication::{Primary, Replicate, Report as ReplicationReport};
-use zkcells::{Address, CellConfig, CellName, Cells, ConnExt as _, ErrorKind, GlobalConn, Moment};
+use zkcells::internal::CellConfig;
+use zkcells::internal::replication::{Primary, Replicate, Report as ReplicationReport};
+use zkcells::{Address, CellName, Cells, ConnExt as _, ErrorKind, GlobalConn, Moment};
 
 use super::monitor::EnsembleMonitor;
 use super::sources::{HttpSource, IDLE_TIMEOUT};

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use zkcells::conn::plumbing::{Rebase, Reply, Request};
-use zkcells::tree::plumbing::TreePin;
+use zkcells::conn::plumbing::{Reply, Request};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::TreePin;
 use zkcells::{Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Stat, Version, ZkPath};
 use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::journal::{Change, Tree};

@@ -17,9 +17,9 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use zkcells::conn::plumbing::wall_clock;
-use zkcells::conn::servers::{ProbedServer, Servers};
-use zkcells::{Address, CellConfig};
+use zkcells::Address;
+use zkcells::internal::servers::{ProbedServer, Servers};
+use zkcells::internal::{CellConfig, wall_clock};
 use zkcells_ops::Verdict;
 use zkcells_wire::SrvrReply;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
-use zkcells::CellConfig;
+use zkcells::internal::CellConfig;
 use zkcells_ops::{CheckOptions, Target, Traffic, TrafficMeter};
 
 /// How long a sample is served before the servers are asked again.

@@ -17,9 +17,9 @@ use futures::{FutureExt as _, SinkExt as _, Stream, StreamExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::tree::{Entry, ScanOptions, get_all, scan_all};
-use zkcells::wildcard::Pattern;
-use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
+use zkcells::internal::tree::{Entry, ScanOptions, get_all, scan_all};
+use zkcells::wildcard::{self, Pattern};
+use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};

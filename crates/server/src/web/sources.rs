@@ -11,11 +11,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
-use zkcells::conn::plumbing::{CellConnection, Dialer, Notification, default_dialers};
-use zkcells::replication::Replicate;
-use zkcells::{
-    Address, Auth, CacheOptions, CachedConn, CellConfig, Cells, Error, MetaConn, Moment, ZkPath,
-};
+use zkcells::internal::replication::Replicate;
+use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialers};
+use zkcells::{Address, Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ZkPath};
 
 /// How long the connection stays open after the last request.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

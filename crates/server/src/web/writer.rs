@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::Deserialize;
-use zkcells::tree::plumbing::write_in_batches;
+use zkcells::internal::tree::write_in_batches;
 use zkcells::{Cells, ConnExt as _, Error, ErrorKind, MultiOp, Stat, Version, ZkPath, tree};
 use zkcells_wire::OpCode;
 

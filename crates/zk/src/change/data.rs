@@ -1,8 +1,9 @@
 //! Plans changes to the data of nodes, for `zk set`, `patch`, `edit`, `cp`, `unzip` and `dns set`.
 
 use bytes::Bytes;
-use zkcells::tree::Entry;
-use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath, null};
+use zkcells::internal::null;
+use zkcells::internal::tree::Entry;
+use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::rollout::Edit;
 
 use super::targets::{Matches, cell_of};

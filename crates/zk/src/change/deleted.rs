@@ -4,9 +4,8 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::path::Path;
 
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::plumbing::depth_first;
-use zkcells::tree::{Entry, ScanOptions, Source as _};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::{Entry, ScanOptions, Source as _, depth_first};
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::applied;
 use zkcells_change::rollout::{Edit, Evidence};

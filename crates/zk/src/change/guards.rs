@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use indicatif::DecimalBytes;
-use zkcells::tree::{self, Consistency, Source as _};
+use zkcells::internal::tree::{self, Consistency, Source as _};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::plumbing::{Recognition, TreePin};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::{Recognition, TreePin};
 use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::CellPlan;

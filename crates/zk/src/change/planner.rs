@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, join3};
 use futures::stream::{self, StreamExt as _};
-use zkcells::conn::plumbing::Backoff;
-use zkcells::tree::Entry;
-use zkcells::tree::plumbing::{NODES_PER_ROUND_TRIP, TreePin};
+use zkcells::internal::Backoff;
+use zkcells::internal::tree::{Entry, NODES_PER_ROUND_TRIP, TreePin};
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::journal::Change;

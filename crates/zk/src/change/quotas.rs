@@ -1,8 +1,9 @@
 //! Finds the quotas above and below a node, because ZooKeeper does not support nested quotas.
 
 use futures::future::try_join_all;
-use zkcells::tree::{self, Entry};
-use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath, if_exists};
+use zkcells::internal::if_exists;
+use zkcells::internal::tree::Entry;
+use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath, tree};
 use zkcells_change::journal::Change;
 use zkcells_change::rollout::Edit;
 use zkcells_wire::quota::LIMITS_NODE;

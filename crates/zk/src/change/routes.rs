@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use zkcells::conn::plumbing::{Op, Rebase, Reply, Request};
+use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::internal::Rebase;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Pending, ScopedConn, Version, ZkPath};
 
 use super::targets::cell_of;

@@ -12,10 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use sha1::{Digest as _, Sha1};
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::plumbing::compared_scope;
-use zkcells::tree::{Consistency, Entry, Pair, Scope, Source, Subtree, Versions};
-use zkcells::{Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Perms, ZkPath, if_exists};
+use zkcells::internal::tree::{
+    Consistency, Entry, Pair, Scope, Source, Subtree, Versions, compared_scope,
+};
+use zkcells::internal::{Rebase, if_exists};
+use zkcells::{Acl, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Perms, ZkPath};
 use zkcells_change::openness::is_more_open;
 use zkcells_change::rollout::{Edit, Plan, plan_create};
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};

@@ -20,8 +20,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
+use zkcells::internal::if_exists;
 use zkcells::recipes::{Grant, Guard, Owner, Token};
-use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath, if_exists};
+use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_data::inspect::who::LAST_RUN;
 
 use super::guarded;
@@ -285,8 +286,8 @@ mod tests {
     use std::sync::Arc;
 
     use zkcells::fault::OpKind;
+    use zkcells::internal::replication::{Promotion, Replicate};
     use zkcells::recipes::Lock;
-    use zkcells::replication::{Promotion, Replicate};
     use zkcells::{GlobalConn, GlobalOptions, MemoryConn, MemoryEnsemble, Require, SessionOptions};
 
     use super::*;
@@ -451,7 +452,7 @@ mod tests {
         failover.old_primary_is_off = true;
         operator.promote(failover).await.unwrap();
         let alone = Arc::new(GlobalConn::new([ensembles[1].connect()], GlobalOptions::default()));
-        let mut setup = zkcells::replication::Setup::default();
+        let mut setup = zkcells::internal::replication::Setup::default();
         setup.removed_are_off = true;
         alone.init_with(setup).await.unwrap();
         assert!(!is_due(Lock::new(alone, "/job").acquire().await.unwrap()).await);

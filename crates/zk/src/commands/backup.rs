@@ -5,8 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
-use zkcells::tree::Consistency;
-use zkcells::tree::plumbing::{CellList, is_mount};
+use zkcells::internal::tree::{CellList, Consistency, is_mount};
 use zkcells::wildcard::Pattern;
 use zkcells::{Error, ErrorKind, Failed, ZkPath};
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use zkcells::tree::plumbing::no_acls;
-use zkcells::tree::{Consistency, ScanOptions, Source as _};
-use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath, if_exists};
+use zkcells::internal::if_exists;
+use zkcells::internal::tree::{Consistency, ScanOptions, Source as _, no_acls};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_change::openness::{is_more_open, is_open, reveals};
 use zkcells_change::rollout::read_with_acl;

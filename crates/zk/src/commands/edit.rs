@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use similar::TextDiff;
 use tokio::process::Command;
-use zkcells::tree::{Entry, get_all};
+use zkcells::internal::tree::{Entry, get_all};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
 use zkcells_change::fields::{MissingFields, edits_between, patch};
 use zkcells_change::rollout::Edit;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use regex::bytes::RegexBuilder;
 use zkcells::Stat;
-use zkcells::conn::plumbing::wall_clock;
+use zkcells::internal::wall_clock;
 use zkcells::wildcard::Pattern;
 use zkcells_data::decode::Decoded;
 use zkcells_data::inspect::item::Item;

@@ -5,14 +5,12 @@ use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::conn::plumbing::Rebase;
-use zkcells::replication::{
+use zkcells::internal::replication::{
     EnsembleStatus, Existing, Progress, Promotion, PromotionPlan, Replicate, Risk, Role, Setup,
 };
-use zkcells::tree::{Aspects, Pair};
-use zkcells::{
-    Address, CellConfig, CellName, Cells, ConnExt as _, Error, ErrorKind, GlobalConn, ZkPath,
-};
+use zkcells::internal::tree::{Aspects, Pair};
+use zkcells::internal::{CellConfig, Rebase};
+use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, GlobalConn, ZkPath};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::{Context, Missing};

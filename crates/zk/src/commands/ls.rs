@@ -2,7 +2,8 @@
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath, tree};
+use zkcells::internal::tree;
+use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use zkcells::tree::Entry;
+use zkcells::internal::if_exists;
+use zkcells::internal::tree::Entry;
 use zkcells::{
     Address, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath,
-    if_exists,
 };
 use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, plan_create, read_with_acl};

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
-use zkcells::tree;
+use zkcells::internal::tree;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};

@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use futures::future::join_all;
-use zkcells::conn::plumbing::Rebase;
-use zkcells::tree::plumbing::{CellList, Reserved, common_scope, compared_scope, some_of};
-use zkcells::tree::{Aspects, Origin, Place, ScanOptions, Scope, Source as _};
+use zkcells::internal::Rebase;
+use zkcells::internal::tree::{
+    Aspects, CellList, Origin, Place, Reserved, ScanOptions, Scope, Source as _, common_scope,
+    compared_scope, some_of,
+};
 use zkcells::{Address, CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::PathFilter;

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum as _;
 use futures::future::join_all;
 use hyper_util::rt::TokioIo;
-use zkcells::conn::servers::connect_to_host;
+use zkcells::internal::servers::connect_to_host;
 use zkcells::{CellName, Error, ErrorKind, Secret, Tls};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{ClientTraffic, Traffic, TrafficMeter};

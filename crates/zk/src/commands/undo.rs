@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use zkcells::tree::plumbing::Recognition;
+use zkcells::internal::tree::Recognition;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Execution, Proposal};

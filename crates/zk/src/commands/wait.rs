@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use zkcells::internal::if_exists;
 use zkcells::recipes::wait_for;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, EventKind, Node, ZkPath, if_exists};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, EventKind, Node, ZkPath};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

@@ -3,9 +3,8 @@
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::ZkPath;
-use zkcells::recipes::{
-    BarrierState, Contender, CyclicSnapshot, LockMode, Owner, PartyInfo, SemaphoreState,
-};
+use zkcells::internal::recipes::{BarrierState, CyclicSnapshot, PartyInfo, SemaphoreState};
+use zkcells::recipes::{Contender, LockMode, Owner};
 use zkcells_data::inspect::item::{Item, session};
 use zkcells_data::inspect::recipes::member_id;
 use zkcells_data::inspect::who::{

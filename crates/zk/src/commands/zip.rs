@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
-use zkcells::tree::{Entry, ScanOptions, Scope, Source as _};
+use zkcells::internal::tree::{Entry, ScanOptions, Scope, Source as _};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_open;
 use zkcells_data::inspect::item::Item;

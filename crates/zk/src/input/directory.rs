@@ -14,8 +14,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::stream;
-use zkcells::tree::plumbing::depth_first;
-use zkcells::tree::{Entries, Entry, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope, Source, depth_first};
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{FutureExt as _, stream};
-use zkcells::tree::{
+use zkcells::internal::tree::{
     Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
     scan_all,
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinSet;
-use zkcells::tree::plumbing::{BatchReader, Window, read_batch};
+use zkcells::internal::tree::{BatchReader, Window, read_batch};
 use zkcells::{Conn, Error, ErrorKind, Node, Pending, Read, ReadReply, ZkPath};
 
 /// How many bytes may wait for the output. A reply beyond that is dropped and requested again.
@@ -111,7 +111,7 @@ mod tests {
     use zkcells_testkit::Spy;
 
     use super::*;
-    use zkcells::tree::plumbing::NODES_PER_ROUND_TRIP;
+    use zkcells::internal::tree::NODES_PER_ROUND_TRIP;
 
     const INITIAL_IN_FLIGHT: usize = 2;
 

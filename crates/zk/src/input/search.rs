@@ -10,7 +10,7 @@ use futures::future::{join_all, poll_fn};
 use futures::stream::{Fuse, StreamExt as _};
 use futures::{FutureExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
-use zkcells::tree::{Entries, Entry, ScanOptions, scan};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, scan};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_data::offline::OfflineConn;
 

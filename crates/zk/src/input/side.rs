@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use zkcells::tree::{Scope, Subtree};
+use zkcells::internal::tree::{Scope, Subtree};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
 
 use super::location::Location;

@@ -16,7 +16,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
-use zkcells::conn::plumbing::wall_clock;
+use zkcells::internal::wall_clock;
 
 use super::names::display_name;
 use super::progress;
@@ -143,7 +143,7 @@ impl<S: Subscriber> Layer<S> for Log {
         let is_wanted = match (&self.levels, self.default) {
             (Some(levels), _) => levels.would_enable(metadata.target(), metadata.level()),
             (None, DefaultEvents::Off) => {
-                is_warning && metadata.target() == zkcells::cells::LOG_TARGET
+                is_warning && metadata.target() == zkcells::internal::LOG_TARGET
             }
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
             (None, _) => is_warning || has_field(metadata, "outage_ms"),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use zkcells::tree::Source as _;
+use zkcells::internal::tree::Source as _;
 use zkcells::{Cells, Error, ErrorKind, ZkPath};
 use zkcells_data::archive;
 use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};

@@ -101,6 +101,7 @@ impl MemoryEnsemble {
     }
 
     /// Returns a copy of the ensemble's nodes, for [`restore`](Self::restore).
+    #[doc(hidden)]
     pub fn snapshot(&self) -> MemorySnapshot {
         let state = self.state();
         MemorySnapshot { tree: state.tree.clone(), zxid: state.zxid }
@@ -121,6 +122,7 @@ impl MemoryEnsemble {
     /// assert_eq!(conn.exists("/new").await?, None);
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub fn restore(&self, snapshot: &MemorySnapshot) {
         let mut state = self.state();
         for frontend in state.frontends.clone() {

@@ -48,6 +48,7 @@ impl MemoryEnsemble {
     /// assert_eq!(ensemble.lock().node("/").unwrap().names(), ["motd", "zookeeper"]);
     /// # Ok::<(), zkcells::Error>(())
     /// ```
+    #[doc(hidden)]
     pub fn lock(&self) -> impl DerefMut<Target = EnsembleState> + '_ {
         self.state()
     }

@@ -25,7 +25,8 @@ impl MemoryEnsemble {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::{ConnExt, LocalSessions, MemoryEnsemble};
+    /// use zkcells::internal::LocalSessions;
+    /// use zkcells::{ConnExt, MemoryEnsemble};
     /// let conn = MemoryEnsemble::new().with_local_sessions(LocalSessions::Upgrading).connect();
     /// let session = conn.session("/").await?;
     /// conn.cut();
@@ -33,6 +34,7 @@ impl MemoryEnsemble {
     /// # Ok(()) }
     /// ```
     #[must_use]
+    #[doc(hidden)]
     pub fn with_local_sessions(self, local_sessions: LocalSessions) -> Self {
         self.state().local_sessions = local_sessions;
         self

@@ -4,20 +4,20 @@
 //! watches are in `EnsembleState`, under one lock. `link` adds the methods that open connections, `frontend` those
 //! for servers.
 
-pub(super) mod access;
+pub(crate) mod access;
 pub(super) mod age;
 mod clock;
 pub(super) mod disconnected;
 pub(super) mod events;
 pub(super) mod expiry;
-pub(super) mod frontend;
+pub(crate) mod frontend;
 pub(super) mod json;
 pub(super) mod local_sessions;
 mod quotas;
 pub(super) mod session_params;
-pub(super) mod state;
-pub(super) mod transaction;
-pub(super) mod tree;
+pub(crate) mod state;
+pub(crate) mod transaction;
+pub(crate) mod tree;
 mod watches;
 
 use std::fmt;
@@ -119,6 +119,7 @@ impl MemoryEnsemble {
 
     /// Sets how often emptied containers are deleted, like `znode.container.checkIntervalMs`; by default every minute.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_container_check_interval(self, interval: Duration) -> Self {
         self.state().set_container_check_interval(interval);
         self

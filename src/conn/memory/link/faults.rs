@@ -209,7 +209,9 @@ impl MemoryConn {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::{ConnExt, ErrorKind, LocalSessions, MemoryEnsemble, Mode, fault::OpKind};
+    /// use zkcells::fault::OpKind;
+    /// use zkcells::internal::LocalSessions;
+    /// use zkcells::{ConnExt, ErrorKind, MemoryEnsemble, Mode};
     /// let conn = MemoryEnsemble::new().with_local_sessions(LocalSessions::Upgrading).connect();
     /// conn.drop_request(OpKind::Create);
     /// let created = conn.create("/a", "", Mode::Persistent).await;
@@ -218,6 +220,7 @@ impl MemoryConn {
     /// assert!(conn.exists("/a").await?.is_some());
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub fn deliver_dropped(&self) -> bool {
         let link = &self.link;
         let Some((session, request)) = link.state().faults.dropped.take() else { return false };

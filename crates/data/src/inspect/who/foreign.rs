@@ -1,8 +1,9 @@
 //! The fallback of `zk who`: describes a path that has no known recipe.
 
 use crate::inspect::recipes::{is_group, member_id};
-use zkcells::recipes::{NodeKind, Owner};
-use zkcells::tree::plumbing::{read_batch, stats};
+use zkcells::internal::recipes::NodeKind;
+use zkcells::internal::tree::{read_batch, stats};
+use zkcells::recipes::Owner;
 use zkcells::{Children, Conn, ConnExt as _, Error, Read, ReadReply, Stat, ZkPath};
 
 use super::{Holder, systems};

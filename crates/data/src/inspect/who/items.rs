@@ -1,7 +1,8 @@
 //! Barriers and semaphores as JSON.
 
 use zkcells::ZkPath;
-use zkcells::recipes::{BarrierState, Owner, PartyInfo, PermitContender, SemaphoreState};
+use zkcells::internal::recipes::{BarrierState, PartyInfo, PermitContender, SemaphoreState};
+use zkcells::recipes::Owner;
 
 use crate::inspect::item::{Item, session};
 

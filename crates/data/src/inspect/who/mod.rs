@@ -12,9 +12,8 @@ use std::collections::HashMap;
 
 use crate::inspect::recipes::{contenders_if_lock, unseen_contenders};
 use futures::future::try_join_all;
-use zkcells::recipes::{
-    BarrierState, Contender, Layout, SemaphoreState, ShardContender, contenders, shard_contenders,
-};
+use zkcells::internal::recipes::{BarrierState, SemaphoreState, contenders, shard_contenders};
+use zkcells::recipes::{Contender, Layout, ShardContender};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 pub use self::foreign::{Foreign, LAST_RUN};

@@ -6,8 +6,8 @@ use crate::inspect::recipes::{is_contender, recipe_of};
 use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::recipes::NodeKind;
-use zkcells::tree::plumbing::{read_batch, stats};
+use zkcells::internal::recipes::NodeKind;
+use zkcells::internal::tree::{read_batch, stats};
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
 };

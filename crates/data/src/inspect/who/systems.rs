@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
-use zkcells::tree::plumbing::read_batch;
-use zkcells::wildcard::Pattern;
-use zkcells::{Conn, Error, ErrorKind, Node, Read, ReadReply, ZkPath, wildcard};
+use zkcells::internal::tree::read_batch;
+use zkcells::wildcard::{self, Pattern};
+use zkcells::{Conn, Error, ErrorKind, Node, Read, ReadReply, ZkPath};
 
 use crate::decode::Decoded;
 

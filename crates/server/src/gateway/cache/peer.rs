@@ -91,10 +91,7 @@ impl Peer {
             key,
             address,
             session: Mutex::default(),
-            established: zkcells::conn::plumbing::wall_clock()
-                .as_millis()
-                .try_into()
-                .unwrap_or_default(),
+            established: zkcells::internal::wall_clock().as_millis().try_into().unwrap_or_default(),
             kind: Mutex::new(SessionKind::Shared),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),

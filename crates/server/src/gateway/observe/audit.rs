@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use zkcells::conn::plumbing::wall_clock;
+use zkcells::internal::wall_clock;
 use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;

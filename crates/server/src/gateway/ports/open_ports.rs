@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
-use zkcells::{Address, CellConfig, CellName, Cells, Error, ErrorKind};
+use zkcells::internal::CellConfig;
+use zkcells::{Address, CellName, Cells, Error, ErrorKind};
 
 use super::accept;
 use crate::gateway::check::check_ports;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::sleep;
-use zkcells::conn::plumbing::wall_clock;
+use zkcells::internal::wall_clock;
 use zkcells::{
     CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Stat, tree,
 };

@@ -10,12 +10,11 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use zkcells::conn::plumbing::Backoff;
-use zkcells::conn::servers::Servers;
-use zkcells::replication::Primary;
+use zkcells::internal::replication::Primary;
+use zkcells::internal::servers::Servers;
+use zkcells::internal::{Backoff, CellConfig};
 use zkcells::{
-    Acl, Address, CacheOptions, CellConfig, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind,
-    Moment,
+    Acl, Address, CacheOptions, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind, Moment,
 };
 use zkcells_wire::{ConnectRequest, ErrorCode, Request, Response, frame};
 

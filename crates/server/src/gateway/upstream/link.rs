@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use zkcells::Moment;
-use zkcells::conn::servers::{ProbedEnsemble, ServerStream, Servers};
+use zkcells::internal::servers::{ProbedEnsemble, ServerStream, Servers};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
     ConnectRequest, ConnectResponse, Hidden, Request, WatchEvent, parse_version, raw,

@@ -30,8 +30,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use zkcells::cells::TopLevel;
-use zkcells::conn::plumbing::Backoff;
+use zkcells::internal::{Backoff, TopLevel};
 use zkcells::{Cells, DEFAULT_TIMEOUT, ErrorKind, Moment, Stat};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
-use zkcells::replication::Primary;
-use zkcells::{Address, CellConfig, Error, GlobalConn, Moment};
+use zkcells::internal::CellConfig;
+use zkcells::internal::replication::Primary;
+use zkcells::{Address, Error, GlobalConn, Moment};
 
 use super::cell::{GatewaySettings, Upstream};
 use super::link_task;

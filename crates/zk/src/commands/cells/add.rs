@@ -6,10 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::{Map, Value, json};
-use zkcells::cells::TopLevel;
-use zkcells::{
-    CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath, if_exists,
-};
+use zkcells::internal::{TopLevel, if_exists};
+use zkcells::{CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

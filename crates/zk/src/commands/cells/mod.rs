@@ -5,9 +5,8 @@ mod add;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use zkcells::{
-    Address, CellConfig, CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Session,
-};
+use zkcells::internal::CellConfig;
+use zkcells::{Address, CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Session};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{CheckOptions, Target, Verdict, status};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
-use zkcells::tree::{self, Entry, ScanOptions, Source as _};
+use zkcells::internal::tree::{self, Entry, ScanOptions, Source as _};
 use zkcells::{Error, ErrorKind};
 use zkcells_change::drift::{Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};

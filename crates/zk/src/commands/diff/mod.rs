@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
-use zkcells::tree::{Aspects, Consistency, Entry, Pair, Source as _, Versions};
+use zkcells::internal::tree::{Aspects, Consistency, Entry, Pair, Source as _, Versions};
 use zkcells::{Error, ErrorKind, null};
 use zkcells_change::plans::{self, Secrets};
 use zkcells_data::decode;
@@ -92,7 +92,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     }
     let progress = Progress::new("nodes compared");
     progress.add_total(source.node_count().max(target.node_count()));
-    let mut pairs = zkcells::tree::pairs(&source, &target, aspects);
+    let mut pairs = zkcells::internal::tree::pairs(&source, &target, aspects);
     while let Some(pair) = pairs.next().await {
         progress.add(1);
         match pair.map(|pair| pair.into_difference(aspects)) {

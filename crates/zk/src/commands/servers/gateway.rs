@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tracing::{Level, info};
-use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind, telemetry};
+use zkcells::internal::telemetry;
+use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
 use zkcells_server::dns::{Dns, Zone, ZoneOptions};
 use zkcells_server::{Gateway, GatewayBuilder};
 

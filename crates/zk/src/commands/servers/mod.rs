@@ -16,7 +16,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tracing::{Level, warn};
-use zkcells::{CellName, Cells, Error, ErrorKind, telemetry};
+use zkcells::internal::telemetry;
+use zkcells::{CellName, Cells, Error, ErrorKind};
 use zkcells_data::offline::OfflineOptions;
 use zkcells_os::process;
 use zkcells_os::process::Parent;

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use zkcells::tree::{Consistency, Source as _};
-use zkcells::{Error, ErrorKind, LocalSessions, Secret};
+use zkcells::internal::LocalSessions;
+use zkcells::internal::tree::{Consistency, Source as _};
+use zkcells::{Error, ErrorKind, Secret};
 use zkcells_data::offline;
 use zkcells_data::offline::OfflineOptions;
 use zkcells_server::{Limits, Server, ServerBuilder};

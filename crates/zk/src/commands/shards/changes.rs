@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::channel::mpsc;
 use futures::{SinkExt as _, Stream, StreamExt as _, future, stream};
-use zkcells::conn::plumbing::Backoff;
-use zkcells::tree::plumbing::{Rewatch, WatchConsumer};
+use zkcells::internal::Backoff;
+use zkcells::internal::tree::{Rewatch, WatchConsumer};
 use zkcells::{Conn, Error, TreeWatch, ZkPath};
 
 /// The backoff before an unavailable cell is watched again.
@@ -21,7 +21,7 @@ pub(super) fn changes(
 ) -> impl Stream<Item = Result<(), Error>> + Send {
     let (sender, changes) = mpsc::channel(0);
     let follow = async move {
-        zkcells::tree::plumbing::follow(&*conn, &path, RETRY_BACKOFF, ChangeSender(sender)).await
+        zkcells::internal::tree::follow(&*conn, &path, RETRY_BACKOFF, ChangeSender(sender)).await
     };
     // The second stream has no items. Polling it runs the loop that feeds the first.
     stream::select(changes, stream::once(follow).filter_map(|()| future::ready(None)))

@@ -7,7 +7,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, select_all};
-use zkcells::recipes::{ShardContender, shard_contenders};
+use zkcells::internal::recipes::shard_contenders;
+use zkcells::recipes::ShardContender;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::who::shards_item;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::time::{Instant, Sleep, sleep};
 use zkcells::Moment;
-use zkcells::conn::plumbing::Backoff;
+use zkcells::internal::Backoff;
 use zkcells_wire::rules::is_gateway_session;
 use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, OpCode, Request, raw};
 

@@ -189,7 +189,7 @@ impl Route {
         self.set_watches(spelled.collect(), zxid, now);
         // The audit log of a cell has only the gateway's address and this id.
         let client = client.peer.address;
-        zkcells::telemetry::send(Level::INFO, move || {
+        zkcells::internal::telemetry::send(Level::INFO, move || {
             info!(target: "zkcells::gateway", cell = upstream.name(), session = %format_args!("{id:#x}"), %client, "dedicated session");
         });
     }

@@ -1,0 +1,86 @@
+//! `CellConfig`: the settings of one cell, from which its connection is made.
+
+use std::time::Duration;
+
+use super::embedded::Embedded;
+use super::{Address, Cells};
+use crate::model::{Acl, Auth, CellName, Rebase, Tls, ZkPath};
+
+/// The log target of warnings about the configuration.
+pub const LOG_TARGET: &str = "zkcells::cells";
+
+/// The configuration of one cell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CellConfig {
+    /// The name of the cell. It is never `local`.
+    pub name: CellName,
+    /// The address of its servers.
+    pub address: Address,
+    /// The node on the servers that `/zk/<cell>` stands for. `None` if the servers store whole paths.
+    pub root: Option<ZkPath>,
+    /// The credentials for the servers.
+    pub auth: Vec<Auth>,
+    /// How to encrypt the connections; `None` sends plain text.
+    pub tls: Option<Tls>,
+    /// The ACL for nodes that are created without an explicit ACL; `None` is the open ACL.
+    pub acl: Option<Vec<Acl>>,
+    /// The session timeout to request. `None` uses the default of the connection.
+    pub session_timeout: Option<Duration>,
+    /// The `jute.maxbuffer` of its servers in bytes, if it is not the default. It limits the size of
+    /// requests and of nodes.
+    pub max_request: Option<usize>,
+    /// Whether sessions distinguish [null data](crate::null) from empty data.
+    pub null_data: bool,
+    /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
+    pub allow_read_only: bool,
+    /// Whether sessions [follow changes of the members](crate::SessionOptions::with_members_followed).
+    pub follow_members: bool,
+    /// Whether the servers may have [local sessions](crate::SessionOptions::with_local_sessions_disabled).
+    pub local_sessions: bool,
+    /// Whether sessions [merge reads](crate::SessionOptions::with_read_merging_disabled).
+    pub merge_reads: bool,
+    /// The [bound for replies in flight](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
+    pub max_read_bytes: Option<usize>,
+    /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
+    pub(crate) gateway_port: Option<u16>,
+    /// Whether a missing root may be created, whatever else the ensemble has.
+    pub(crate) is_new: bool,
+    /// The index of this ensemble in a replicated cell, from 0.
+    pub replica: usize,
+    /// The in-memory ensembles of this configuration.
+    pub(crate) embedded: Embedded,
+}
+
+impl CellConfig {
+    /// The cell `name` with default settings.
+    pub(super) fn new(name: CellName, address: Address) -> Self {
+        CellConfig {
+            name,
+            address,
+            root: None,
+            auth: Vec::new(),
+            tls: None,
+            acl: None,
+            session_timeout: None,
+            max_request: None,
+            null_data: false,
+            allow_read_only: false,
+            follow_members: false,
+            local_sessions: true,
+            merge_reads: true,
+            max_read_bytes: None,
+            gateway_port: None,
+            is_new: false,
+            replica: 0,
+            embedded: Embedded::default(),
+        }
+    }
+
+    /// Returns the mapping from paths of callers to paths on the servers: `/zk/<cell>/x` to `<root>/x`.
+    pub fn mount(&self) -> Rebase {
+        let top = Cells::path_of(&self.name);
+        let root = self.root.clone().unwrap_or_else(|| top.clone());
+        Rebase::new(top, root)
+    }
+}

@@ -1,0 +1,93 @@
+//! What `zk` and the crates `zkcells-*` need from this crate, beyond its public API.
+//!
+//! **SemVer does not cover this module**, or any other item with `#[doc(hidden)]`. They may change in any release, which
+//! is why those crates depend on an exact version.
+
+pub use crate::cells::config::{CellConfig, LOG_TARGET};
+pub use crate::cells::missing_root::TopLevel;
+#[cfg(feature = "cache")]
+pub use crate::conn::cached::subtree::Notification;
+pub use crate::conn::memory::{LocalSessions, MemorySnapshot};
+pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialers};
+pub use crate::model::if_exists;
+pub use crate::model::limits::largest_request;
+pub use crate::model::{Rebase, WatchKind, wall_clock};
+pub use crate::runtime::backoff::Backoff;
+
+/// The rules for service names, for the DNS server.
+pub mod naming {
+    pub use crate::naming::entry::is_label;
+    pub use crate::naming::lookup::is_member;
+}
+
+/// Conversions of null data, for servers and files.
+pub mod null {
+    pub use crate::model::null::{is_same, to_option};
+}
+
+/// Reads the nodes of recipes from outside, for `zk who` and the health checks.
+pub mod recipes {
+    pub use crate::recipes::barrier_state::BarrierState;
+    pub use crate::recipes::common::{PartyInfo, contenders, mixed_names_warning};
+    pub use crate::recipes::cyclic_barrier::CyclicSnapshot;
+    pub use crate::recipes::double_barrier::DoubleSnapshot;
+    pub use crate::recipes::node_kind::NodeKind;
+    pub use crate::recipes::semaphore_state::{PermitContender, SemaphoreState};
+    pub use crate::recipes::shard_lock::shard_contenders;
+}
+
+/// The administration of replicated cells.
+pub mod replication {
+    pub use crate::conn::global::relayed::Primary;
+    pub use crate::conn::global::status::Report;
+    pub use crate::conn::global::{
+        EnsembleStatus, Existing, Lag, Progress, Promotion, PromotionPlan, Replicate, Risk,
+        RiskKind, Role, Setup,
+    };
+}
+
+/// The individual servers of an ensemble, with the name lookup, probing and TLS of `ZkConn`.
+pub mod servers {
+    pub use crate::conn::zk::dial::servers::{
+        ProbedEnsemble, ProbedServer, Servers, connect_to_host,
+    };
+    pub use crate::conn::zk::dial::stream::ServerStream;
+    pub use crate::conn::zk::server_session::ServerSession;
+}
+
+/// The inside of a `MemoryEnsemble`, for the test server.
+pub mod store {
+    pub use crate::conn::memory::ensemble::access::ClientIdentity;
+    pub use crate::conn::memory::ensemble::frontend::Frontend;
+    pub use crate::conn::memory::ensemble::state::EnsembleState;
+    pub use crate::conn::memory::ensemble::transaction::Transaction;
+    pub use crate::conn::memory::ensemble::tree::DataNode;
+}
+
+/// The queue of log reports, which keeps a slow subscriber from blocking its caller.
+pub mod telemetry {
+    pub use crate::runtime::reports::{flush, send};
+}
+
+/// Scans, comparisons, cuts and batches, from which backups and plans are built.
+pub mod tree {
+    pub use crate::tree::batch::{
+        Batch, COUNTER_STEP, Skipped, attribute_error, counter_step, write_in_batches,
+    };
+    pub use crate::tree::cut::{Changes, INTERRUPTED, Tracker, Value, some_of};
+    pub use crate::tree::diff::{
+        Aspects, Consistency, Pair, Scope, Source, Subtree, common_scope, compared_scope, diff,
+        no_acls, pairs,
+    };
+    pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
+    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, repeat_if_lost};
+    pub use crate::tree::origin::{CellList, Origin, Place, Reserved, is_mount, looks_virtual};
+    pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
+    pub use crate::tree::read::{
+        BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
+    };
+    pub use crate::tree::scan::{Entries, Entry, ScanOptions, get_all, scan, scan_all};
+    pub use crate::tree::stats::{is_large, stats, stats_by_size};
+    pub use crate::tree::versions::Versions;
+    pub use crate::tree::walk::{depth_first, walk_partial};
+}
