@@ -43,7 +43,7 @@ fn shell(text: &str) -> Command {
     shell
 }
 
-/// Like [`shell`], in a process group of its own. So Ctrl-C does not reach a server that the command starts.
+/// Like [`shell`], in a process group of its own, which Ctrl-C does not reach.
 pub(crate) fn shell_in_own_group(text: &str) -> Command {
     #[cfg_attr(not(unix), allow(unused_mut))]
     let mut command = shell(text);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use zkcells::{CacheOptions, EventKind, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{Kinds, List};
@@ -300,7 +300,6 @@ pub(crate) struct SharedLink {
     state: Mutex<SharedLinkState>,
     /// Changes only while `state` is locked.
     status: Mutex<SharedLinkStatus>,
-    pub(crate) status_changed: Notify,
     /// Wakes the task that owns the socket.
     waker: AtomicWaker,
     options: CacheOptions,
@@ -333,7 +332,6 @@ impl SharedLink {
                 changed_at: now,
                 tag: None,
             }),
-            status_changed: Notify::new(),
             waker: AtomicWaker::new(),
             options,
         }
@@ -571,8 +569,6 @@ impl SharedLink {
     fn set_status(&self, phase: Phase, since: Moment, now: Moment) {
         let mut status = self.status.lock();
         *status = SharedLinkStatus { phase, since, changed_at: now, ..*status };
-        drop(status);
-        self.status_changed.notify_waiters();
     }
 
     /// Notes that no link could be opened.

@@ -141,7 +141,7 @@ impl Drop for Subscription {
 
 /// The cell cannot be reached.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unavailable;
+struct Unavailable;
 
 /// Returns the refusal of a link to a primary that may have been replaced.
 fn unchecked(err: &Error) -> Refusal {
@@ -303,24 +303,12 @@ impl Upstream {
         Ok(link)
     }
 
-    /// Sends `requests` on the shared link, and again if the link breaks or one is throttled. Returns their replies.
-    ///
-    /// Fails if the link is down at the deadline, or if the cell enforces authentication.
-    pub(crate) async fn call(
-        &self,
-        requests: &[Request],
-        deadline: Moment,
-    ) -> Result<Vec<SharedReply>, Unavailable> {
+    /// Sends `requests` on the shared link, and repeats them while they are throttled. Fails if that link is down.
+    async fn call(&self, requests: &[Request]) -> Result<Vec<SharedReply>, Unavailable> {
         let mut pauses = Backoff::THROTTLED;
-        let give_up = deadline.max(Moment::after(self.settings.max_silence()));
+        let give_up = Moment::after(self.settings.max_silence());
         loop {
-            let changed = self.shared.status_changed.notified();
-            let Some(replies) = self.shared.submit(requests) else {
-                if self.is_enforcing() || timeout(deadline.remaining(), changed).await.is_err() {
-                    return Err(Unavailable);
-                }
-                continue;
-            };
+            let replies = self.shared.submit(requests).ok_or(Unavailable)?;
             let Ok(replies) = try_join_all(replies).await else { continue };
             if replies.iter().all(|it| it.reply.code != ErrorCode::THROTTLED_OP) {
                 return Ok(replies);
@@ -384,9 +372,9 @@ impl Upstream {
                 return Ok(());
             }
             let exists = Request::Exists { path: path.into(), watch: false };
-            let found = self.call(&[exists], Moment::now()).await?;
+            let found = self.call(&[exists]).await?;
             if found.iter().any(|it| it.reply.code == ErrorCode::NO_NODE) {
-                self.call(&creates, Moment::now()).await?;
+                self.call(&creates).await?;
             }
             Ok::<(), Unavailable>(())
         };
