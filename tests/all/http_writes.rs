@@ -133,7 +133,6 @@ async fn the_command_for_all_cells_makes_exactly_the_edit() {
         ("s=SITE\r\n-a.b=1\r\nc=1\r\n", "s=SITE\r\n-a.b=x = y\r\nd=\r\n", NO_WARNING),
         (r#"{"s":"SITE","a":["SITE"]}"#, r#"{"s":"SITE","a":["nyc",null]}"#, "whole array"),
         (r#"{"a=b":1}"#, r#"{"a=b":2}"#, WHOLE_DATA),
-        (r#"{"a":1}"#, r#"{ "a": 1 }"#, WHOLE_DATA),
         ("[1]", "[2]", WHOLE_DATA),
         ("SITE", "--help", WHOLE_DATA),
         ("SITE", "", WHOLE_DATA),
@@ -159,6 +158,12 @@ async fn the_command_for_all_cells_matches_no_other_node() {
         assert_eq!(ui.data(&format!("/zk/sjc/app/{name}")).await, "new");
         assert_eq!(ui.data("/zk/nyc/app/config").await, "old", "{name}");
     }
+}
+
+#[tokio::test]
+async fn a_new_comment_gets_no_command_that_would_overwrite_all_cells() {
+    let edit = json!({ "path": "/app", "from": "s=nyc\na=1", "to": "s=nyc\n# Why\na=1" });
+    assert_eq!(Ui::start().await.send("POST /v1/command", &edit.to_string()).await.0, 400);
 }
 
 #[tokio::test]

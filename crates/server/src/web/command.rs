@@ -37,10 +37,10 @@ struct Command {
 }
 
 impl TextEdit {
-    /// Returns the `zk patch` for this edit, unless it changes no field or one that an argument cannot name.
+    /// Returns the `zk patch` for this edit, unless the data has no fields, or an argument cannot name one.
     fn as_patch(&self, pattern: &str) -> Option<Command> {
         let from = self.from.as_bytes();
-        let edits = fields::edits_between(from, self.to.as_bytes()).filter(|it| !it.is_empty())?;
+        let edits = fields::edits_between(from, self.to.as_bytes())?;
         let patch = |missing| fields::patch(&ZkPath::root(), from, &edits, missing).ok();
         let mut arguments = vec!["patch".into(), pattern.into()];
         for edit in &edits {
@@ -93,7 +93,11 @@ fn quoted(word: &str) -> String {
     for c in word.chars() {
         match c {
             '\'' => text += r"'\''",
-            '\n' | '"' | '\\' => text.push(c),
+            // Fish would take it for an escape inside the quotes.
+            '\\' => text += r"'\\'",
+            // At the start of a line, an interactive bash expands it even inside quotes.
+            '^' if text.ends_with('\n') => text += "''^",
+            '\n' | '"' => text.push(c),
             // A character that is not printable may not survive the clipboard and the terminal.
             _ if c.escape_debug().len() > 1 => {
                 let octal: String = c.to_string().bytes().map(|it| format!("\\{it:03o}")).collect();
@@ -124,6 +128,12 @@ pub(super) async fn for_all_cells(
         return Err(failure(StatusCode::BAD_REQUEST, "with --server, there is only one cell"));
     }
     let path = ZkPath::new(&edit.path).map_err(|err| error_reply(&err))?;
+    if fields::edits_between(edit.from.as_bytes(), edit.to.as_bytes())
+        .is_some_and(|it| it.is_empty())
+    {
+        let why = "no field has changed; save comments and layout in each cell";
+        return Err(failure(StatusCode::BAD_REQUEST, why));
+    }
     let pattern = format!("/zk/*{}", wildcard::escape(path.as_str().trim_end_matches('/')));
     let Command { arguments, warnings } =
         edit.as_patch(&pattern).unwrap_or_else(|| edit.as_set(&pattern));
@@ -137,4 +147,15 @@ pub(super) async fn for_all_cells(
         return Err(failure(StatusCode::BAD_REQUEST, why));
     }
     Ok(Json(json!({ "command": command, "warnings": warnings })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoting_survives_fish_and_the_history_expansion_of_bash_5_2() {
+        assert_eq!(quoted("a\n^b"), "'a\n''^b'");
+        assert_eq!(quoted(r"a\b"), r"'a'\\'b'");
+    }
 }

@@ -91,7 +91,8 @@ export const edit = (opened) => {
     const isBroken = wasJson && jsonError(text);
     const saving = button(isBroken ? "Save invalid JSON" : "Save", () => save(saving, text), isBroken ? "danger" : "primary");
     saving.disabled = text === before;
-    const canSpread = !isBinary && !isBroken && text !== before && fleet.cells.size > 1;
+    // After a conflict, the command would revert the other client's change in every cell.
+    const canSpread = before === textOf(opened) && !isBinary && !isBroken && text !== before && fleet.cells.size > 1;
     step([faint(text === before ? "Nothing has changed." : `Changes to version ${base.stat.version}:`), textDiff("Your changes", before, text)],
       saving, canSpread && button("Change several cells", () => showCommand(before, text)),
       button("Back", write), discard);
@@ -105,7 +106,7 @@ export const edit = (opened) => {
       if (!reviewed.isConnected) return;
       const shown = scrolling("pre", "The command", command);
       step([
-        make("p", {}, "Nothing was saved. Run this command in a shell where zk has the same cells. It shows a plan, and asks before it writes."),
+        make("p", {}, "Nothing was saved. Run this command in a POSIX shell where zk has the same cells. It shows a plan, and asks before it writes."),
         shown,
         ...warnings.map(warning),
         faint("It changes every cell that has this node. To choose cells, replace the first * with a list such as {nyc,sjc}."),
