@@ -17,7 +17,7 @@ use crate::sys::command::open_in_browser;
 #[command(after_help = "\
 The web UI shows the health of all cells, their nodes as they change, and who holds which lock.
 It is read-only without --write. It sees what an anonymous client may see, until you authenticate
-in the browser. For a shared deployment with metrics, use \"zk gateway --http\".
+in the browser. For a shared deployment with metrics, but without undo, use \"zk gateway --http\".
 
 Examples:
   zk ui                          all configured cells
