@@ -9,6 +9,7 @@ pub use crate::cells::missing_root::TopLevel;
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::memory::{LocalSessions, MemorySnapshot};
 pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialers};
+pub use crate::mirror::nodes::MIRROR_SUFFIX;
 pub use crate::model::if_exists;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{Rebase, WatchKind, wall_clock};

@@ -103,6 +103,7 @@ pub mod change {
 pub mod conn;
 #[doc(hidden)]
 pub mod internal;
+pub mod mirror;
 mod model;
 pub mod naming;
 pub mod null {

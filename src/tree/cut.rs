@@ -424,6 +424,21 @@ impl Tracker {
         Err(self.too_fast(&self.busy))
     }
 
+    /// Returns the changed nodes, each as it is when it is read. Those whose ACL changes meanwhile stay marked.
+    pub(crate) async fn read_without_cut(&mut self, conn: &dyn Conn) -> Result<Changes> {
+        let events = std::mem::take(&mut self.events.lock().paths);
+        self.known.mark_changed(events);
+        self.check_events()?;
+        self.shrink(conn).await?;
+        self.check_events()?;
+        Ok(self.known.take_cut())
+    }
+
+    /// Returns the paths that the next cut reads even without another event.
+    pub(crate) fn marked(&self) -> &BTreeSet<ZkPath> {
+        &self.known.marked
+    }
+
     /// Fails with `Contended` if the values need too much memory.
     fn check_size(&self) -> Result<()> {
         if self.known.is_too_large() {
@@ -630,7 +645,7 @@ fn is_full(stat: &Stat) -> bool {
 }
 
 /// The zxid of the last change of a node's data or children.
-fn last_change(stat: &Stat) -> i64 {
+pub(crate) fn last_change(stat: &Stat) -> i64 {
     stat.mzxid.max(stat.pzxid)
 }
 
@@ -878,7 +893,8 @@ impl LatePath<'_> {
                 } else if deleted > 0 {
                     // An earlier node of this name may have existed at the cut.
                     Verdict::Unknown
-                } else if stat.czxid > cut {
+                } else if created > 0 && stat.czxid > cut {
+                    // Without that event, the node is older than the watch, even if no reply has shown its zxid yet.
                     Verdict::Absent
                 } else if created == 0
                     && is_after_cut(set, stat.mzxid)

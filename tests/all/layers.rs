@@ -36,6 +36,7 @@ const LAYERS: &[&str] = &[
     "wildcard",
     "view",
     "recipes",
+    "mirror",
     "naming",
     "telemetry",
     "internal",

@@ -1,0 +1,317 @@
+//! How a mirror becomes the only writer of a copy: it creates or recognizes the copy, and takes its lock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::acl::CopyAcls;
+use super::nodes::{MirrorPaths, OPERATION, Record, SourceId};
+use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::scoped::ScopedConn;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Perms, Rebase, Result, Session, Stat,
+    Version, ZkPath, if_exists,
+};
+use crate::recipes::common::{Json as _, Owner, random_id};
+use crate::runtime::background::sleep;
+use crate::tree::ensure_path;
+use crate::tree::origin::Reserved;
+
+/// How often a standby checks the source and the lock without an event.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The source and the target, each in one session.
+///
+/// So every write uses the session that owns the lock, and every read follows the events of the source's watch.
+pub(super) struct Trees {
+    pub(super) source: ScopedConn,
+    pub(super) target: ScopedConn,
+    /// Maps the source's paths to the copy's.
+    pub(super) to_copy: Rebase,
+    pub(super) paths: MirrorPaths,
+    target_session: Session,
+}
+
+impl Trees {
+    pub(super) async fn connect(
+        source: &Arc<dyn Conn>,
+        from: &ZkPath,
+        target: &Arc<dyn Conn>,
+        paths: &MirrorPaths,
+    ) -> Result<Trees> {
+        let (source_session, target_session) =
+            tokio::try_join!(source.session(from), target.session(&paths.copy))?;
+        Ok(Trees {
+            source: ScopedConn::new(source.clone()).with_session(&source_session),
+            // A mirror awaits the writes that it depends on, so its lost writes need not stop other callers.
+            target: ScopedConn::new(target.clone()).with_session(&target_session).with_reordering(),
+            to_copy: Rebase::new(from.clone(), paths.copy.clone()),
+            paths: paths.clone(),
+            target_session,
+        })
+    }
+
+    /// Returns the path of the source's top node.
+    pub(super) fn top(&self) -> &ZkPath {
+        self.to_copy.from()
+    }
+
+    /// Returns an error about the copy.
+    pub(super) fn error(&self, kind: ErrorKind, why: impl Into<String>) -> Error {
+        Error::new(OPERATION, &self.paths.copy, kind).with_detail(why)
+    }
+
+    /// Returns why the copy with `record` must not follow a source whose top node has the stat `top`.
+    pub(super) fn reason_to_stop(&self, record: &Record, top: Option<&Stat>) -> Option<String> {
+        let path = self.top();
+        record.stopped.clone().or_else(|| match top {
+            None => Some(format!("the source {path} is missing")),
+            Some(top) if SourceId::of(path, top) == record.source => None,
+            Some(_) => Some(format!("the source {path} is not the node that was copied so far")),
+        })
+    }
+
+    /// Returns the error of a mirror that stops for the reason `why`.
+    pub(super) fn stopped(&self, why: &str) -> Error {
+        let state = &self.paths.state;
+        let why = format!(
+            "{why}, so the copy stays as it is; once the source is right, delete {state} to overwrite the copy"
+        );
+        self.error(ErrorKind::WrongEnsemble, why)
+    }
+
+    /// Returns the current stat of the source's top node.
+    async fn read_top(&self) -> Result<Option<Stat>> {
+        match tokio::try_join!(self.source.sync(self.top()), self.source.get(self.top())) {
+            Ok(((), node)) => Ok(Some(node.stat)),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => Ok(None),
+            Err(err) => Err(err),
+        }
+    }
+
+    /// Returns the stat `top` of a source that a copy can begin to follow.
+    async fn check_new_source(&self, top: Option<Stat>) -> Result<Stat> {
+        let refusal =
+            |why| self.error(ErrorKind::BadArguments, format!("the source {} {why}", self.top()));
+        let top = top.ok_or_else(|| refusal("does not exist; check its path, or create it"))?;
+        // An empty ensemble has these nodes, too, so its mirror would not stop.
+        if top.czxid == 0 || !Reserved::at(&self.source, self.top()).await?.ensembles.is_empty() {
+            return Err(refusal("was not created by a client; choose a node below it"));
+        }
+        Ok(top)
+    }
+
+    /// Refuses a new copy inside another copy, or inside the source, whose top node has the stat `top`.
+    ///
+    /// A chroot can hide such an ancestor. Then the first round meets the mirror's own id in the source.
+    async fn check_ancestors(&self, top: &Stat) -> Result<()> {
+        for path in std::iter::successors(self.paths.copy.parent(), ZkPath::parent) {
+            let Some(stat) = self.stat_if_visible(&path).await? else { continue };
+            // One transaction can create several nodes, so their names must match, too.
+            if stat.czxid == top.czxid
+                && stat.ctime == top.ctime
+                && path.name() == self.top().name()
+            {
+                let why = "it is inside its source; choose another path";
+                return Err(self.error(ErrorKind::BadArguments, why));
+            }
+            if let Ok(outer) = MirrorPaths::new(&path)
+                && self.stat_if_visible(&outer.dir).await?.is_some_and(|it| it.czxid == stat.czxid)
+            {
+                let why = format!("it is inside the copy {path}; choose another path");
+                return Err(self.error(ErrorKind::BadArguments, why));
+            }
+        }
+        Ok(())
+    }
+
+    async fn stat_if_visible(&self, path: &ZkPath) -> Result<Option<Stat>> {
+        match self.target.exists(path).await {
+            Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => {
+                Ok(None)
+            }
+            stat => stat,
+        }
+    }
+
+    /// Returns the `czxid` of the copy, or `None` if there is none yet. Refuses any other node at its path.
+    async fn find_copy(&self) -> Result<Option<i64>> {
+        let MirrorPaths { copy, dir, .. } = &self.paths;
+        // Another mirror may create both nodes between two reads, so the directory is read twice.
+        let found = tokio::try_join!(
+            self.target.exists(dir),
+            self.target.exists(copy),
+            self.target.exists(dir)
+        )?;
+        let why = match found {
+            (None, None, _) => return Ok(None),
+            (_, Some(copy), Some(dir)) if copy.czxid == dir.czxid => return Ok(Some(copy.czxid)),
+            (_, Some(_), _) => "it exists, and no mirror has created it; choose a new path".into(),
+            (Some(_), None, _) => format!("it is missing, but {dir} exists; delete that, too"),
+        };
+        Err(self.error(ErrorKind::BadArguments, why))
+    }
+
+    /// Creates an empty copy of the source `top`, which only `owner` may read so far, and the mirror's nodes.
+    async fn create_copy(&self, top: Option<Stat>, owner: &Acl) -> Result<()> {
+        let top = self.check_new_source(top).await?;
+        self.check_ancestors(&top).await?;
+        let MirrorPaths { copy, dir, state, wait, .. } = &self.paths;
+        if let Some(parent) = copy.parent() {
+            ensure_path(&self.target, parent).await?;
+        }
+        let nodes = Multi::new()
+            .create(copy, "", CreateOptions::default().with_acl(vec![owner.clone()]))
+            .create(dir, "", shared(owner, Perms::READ))
+            .create(
+                state,
+                Record::new(SourceId::of(self.top(), &top)).to_json(),
+                shared(owner, Perms::READ),
+            )
+            // Without `DELETE`, because the deletion of a request confirms it.
+            .create(wait, "", shared(owner, Perms::READ | Perms::CREATE));
+        self.target.multi(nodes).await.map(drop)
+    }
+
+    async fn read_record(&self) -> Result<Option<(Record, i32)>> {
+        let Some(node) = if_exists(self.target.get(&self.paths.state).await)? else {
+            return Ok(None);
+        };
+        Ok(Some((Record::parse(&self.paths.state, &node.data)?, node.stat.version)))
+    }
+
+    fn foreign_copy(&self) -> Error {
+        let why = format!(
+            "it was created with other credentials; use those, or delete it together with {}",
+            self.paths.dir
+        );
+        self.error(ErrorKind::NoAuth, why)
+    }
+}
+
+/// Returns the options for a node of `owner` on which all other clients have the permissions `others`.
+fn shared(owner: &Acl, others: Perms) -> CreateOptions {
+    CreateOptions::default().with_acl(vec![Acl::world(others), owner.clone()])
+}
+
+/// Whether a mirror has shown that it was given the copy's source.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Another source may be a typo, so it stops only this mirror.
+    #[default]
+    Candidate,
+    /// Another source has replaced the right one, which stops all mirrors of the copy.
+    FormerHolder,
+}
+
+/// The lock's node. It is read before its deletion, because it may have been deleted and taken by another mirror.
+struct HeldLock(OwnedNode);
+
+impl Drop for HeldLock {
+    fn drop(&mut self) {
+        self.0.confirm_gone();
+    }
+}
+
+/// The right to write a copy. Dropping it releases the lock.
+pub(super) struct Claim {
+    _lock: HeldLock,
+    /// The transaction that has created the copy.
+    pub(super) czxid: i64,
+    pub(super) acls: CopyAcls,
+    /// The data and the version that `state` had after the lock was taken.
+    pub(super) record: Record,
+    pub(super) version: i32,
+}
+
+impl Claim {
+    /// Creates the copy if it is missing, and waits for its lock. Calls `on_standby` before it waits.
+    pub(super) async fn acquire(trees: &Trees, role: Role, on_standby: impl Fn()) -> Result<Claim> {
+        let mut owner = Acl::creator(Perms::ALL);
+        loop {
+            match Claim::try_acquire(trees, role, &owner).await {
+                // Only this shows on all versions that the session has no credentials.
+                Err(err) if err.kind() == ErrorKind::InvalidAcl && owner.scheme == "auth" => {
+                    owner = Acl::world(Perms::ALL);
+                }
+                Err(err) if err.kind() == ErrorKind::NodeExists => {
+                    stand_by(trees, &on_standby).await?;
+                }
+                claim => return claim,
+            }
+        }
+    }
+
+    /// Fails with `NodeExists` if another mirror is ahead.
+    async fn try_acquire(trees: &Trees, role: Role, owner: &Acl) -> Result<Claim> {
+        let Trees { target, paths, .. } = trees;
+        // The source comes first, so that a mirror that cannot read it leaves the lock to others.
+        let top = trees.read_top().await?;
+        let czxid = loop {
+            match trees.find_copy().await? {
+                Some(czxid) => break czxid,
+                None => trees.create_copy(top, owner).await?,
+            }
+        };
+
+        if role == Role::Candidate
+            && let Some((record, _)) = trees.read_record().await?
+            && let Some(why) = trees.reason_to_stop(&record, top.as_ref())
+        {
+            return Err(trees.stopped(&why));
+        }
+
+        let id = random_id();
+        let options = CreateOptions { mode: Mode::Ephemeral, ..shared(owner, Perms::READ) };
+        let options = options.with_id(&*id);
+        let holder = Owner::here(&id).to_json();
+        let lock = OwnedNode::create(target, &trees.target_session, &paths.lock, holder, &options);
+        let (lock, _, created) = lock.await.map_err(|err| match err.kind() {
+            ErrorKind::NoAuth => trees.foreign_copy(),
+            _ => err,
+        })?;
+        let lock = HeldLock(lock);
+        let ((lock_acl, lock_stat), (dir_acl, dir_stat), stored) =
+            tokio::try_join!(target.acl(&paths.lock), target.acl(&paths.dir), trees.read_record())?;
+        let acls = CopyAcls::new(lock_acl);
+        // A stranger who has prepared these nodes could replace the lock, and so choose the ACL of the copy.
+        if !lock_stat.has_acl_version_of(&created)
+            || dir_stat.czxid != czxid
+            || !acls.is_own(&dir_acl)
+        {
+            return Err(trees.foreign_copy());
+        }
+
+        let (mut record, version) = match stored {
+            Some(stored) => stored,
+            None => {
+                let top = trees.check_new_source(top).await?;
+                let record = Record::new(SourceId::of(trees.top(), &top));
+                target.create(&paths.state, record.to_json(), shared(owner, Perms::READ)).await?;
+                (record, 0)
+            }
+        };
+        record.writer = id;
+        record.stopped = trees.reason_to_stop(&record, top.as_ref());
+        // The new version fails all transactions of earlier holders that are still on their way.
+        let stat = target.set(&paths.state, record.to_json(), Version::Exact(version)).await?;
+        match &record.stopped {
+            Some(why) => Err(trees.stopped(why)),
+            None => Ok(Claim { _lock: lock, czxid, acls, record, version: stat.version }),
+        }
+    }
+}
+
+/// Waits until the lock may be free.
+async fn stand_by(trees: &Trees, on_standby: &impl Fn()) -> Result<()> {
+    let (lock, released) = trees.target.exists_watch(&trees.paths.lock).await?;
+    if lock.is_none() {
+        return Ok(());
+    }
+    on_standby();
+    tokio::select! {
+        _ = released => {}
+        () = sleep(STANDBY_INTERVAL) => {}
+    }
+    Ok(())
+}

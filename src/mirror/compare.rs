@@ -1,0 +1,123 @@
+//! Reads whole trees, to find what no event has reported: earlier changes, new ACLs, and writes to the copy.
+//!
+//! A comparison only names paths. A round reads them again, so what a comparison has seen is never written.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+
+use super::acl::{self, CopyAcls};
+use super::claim::Trees;
+use super::inbox::Inbox;
+use crate::conn::ConnExt as _;
+use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
+use crate::runtime::background::sleep;
+use crate::runtime::backoff;
+use crate::tree::cut::last_change;
+use crate::tree::diff::{Aspects, Pair, Subtree, pairs};
+use crate::tree::scan::{ScanOptions, scan};
+
+/// The shortest pause between comparisons.
+const MIN_PAUSE: Duration = Duration::from_secs(30);
+/// The shortest pause between scans of a source that is behind its copy.
+const MIN_PAUSE_BEHIND: Duration = Duration::from_secs(5);
+/// How much longer than a scan the pause after it is, which bounds the load of a large tree.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Compares the trees for each catch-up and periodically, until an error.
+pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<Infallible> {
+    let mut pause = MIN_PAUSE;
+    loop {
+        inbox.begin_comparison(pause).await;
+        let start = Moment::now();
+        inbox.end_comparison(compare(trees, acls, inbox).await?);
+        pause = backoff::about(MIN_PAUSE).max(start.elapsed() * PAUSE_FACTOR);
+    }
+}
+
+/// Adds all differences to `inbox`. Returns the newest zxid of the source.
+async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
+    let source = Subtree::at(&trees.source, trees.top())?;
+    let target = Subtree::at(&trees.target, &trees.paths.copy)?;
+    let to_source = trees.to_copy.inverse();
+    let mut skipped = inbox.skipped.lock().clone();
+    let mut newest = 0;
+    let mut pairs = pairs(&source, &target, Aspects { counters: false, ..Aspects::default() });
+    while let Some(pair) = pairs.next().await {
+        match pair {
+            Ok(pair) => {
+                let stat = pair.source.as_ref().map(|entry| entry.stat).unwrap_or_default();
+                newest = newest.max(last_change(&stat));
+                if let Some(path) = to_source.apply(&pair.path).filter(|_| differs(&pair, acls)) {
+                    skipped.remove(&path);
+                    inbox.add_difference(path, stat.data_length.unsigned_abs() as usize).await;
+                }
+            }
+            // The error does not say which side is unreadable.
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                let path = ZkPath::new(err.path())?;
+                for path in to_source.apply(&path).into_iter().chain([path]) {
+                    inbox.add_difference(path, 0).await;
+                }
+            }
+            Err(err) => return Err(err),
+        }
+    }
+    // These may have been deleted or become readable without an event.
+    for path in skipped {
+        inbox.add_difference(path, 0).await;
+    }
+    Ok(newest)
+}
+
+fn differs(pair: &Pair, acls: &CopyAcls) -> bool {
+    match (pair.source.as_ref().filter(|it| !it.stat.is_ephemeral()), &pair.target) {
+        (Some(source), Some(target)) => {
+            source.data != target.data
+                || target.stat.is_ephemeral()
+                || !acls.for_copy(&source.acl).is_ok_and(|acl| acl::is_same(&acl, &target.acl))
+        }
+        (source, target) => source.is_some() || target.is_some(),
+    }
+}
+
+/// Waits until the source shows the zxid `position`, so that a restored source does not take the copy back in time.
+pub(super) async fn wait_for_position(
+    trees: &Trees,
+    position: i64,
+    on_wait: impl Fn(Error),
+) -> Result<()> {
+    let state = trees.target.get(&trees.paths.state).await?.stat;
+    loop {
+        let start = Moment::now();
+        trees.source.sync(trees.top()).await?;
+        if has_reached(trees, position).await? {
+            return Ok(());
+        }
+        let why = format!(
+            "no readable node of the source is as new as the copy (zxid {position:#x}); \
+             if the source was restored on purpose, or its newest node is unreadable, delete {} to continue",
+            trees.paths.state
+        );
+        let behind = trees.error(ErrorKind::Diverged, why);
+        on_wait(behind.clone());
+        sleep(MIN_PAUSE_BEHIND.max(start.elapsed() * PAUSE_FACTOR)).await;
+        if trees.target.exists(&trees.paths.state).await? != Some(state) {
+            return Err(behind);
+        }
+    }
+}
+
+/// Whether a node of the source has changed at or after `zxid`. A deletion counts for the parent.
+async fn has_reached(trees: &Trees, zxid: i64) -> Result<bool> {
+    let mut entries = scan(&trees.source, trees.top(), ScanOptions::default());
+    while let Some(entry) = entries.next().await {
+        match entry {
+            Ok(entry) if last_change(&entry.stat) >= zxid => return Ok(true),
+            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
+            _ => {}
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,158 @@
+//! `Inbox`: the work for the next round, from events, comparisons and requests.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::model::ZkPath;
+use crate::runtime::background::sleep;
+
+/// The time between rounds without changes. They show that the copy is still up to date.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The most paths and bytes of data that comparisons and requests queue for one round.
+const MAX_PATHS: usize = 1000;
+const MAX_BYTES: usize = 4 << 20;
+
+/// Returns `path` and its ancestors, up to the root.
+pub(super) fn with_ancestors(path: &ZkPath) -> impl Iterator<Item = ZkPath> + use<> {
+    std::iter::successors(Some(path.clone()), ZkPath::parent)
+}
+
+/// A request of a `GlobalConn`.
+pub(super) struct WaitRequest {
+    /// Its node on the target.
+    pub(super) node: ZkPath,
+    /// The nodes of the source that it waits for; `None` if it is invalid.
+    pub(super) paths: Option<Vec<ZkPath>>,
+}
+
+/// What a round has to do, apart from the paths of events, which its `Tracker` has.
+#[derive(Default)]
+pub(super) struct Work {
+    /// The paths of the source to read again.
+    pub(super) paths: Vec<ZkPath>,
+    /// The size of their data, as far as it is known.
+    bytes: usize,
+    pub(super) requests: Vec<WaitRequest>,
+    /// The newest zxid that a comparison has seen in the source.
+    pub(super) newest: i64,
+    is_due: bool,
+}
+
+impl Work {
+    fn is_full(&self) -> bool {
+        self.paths.len() + self.requests.len() >= MAX_PATHS || self.bytes >= MAX_BYTES
+    }
+}
+
+/// Whether all differences between the trees are known.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum CatchUp {
+    #[default]
+    Needed,
+    Comparing,
+    Done,
+}
+
+#[derive(Default)]
+struct InboxState {
+    work: Work,
+    catch_up: CatchUp,
+}
+
+/// What the loops of one mirror share.
+#[derive(Default)]
+pub(super) struct Inbox {
+    state: watch::Sender<InboxState>,
+    /// The nodes of the source that are left out with their subtrees.
+    pub(super) skipped: Mutex<BTreeSet<ZkPath>>,
+}
+
+impl Inbox {
+    async fn until(&self, is_met: impl FnMut(&InboxState) -> bool) {
+        // This cannot fail while the sender is borrowed.
+        let _ = self.state.subscribe().wait_for(is_met).await;
+    }
+
+    /// Whether `path` is in a skipped subtree.
+    pub(super) fn is_skipped(&self, path: &ZkPath) -> bool {
+        let skipped = self.skipped.lock();
+        !skipped.is_empty() && with_ancestors(path).any(|path| skipped.contains(&path))
+    }
+
+    /// Makes a round due.
+    pub(super) fn wake(&self) {
+        self.state.send_if_modified(|state| !std::mem::replace(&mut state.work.is_due, true));
+    }
+
+    /// Adds a node that differs and has `bytes` of data, once there is room.
+    pub(super) async fn add_difference(&self, path: ZkPath, bytes: usize) {
+        self.until(|state| !state.work.is_full()).await;
+        self.state.send_modify(|state| {
+            state.work.paths.push(path);
+            state.work.bytes += bytes;
+        });
+    }
+
+    /// Adds `request`, once there is room and the trees have been compared.
+    pub(super) async fn add_request(&self, request: WaitRequest) {
+        self.until(|state| !state.work.is_full() && state.catch_up == CatchUp::Done).await;
+        self.state.send_modify(|state| {
+            state.work.paths.extend(request.paths.iter().flatten().cloned());
+            state.work.requests.push(request);
+            state.work.is_due = true;
+        });
+    }
+
+    /// Waits until a round is due, and takes its work.
+    pub(super) async fn next_round(&self) -> Work {
+        // Events wait for the end of a catch-up, so that a small one takes one atomic round.
+        let is_due = |state: &InboxState| {
+            state.work.is_full() || (state.work.is_due && state.catch_up == CatchUp::Done)
+        };
+        tokio::select! {
+            biased;
+            () = self.until(is_due) => {}
+            () = sleep(IDLE_INTERVAL) => {}
+        }
+        // The other events of a transaction arrive meanwhile, and the other mirrors of this thread can run.
+        sleep(Duration::from_millis(1)).await;
+        let mut work = Work::default();
+        self.state.send_modify(|state| work = std::mem::take(&mut state.work));
+        work
+    }
+
+    /// Whether each difference has had an event or was added.
+    pub(super) fn knows_all_differences(&self) -> bool {
+        self.state.borrow().catch_up == CatchUp::Done
+    }
+
+    /// Asks for a comparison that starts after this call.
+    pub(super) fn need_catch_up(&self) {
+        self.state.send_modify(|state| state.catch_up = CatchUp::Needed);
+    }
+
+    /// Waits for `pause`, or until a catch-up is needed.
+    pub(super) async fn begin_comparison(&self, pause: Duration) {
+        tokio::select! {
+            biased;
+            () = self.until(|state| state.catch_up == CatchUp::Needed) => {
+                self.state.send_modify(|state| state.catch_up = CatchUp::Comparing);
+            }
+            () = sleep(pause) => {}
+        }
+    }
+
+    /// Ends a comparison that has seen the source up to the zxid `newest`.
+    pub(super) fn end_comparison(&self, newest: i64) {
+        self.state.send_modify(|state| {
+            if state.catch_up == CatchUp::Comparing {
+                state.catch_up = CatchUp::Done;
+            }
+            state.work.newest = newest;
+            state.work.is_due = true;
+        });
+    }
+}

@@ -1,0 +1,314 @@
+//! Mirrors: read-only copies of a subtree, which a site can read while it is cut off from the source.
+//!
+//! A [`Mirror`] keeps one copy up to date, and never writes to the source. Clients in any language read and watch the
+//! copy like other nodes, and [`Status`] tells them how old it is. `zk sync --follow` runs the same mirrors.
+//!
+//! ```text
+//! <target>                  the copy
+//! <target>.mirror           created in one transaction with the copy, which proves that a mirror owns it
+//! <target>.mirror/lock      ephemeral: the mirror that may write; other mirrors are standbys
+//! <target>.mirror/state     JSON: the source's identity, the position and the age; each transaction sets it
+//! <target>.mirror/wait/…    ephemeral: requests of a `GlobalConn` that waits for its writes
+//! ```
+//!
+//! # What a copy shows
+//!
+//! - **States, not each write.** A *round* reads the changed nodes as they were at one zxid. It is atomic on the copy if
+//!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, and
+//!   [say so](Status::is_consistent). No node goes back in time, unless the source does.
+//! - **Names and data.** Ephemeral nodes, versions, sequence counters and quotas are not copied. Containers and TTL
+//!   nodes become persistent, and a recreated node is an update.
+//! - **Data only under an ACL that it had at the source.** The source's readers get `READ`, and only the mirror's
+//!   identities may write. Without credentials on the target, only world-readable nodes are copied, and anyone can write
+//!   the copy.
+//!
+//! # Limits
+//!
+//! - A new ACL has no event, so it waits for the node's next change or the next comparison of both trees. The pause
+//!   between comparisons is about 30 s, or 20 times their duration if that is longer.
+//! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
+//!   readers' digest hashes from a mirror without `ADMIN`. **Its older copy stays**, under its older ACL.
+//! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
+//! - Clients that may create or delete below the copy's parent are trusted, so protect that parent. They could put
+//!   their own nodes in place of a copy that is missing or empty.
+//! - Any client of the target can add requests. They only cause reading, but a flood of them delays or stalls the mirror.
+//!   To prevent that, restrict `CREATE` on `wait`.
+//! - A new ACL cannot be part of a transaction, so only the mirror's session fences it. It could arrive after a
+//!   standby's writes if the lock is deleted by hand, or if the target's servers have local sessions.
+//! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.
+//! - There is no failover. Write and lock at the source.
+
+// `claim` checks the target and takes its lock. Then three loops run until one fails: `compare` and `requests` put
+// paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. After a failure, all of this
+// starts again, so nothing that was known before a gap or a lost reply is trusted.
+mod acl;
+mod claim;
+mod compare;
+mod inbox;
+pub(crate) mod nodes;
+mod plan;
+pub(crate) mod requests;
+mod round;
+mod writer;
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use tracing::{Level, info, warn};
+
+pub use self::nodes::Status;
+
+use self::claim::{Claim, Role, Trees};
+use self::inbox::Inbox;
+use self::nodes::{MirrorPaths, OPERATION};
+use self::round::Rounds;
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, IntoPath, Moment, Result, Updates, ZkPath};
+use crate::runtime::background::{Background, sleep};
+use crate::runtime::backoff::Backoff;
+use crate::runtime::reports;
+
+/// The thread of all mirrors, so that copying a large tree delays no session or guard.
+static THREAD: Background = Background::new("zkcells-mirror", || {}).or_paused_runtime();
+
+/// The pauses after failures.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+/// How long an attempt must last for the pauses to start short again.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
+
+/// Keeps a read-only copy of a subtree up to date, until it is dropped. See the [module](self).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::mirror::Mirror;
+/// use zkcells::{ConnExt, MemoryEnsemble};
+/// let global = MemoryEnsemble::from_json(r#"{"/config/pool": "10"}"#)?;
+/// let site = MemoryEnsemble::new();
+/// let target = site.connect_as(&[("digest", "mirror:secret")]);
+/// let mirror = Mirror::start(global.connect(), "/config", target, "/config")?;
+/// mirror.ready().await?;
+/// assert_eq!(site.connect().get("/config/pool").await?.data, "10");
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "dropping a mirror stops it"]
+pub struct Mirror {
+    state: watch::Receiver<State>,
+    /// Dropping it ends the task, which releases the lock.
+    _running: oneshot::Sender<Infallible>,
+}
+
+/// What a [`Mirror`] is doing.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum State {
+    /// It has not reached both ensembles yet.
+    Starting,
+    /// Another mirror holds the lock of the copy.
+    Standby,
+    /// It compares both trees, and copies their differences.
+    CatchingUp,
+    /// It has caught up, and copies each change.
+    Following,
+    /// It has failed for this reason, and tries again by itself.
+    Waiting(Error),
+    /// It has stopped for this reason, which needs an operator. The copy stays readable.
+    Stopped(Error),
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            State::Starting => f.write_str("starting"),
+            State::Standby => f.write_str("standby"),
+            State::CatchingUp => f.write_str("catching up"),
+            State::Following => f.write_str("following"),
+            State::Waiting(err) => write!(f, "waiting: {err}"),
+            State::Stopped(err) => write!(f, "stopped: {err}"),
+        }
+    }
+}
+
+impl Mirror {
+    /// Starts to copy the subtree `from` of `source` to `to` on `target`, on a background thread.
+    ///
+    /// `to` must be missing, or be a copy that a mirror with the same credentials has created. Its missing ancestors get
+    /// the connection's default ACL. To copy [null data](crate::null), both connections must keep it. Neither may be
+    /// a cache.
+    ///
+    /// # Errors
+    ///
+    /// `BadPath`; `BadArguments` if `to` is the root of an ensemble or a cell; `Io` if the thread cannot be started.
+    /// Later errors are in the [`State`].
+    pub fn start(
+        source: impl Conn,
+        from: impl IntoPath,
+        target: impl Conn,
+        to: impl IntoPath,
+    ) -> Result<Mirror> {
+        let (state, states) = watch::channel(State::Starting);
+        let task = MirrorTask {
+            source: Arc::new(source),
+            from: from.into_path()?,
+            target: Arc::new(target),
+            paths: MirrorPaths::new(to)?,
+            state,
+        };
+        let no_thread = Error::new(OPERATION, &task.paths.copy, ErrorKind::Io);
+        let (running, dropped) = oneshot::channel();
+        let run = async move {
+            tokio::select! {
+                biased;
+                _ = dropped => {}
+                err = task.run() => task.enter(State::Stopped(err)),
+            }
+        };
+        THREAD.spawn(run).map_err(|why| no_thread.with_detail(why))?;
+        Ok(Mirror { state: states, _running: running })
+    }
+
+    /// Returns what this mirror is doing. For the age of the copy, see [`Status::read`].
+    pub fn state(&self) -> State {
+        self.state.borrow().clone()
+    }
+
+    /// Returns the current state, and then the latest state after each change. It ends when the mirror stops.
+    pub fn states(&self) -> Updates<State> {
+        let mut changes = self.state.clone();
+        changes.mark_changed();
+        Updates::new(futures::stream::unfold(changes, |mut changes| async move {
+            changes.changed().await.ok()?;
+            let state = changes.borrow_and_update().clone();
+            Some((state, changes))
+        }))
+    }
+
+    /// Waits until this mirror has caught up or is a standby. It has no deadline, because a first copy can take long.
+    ///
+    /// # Errors
+    ///
+    /// The reason why it has stopped:
+    ///
+    /// - `BadArguments` if the source does not exist, the target is not a mirror's copy, or they overlap.
+    /// - `NoAuth` or `AuthFailed` if it may not read the source's top node or write the copy.
+    /// - `WrongEnsemble` if the source's top node was deleted or replaced, or a chroot has hidden an overlap. To accept
+    ///   a new source, delete `<target>.mirror/state`, and start the mirror again.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn ready(&self) -> Result<()> {
+        let mut states = self.states();
+        while let Some(state) = states.next().await {
+            match state {
+                State::Following | State::Standby => return Ok(()),
+                State::Stopped(err) => return Err(err),
+                State::Starting | State::CatchingUp | State::Waiting(_) => {}
+            }
+        }
+        Err(Error::new(OPERATION, "", ErrorKind::Closed))
+    }
+}
+
+/// The background task of a `Mirror`.
+struct MirrorTask {
+    source: Arc<dyn Conn>,
+    from: ZkPath,
+    target: Arc<dyn Conn>,
+    paths: MirrorPaths,
+    state: watch::Sender<State>,
+}
+
+/// What one attempt passes on to later ones.
+#[derive(Default)]
+struct History {
+    /// Whether both ensembles have ever accepted the credentials.
+    has_connected: bool,
+    role: Role,
+    last_error: Option<ErrorKind>,
+}
+
+impl History {
+    /// Whether an error of this `kind` needs an operator.
+    fn is_permanent(&self, kind: ErrorKind) -> bool {
+        use ErrorKind::*;
+        match kind {
+            BadArguments | BadData | BadPath | Config | NoAuth | NoCellRoot | UnknownCell
+            | Unsupported | WrongEnsemble => true,
+            // A ticket or a certificate that has worked will probably be renewed.
+            AuthFailed => !self.has_connected,
+            // A reload of the configuration closes a cell's connection, and opens another.
+            Closed => self.last_error == Some(Closed),
+            _ => false,
+        }
+    }
+}
+
+impl MirrorTask {
+    /// Mirrors until an error that needs an operator.
+    async fn run(&self) -> Error {
+        let mut pauses = RETRY_BACKOFF;
+        let mut history = History::default();
+        loop {
+            let start = Moment::now();
+            let Err(err) = self.attempt(&mut history).await;
+            if history.is_permanent(err.kind()) {
+                return err;
+            }
+            history.last_error = Some(err.kind());
+            self.enter(State::Waiting(err));
+            if start.elapsed() > STABLE_AFTER {
+                pauses.reset();
+            }
+            sleep(pauses.next_delay()).await;
+        }
+    }
+
+    /// Mirrors in the current sessions until any error. That releases the lock, because a standby may do better.
+    async fn attempt(&self, history: &mut History) -> Result<Infallible> {
+        let trees = Trees::connect(&self.source, &self.from, &self.target, &self.paths).await?;
+        history.has_connected = true;
+        history.last_error = None;
+        let claim = Claim::acquire(&trees, history.role, || self.enter(State::Standby)).await?;
+        if claim.acls.is_anonymous() && history.role == Role::Candidate {
+            let copy = self.paths.copy.clone();
+            reports::send(Level::WARN, move || {
+                warn!(target: "zkcells::mirror", %copy,
+                    "the mirror has no credentials, so it copies only world-readable nodes, and anyone can write the copy");
+            });
+        }
+        history.role = Role::FormerHolder;
+
+        let inbox = Arc::new(Inbox::default());
+        let mut rounds = Rounds::start(&trees, &claim, &inbox).await?;
+        compare::wait_for_position(&trees, claim.record.position, |err| {
+            self.enter(State::Waiting(err));
+        })
+        .await?;
+        self.enter(State::CatchingUp);
+        tokio::select! {
+            biased;
+            failed = rounds.run(|| self.enter(State::Following)) => failed,
+            failed = requests::receive(&trees, &inbox) => failed,
+            failed = compare::run(&trees, &claim.acls, &inbox) => failed,
+        }
+    }
+
+    /// Publishes and logs `state`, if it is a change.
+    fn enter(&self, state: State) {
+        let text = state.to_string();
+        if self.state.borrow().to_string() == text {
+            return;
+        }
+        let copy = self.paths.copy.clone();
+        if matches!(state, State::Waiting(_) | State::Stopped(_)) {
+            reports::send(Level::WARN, move || warn!(target: "zkcells::mirror", %copy, "{text}"));
+        } else {
+            reports::send(Level::INFO, move || info!(target: "zkcells::mirror", %copy, "{text}"));
+        }
+        self.state.send_replace(state);
+    }
+}

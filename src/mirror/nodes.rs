@@ -1,0 +1,158 @@
+//! The nodes beside a copy: their paths, the record in `state`, and the `Status` that readers get from it.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cells::Cells;
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, wall_clock};
+use crate::recipes::common::Json as _;
+use crate::tree::origin::is_mount;
+
+pub(super) const OPERATION: &str = "mirror";
+
+/// The end of the name of a mirror's directory.
+pub const MIRROR_SUFFIX: &str = ".mirror";
+
+/// The paths of a copy and of its mirror's nodes.
+#[derive(Clone, Debug)]
+pub(crate) struct MirrorPaths {
+    pub(crate) copy: ZkPath,
+    pub(crate) dir: ZkPath,
+    pub(crate) lock: ZkPath,
+    pub(crate) state: ZkPath,
+    pub(crate) wait: ZkPath,
+}
+
+impl MirrorPaths {
+    /// Fails if `copy` can have no sibling.
+    pub(crate) fn new(copy: impl IntoPath) -> Result<Self> {
+        let copy = copy.into_path()?;
+        if is_mount(&copy) {
+            let err = Error::new(OPERATION, &copy, ErrorKind::BadArguments);
+            return Err(err.with_detail("a root cannot be a copy; choose a path below it"));
+        }
+        let dir = ZkPath::new(format!("{copy}{MIRROR_SUFFIX}"))?;
+        Ok(MirrorPaths {
+            lock: dir.child("lock"),
+            state: dir.child("state"),
+            wait: dir.child("wait"),
+            copy,
+            dir,
+        })
+    }
+}
+
+/// Identifies the source's top node. A path alone does not, because ensembles get replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SourceId {
+    /// Its path within its cell, because one transaction can create several nodes.
+    path: String,
+    czxid: i64,
+    ctime: i64,
+}
+
+impl SourceId {
+    pub(crate) fn of(path: &ZkPath, stat: &Stat) -> Self {
+        let above = if Cells::cell_of(path).is_ok() { 2 } else { 0 };
+        let names: Vec<_> = path.components().skip(above).collect();
+        SourceId { path: format!("/{}", names.join("/")), czxid: stat.czxid, ctime: stat.ctime }
+    }
+}
+
+/// The data of the node `state`. It can stop a mirror, but never selects what is written.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) source: SourceId,
+    /// The random id of the lock holder that wrote this.
+    pub(super) writer: String,
+    /// The newest zxid of the source that the copy may show.
+    pub(super) position: i64,
+    /// The start of the last completed round, in milliseconds since 1970 by the mirror's clock.
+    pub(super) as_of_ms: Option<u64>,
+    pub(super) consistent: bool,
+    pub(super) skipped: usize,
+    pub(super) stopped: Option<String>,
+}
+
+impl Record {
+    /// Returns the record of a copy of `source` before its first round.
+    pub(super) fn new(source: SourceId) -> Self {
+        Record {
+            source,
+            writer: String::new(),
+            position: 0,
+            as_of_ms: None,
+            consistent: false,
+            skipped: 0,
+            stopped: None,
+        }
+    }
+
+    pub(crate) fn parse(path: &ZkPath, data: &[u8]) -> Result<Self> {
+        Record::from_json(data).ok_or_else(|| {
+            let err = Error::new(OPERATION, path, ErrorKind::BadData);
+            err.with_detail("it is not a mirror's state; check the source, and delete this node")
+        })
+    }
+}
+
+/// How old a copy is, as its own ensemble tells any client.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::MemoryEnsemble;
+/// use zkcells::mirror::{Mirror, Status};
+/// let global = MemoryEnsemble::from_json(r#"{"/config": ""}"#)?;
+/// let site = MemoryEnsemble::new();
+/// let mirror = Mirror::start(global.connect(), "/config", site.connect(), "/config")?;
+/// mirror.ready().await?;
+/// let status = Status::read(&site.connect(), "/config").await?;
+/// assert!(status.age.is_some() && status.skipped == 0);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// The time since the last completed round started, or up to 1 s more; `None` until the first copy is complete.
+    ///
+    /// The copy has all older writes, except for new ACLs, skipped nodes, and writes that the mirror could not read when
+    /// they were made. An idle mirror runs a round every five seconds.
+    ///
+    /// The age is off by the difference between this host's clock and the mirror's.
+    pub age: Option<Duration>,
+    /// Whether the copy, apart from skipped nodes, is a state that the source really had.
+    pub is_consistent: bool,
+    /// The number of nodes that are not copied, without their descendants. The mirror's log names them.
+    pub skipped: usize,
+    /// Whether a mirror holds the lock. A mirror that was killed holds it until its session expires.
+    pub has_mirror: bool,
+    /// Why all mirrors of this copy stay stopped until `<target>.mirror/state` is deleted.
+    pub stopped: Option<String>,
+}
+
+impl Status {
+    /// Reads the status of the copy at `path`, in one round trip to the copy's ensemble.
+    ///
+    /// # Errors
+    ///
+    /// `NoNode` if `path` is not a copy, `BadData` if its state is damaged, and the errors of `get`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<Status> {
+        let paths = MirrorPaths::new(path)?;
+        let (state, lock) = tokio::try_join!(conn.get(&paths.state), conn.exists(&paths.lock))?;
+        let record = Record::parse(&paths.state, &state.data)?;
+        let age_of = |millis| wall_clock().saturating_sub(Duration::from_millis(millis));
+        Ok(Status {
+            age: record.as_of_ms.map(age_of),
+            is_consistent: record.consistent,
+            skipped: record.skipped,
+            has_mirror: lock.is_some(),
+            stopped: record.stopped,
+        })
+    }
+}

@@ -1,0 +1,202 @@
+//! Compares the changed nodes of the source with their copies, and plans the writes of one round.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::acl;
+use super::claim::{Claim, Trees};
+use super::inbox::{Inbox, with_ancestors};
+use crate::conn::ConnExt as _;
+use crate::model::{
+    Acl, CreateOptions, ErrorKind, MultiOp, Result, Stat, Version, ZkPath, if_exists,
+};
+use crate::tree::cut::Value;
+use crate::tree::scan::Entry;
+use crate::tree::walk;
+
+/// How many requests for single nodes are in flight on the target.
+pub(super) const MAX_IN_FLIGHT: usize = 256;
+
+/// The writes of one round. Each comes with the path in the source that is skipped if the write is rejected.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// The ACLs to set before `ops`, under which both the old and the new data may be read.
+    pub(super) narrow: Vec<(ZkPath, AclChange)>,
+    pub(super) ops: Vec<(ZkPath, MultiOp)>,
+    /// The ACLs to set after `ops`.
+    pub(super) widen: Vec<(ZkPath, AclChange)>,
+    /// The nodes that cannot be copied, with the reason.
+    pub(super) skipped: BTreeMap<ZkPath, String>,
+    /// The nodes that were skipped before, and about which this round decides again.
+    pub(super) retried: BTreeSet<ZkPath>,
+    /// The nodes whose parents the copy lacks. The next round reads them with their ancestors.
+    pub(super) postponed: Vec<ZkPath>,
+}
+
+/// A new ACL for a node of the copy.
+pub(super) struct AclChange {
+    pub(super) path: ZkPath,
+    pub(super) acl: Vec<Acl>,
+    pub(super) version: i32,
+}
+
+impl Plan {
+    /// Whether `path` is in a subtree that this round skips.
+    pub(super) fn is_skipped(&self, path: &ZkPath) -> bool {
+        !self.skipped.is_empty() && with_ancestors(path).any(|it| self.skipped.contains_key(&it))
+    }
+}
+
+/// A node of the copy.
+struct CopiedNode {
+    acl: Vec<Acl>,
+    stat: Stat,
+    needs_data: bool,
+    /// Its descendants, parents first, if it is the top of a deleted subtree.
+    descendants: Vec<ZkPath>,
+}
+
+/// What a plan is made from, apart from the changed nodes.
+pub(super) struct Planner<'a> {
+    pub(super) trees: &'a Trees,
+    pub(super) claim: &'a Claim,
+    pub(super) inbox: &'a Inbox,
+    /// The newest zxid that earlier rounds have seen.
+    pub(super) position: i64,
+}
+
+/// Returns the node of `value`, if it belongs into a copy.
+fn persistent(value: &Value) -> Option<&Entry> {
+    value.as_ref().ok()?.as_ref().filter(|entry| !entry.stat.is_ephemeral())
+}
+
+/// Whether `nodes` show that an ancestor of `path` does not belong into the copy.
+fn has_deleted_ancestor(nodes: &BTreeMap<ZkPath, Value>, path: &ZkPath) -> bool {
+    let mut ancestors = with_ancestors(path).skip(1).filter_map(|path| nodes.get(&path));
+    ancestors.any(|value| value.is_ok() && persistent(value).is_none())
+}
+
+impl Planner<'_> {
+    /// Plans the writes that give the copy the `nodes` of the source.
+    pub(super) async fn plan(&self, nodes: &BTreeMap<ZkPath, Value>) -> Result<Plan> {
+        let mut plan = Plan::default();
+        let mut reads = Vec::new();
+        for (path, value) in nodes {
+            if has_deleted_ancestor(nodes, path) {
+                // Without a cut, a node may have been read after its ancestor was created again.
+                plan.postponed.extend(persistent(value).map(|_| path.clone()));
+            } else if let Some(copy) = self.trees.to_copy.apply(path) {
+                reads.push(async move {
+                    match self.read_copy(&copy, value).await {
+                        Err(err) if err.kind() != ErrorKind::NoAuth => Err(err),
+                        old => Ok((path, persistent(value), copy, old)),
+                    }
+                });
+            }
+        }
+        let pairs: Vec<_> =
+            stream::iter(reads).buffered(MAX_IN_FLIGHT).boxed().try_collect().await?;
+
+        let was_skipped = self.inbox.skipped.lock();
+        let is_retried =
+            |path: &&ZkPath| nodes.contains_key(*path) || has_deleted_ancestor(nodes, path);
+        plan.retried = was_skipped.iter().filter(is_retried).cloned().collect();
+        // The nodes that the copy is known to have after the plan. Parents come first in `pairs`.
+        let mut present = BTreeSet::new();
+        for (path, source, copy, old) in pairs {
+            let stays_skipped = |it| was_skipped.contains(&it) && !plan.retried.contains(&it);
+            if plan.is_skipped(path) || with_ancestors(path).any(stays_skipped) {
+                continue;
+            }
+            let acl = source.map(|source| self.claim.acls.for_copy(&source.acl)).transpose();
+            let (old, acl) = match (old, acl) {
+                (Ok(old), Ok(acl)) => (old, acl),
+                (Err(err), _) => {
+                    plan.skipped.insert(path.clone(), err.to_string());
+                    continue;
+                }
+                (_, Err(why)) => {
+                    plan.skipped.insert(path.clone(), why.into());
+                    continue;
+                }
+            };
+            match (source.zip(acl), old) {
+                (None, old) => delete(&mut plan, path, copy, old),
+                (Some(_), None) if path.parent().is_none_or(|it| !present.contains(&it)) => {
+                    plan.postponed.push(path.clone());
+                }
+                (Some((source, acl)), Some(old)) if !old.stat.is_ephemeral() => {
+                    self.update(&mut plan, source, acl, copy, &old);
+                    present.insert(path);
+                }
+                (Some((source, acl)), old) => {
+                    delete(&mut plan, path, copy.clone(), old);
+                    let options = CreateOptions::default().with_acl(acl);
+                    let create = MultiOp::Create { path: copy, data: source.data.clone(), options };
+                    plan.ops.push((path.clone(), create));
+                    present.insert(path);
+                }
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Reads what is needed to give the node `copy` the source's `value`. Fails with `NoAuth` if either is unreadable.
+    async fn read_copy(&self, copy: &ZkPath, value: &Value) -> Result<Option<CopiedNode>> {
+        value.as_ref().map_err(Clone::clone)?;
+        let target = &self.trees.target;
+        let found = if_exists(target.acl(copy).await)?;
+        if *copy == self.trees.paths.copy
+            && found.as_ref().is_none_or(|(_, stat)| stat.czxid != self.claim.czxid)
+        {
+            return Err(self.trees.error(ErrorKind::NoNode, "another client has deleted the copy"));
+        }
+        let Some((acl, stat)) = found else { return Ok(None) };
+        let mut node = CopiedNode { acl, stat, needs_data: false, descendants: Vec::new() };
+        match persistent(value) {
+            // A node that was set since the last round is written without the round trip that compares it.
+            Some(source) => {
+                node.needs_data = source.stat.mzxid > self.position
+                    || source.stat.data_length != stat.data_length
+                    || (stat.data_length > 0 && target.get(copy).await?.data != source.data);
+            }
+            None if stat.num_children > 0 => node.descendants = walk(target, copy).await?,
+            None => {}
+        }
+        Ok(Some(node))
+    }
+
+    /// Adds the writes that give the existing node `copy` the data of `source`, under `acl`.
+    fn update(
+        &self,
+        plan: &mut Plan,
+        source: &Entry,
+        acl: Vec<Acl>,
+        copy: ZkPath,
+        old: &CopiedNode,
+    ) {
+        let mut version = old.stat.aversion;
+        let both = self.claim.acls.intersection(&old.acl, &acl);
+        if !acl::is_same(&old.acl, &both) {
+            let change = AclChange { path: copy.clone(), acl: both.clone(), version };
+            plan.narrow.push((source.path.clone(), change));
+            version = version.wrapping_add(1);
+        }
+        if !acl::is_same(&both, &acl) {
+            plan.widen.push((source.path.clone(), AclChange { path: copy.clone(), acl, version }));
+        }
+        if old.needs_data {
+            let set = MultiOp::Set { path: copy, data: source.data.clone(), version: Version::Any };
+            plan.ops.push((source.path.clone(), set));
+        }
+    }
+}
+
+/// Adds the deletion of `old`, the node `copy` of the source's `path`, with its descendants.
+fn delete(plan: &mut Plan, path: &ZkPath, copy: ZkPath, old: Option<CopiedNode>) {
+    let Some(old) = old else { return };
+    for node in old.descendants.into_iter().rev().chain([copy]) {
+        plan.ops.push((path.clone(), MultiOp::Delete { path: node, version: Version::Any }));
+    }
+}

@@ -1,0 +1,221 @@
+//! The round, which takes a copy from one state of the source to a later one.
+//!
+//! ```text
+//! source   sync ─▶ cut of the changed nodes
+//! target                                   ─▶ read those nodes ─▶ one multi with `state` ─▶ reply to requests
+//! ```
+//!
+//! Rounds do not overlap, and read the source in one session, so no node goes back in time.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::{Level, warn};
+
+use super::claim::{Claim, Trees};
+use super::inbox::{Inbox, WaitRequest, with_ancestors};
+use super::nodes::Record;
+use super::plan::{Plan, Planner};
+use super::requests;
+use super::writer::Writer;
+use crate::conn::ConnExt as _;
+use crate::model::{ErrorKind, Result, TreeWatch, ZkPath, wall_clock};
+use crate::recipes::common::Json as _;
+use crate::runtime::reports;
+use crate::tree::cut::{Changes, Tracker, Value};
+use crate::tree::diff::Scope;
+
+/// How often a round tries to read a cut, before it copies the nodes as they are.
+const MAX_CUT_TRIES: usize = 10;
+/// How many ACLs are remembered from one cut to the next. Reading one costs a request.
+const MAX_REMEMBERED_ACLS: usize = 10_000;
+/// How often a busy mirror syncs, which costs the source a transaction.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The rounds of a mirror while it holds the lock.
+pub(super) struct Rounds<'a> {
+    trees: &'a Trees,
+    claim: &'a Claim,
+    inbox: &'a Inbox,
+    watch: TreeWatch,
+    tracker: Tracker,
+    writer: Writer<'a>,
+    /// The requests that wait for a round to complete.
+    requests: Vec<WaitRequest>,
+    /// When the last `sync` was sent, since 1970.
+    synced_at: Duration,
+}
+
+impl<'a> Rounds<'a> {
+    /// Watches the source. This must precede the first comparison.
+    pub(super) async fn start(
+        trees: &'a Trees,
+        claim: &'a Claim,
+        inbox: &'a Arc<Inbox>,
+    ) -> Result<Self> {
+        let mut tracker = Tracker::new(Scope::new([trees.top().clone()]), true);
+        tracker.limit_rounds(MAX_CUT_TRIES);
+        tracker.keep_acls(MAX_REMEMBERED_ACLS);
+        tracker.mark(trees.top().clone());
+        let mut record = tracker.recorder();
+        let woken = inbox.clone();
+        let mut watch = trees.source.watch_tree(trees.top()).await?;
+        watch.deliver_to(move |event| {
+            record(event);
+            woken.wake();
+        });
+        let writer = Writer::new(trees, claim);
+        Ok(Rounds {
+            trees,
+            claim,
+            inbox,
+            watch,
+            tracker,
+            writer,
+            requests: Vec::new(),
+            synced_at: Duration::ZERO,
+        })
+    }
+
+    /// Runs rounds until an error. Calls `on_complete` after each round that leaves nothing older to copy.
+    pub(super) async fn run(&mut self, on_complete: impl Fn()) -> Result<Infallible> {
+        loop {
+            let work = tokio::select! {
+                biased;
+                // Events go to the tracker, so this is the end of the watch.
+                _ = self.watch.next() => {
+                    let why = "the watch on the source has ended";
+                    return Err(self.trees.error(ErrorKind::SessionExpired, why));
+                }
+                work = self.inbox.next_round() => work,
+            };
+            self.mark(&work.paths);
+            self.requests.extend(work.requests);
+            if self.round(work.newest).await? {
+                on_complete();
+                requests::reply(self.trees, self.inbox, std::mem::take(&mut self.requests)).await?;
+            }
+        }
+    }
+
+    /// Makes the next cut read `paths`. Their ancestors are read, too, because those may be missing or unreadable.
+    fn mark(&mut self, paths: &[ZkPath]) {
+        for path in paths.iter().flat_map(with_ancestors) {
+            if path.is_in(self.trees.top()) {
+                self.tracker.mark(path);
+            }
+        }
+    }
+
+    /// Runs a round after the source was compared up to the zxid `newest`. Returns whether the copy now has all
+    /// writes from before the last `sync`.
+    async fn round(&mut self, newest: i64) -> Result<bool> {
+        let Rounds { trees, claim, inbox, .. } = *self;
+        // This is read before any await, because a comparison that ends later has added paths for the next round.
+        let knew_all_differences = inbox.knows_all_differences();
+        let start = self.sync().await?;
+        let (Changes { zxid, nodes }, is_cut) = match self.tracker.cut(&trees.source).await {
+            Err(err) if err.kind() == ErrorKind::Contended => {
+                (self.tracker.read_without_cut(&trees.source).await?, false)
+            }
+            cut => (cut?, true),
+        };
+        if self.tracker.marked().contains(trees.top()) {
+            let why = "the source's top node changed whenever it was read";
+            return Err(trees.error(ErrorKind::Contended, why));
+        }
+        self.check_source(&nodes).await?;
+
+        let position = self.writer.record.position;
+        let planner = Planner { trees, claim, inbox, position };
+        let mut plan = planner.plan(&nodes).await?;
+        self.mark(&plan.postponed);
+        if !self.tracker.marked().is_empty() {
+            inbox.wake();
+        }
+        // The descendants of a node that was skipped have had their events, so only a comparison finds them.
+        let exists = |path: &&ZkPath| matches!(nodes.get(*path), Some(Ok(Some(_))));
+        let subtrees: Vec<_> = plan.retried.iter().filter(exists).cloned().collect();
+        let is_complete = knew_all_differences && self.tracker.marked().is_empty();
+        let resumes_subtree = |plan: &Plan| subtrees.iter().any(|path| !plan.is_skipped(path));
+
+        self.writer.record.position = position.max(zxid).max(newest);
+        let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
+        let finish = |plan: &Plan, record: &mut Record| {
+            let skipped = skipped_elsewhere + plan.skipped.len();
+            if is_complete && !resumes_subtree(plan) && !plan.is_skipped(trees.top()) {
+                record.as_of_ms = start.as_millis().try_into().ok();
+                record.consistent = is_cut;
+                record.skipped = skipped;
+            } else {
+                // A catch-up has not met all nodes that were skipped before it.
+                record.skipped = record.skipped.max(skipped);
+            }
+        };
+        self.writer.apply(&mut plan, finish).await?;
+        if let Some(why) = plan.skipped.get(trees.top()) {
+            return Err(
+                trees.error(ErrorKind::NoAuth, format!("{} cannot be copied: {why}", trees.top()))
+            );
+        }
+        self.note_skipped(&plan);
+        if resumes_subtree(&plan) {
+            inbox.need_catch_up();
+            return Ok(false);
+        }
+        if is_complete {
+            let copy = trees.paths.copy.to_string();
+            metrics::gauge!("zkcells_mirror_as_of_timestamp_seconds", "copy" => copy).set(start);
+        }
+        Ok(is_complete)
+    }
+
+    /// Returns a recent time since 1970, such that the source's server has all earlier writes, and those of requests.
+    async fn sync(&mut self) -> Result<Duration> {
+        let now = wall_clock();
+        if !self.requests.is_empty()
+            || now.checked_sub(self.synced_at).is_none_or(|age| age >= SYNC_INTERVAL)
+        {
+            self.trees.source.sync(self.trees.top()).await?;
+            self.synced_at = now;
+        }
+        Ok(self.synced_at)
+    }
+
+    /// Stops all mirrors of the copy if `nodes` are from a replaced source, or from one that contains the copy.
+    async fn check_source(&mut self, nodes: &BTreeMap<ZkPath, Value>) -> Result<()> {
+        let record = &self.writer.record;
+        // The top node is in each round that follows its deletion, and in the first round.
+        let top = nodes.get(self.trees.top()).cloned().transpose()?;
+        let mut why =
+            top.and_then(|top| self.trees.reason_to_stop(record, top.map(|it| it.stat).as_ref()));
+        for entry in nodes.values().flatten().flatten() {
+            if entry.path.name() == self.trees.paths.state.name()
+                && Record::from_json(&entry.data).is_some_and(|it| it.writer == record.writer)
+            {
+                why = Some(format!("the source contains this mirror's own node {}", entry.path));
+            }
+        }
+        let Some(why) = why else { return Ok(()) };
+        let stopped = self.trees.stopped(&why);
+        self.writer.record.stopped = Some(why);
+        self.writer.commit(Vec::new(), self.writer.record.clone()).await?;
+        Err(stopped)
+    }
+
+    /// Remembers which nodes `plan` has skipped, and logs the new ones.
+    fn note_skipped(&self, plan: &Plan) {
+        let mut skipped = self.inbox.skipped.lock();
+        skipped.retain(|path| !plan.retried.contains(path) || plan.skipped.contains_key(path));
+        for (path, reason) in plan.skipped.clone() {
+            if skipped.insert(path.clone()) {
+                let copy = self.trees.paths.copy.clone();
+                reports::send(Level::WARN, move || {
+                    warn!(target: "zkcells::mirror", %copy, %path, reason, "node skipped");
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! `Writer`: applies a `Plan` to the copy, in transactions that each set the node `state` at its expected version.
+
+use std::collections::VecDeque;
+use std::mem::take;
+
+use super::claim::{Claim, Trees};
+use super::nodes::Record;
+use super::plan::{AclChange, MAX_IN_FLIGHT, Plan};
+use crate::conn::ConnExt as _;
+use crate::model::{Error, ErrorKind, Multi, MultiOp, Result, Version, ZkPath};
+use crate::recipes::common::Json as _;
+
+/// The only writer of a copy.
+pub(super) struct Writer<'a> {
+    trees: &'a Trees,
+    /// The basis of the next data of `state`.
+    pub(super) record: Record,
+    version: i32,
+}
+
+/// Whether `err` means that the target does not accept a node, so that a retry is pointless.
+fn is_rejection(err: &Error) -> bool {
+    use ErrorKind::{InvalidAcl, NoAuth, QuotaExceeded, TooLarge};
+    matches!(err.kind(), InvalidAcl | NoAuth | QuotaExceeded | TooLarge)
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(trees: &'a Trees, claim: &Claim) -> Self {
+        Writer { trees, record: claim.record.clone(), version: claim.version }
+    }
+
+    /// Applies `plan`, and adds the nodes that the target rejects to its skipped ones. `finish` completes the record
+    /// of the last transaction; earlier ones say that the copy is not consistent.
+    pub(super) async fn apply(
+        &mut self,
+        plan: &mut Plan,
+        finish: impl Fn(&Plan, &mut Record),
+    ) -> Result<()> {
+        if plan.narrow.is_empty() && plan.widen.is_empty() {
+            self.record.consistent &= plan.ops.is_empty();
+            return self.write_ops(plan, &finish).await;
+        }
+        // A `multi` cannot set ACLs.
+        self.record.consistent = false;
+        self.commit(Vec::new(), self.record.clone()).await?;
+        self.set_acls(take(&mut plan.narrow), plan).await?;
+        self.write_ops(plan, &|_, _| {}).await?;
+        self.set_acls(take(&mut plan.widen), plan).await?;
+        self.write_ops(plan, &finish).await
+    }
+
+    /// Takes the operations of `plan`, and writes them in as few transactions as the target accepts, at least in one.
+    async fn write_ops(
+        &mut self,
+        plan: &mut Plan,
+        finish: &impl Fn(&Plan, &mut Record),
+    ) -> Result<()> {
+        let mut ops = VecDeque::from(take(&mut plan.ops));
+        let mut limit = usize::MAX;
+        loop {
+            ops.retain(|(path, _)| !plan.is_skipped(path));
+            let count = ops.len().min(limit);
+            let is_last = count == ops.len();
+            let mut record = self.record.clone();
+            if is_last {
+                finish(plan, &mut record);
+            }
+            let batch = ops.iter().take(count).map(|(_, op)| op.clone()).collect();
+            let err = match self.commit(batch, record).await {
+                Ok(()) if is_last => return Ok(()),
+                Ok(()) => {
+                    ops.drain(..count);
+                    limit = count * 2;
+                    continue;
+                }
+                Err(err) if is_rejection(&err) => err,
+                Err(err) => return Err(err),
+            };
+            // The first and the last operation of a transaction concern `state` and the lock.
+            let rejected = match err.index() {
+                Some(index) if (1..=count).contains(&index) => ops.get(index - 1),
+                Some(_) => None,
+                None if count <= 1 => ops.front(),
+                // Only the connection knows how large a request may be.
+                None => {
+                    limit = count / 2;
+                    continue;
+                }
+            };
+            let Some((path, _)) = rejected else { return Err(err) };
+            plan.skipped.insert(path.clone(), err.at_index(None).to_string());
+            // Otherwise many rejected nodes would each cost a large request.
+            limit = count.div_ceil(2);
+        }
+    }
+
+    /// Applies `changes`, except in skipped subtrees, whose old data must not get the new ACL.
+    async fn set_acls(&self, changes: Vec<(ZkPath, AclChange)>, plan: &mut Plan) -> Result<()> {
+        for chunk in changes.chunks(MAX_IN_FLIGHT) {
+            let mut replies = Vec::new();
+            for (source, AclChange { path, acl, version }) in chunk {
+                if !plan.is_skipped(source) {
+                    let version = Version::Exact(*version);
+                    replies.push((source, self.trees.target.set_acl(path, acl.clone(), version)));
+                }
+            }
+            for (source, reply) in replies {
+                match reply.await {
+                    Err(err) if is_rejection(&err) => {
+                        plan.skipped.insert(source.clone(), err.to_string());
+                    }
+                    Err(err) => return Err(err),
+                    Ok(_) => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes `ops` and `record` in one transaction, unless another client has written `state` or deleted the lock.
+    pub(super) async fn commit(&mut self, ops: Vec<MultiOp>, record: Record) -> Result<()> {
+        let version = Version::Exact(self.version);
+        let mut transaction = Multi::new().set(&self.trees.paths.state, record.to_json(), version);
+        transaction.extend(ops);
+        self.trees.target.multi(transaction.check(&self.trees.paths.lock, Version::Any)).await?;
+        self.version = self.version.wrapping_add(1);
+        self.record = record;
+        Ok(())
+    }
+}
