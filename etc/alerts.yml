@@ -25,7 +25,7 @@ groups:
 
       # Each gateway checks all members. `max` makes that one alert. A member that any gateway reaches is healthy.
       - alert: ZkcellsMemberUnhealthy
-        expr: max by (cell, ensemble, member) (zkcells_member_ok) == 0
+        expr: max by (cell, member) (zkcells_member_ok) == 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -34,15 +34,15 @@ groups:
       # Without mntr, a member whose machine is off looks like one behind a firewall, and has no zkcells_member_ok.
       - alert: ZkcellsEnsembleUnchecked
         expr: >-
-          max by (cell, ensemble) (zkcells_ensemble_verdict{verdict="unknown"})
-          unless max by (cell, ensemble) (zkcells_ensemble_verdict{verdict!="unknown"})
+          max by (cell) (zkcells_ensemble_verdict{verdict="unknown"})
+          unless max by (cell) (zkcells_ensemble_verdict{verdict!="unknown"})
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "No gateway can check all members of {{ $labels.cell }}; run zk status."
 
       - alert: ZkcellsMemberCertificateExpires
-        expr: min by (cell, ensemble, member) (zkcells_member_certificate_expiry_seconds) - time() < 7 * 86400
+        expr: min by (cell, member) (zkcells_member_certificate_expiry_seconds) - time() < 7 * 86400
         labels: { severity: warning }
         annotations:
           summary: "The certificate of member {{ $labels.member }} of {{ $labels.cell }} expires within a week."
@@ -55,34 +55,26 @@ groups:
 
       - alert: ZkcellsNoSpareVoter
         expr: >-
-          max by (cell, ensemble) (zkcells_ensemble_spare_voters) == 0
-          and max by (cell, ensemble) (zkcells_ensemble_voters) > 2
+          max by (cell) (zkcells_ensemble_spare_voters) == 0
+          and max by (cell) (zkcells_ensemble_voters) > 2
         for: 20m
         labels: { severity: critical }
         annotations:
           summary: "One more failure stops {{ $labels.cell }}; run zk status."
 
       - alert: ZkcellsEnsembleFailing
-        expr: max by (cell, ensemble, check) (zkcells_ensemble_findings{severity="failure",check!="no-quorum"}) > 0
+        expr: max by (cell, check) (zkcells_ensemble_findings{severity="failure",check!="no-quorum"}) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.cell }} has the failure {{ $labels.check }}; run zk doctor."
 
       - alert: ZkcellsEnsembleWarning
-        expr: max by (cell, ensemble, check) (zkcells_ensemble_findings{severity="warning",check!~"member-.*|certificate-expires"}) > 0
+        expr: max by (cell, check) (zkcells_ensemble_findings{severity="warning",check!~"member-.*|certificate-expires"}) > 0
         for: 20m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cell }} has the warning {{ $labels.check }}; run zk doctor."
-
-      # Failover readiness can drop briefly on a busy tree, so this looks at the share of the time.
-      - alert: ZkcellsFailoverWouldBeRefused
-        expr: avg by (cell) (avg_over_time(zkcells_failover_ready[10m])) < 0.9
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "A failover of the cell {{ $labels.cell }} would be refused; run zk global status for the reason."
 
       - alert: ZkcellsStaleReplies
         expr: rate(zkcells_gateway_stale_replies_total[2m]) > 0

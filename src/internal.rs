@@ -37,16 +37,6 @@ pub mod recipes {
     pub use crate::recipes::shard_lock::shard_contenders;
 }
 
-/// The administration of replicated cells.
-pub mod replication {
-    pub use crate::conn::global::relayed::Primary;
-    pub use crate::conn::global::status::Report;
-    pub use crate::conn::global::{
-        EnsembleStatus, Existing, Lag, Progress, Promotion, PromotionPlan, Replicate, Risk,
-        RiskKind, Role, Setup,
-    };
-}
-
 /// The individual servers of an ensemble, with the name lookup, probing and TLS of `ZkConn`.
 pub mod servers {
     pub use crate::conn::zk::dial::servers::{

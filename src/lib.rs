@@ -58,6 +58,7 @@
 //! | change a node that others change, too | [`ConnExt::retry_change`] |
 //! | find nodes in all cells | [`wildcard::resolve`] |
 //! | keep such nodes in memory | [`view::watch`] |
+//! | keep a read-only copy of a subtree in another cell | [`mirror::Mirror`] |
 //! | take a lock | [`recipes::Lock`] |
 //! | elect a leader | [`recipes::Election`] |
 //!
@@ -66,10 +67,11 @@
 //! | topic | items |
 //! |---|---|
 //! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
-//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a replicated cell), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`ScopedConn`] (timeouts), [`ConnCache`] |
+//! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a subtree and its copies), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`ScopedConn`] (timeouts), [`ConnCache`] |
 //! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
 //! | many nodes | [`tree`], [`wildcard`], [`view`] |
 //! | copies, renames, and changes of many cells by a plan | the crate `zkcells-change` |
+//! | global data that each site reads locally | [`mirror`], [`GlobalConn`] |
 //! | coordination | [`change`]; [`recipes`]: locks, read-write locks, semaphores, elections, barriers, queues, counters, groups, typed nodes, shard locks, PID nodes, fenced registers |
 //! | service discovery | [`naming`] |
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
@@ -90,8 +92,7 @@
 //! | `dns-srv` | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
 //! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
 //!
-//! [`promises`] describes what each operation guarantees under each fault,
-//! and [`replication`] how one tree is kept on several ensembles.
+//! [`promises`] describes what each operation guarantees under each fault.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -146,8 +147,6 @@ mod spy;
 // For the source that `spy` shares with the testkit.
 #[cfg(test)]
 extern crate self as zkcells;
-#[doc = include_str!("../etc/docs/replication.md")]
-pub mod replication {}
 pub mod telemetry;
 pub mod tree;
 pub mod view;
@@ -155,10 +154,10 @@ pub mod wildcard;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
-pub use cells::{Address, Cells, CellsBuilder, Reads, Replicas, Require, Subprocess};
+pub use cells::{Address, Cells, CellsBuilder, Subprocess};
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
-pub use conn::global::{GlobalConn, GlobalOptions};
+pub use conn::global::GlobalConn;
 pub use conn::meta::MetaConn;
 pub use conn::meta::pool::ConnCache;
 pub use conn::mounted::MountedConn;

@@ -2,7 +2,7 @@
 //!
 //! Connections to servers report through [`tracing`](https://docs.rs/tracing) and
 //! [`metrics`](https://docs.rs/metrics). Install a subscriber and a recorder to see the reports. They never
-//! contain data or secrets. Paths appear only in debug events, except in warnings of recipes and in
+//! contain data or secrets. Paths appear only in debug events, except in events of recipes and mirrors, and in
 //! `leases lost`, so that the owner of the nodes can find them. The field `cell` is the name in the
 //! configuration. For a connection without a configuration it is [`SessionOptions::with_label`], or else the
 //! list of servers. If cells share a session ([`ConnCache`]), its events and gauges have the name of the cell
@@ -15,14 +15,15 @@
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
-//! | `zkcells::conn::global` | info | `replicator stopped`, with the reason |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
+//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped`, with its `path` and the `reason`; `the mirror has no credentials`, once |
+//! | | info | every other change of state |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Lock::with_layout`]; `member data overwritten`; `last good value kept`, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow |
 //!
 //! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:
-//! `generation`, `timeout_ms`, `outage_ms`, `server`, `reason`, `outcome`, `paths`, `quorum` (its number in a
-//! replicated cell).
+//! `generation`, `timeout_ms`, `outage_ms`, `server`, `reason`, `outcome`, `paths`. The events of a mirror have
+//! `copy`, the path of its copy, instead.
 //!
 //! A subscriber may block: events of connections reach it on a separate thread. A recorder must not block: its
 //! counters run on the thread of all sessions. The crate `zookeeper-client`, which this crate uses, logs
@@ -38,15 +39,10 @@
 //! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and operations whose reply was lost or late |
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
-//! | `zkcells_replica_lag_seconds`, `…_changes`, `zkcells_quorum_ok` | `cell`, `quorum` | gauges of a replicated cell, updated every 15 s |
-//! | `zkcells_failover_ready` | `cell` | gauge of a replicated cell, updated every 15 s: 1 if [a failover](GlobalConn::plan_failover) would succeed without accepting a loss |
+//! | `zkcells_mirror_as_of_timestamp_seconds` | `copy` | gauge: when the last completed round of a [`mirror`] started, in Unix time; subtract it from the current time to get the age of the copy |
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.
-//!
-//! `zkcells_failover_ready` trusts a killed replicator until its session expires. In a process that is the only
-//! replicator, it can be 0 for the first 15 s. The other gauges of a replicated cell trust a killed replicator's
-//! records for up to 3 s by the system clock, so keep clocks in sync.
 
 #[cfg(doc)]
-use crate::{ConnCache, GlobalConn, SessionOptions, recipes, replication};
+use crate::{ConnCache, SessionOptions, mirror, recipes};

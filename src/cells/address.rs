@@ -1,10 +1,9 @@
-//! The address of a cell: servers of an ensemble, an in-memory ensemble, or several replicas.
+//! The address of a cell: the servers of an ensemble, or an in-memory ensemble.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::json::ConfigValue;
-use super::replicas::Replicas;
 use crate::model::{Hosts, hosts_and_ports, safe_reason};
 
 /// The address of a cell.
@@ -15,8 +14,6 @@ pub enum Address {
     Zk(Hosts),
     /// An ensemble in this process: empty, or with the tree in this JSON file.
     Memory(Option<PathBuf>),
-    /// Several ensembles with the same tree.
-    Replicated(Replicas),
 }
 
 const EXPECTED: &str = "expected \"host:port,host:port\", optionally followed by /chroot, or \
@@ -52,7 +49,7 @@ impl Address {
 
 /// Joins the servers of one ensemble to a connect string.
 ///
-/// Entries that are whole ensembles are rejected, because the user probably meant `replicas`.
+/// Entries that are whole ensembles are rejected, because a session cannot move between ensembles.
 fn join_servers(servers: Vec<ConfigValue>) -> Result<String, String> {
     let expected = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
     let mut found = Vec::with_capacity(servers.len());
@@ -64,8 +61,7 @@ fn join_servers(servers: Vec<ConfigValue>) -> Result<String, String> {
         if text.contains(',') || text.trim().starts_with("memory:") {
             let text = Hosts::without_credentials(&text);
             return Err(format!(
-                "server {number}: {text:?} is a whole ensemble, but a list has single servers; for a \
-                 replicated cell write {{\"replicas\": [\"a1:2181,a2:2181\", \"b1:2181\"]}}"
+                "server {number}: {text:?} is a whole ensemble, but a list has single servers; {expected}"
             ));
         }
         found.push(text);
@@ -80,7 +76,6 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Address::Zk(hosts) => hosts.fmt(f),
-            Address::Replicated(replicas) => replicas.fmt(f),
             Address::Memory(None) => f.write_str("memory:"),
             Address::Memory(Some(file)) => write!(f, "memory:{}", file.display()),
         }

@@ -37,7 +37,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[must_use = "a builder does nothing until it is built"]
 pub struct CellsBuilder {
     source: ConfigSource,
-    cells: Vec<(String, ConfigValue)>,
+    cells: Vec<(String, String)>,
     pub(super) local_cell: Option<String>,
     pub(super) global_addrs: Option<String>,
     pub(super) session_timeout: Option<Duration>,
@@ -94,30 +94,7 @@ impl CellsBuilder {
     ///
     /// All keys and addresses of the configuration file are allowed, such as `nyc-global` and `memory:`.
     pub fn cell(mut self, name: impl Into<String>, addrs: impl Into<String>) -> Self {
-        self.cells.push((name.into(), ConfigValue::Text(addrs.into())));
-        self
-    }
-
-    /// Adds a replicated cell, or replaces the one in the file. The first ensemble is the initial primary.
-    ///
-    /// All ensembles must confirm a write.
-    ///
-    /// ```
-    /// use zkcells::{CellName, Cells};
-    /// let cells = Cells::builder().replicated_cell("global", ["a1:2181,a2:2181", "b1"]).build()?;
-    /// let global = cells.cell(&CellName::global())?;
-    /// assert_eq!(global.address.to_string(), "a1:2181,a2:2181 | b1:2181");
-    /// # Ok::<(), zkcells::Error>(())
-    /// ```
-    pub fn replicated_cell(
-        mut self,
-        name: impl Into<String>,
-        ensembles: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Self {
-        let ensembles =
-            ensembles.into_iter().map(|addrs| ConfigValue::Text(addrs.into())).collect();
-        let cell = ConfigValue::Object(vec![("replicas".into(), ConfigValue::Array(ensembles))]);
-        self.cells.push((name.into(), cell));
+        self.cells.push((name.into(), addrs.into()));
         self
     }
 
@@ -158,7 +135,7 @@ impl CellsBuilder {
         self
     }
 
-    /// Lets all cells but replicated ones [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
+    /// Lets all cells [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
     pub fn allow_read_only(mut self) -> Self {
         self.allow_read_only = true;
         self
@@ -190,7 +167,8 @@ impl CellsBuilder {
         let (mut entries, files) = self.read()?;
         let context = FileContext { directory: Path::new(""), environment: &self.environment };
         for (name, addrs) in &self.cells {
-            entries.insert(name, addrs.clone(), &context).map_err(|why| config_error("", why))?;
+            let addrs = ConfigValue::Text(addrs.clone());
+            entries.insert(name, addrs, &context).map_err(|why| config_error("", why))?;
         }
         let global_addrs = match &self.global_addrs {
             None => None,

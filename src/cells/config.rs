@@ -46,8 +46,6 @@ pub struct CellConfig {
     pub(crate) gateway_port: Option<u16>,
     /// Whether a missing root may be created, whatever else the ensemble has.
     pub(crate) is_new: bool,
-    /// The index of this ensemble in a replicated cell, from 0.
-    pub replica: usize,
     /// The in-memory ensembles of this configuration.
     pub(crate) embedded: Embedded,
 }
@@ -72,7 +70,6 @@ impl CellConfig {
             max_read_bytes: None,
             gateway_port: None,
             is_new: false,
-            replica: 0,
             embedded: Embedded::default(),
         }
     }

@@ -18,8 +18,8 @@ use crate::model::{CellName, Result};
 #[derive(Clone, Default)]
 pub(crate) struct Embedded(Arc<Mutex<HashMap<Key, Arc<dyn Any + Send + Sync>>>>);
 
-/// The cell, the index of the ensemble in it, and its address.
-type Key = (CellName, usize, Address);
+/// The cell and its address.
+type Key = (CellName, Address);
 
 impl Embedded {
     /// Returns the ensemble of `key`. If there is none, `make` creates it.

@@ -14,7 +14,6 @@ use super::address::{self, Address};
 use super::environment::Environment;
 use super::json::ConfigValue;
 use super::local::LOCAL_CELL_VARIABLE;
-use super::replicas::{self, Replicas};
 use super::secret;
 
 /// The settings in a configuration file.
@@ -29,8 +28,7 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or gateway_port, or for a replicated cell \
-                      replicas, require, max_lease, exclude and reads instead of addrs";
+const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or gateway_port";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
 
@@ -146,6 +144,11 @@ fn read_cell(
     fields: Vec<(String, ConfigValue)>,
     context: &FileContext<'_>,
 ) -> Result<CellConfig, String> {
+    // This comes first, so that an unknown key beside `replicas` does not hide the advice.
+    if fields.iter().any(|(key, _)| key == "replicas") {
+        let advice = "use \"addrs\" with one ensemble, and a mirror for local copies";
+        return Err(format!("replicas: a cell cannot have several ensembles; {advice}"));
+    }
     let mut address = None;
     let mut root = None;
     let mut auth = Vec::new();
@@ -153,11 +156,6 @@ fn read_cell(
     let mut acl = None;
     let mut session_timeout = None;
     let mut max_request = None;
-    let mut replicas = None;
-    let mut require = None;
-    let mut max_lease = None;
-    let mut reads = None;
-    let mut excluded = None;
     let mut allow_read_only = false;
     let mut follow_members = false;
     let mut local_sessions = true;
@@ -170,17 +168,6 @@ fn read_cell(
                 let read = Address::read(value, context.directory);
                 address = Some(read.map_err(|why| format!("addrs: {why}"))?);
             }
-            "replicas" => {
-                let ConfigValue::Array(items) = value else {
-                    return Err(format!("replicas: found {}; expected a list", value.describe()));
-                };
-                let read = Replicas::parse(items, context.directory);
-                replicas = Some(read.map_err(|why| format!("replicas: {why}"))?);
-            }
-            "require" => require = Some(replicas::parse_require(value)?),
-            "max_lease" => max_lease = Some(replicas::parse_max_lease(value)?),
-            "reads" => reads = Some(replicas::parse_reads(value)?),
-            "exclude" => excluded = Some(replicas::parse_exclude(value)?),
             "root" => {
                 let text = read_string("root", value, "a path such as \"/app\"")?;
                 root = Some(ZkPath::new(&text).map_err(|err| {
@@ -230,33 +217,7 @@ fn read_cell(
             }
         }
     }
-    let address = match (address, replicas) {
-        (Some(_), Some(_)) => {
-            return Err(format!("addrs and replicas are mutually exclusive; {EXPECTED_CELL}"));
-        }
-        (Some(_), None)
-            if require.is_some()
-                || max_lease.is_some()
-                || excluded.is_some()
-                || reads.is_some() =>
-        {
-            return Err(
-                "require, max_lease, exclude and reads are for replicated cells; use replicas instead of addrs".into(),
-            );
-        }
-        (Some(address), None) => address,
-        (None, Some(_)) if gateway_port.is_some() => {
-            return Err("gateway_port is not for replicated cells, because fencing tokens could decrease after a promotion".into());
-        }
-        (None, Some(replicas)) => Address::Replicated(Replicas {
-            require: require.unwrap_or_default(),
-            max_lease: max_lease.unwrap_or(replicas.max_lease),
-            reads: reads.unwrap_or_default(),
-            excluded: excluded.unwrap_or_default(),
-            ..replicas
-        }),
-        (None, None) => return Err(format!("addrs is missing; {EXPECTED_CELL}")),
-    };
+    let address = address.ok_or_else(|| format!("addrs is missing; {EXPECTED_CELL}"))?;
     let cell = CellConfig::new(name, address);
     Ok(CellConfig {
         root,

@@ -60,13 +60,12 @@ impl TopLevel {
 }
 
 impl CellConfig {
-    /// Whether the root of the cell can be missing, and is checked. `zk global init` sets up replicated cells.
+    /// Whether the root of the cell can be missing, and is checked.
     pub fn may_lack_root(&self) -> bool {
         match &self.address {
             _ if self.is_new => false,
             Address::Zk(hosts) => !hosts.on_servers(self.mount().to()).is_root(),
             Address::Memory(_) => !self.mount().to().is_root(),
-            Address::Replicated(_) => false,
         }
     }
 

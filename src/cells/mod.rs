@@ -22,7 +22,6 @@
 //!     "max_request": 4194304
 //!   },
 //!   "lax": ["db1.lax:2181", "db2.lax:2181"],
-//!   "safe": {"replicas": ["a1:2181,a2:2181,a3:2181", "b1:2181,b2:2181,b3:2181"], "require": 1},
 //!   "demo": "memory:demo.json"
 //! }
 //! ```
@@ -53,12 +52,6 @@
 //!   be used. The cell's `auth` and `tls` apply to its read server, too.
 //! * `memory:` is an empty ensemble in this process. `memory:<file>` starts with the tree in the file. All
 //!   connections that are made from the same [`Cells`] share it.
-//! * `replicas` replaces `addrs` for a replicated cell: several ensembles with the same tree, the initial
-//!   primary first. See [`GlobalConn`](crate::GlobalConn). If all ensembles are in memory, the cell needs no `init`.
-//!   * `require` is the number of replicas that must confirm a write, or `"all"`, the default.
-//!   * `max_lease` is the [longest lease](crate::GlobalOptions::max_lease), `"30s"` by default.
-//!   * `reads` is `"primary"` (or `"first"`), the default: the primary serves reads. `"compare"` reads from
-//!     all.
 //! * `local` is not a key, because each process has its own local cell.
 //!
 //! File names are relative to the directory of the configuration file. Secrets are read with the configuration.
@@ -77,7 +70,6 @@ mod local;
 mod missing;
 pub(crate) mod missing_root;
 pub(crate) mod properties;
-mod replicas;
 mod secret;
 mod subprocess;
 #[cfg(test)]
@@ -90,7 +82,6 @@ use parking_lot::Mutex;
 
 pub use address::Address;
 pub use builder::CellsBuilder;
-pub use replicas::{Reads, Replicas, Require};
 pub use subprocess::Subprocess;
 
 use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};

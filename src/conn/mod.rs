@@ -1,7 +1,7 @@
 //! Connections: the trait [`Conn`], its contract, and its implementations.
 //!
 //! `ZkConn` talks to one ZooKeeper ensemble, and `MemoryConn` to an in-memory ensemble. `MetaConn` routes paths to
-//! cells, and `GlobalConn` keeps one tree on several ensembles. `CachedConn`, `MountedConn` and
+//! cells, and `GlobalConn` waits until the copies of a subtree have each write. `CachedConn`, `MountedConn` and
 //! `ScopedConn` wrap another connection. Callers use the methods of `ConnExt`.
 
 #[cfg(feature = "cache")]
@@ -84,6 +84,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - **Close.** `close` ends the session and resolves when the server has confirmed that. Earlier calls get
 ///   their replies, later calls fail with `Closed`, and watches report `SessionEnded`. `close` never waits
 ///   for a dial, and at most 2 s for an unresponsive server. That is not an error: the session then expires.
+///   A `GlobalConn` first waits for its copies to confirm earlier calls, at most until their deadlines.
 ///
 /// `Display` is nested, for example `meta(nyc=zk(127.0.0.1:2181))`, so that messages name the
 /// connection.

@@ -262,7 +262,7 @@ impl SessionOptions {
     /// - Single reads, up to 256 in flight, if merging is off or no reply has ever come within 2 ms.
     /// - A list of children, which counts as one node although servers do not limit its size. A queue lists up to 1,024
     ///   of its items in one request, because they have no children.
-    /// - A consistent backup and a replicator read the nodes that have just changed in one request, of at most 8 MiB by
+    /// - A consistent backup and a mirror read the nodes that have just changed in one request, of at most 8 MiB by
     ///   their sizes a moment earlier. Those nodes can grow in that moment.
     ///
     /// ```

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, MultiReply, Op, Read,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Moment, Multi, MultiOp, MultiReply, Op, Read,
     ReadReply, Reply, Request, Result, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
@@ -134,7 +134,7 @@ pub(crate) enum Applied {
 /// # Errors
 ///
 /// - `OutcomeUnknown` if a reply was lost, and no server confirmed or rejected `ops` within a minute.
-/// - `NotReplicated` if the primary of a replicated cell has applied `ops`.
+/// - `NotReplicated` if the source of a `GlobalConn` has applied `ops`.
 /// - After any other error, nothing is written so far. Its index refers to `ops`; errors of the receipt have none.
 ///   A caller that gives up passes it through [`Receipt::final_error`].
 pub(crate) async fn write_once(
@@ -173,7 +173,7 @@ pub(crate) async fn write_once(
                     }
                     // Another client has created the node, so no copy can.
                     Ok(None) if creates_parent => receipt.lost_copies.clear(),
-                    // A failover has undone the transaction.
+                    // Another client has deleted the receipt.
                     Ok(None) => {}
                     Err(err) if err.has_no_reply() => {}
                     Err(err) => return Err(receipt.final_error(err.at_index(None))),
@@ -253,11 +253,10 @@ impl<'a> Receipt<'a> {
 
     /// Returns the stat of the receipt, if the transaction was applied.
     ///
-    /// It writes the receipt. A write is ordered after the transaction, and on a replicated cell it waits for the
-    /// replicas, as the transaction would have.
+    /// It writes the receipt, because a write is ordered after the transaction.
     pub(crate) async fn committed(&self) -> Result<Option<Stat>> {
         let set = Op::Set { data: Bytes::new(), version: Version::Any };
-        let request = Request { ack: Some(Ack::Replicas), ..Request::new(set, self.path.clone()) };
+        let request = Request::new(set, self.path.clone());
         match if_exists(self.call(request).await)? {
             Some(Reply::Stat(stat)) => Ok(Some(stat)),
             Some(_) => Err(Error::unexpected_reply("set", &self.path)),
@@ -271,7 +270,7 @@ impl Drop for Receipt<'_> {
         if self.may_exist && self.lost_copies.is_empty() {
             let request = Request::new(Op::Delete { version: Version::Any }, self.path.clone());
             self.limit = None;
-            let deleted = self.call(Request { ack: Some(Ack::Primary), ..request });
+            let deleted = self.call(request);
             // If the deletion fails, a later sweep finds the receipt.
             let _ = BACKGROUND.spawn(async { _ = deleted.await });
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Conn, Pending};
-use crate::model::{Ack, Moment, Reply, Request, Session};
+use crate::model::{Moment, Reply, Request, Session};
 use crate::runtime::background::sleep;
 
 /// A connection that gives its settings to each request, and forwards the request.
@@ -28,10 +28,6 @@ pub struct ScopedConn<C = Arc<dyn Conn>> {
     deadline: Option<Moment>,
     session: Option<i64>,
     is_reorderable: bool,
-    /// Replaces the `ack` of each request.
-    ack: Option<Ack>,
-    /// Applies to the requests without an `ack`, and makes them reorderable.
-    default_ack: Option<Ack>,
     before_close: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
@@ -44,8 +40,6 @@ impl<C: Conn> ScopedConn<C> {
             deadline: None,
             session: None,
             is_reorderable: false,
-            ack: None,
-            default_ack: None,
             before_close: None,
         }
     }
@@ -117,17 +111,10 @@ impl<C: Conn> ScopedConn<C> {
         self
     }
 
-    /// Sets which ensembles of a replicated cell must have a write before it returns.
+    /// Undoes [`with_reordering`](Self::with_reordering) for this wrapper.
     #[must_use]
-    pub(crate) fn with_ack(mut self, ack: Ack) -> Self {
-        self.ack = Some(ack);
-        self
-    }
-
-    /// Sets the `ack` of the requests that have none, and makes those requests reorderable.
-    #[must_use]
-    pub(crate) fn with_default_ack(mut self, ack: Ack) -> Self {
-        self.default_ack = Some(ack);
+    pub(crate) fn without_reordering(mut self) -> Self {
+        self.is_reorderable = false;
         self
     }
 
@@ -136,6 +123,15 @@ impl<C: Conn> ScopedConn<C> {
     pub(crate) fn before_close(mut self, action: impl Fn() + Send + Sync + 'static) -> Self {
         self.before_close = Some(Arc::new(action));
         self
+    }
+}
+
+impl ScopedConn {
+    /// Returns the connection of a recipe, whose own writes are independent of the other users of `conn`.
+    ///
+    /// `Grant::multi` undoes only this wrapper's reordering, not any that `conn` has of its own.
+    pub(crate) fn for_recipe(conn: impl Conn) -> Self {
+        ScopedConn::new(Arc::new(conn) as Arc<dyn Conn>).with_reordering()
     }
 }
 
@@ -148,11 +144,6 @@ impl<C: Conn> Conn for ScopedConn<C> {
             request = request.reorderable();
         }
         request.session = self.session.or(request.session);
-        request.ack = self.ack.or(request.ack);
-        if request.ack.is_none() && self.default_ack.is_some() {
-            request.ack = self.default_ack;
-            request.is_reorderable = true;
-        }
         self.inner.call(request.no_later_than(self.deadline))
     }
 

@@ -130,14 +130,15 @@ pub enum ErrorKind {
     /// A newer token has been used, so the holder of this token has lost the lock.
     #[error("stale token")]
     StaleToken,
-    /// The identity of an ensemble is missing, older, or belongs to another replicated cell. Or an operation on a
-    /// subtree has lost its session, and cannot recognize the tree in the next one. Nothing was written there.
+    /// An operation on a subtree has lost its session, and cannot recognize the tree in the next one. Or the source of
+    /// a [mirror](crate::mirror) was deleted or replaced. Nothing more was written.
     #[error("wrong ensemble")]
     WrongEnsemble,
-    /// The primary of a replicated cell has the write, but too few replicas confirmed it.
-    #[error("written, but not on enough replicas")]
+    /// The source has the write, but a copy has not confirmed it. Only a [`GlobalConn`](crate::GlobalConn) returns this.
+    #[error("written, but not on all copies")]
     NotReplicated,
-    /// The ensembles of a replicated cell have different contents.
+    /// A copy differs from its source in a [compared read](crate::GlobalConn::with_compared_reads), or the source of a
+    /// [mirror](crate::mirror) is older than its copy.
     #[error("ensembles differ")]
     Diverged,
     /// Other clients changed the node during every attempt.
@@ -178,7 +179,7 @@ pub type BoxError = Box<dyn StdError + Send + Sync>;
 /// |---|---|---|
 /// | `NotSent`, `Timeout`, `ConnectionLoss`, `SessionExpired`, `Revoked`, `Contended` | yes | only after an earlier write of the call |
 /// | `OutcomeUnknown` | yes | yes |
-/// | `NotReplicated` | no | yes: the primary has the write |
+/// | `NotReplicated` | no | yes: the source has the write |
 /// | all others | no | only after an earlier write of the call |
 ///
 /// The kind describes the request that failed, whereas `may_have_applied` describes the whole call. For example,
@@ -331,7 +332,7 @@ impl Error {
     /// `true` proves nothing: calls of several requests, such as
     /// [`tree::remove_all`](crate::tree::remove_all), may report it as soon as they have sent a write.
     ///
-    /// After `NotReplicated`, the primary has the write, but the promotion of a replica can lose it. After
+    /// After `NotReplicated`, the source has the write, so do not repeat it. After
     /// `Unexpected`, do not rely on `false`, because the reply was not understood.
     pub fn may_have_applied(&self) -> bool {
         self.0.is_after_write

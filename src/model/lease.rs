@@ -34,9 +34,6 @@ pub enum Loss {
 /// at once. The lease is valid until [`valid_until`](Self::valid_until) whatever the network does, because
 /// servers keep the session for longer than that ([`Session::valid_until`]).
 ///
-/// On a replicated cell, the lease also ends if too few replicas confirm the primary for
-/// [`max_lease`](crate::GlobalOptions::max_lease).
-///
 /// With more than 1,000 leases, a deletion whose event is lost is noticed a few renewals later.
 ///
 /// Clones share one lease. Dropping the last clone stops the renewals; the node stays.
@@ -60,24 +57,6 @@ pub struct Lease {
     state: Arc<LeaseState>,
     /// Keeps the renewals running while any clone exists.
     _handle: Arc<()>,
-    limit: Option<Arc<LimitShare>>,
-}
-
-/// A second deadline that many leases share. They are lost when it passes, even if their session is alive.
-#[derive(Debug)]
-pub(crate) struct LeaseLimit {
-    /// The deadline, and how long the last renewal counted.
-    period: Mutex<(Moment, Duration)>,
-    loss: watch::Sender<Option<Loss>>,
-    /// Has a receiver for each lease that was not released yet.
-    held: watch::Sender<()>,
-}
-
-/// Ties one lease, with all its clones, to a `LeaseLimit`.
-struct LimitShare {
-    limit: Arc<LeaseLimit>,
-    /// `None` after the release.
-    held: Mutex<Option<watch::Receiver<()>>>,
 }
 
 #[derive(Debug)]
@@ -99,66 +78,11 @@ enum Validity {
 
 impl LeaseState {
     fn lose(&self, why: Loss) {
-        set_first(&self.loss, why);
-    }
-}
-
-/// Sets the reason of a loss, unless there is one. Returns whether it has done so.
-fn set_first(loss: &watch::Sender<Option<Loss>>, why: Loss) -> bool {
-    loss.send_if_modified(|loss| {
-        let is_first = loss.is_none();
-        loss.get_or_insert(why);
-        is_first
-    })
-}
-
-/// Waits until `loss` has a reason.
-async fn first_loss(loss: &watch::Sender<Option<Loss>>) -> Loss {
-    // The channel stays open while its sender is borrowed.
-    let first = loss.subscribe().wait_for(Option::is_some).await.ok().and_then(|loss| *loss);
-    first.unwrap_or(Loss::SessionEnded)
-}
-
-impl LeaseLimit {
-    /// Returns a limit that expires `duration` after `start`.
-    pub(crate) fn new(start: Moment, duration: Duration) -> Arc<LeaseLimit> {
-        let period = Mutex::new((start.plus(duration), duration));
-        Arc::new(LeaseLimit { period, loss: Default::default(), held: Default::default() })
-    }
-
-    /// Moves the end to `duration` after `start`. Returns `false` if the limit has expired already.
-    pub(crate) fn renew(&self, start: Moment, duration: Duration) -> bool {
-        let (until, last_duration) = &mut *self.period.lock();
-        let is_valid = !until.is_past() && self.loss.borrow().is_none();
-        if is_valid {
-            *until = start.plus(duration).max(*until);
-            *last_duration = duration;
-        }
-        is_valid
-    }
-
-    pub(crate) fn until(&self) -> Moment {
-        self.period.lock().0
-    }
-
-    pub(crate) fn loss(&self) -> Option<Loss> {
-        let lost = *self.loss.borrow();
-        lost.or_else(|| self.period.lock().0.is_past().then_some(Loss::Unproven))
-    }
-
-    /// Ends all its leases. Returns `false` if that was done before.
-    pub(crate) fn lose(&self, why: Loss) -> bool {
-        set_first(&self.loss, why)
-    }
-
-    /// Whether one of its leases, valid or lost, was neither released nor dropped.
-    pub(crate) fn is_held(&self) -> bool {
-        self.held.receiver_count() > 0
-    }
-
-    /// Waits until it is no longer [held](Self::is_held).
-    pub(crate) async fn released(&self) {
-        self.held.closed().await;
+        self.loss.send_if_modified(|loss| {
+            let is_first = loss.is_none();
+            loss.get_or_insert(why);
+            is_first
+        });
     }
 }
 
@@ -180,7 +104,7 @@ impl Lease {
             Arc::new(LeaseState { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
         let handle = Arc::new(());
         let sender = LeaseSender { state: state.clone(), handle: Arc::downgrade(&handle) };
-        (sender, Lease { path, session, state, _handle: handle, limit: None })
+        (sender, Lease { path, session, state, _handle: handle })
     }
 
     /// The node, as the caller spelled it.
@@ -193,23 +117,15 @@ impl Lease {
         &self.session
     }
 
-    /// The timeout of the lease: the session timeout, or the `max_lease` of a replicated cell if that is shorter.
-    pub fn timeout(&self) -> Duration {
-        self.limit()
-            .map_or(Duration::MAX, |limit| limit.period.lock().1)
-            .min(self.session.timeout())
-    }
-
     /// The time until which servers keep the session, based on the renewals committed so far.
     ///
     /// It moves earlier if a server shortens the [session timeout](Session::timeout). For a lost lease, this
     /// time is never in the future.
     ///
     /// While the lease is valid, this time is at least half a session timeout after the last committed renewal was
-    /// sent. The shortest timeout that was ever granted counts. A replicated cell also limits it to `max_lease`.
+    /// sent. The shortest timeout that was ever granted counts.
     pub fn valid_until(&self) -> Moment {
         let until = self.renewed_until();
-        let until = self.limit().map_or(until, |limit| limit.until().min(until));
         if self.is_valid() { until } else { until.min(Moment::now()) }
     }
 
@@ -228,20 +144,8 @@ impl Lease {
 
     /// Why the lease is lost; `None` while it is valid. No I/O.
     pub fn loss(&self) -> Option<Loss> {
-        self.apply_limit();
         let lost = *self.state.loss.borrow();
         lost.or_else(|| self.is_overdue().then_some(Loss::Unproven))
-    }
-
-    fn limit(&self) -> Option<&LeaseLimit> {
-        self.limit.as_ref().map(|share| &*share.limit)
-    }
-
-    /// Records the end of the limit as the loss of this lease, so that no later reason replaces it.
-    fn apply_limit(&self) {
-        if let Some(why) = self.limit().and_then(LeaseLimit::loss) {
-            self.state.lose(why);
-        }
     }
 
     fn is_overdue(&self) -> bool {
@@ -254,30 +158,15 @@ impl Lease {
     ///
     /// Dropping the future has no effect; a later call waits again.
     pub async fn lost(&self) -> Loss {
-        if let Some(limit) = self.limit() {
-            tokio::select! {
-                biased;
-                why = first_loss(&limit.loss) => self.state.lose(why),
-                _ = first_loss(&self.state.loss) => {}
-            }
-        }
-        first_loss(&self.state.loss).await
+        let mut losses = self.state.loss.subscribe();
+        // The channel stays open while its sender is borrowed.
+        let first = losses.wait_for(Option::is_some).await.ok().and_then(|loss| *loss);
+        first.unwrap_or(Loss::SessionEnded)
     }
 
     /// Ends the lease for all clones. Call it before deleting the node.
     pub(crate) fn release(&self) {
-        self.apply_limit();
         self.state.lose(Loss::Released);
-        if let Some(share) = &self.limit {
-            share.held.lock().take();
-        }
-    }
-
-    /// Returns this new lease, which now also ends with `limit`.
-    pub(crate) fn within(mut self, limit: Arc<LeaseLimit>) -> Self {
-        let held = Mutex::new(Some(limit.held.subscribe()));
-        self.limit = Some(Arc::new(LimitShare { limit, held }));
-        self
     }
 
     /// Returns the lease for `cell`, one of several cells that share the session. See [`Session::for_cell`].
@@ -403,19 +292,6 @@ mod tests {
         sender.lose(Loss::Unproven);
         sender.lose(Loss::Deleted);
         assert_eq!(lease.lost().await, Loss::Unproven);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_lease_ends_with_its_limit_and_holds_it_until_the_release() {
-        let second = Duration::from_secs(1);
-        let (_sender, lease) = lease(40 * second, Moment::after(20 * second));
-        let limit = LeaseLimit::new(Moment::now(), 5 * second);
-        let lease = lease.within(limit.clone());
-        assert_eq!((lease.valid_until(), lease.timeout()), (limit.until(), 5 * second));
-        limit.lose(Loss::Unproven);
-        assert!(!limit.renew(Moment::now(), 5 * second) && limit.is_held());
-        lease.release();
-        assert_eq!((lease.lost().await, limit.is_held()), (Loss::Unproven, false));
     }
 
     #[tokio::test]

@@ -41,8 +41,6 @@ pub struct Request {
     ///
     /// If their replies are lost, they are reported as `Checked`.
     pub(crate) retryable_prefix: usize,
-    /// Which ensembles of a replicated cell must have the write; `None` for the setting of the cell.
-    pub(crate) ack: Option<Ack>,
     /// Whether the reads of an [`Op::ReadMany`] in one cell must be one request to a server.
     pub(crate) is_atomic: bool,
     /// Whether the timeout of an [`Op::ReadMany`] starts again with each partial reply.
@@ -61,21 +59,6 @@ pub(crate) struct Timing {
     is_default: bool,
     /// The end of the work that the request is part of.
     limit: Option<Moment>,
-}
-
-/// Which ensembles of a replicated cell must have a write before it is acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ack {
-    /// The primary only; replicas get it later.
-    Primary,
-    /// The primary, and as many replicas as the cell requires.
-    Replicas,
-    /// For a `sync`: as many replicas as the cell requires must have all earlier writes.
-    EarlierWrites,
-    /// Like `EarlierWrites`, but at least one replica, whatever the cell requires. The path must be replicated.
-    EarlierWritesAlways,
-    /// For a `sync`: as many replicas as a grant needs must show that the primary has not been replaced.
-    CurrentPrimary,
 }
 
 /// Whether a read leaves a [`Watch`].
@@ -156,10 +139,6 @@ pub enum Op {
     Sync,
     /// Returns the session that serves the path.
     Session,
-    /// Ends the session [`Request::session`] as if it had expired, without waiting for a server.
-    ///
-    /// The reply is [`Reply::Done`]. A replicated cell sends it to a primary that was replaced.
-    EndSession,
     /// Takes a lease on the node.
     Lease {
         /// The initial proof for the lease.
@@ -189,7 +168,6 @@ impl Op {
             Op::Multi(_) => "multi",
             Op::Sync => "sync",
             Op::Session => "session",
-            Op::EndSession => "end_session",
             Op::Lease { .. } => "lease",
         }
     }
@@ -311,7 +289,7 @@ pub enum Reply {
     Created(ZkPath, Stat),
     /// Reply to [`Op::Set`] and [`Op::SetAcl`].
     Stat(Stat),
-    /// Reply to [`Op::Delete`], [`Op::Sync`] and [`Op::EndSession`].
+    /// Reply to [`Op::Delete`] and [`Op::Sync`].
     Done,
     /// Reply to [`Op::Ephemerals`], sorted.
     Paths(Vec<ZkPath>),
@@ -339,6 +317,11 @@ impl Unclaimed {
     /// Calls `abandon` if no caller claims `reply`.
     pub fn new(reply: Reply, abandon: impl FnOnce() + Send + Sync + 'static) -> Self {
         Unclaimed { reply: Box::new(reply), abandon: Some(Box::new(abandon)) }
+    }
+
+    /// Returns the reply without claiming it.
+    pub(crate) fn reply(&self) -> &Reply {
+        &self.reply
     }
 
     /// Changes the reply.
@@ -388,7 +371,6 @@ impl Request {
             session: None,
             delete_if_abandoned: false,
             retryable_prefix: 0,
-            ack: None,
             is_atomic: false,
             has_timeout_per_reply: false,
             is_reorderable: false,
@@ -396,14 +378,13 @@ impl Request {
         }
     }
 
-    /// A request that is part of this one: same deadline, session, order and required confirmations.
+    /// A request that is part of this one: same deadline, session and order.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
-        let Request { timing, session, ack, has_timeout_per_reply, is_reorderable, .. } = *self;
+        let Request { timing, session, has_timeout_per_reply, is_reorderable, .. } = *self;
         let turn = self.turn.clone().filter(|_| op.is_write());
         Request {
             timing,
             session,
-            ack,
             has_timeout_per_reply,
             is_reorderable,
             turn,
@@ -429,22 +410,6 @@ impl Request {
             }
             _ => {}
         }
-    }
-
-    /// Whether the primary of a replicated cell may confirm the write without waiting for replicas.
-    pub(crate) fn is_acked_by_primary(&self) -> bool {
-        self.ack == Some(Ack::Primary)
-    }
-
-    /// Whether this `sync` asks a replicated cell whether it could make a grant.
-    pub(crate) fn checks_primary(&self) -> bool {
-        matches!(self.op, Op::Sync) && self.ack == Some(Ack::CurrentPrimary)
-    }
-
-    /// Whether this `sync` asks a replicated cell to confirm earlier writes.
-    pub(crate) fn confirms_earlier_writes(&self) -> bool {
-        matches!(self.op, Op::Sync)
-            && matches!(self.ack, Some(Ack::EarlierWrites | Ack::EarlierWritesAlways))
     }
 
     /// Fails with `SessionExpired` if the request is for another session than `id`.

@@ -25,7 +25,8 @@ pub enum SessionState {
     /// Not connected at present. The session may survive.
     #[doc(alias = "CONNECTING")]
     Disconnected,
-    /// Expired by the servers, with its ephemeral nodes and watches, or given up by `Op::EndSession`.
+    /// Expired by the servers, with its ephemeral nodes and watches. A read-only session also gets this state when
+    /// its client abandons it.
     Expired,
     /// This process closed the connection.
     Closed,
@@ -63,9 +64,6 @@ type AskVersion = Arc<dyn Fn() -> BoxFuture<'static, Option<String>> + Send + Sy
 struct SessionData {
     id: i64,
     generation: u64,
-    epoch: u64,
-    /// The random id of the replicated cell.
-    replicated_id: Option<Arc<str>>,
     cell: Arc<str>,
     state: watch::Receiver<SessionState>,
     commits: Arc<Mutex<Commits>>,
@@ -93,8 +91,6 @@ impl Session {
         let session = Session(Arc::new(SessionData {
             id,
             generation,
-            epoch: 0,
-            replicated_id: None,
             cell: cell.into(),
             state,
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
@@ -132,40 +128,10 @@ impl Session {
         self.0.generation
     }
 
-    /// The epoch of the replicated cell, as far as this connection knows. Each promotion increases it.
-    ///
-    /// A token of a later epoch is newer, whatever its number. 0 for an ensemble that is not the primary of a
-    /// replicated cell ([`GlobalConn`](crate::GlobalConn)).
-    pub fn epoch(&self) -> u64 {
-        self.0.epoch
-    }
-
     /// A number that grows whenever the session loses its connection or ends.
     #[doc(hidden)]
     pub fn interruptions(&self) -> u64 {
         self.0.commits.lock().interruptions
-    }
-
-    /// The id of the replicated cell, which a promotion does not change.
-    pub(crate) fn replicated_id(&self) -> Option<&str> {
-        self.0.replicated_id.as_deref()
-    }
-
-    /// The same session, with the name, the id and the epoch of a replicated cell.
-    pub(crate) fn in_epoch(&self, cell: &str, id: &str, epoch: u64) -> Session {
-        let replicated_id = Some(id.into());
-        Session(Arc::new(SessionData {
-            cell: cell.into(),
-            replicated_id,
-            epoch,
-            ..SessionData::clone(&self.0)
-        }))
-    }
-
-    /// Whether a node keeps its `czxid`. False on a replicated cell, because a promotion changes czxids. Also false on
-    /// a read port, which does not show whether a cell is replicated.
-    pub(crate) fn has_stable_czxids(&self) -> bool {
-        self.epoch() == 0 && !zkcells_wire::rules::is_gateway_session(self.id())
     }
 
     /// The session for `cell`, one of several cells that share it. It counts as closed when `cell_ended`

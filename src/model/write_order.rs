@@ -6,7 +6,7 @@
 //! still counts.
 //!
 //! A write can be lost or stopped between two calls that a task makes in a row. So the new writes of that task are
-//! stopped, too, until it has seen one of the errors. A change of destination also stops writes; see `LastDestination`.
+//! stopped, too, until it has seen one of the errors.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -120,35 +120,6 @@ impl WriteTurn {
     }
 }
 
-/// The destination `D` of the last write, for a connection whose destination can change.
-///
-/// A write to an earlier destination may be lost with it, which shows only when its caller polls it. So no write may
-/// follow it to a new destination before that.
-pub(crate) struct LastDestination<D>(Option<(WriteTurn, D)>);
-
-impl<D> Default for LastDestination<D> {
-    fn default() -> Self {
-        LastDestination(None)
-    }
-}
-
-impl<D: PartialEq + Copy> LastDestination<D> {
-    /// Records that the write with `turn` goes to `destination`. If an earlier write to another destination is
-    /// unfinished, stops all unfinished writes.
-    pub(crate) fn record(&mut self, turn: &WriteTurn, destination: D) {
-        let Some((last, old)) = self.0.replace((turn.clone(), destination)) else { return };
-        let mut turns = turn.order.0.lock();
-        if old != destination
-            && let Some(&first) = turns.open.keys().next()
-            && first < turn.number
-            && first <= last.number
-        {
-            // This includes the unfinished write, so that its own task cannot continue either.
-            turns.stop_from(first);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,18 +160,6 @@ mod tests {
         lost.failed(ErrorKind::OutcomeUnknown);
         in_flight.finish(Seen::NoLoss);
         assert!(order.next_turn().is_stopped());
-    }
-
-    #[test]
-    fn no_task_writes_to_a_new_destination_behind_its_unfinished_write_to_the_old_one() {
-        let order = WriteOrder::default();
-        let mut last = LastDestination::default();
-        let data = order.next_turn();
-        last.record(&data, "old");
-        last.record(&of_another_thread(&order), "new");
-        let ready = order.next_turn();
-        last.record(&ready, "new");
-        assert!(ready.is_stopped());
     }
 
     #[test]

@@ -11,8 +11,7 @@
 //! stays closed after its owner dies, unless its node is ephemeral.
 //!
 //! A waiter remembers the node's czxid. If the node is gone or has a different czxid, the barrier has been open
-//! in between, so the waiter need not observe that moment. On a replicated cell or a read port, the id of the `set` must also
-//! differ, because a promotion changes czxids.
+//! in between, so the waiter need not observe that moment.
 //!
 //! Clients of zksync, Curator (`DistributedBarrier`) and Kazoo (`Barrier`) can share a path with this barrier,
 //! because only the existence of the node matters. Their waiters can miss a brief opening.
@@ -29,8 +28,7 @@ use super::common::{
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Session, Stat, Version, ZkPath,
-    if_exists,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Stat, Version, ZkPath,
 };
 use crate::tree;
 
@@ -119,7 +117,7 @@ impl Barrier {
     }
 
     /// Sets the mode of the node. With [`Mode::Ephemeral`] the barrier opens when the session that closed it
-    /// ends, or a replica of its cell is promoted. With [`Mode::Ttl`] it opens when the node expires.
+    /// ends. With [`Mode::Ttl`] it opens when the node expires.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -168,8 +166,7 @@ impl Barrier {
             return Err(err.with_detail("a barrier cannot have a sequential mode"));
         }
         let mut attempt = SetAttempt::of(self);
-        let closed = self.conn.confirmed(&path, self.close(&path, &attempt)).await;
-        let closed = closed.map_err(|err| err.with_op(OP));
+        let closed = self.close(&path, &attempt).await.map_err(|err| err.with_op(OP));
         attempt.settled = match &closed {
             Ok(()) => true,
             Err(err) if err.kind() == ErrorKind::NodeExists => true,
@@ -224,23 +221,14 @@ impl Barrier {
     ///
     /// `NoNode` if it was open, or another client opened it first. `NotEmpty` if the node has children: then it
     /// is not a barrier. `OutcomeUnknown` if the reply was lost and the outcome cannot be determined.
-    /// `NotReplicated` if it is open on the primary of a replicated cell, but a failover could close it again.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the barrier may be open or not.
     pub async fn unset(&self) -> Result<()> {
-        let path = self.path("unset")?;
-        self.conn
-            .confirmed(&path, self.open(path.clone()))
-            .await
-            .map_err(|err| err.with_op("unset"))
-    }
-
-    async fn open(&self, path: ZkPath) -> Result<()> {
         const OP: &str = "unset";
-        // The czxid of the node whose deletion has an unknown outcome. If a promotion has changed it, the confirmation
-        // in `unset` fails with `OutcomeUnknown`.
+        let path = self.path(OP)?;
+        // The czxid of the node whose deletion has an unknown outcome.
         let mut unknown = None;
         loop {
             // After a lost reply, an error must not claim that nothing was done.
@@ -275,8 +263,8 @@ impl Barrier {
     /// set a timeout.
     ///
     /// The first read is preceded by a `sync`, so a lagging server cannot hide a `set` that has completed. The
-    /// wait continues after lost connections and in new sessions. On a replicated cell or a gateway's read port, it can
-    /// miss a brief opening of a barrier that another library has closed, or that it may not read.
+    /// wait continues after lost connections and in new sessions. If a restore recreates the node, waiters treat the
+    /// barrier as opened.
     ///
     /// # Errors
     ///
@@ -293,33 +281,21 @@ impl Barrier {
                 // The address may be wrong. Later outages do not end the wait.
                 Err(err) if retry_pause(&err).is_some() => Err(err),
                 // The first read reports any other error.
-                session => this.wait_for_opening(&limit, session.ok()).await,
+                _ => this.wait_for_opening(&limit).await,
             }
         })
     }
 
-    async fn wait_for_opening(&self, limit: &WaitLimit, first: Option<Session>) -> Result<()> {
+    async fn wait_for_opening(&self, limit: &WaitLimit) -> Result<()> {
         let path = &limit.path;
-        let mut is_stable = first.is_some_and(|session| session.has_stable_czxids());
-        // The czxid at the last read, and the id of that node's `set` if czxids are not stable.
-        let mut closed: Option<(i64, Option<String>)> = None;
+        // The czxid of the node that was first found.
+        let mut closed: Option<i64> = None;
         loop {
             let is_open = async {
                 let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
                 let Some(stat) = stat else { return Ok(true) };
-                if closed.as_ref().is_none_or(|(czxid, _)| *czxid != stat.czxid) {
-                    if is_stable && closed.is_some() {
-                        // A reload may have made the cell a replicated one.
-                        is_stable = self.conn.session(path).await?.has_stable_czxids();
-                    }
-                    let id = if is_stable { Ok(None) } else { self.read_id(path).await };
-                    let Some(id) = if_exists(id)? else { return Ok(true) };
-                    let is_other =
-                        |old: &Option<String>| old.is_some() && id.is_some() && *old != id;
-                    if closed.as_ref().is_some_and(|(_, old)| is_stable || is_other(old)) {
-                        return Ok(true);
-                    }
-                    closed = Some((stat.czxid, id));
+                if *closed.get_or_insert(stat.czxid) != stat.czxid {
+                    return Ok(true);
                 }
                 limit.set_timeout_error(limit.error(ErrorKind::Timeout));
                 watched_read::wait_for_change(&self.conn.session(path).await?, [changed]).await;
@@ -338,15 +314,6 @@ impl Barrier {
                 None => err.clone().with_op(limit.op),
             });
             pause_or_reopen(&self.conn, err).await?;
-        }
-    }
-
-    /// Returns the id of the `set` that has created the node. Other libraries store none.
-    async fn read_id(&self, path: &ZkPath) -> Result<Option<String>> {
-        match self.conn.get(path).await {
-            Ok(node) => Ok(Owner::parse(&node.data).map(|owner| owner.id)),
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(None),
-            Err(err) => Err(err),
         }
     }
 

@@ -129,7 +129,6 @@ impl Counter {
     ///
     /// - `OutcomeUnknown` if a reply was lost, and either no server could be reached for a minute, or the node
     ///   cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. The add counted once or not at all.
-    /// - `NotReplicated` on a replicated cell: the add counted on the primary.
     ///
     /// After all other errors it did not count:
     ///

@@ -1,7 +1,7 @@
 //! `FencedRegister`: a value in a node that rejects writes with an outdated fencing token.
 //!
 //! ```text
-//! <path>    {"fence":{"newest":"nyc/0/w/0x1a","exclusive":"nyc/0/w/0x1a","write":"3f…"}}\n
+//! <path>    {"fence":{"newest":"nyc/w/0x1a","exclusive":"nyc/w/0x1a","write":"3f…"}}\n
 //!           the value, byte for byte
 //! ```
 //!
@@ -111,8 +111,7 @@ impl FencedRegister {
     /// `StaleToken`, with both tokens: the holder of `token` has lost the lock. `BadArguments` for a token of
     /// another cell. `BadData` if the node holds something else. `OutcomeUnknown` if the reply was lost and
     /// another write came after it, or the node could not be read again.
-    /// `NotReplicated` if it was written, but not to enough replicas. `Contended`,
-    /// and the errors of `get` and `set`.
+    /// `Contended`, and the errors of `get` and `set`.
     ///
     /// # Cancel safety
     ///
@@ -242,7 +241,7 @@ impl Fence {
             LockMode::Exclusive => &newest,
             LockMode::Shared => &exclusive,
         };
-        if let Some(newer) = newer.as_ref().filter(|newer| !is_at_least(token, newer)) {
+        if let Some(newer) = newer.as_ref().filter(|newer| token.zxid() < newer.zxid()) {
             return Err(refusal(ErrorKind::StaleToken)
                 .with_detail(format!("{token} is older than {newer}, which has written already")));
         }
@@ -255,11 +254,6 @@ impl Fence {
         }
         Ok(())
     }
-}
-
-/// Whether `token` is not older than `seen`.
-fn is_at_least(token: &Token, seen: &Token) -> bool {
-    (token.epoch(), token.zxid()) >= (seen.epoch(), seen.zxid())
 }
 
 /// Splits the data of `node` into the stored tokens and the value.
@@ -288,7 +282,7 @@ mod tests {
     use crate::tree;
 
     fn token(mode: LockMode, zxid: i64) -> Token {
-        Token::new("nyc", 0, mode, zxid)
+        Token::new("nyc", mode, zxid)
     }
 
     fn register(ensemble: &MemoryEnsemble) -> FencedRegister {
@@ -303,7 +297,7 @@ mod tests {
         register.write(&new, "a").await.unwrap();
         let err = register.write(&old, "b").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::StaleToken);
-        let why = "nyc/0/w/0x5 is older than nyc/0/w/0x7, which has written already";
+        let why = "nyc/w/0x5 is older than nyc/w/0x7, which has written already";
         assert_eq!(err.to_string(), format!("write /app/state: stale token: {why}"));
         register.write(&new, "c\nd").await.unwrap();
         let value = register.read().await.unwrap().unwrap();
@@ -329,7 +323,7 @@ mod tests {
     async fn a_token_of_another_cell_is_refused_until_a_reset() {
         let register = register(&MemoryEnsemble::new());
         register.write(&token(LockMode::Exclusive, 5), "kept").await.unwrap();
-        let other = Token::new("sjc", 0, LockMode::Exclusive, 3);
+        let other = Token::new("sjc", LockMode::Exclusive, 3);
         let err = register.write(&other, "").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);
         register.reset().await.unwrap();

@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_own_node_on_too_few_replicas_is_deleted() {
+    async fn a_node_created_in_spite_of_an_error_is_deleted() {
         let ensemble = MemoryEnsemble::new();
         let mut done = false;
         let spy = Spy::meddling(ensemble.connect(), move |request, other| {

@@ -91,9 +91,8 @@
 //! - An older ephemeral child with an unknown name that ends in ten digits counts as a holder; see [`Lock::with_layout`].
 //!   Other foreign children are ignored, except that semaphores refuse the paths of locks, and locks refuse the
 //!   paths of native semaphores. If another client deletes this client's node, the guard reports it.
-//! - On a replicated cell ([`GlobalConn`](crate::GlobalConn)) the primary decides. A grant then waits until enough
-//!   replicas have shown that it is still the primary; a release waits for none. Replicas confirm the writes on which
-//!   a promise rests: the caller's writes through a guard, barriers, and limits of semaphores.
+//! - Run recipes on the source of a [mirror](crate::mirror), not on a copy or through a
+//!   [`GlobalConn`](crate::GlobalConn).
 
 mod barrier;
 pub(crate) mod barrier_state;

@@ -25,7 +25,7 @@ use super::common::{
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Ack, ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
+use crate::model::{ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
 use crate::recipes::common::LONG_PAUSE;
 use crate::runtime::background::{BACKGROUND, sleep};
 
@@ -127,8 +127,7 @@ impl QueueLock {
             let attempt = || async {
                 let (mut waiter, dir) = this.look_up(&limit).await?;
                 waiter.own_node.disown();
-                let token = wait_for_grant(&waiter, &dir).await?;
-                confirm_turn(&waiter, &dir).await.map(|()| token)
+                wait_for_grant(&waiter, &dir).await
             };
             retry_after_expiry(&limit, attempt).await
         })
@@ -259,28 +258,6 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
     }
 }
 
-/// On a replicated cell, waits for the grace period, a term check and the replication of the record.
-async fn confirm_turn(waiter: &Waiter, dir: &ZkPath) -> Result<()> {
-    if waiter.session.epoch() == 0 {
-        return Ok(());
-    }
-    if waiter.limit.may_wait {
-        waiter.limit.set_wait_reason("the replicated cell has not confirmed the turn");
-    }
-    for ack in [Ack::CurrentPrimary, Ack::EarlierWrites] {
-        while let Err(err) = waiter.conn.clone().with_ack(ack).sync(dir).await {
-            if !waiter.limit.may_wait {
-                return Err(err);
-            }
-            match err.kind() {
-                ErrorKind::NotReplicated => waiter.pause(LONG_PAUSE).await?,
-                _ => waiter.pause_after(err).await?,
-            }
-        }
-    }
-    Ok(())
-}
-
 /// The position of this client's node. The record is read before the list, so its holder is listed unless the
 /// node is deleted.
 async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
@@ -293,11 +270,7 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
         return Ok(LockPosition::Missing);
     }
     let record = GrantRecord::from_json(&node.data);
-    if let Some(record) = record.as_ref().filter(|record| record.belongs_to(waiter)) {
-        if record.czxid != waiter.stat.czxid {
-            // The record is from before a promotion, and may be about an earlier node with this name. A write decides.
-            return Ok(LockPosition::First(node));
-        }
+    if record.as_ref().is_some_and(|record| record.belongs_to(waiter)) {
         // An earlier wait got the grant, or its reply was lost.
         return Ok(LockPosition::Granted(node));
     }
@@ -316,7 +289,7 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
     {
         let holder = dir.child(&record.holder);
         let stat = waiter.conn.exists(&holder).await?;
-        if stat.is_some_and(|stat| record.is_for(&stat, &waiter.session)) {
+        if stat.is_some_and(|stat| stat.czxid == record.czxid) {
             return Ok(LockPosition::Behind(holder));
         }
     }

@@ -273,7 +273,7 @@ impl WriteGuard {
         // The same transaction deleted the writer's node.
         own_node.disown();
         let lease = waiter.lease().await.map_err(|err| err.with_op(OP))?;
-        let token = Token::new(token.cell(), token.epoch(), LockMode::Shared, token.zxid());
+        let token = Token::new(token.cell(), LockMode::Shared, token.zxid());
         Ok(waiter.into_guard(lease, token))
     }
 

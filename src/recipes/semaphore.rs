@@ -276,8 +276,7 @@ impl Semaphore {
             let conflict = node.and_then(|node| self.layout.data_conflict(&node.data));
             conflict.map_or_else(|| Ok(Some(record.clone())), |why| Err(refusal(why).into()))
         });
-        let changed = conn.confirmed(&dir, changed).await;
-        changed.map(drop).map_err(|err| err.with_op(OP).after_write_if(is_new))
+        changed.await.map(drop).map_err(|err| err.with_op(OP).after_write_if(is_new))
     }
 
     /// Returns the path of the directory, and its contents if it exists.

@@ -254,8 +254,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `BadVersion` if the node is not as expected, or `expected` is from before the promotion of a replicated cell.
-    /// Otherwise the errors of [`set`](Self::set).
+    /// `BadVersion` if the node is not as expected. Otherwise the errors of [`set`](Self::set).
     ///
     /// # Cancel safety
     ///
@@ -372,7 +371,7 @@ async fn drop_aside(value: impl Send + 'static) {
     let _ = tokio::task::spawn_blocking(move || drop(value)).await;
 }
 
-/// Identifies the last write of a node. After a promotion, another write can have the same zxid, but is
+/// Identifies the last write of a node. After a restore, another write can have the same zxid, but is
 /// unlikely to have the same `mtime`.
 fn last_write(stat: &Stat) -> (i64, i64) {
     (stat.mzxid, stat.mtime)

@@ -25,7 +25,7 @@ use crate::model::paused_clock;
 /// even from the client crate. Use [`reports`](crate::runtime::reports) instead.
 pub(crate) static SESSION_IO: Background = Background::new("zkcells-io", mute);
 
-/// Runs cleanup of recipes and replication. It calls connections, which may be user code.
+/// Runs the cleanup of recipes and the waits of `GlobalConn`. It calls connections, which may be user code.
 pub(crate) static BACKGROUND: Background =
     Background::new("zkcells-keeper", || {}).or_paused_runtime();
 

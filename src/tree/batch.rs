@@ -69,11 +69,7 @@ pub const COUNTER_STEP: &str = ".zkcells-counter";
 
 /// Returns a create and a delete that raise the sequence counter of `parent` by one. Send both in one batch.
 pub fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
-    create_and_delete(parent.child(COUNTER_STEP))
-}
-
-/// Returns a create and a delete of `path`. Together they only fire watches and raise the parent's counter.
-pub(crate) fn create_and_delete(path: ZkPath) -> [MultiOp; 2] {
+    let path = parent.child(COUNTER_STEP);
     let options = CreateOptions::default().with_acl(Acl::open());
     let create = MultiOp::Create { path: path.clone(), data: Default::default(), options };
     [create, MultiOp::Delete { path, version: Version::Any }]

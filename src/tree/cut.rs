@@ -140,8 +140,6 @@ pub struct Tracker {
     busy: Vec<ZkPath>,
     /// The full and nearly full directories, which every multi-read includes.
     full: BTreeSet<ZkPath>,
-    /// Other nodes that every multi-read includes.
-    always_read: BTreeSet<ZkPath>,
     events: Arc<Mutex<Events>>,
     known: KnownNodes,
 }
@@ -290,8 +288,8 @@ struct HotPaths {
 }
 
 impl HotPaths {
-    fn new(full: &BTreeSet<ZkPath>, always_read: &BTreeSet<ZkPath>) -> Self {
-        HotPaths { nodes: full | always_read, listed: full.clone(), replaced: BTreeSet::new() }
+    fn new(full: &BTreeSet<ZkPath>) -> Self {
+        HotPaths { nodes: full.clone(), listed: full.clone(), replaced: BTreeSet::new() }
     }
 
     /// Forgets a deleted node. Otherwise the short-lived nodes of a queue would fill the multi-read.
@@ -318,7 +316,6 @@ impl Tracker {
             budget: usize::MAX,
             busy: Vec::new(),
             full: BTreeSet::new(),
-            always_read: BTreeSet::new(),
             events: Arc::default(),
             known: KnownNodes { acls, ..KnownNodes::default() },
         }
@@ -332,11 +329,6 @@ impl Tracker {
     /// Keeps up to `count` ACLs from one cut to the next. Each is used only for the same node with the same `aversion`.
     pub(crate) fn keep_acls(&mut self, count: usize) {
         self.known.acls.max_kept = count;
-    }
-
-    /// Makes each cut have the nodes `paths`, which may be outside of the scope.
-    pub(crate) fn always_read(&mut self, paths: impl IntoIterator<Item = ZkPath>) {
-        self.always_read.extend(paths);
     }
 
     /// Makes cuts give up before they have sent more than `requests` requests in total.
@@ -394,7 +386,7 @@ impl Tracker {
     /// `Contended` if the tree is too busy or events are missing, and the errors of reads. A later call
     /// continues the work, unless events are missing.
     pub async fn cut(&mut self, conn: &dyn Conn) -> Result<Changes> {
-        let mut hot = HotPaths::new(&self.full, &self.always_read);
+        let mut hot = HotPaths::new(&self.full);
         let mut last_shrunk = usize::MAX;
         let mut slow_shrinks = 0;
         for _ in 0..self.max_rounds {
@@ -407,7 +399,7 @@ impl Tracker {
                 self.known.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
             if is_shrinking || !self.fits_one_request(conn, &dirty).await? {
                 last_shrunk = dirty.len();
-                hot = HotPaths::new(&self.full, &self.always_read);
+                hot = HotPaths::new(&self.full);
                 self.busy = dirty;
                 slow_shrinks += usize::from(!is_shrinking);
                 if slow_shrinks > MAX_SLOW_SHRINKS {
@@ -967,7 +959,7 @@ mod tests {
         let mut events = BTreeMap::from([(path("/d"), counts)]);
         events.extend(late.iter().map(|read| (read.path.clone(), read.counts)));
         let mut known = KnownNodes::default();
-        let mut hot = HotPaths::new(&BTreeSet::new(), &BTreeSet::new());
+        let mut hot = HotPaths::new(&BTreeSet::new());
         let mut round = Round::new(&scope, &atomic, &mut known, &mut hot);
         round.find_hidden_zxids(&[path("/d")], &events);
         round.accept_dirty(path("/d"), Some(value));

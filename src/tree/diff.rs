@@ -30,8 +30,7 @@ impl Scope {
     /// The scope of the subtrees `roots`.
     ///
     /// If a root is the top of a live ensemble, comparisons, copies and backups also leave out `/zookeeper` and
-    /// `/zkcells`, and `/keeper` on ClickHouse Keeper. Below a chroot, they leave out only a `/zkcells` with the
-    /// records of a replicated cell.
+    /// `/zkcells`, and `/keeper` on ClickHouse Keeper. Below a chroot, these are ordinary nodes.
     pub fn new(roots: impl IntoIterator<Item = ZkPath>) -> Self {
         let mut roots: Vec<_> = roots.into_iter().collect();
         roots.sort_unstable_by(depth_first);
@@ -61,7 +60,7 @@ pub trait Source: Send + Sync {
     /// Returns which nodes belong to the tree.
     fn scope(&self) -> &Scope;
 
-    /// Reads the subtrees `roots`, like [`scan`](super::scan).
+    /// Reads the subtrees `roots`, like [`scan`](super::scan::scan).
     fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_>;
 
     /// Returns the connection to the tree, unless it is in a file.
@@ -244,7 +243,7 @@ impl Pair {
 
 /// Returns the nodes in which `target` differs from `source`, in the order of [`walk`](super::walk).
 ///
-/// Ephemeral nodes, zxids and times are not compared. It needs as much memory as two [scans](super::scan).
+/// Ephemeral nodes, zxids and times are not compared. It needs as much memory as two [scans](super::scan::scan).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

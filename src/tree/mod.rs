@@ -41,13 +41,10 @@ pub(crate) mod walk;
 
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
-pub(crate) use diff::{Aspects, Consistency, Pair, Scope, Source, Subtree, diff, pairs};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
-pub(crate) use origin::{Origin, Place};
 pub(crate) use read::LevelWalk;
 pub use remove::{remove_all, remove_all_if};
-pub(crate) use scan::{Entries, Entry, ScanOptions, get_all, scan, scan_all};
-pub(crate) use versions::Versions;
+pub(crate) use scan::{Entry, get_all};
 pub use walk::walk;
 pub(crate) use walk::walk_partial;
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::diff::Scope;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, Error, ErrorKind, Read, ReadReply, Result, Session, Stat, ZkPath};
+use crate::model::{CellName, Error, ErrorKind, Result, Session, Stat, ZkPath};
 
 /// Where and when a saved tree was read.
 ///
@@ -188,12 +188,8 @@ impl Reserved {
         }
         found.mounts.push(top.clone());
         let [zookeeper, zkcells] = Scope::reserved(top);
-        let (own, system, session, has_records) = tokio::join!(
-            conn.exists(top),
-            conn.exists(&zookeeper),
-            conn.session(top),
-            has_records(conn, &zkcells)
-        );
+        let (own, system, session) =
+            tokio::join!(conn.exists(top), conn.exists(&zookeeper), conn.session(top));
         let is_keeper = session.is_ok_and(|session| session.is_keeper());
         let own = if_visible(own)?.flatten();
         // The top is weaker evidence: in a restored snapshot, it has the stat of the saved node.
@@ -206,8 +202,6 @@ impl Reserved {
             found.ensembles.push(top.clone());
             found.subtrees.extend([zookeeper, zkcells]);
             found.subtrees.extend(is_keeper.then(|| top.child("keeper")));
-        } else if has_records? {
-            found.subtrees.push(zkcells);
         }
         Ok(found)
     }
@@ -216,19 +210,4 @@ impl Reserved {
 /// Whether `path` may be the top of a chroot or of a cell.
 pub fn is_mount(path: &ZkPath) -> bool {
     path.parent().is_none_or(|parent| parent == Cells::PREFIX)
-}
-
-/// Whether `dir` has the records of a replicated cell, which keeps them below its chroot.
-async fn has_records(conn: &dyn Conn, dir: &ZkPath) -> Result<bool> {
-    let Some(children) = if_visible(conn.children(dir).await)? else { return Ok(false) };
-    let mut reads = Vec::new();
-    for name in &children.names {
-        reads.extend(["writes", "applied"].map(|it| Read::Exists(dir.child(name).child(it))));
-    }
-    for reply in conn.read_many(reads).await? {
-        if let Some(ReadReply::Exists(Some(_))) = if_visible(reply)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -48,8 +48,6 @@ impl Anchor {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TreeIdentity {
     anchors: Vec<Anchor>,
-    /// The id and the epoch of a replicated cell.
-    replicated: Option<(String, u64)>,
 }
 
 /// How a tree relates to a [`TreeIdentity`].
@@ -57,8 +55,6 @@ pub struct TreeIdentity {
 pub enum Recognition {
     /// It is the same tree, or a copy of its data directory.
     Same,
-    /// It is the same replicated cell with another primary, so its nodes have other zxids and versions.
-    Promoted,
     /// It is another tree, or the nodes that identified it are gone.
     Other,
     /// The identity is empty.
@@ -68,28 +64,15 @@ pub enum Recognition {
 impl TreeIdentity {
     /// Whether nothing identifies the tree.
     pub fn is_empty(&self) -> bool {
-        self.anchors.is_empty() && self.replicated.is_none()
+        self.anchors.is_empty()
     }
 
-    /// Whether it is the id of a replicated cell, whose ensembles may have any address.
-    pub fn is_replicated(&self) -> bool {
-        self.replicated.is_some()
-    }
-
-    /// Compares the identity with the tree of the cell of `path`.
+    /// Compares the identity with the tree that `conn` reaches.
     ///
     /// # Errors
     ///
     /// It fails only if the cell is unavailable.
-    pub async fn recognize(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Recognition> {
-        if let Some((id, epoch)) = &self.replicated {
-            let session = unless_unavailable(conn.session(path).await)?;
-            return Ok(match session.filter(|it| it.replicated_id() == Some(id)) {
-                Some(session) if session.epoch() == *epoch => Recognition::Same,
-                Some(_) => Recognition::Promoted,
-                None => Recognition::Other,
-            });
-        }
+    pub async fn recognize(&self, conn: &dyn Conn) -> Result<Recognition> {
         let stats = join_all(self.anchors.iter().map(|anchor| conn.exists(&*anchor.path)));
         for (anchor, stat) in self.anchors.iter().zip(stats.await) {
             if unless_unavailable(stat)?.flatten().is_some_and(|stat| anchor.matches(&stat)) {
@@ -142,9 +125,6 @@ impl TreeIdentity {
 }
 
 /// The tree of one cell, and the session that is known to reach it. The default pin accepts any tree.
-///
-/// Writes to a replicated cell are bound to no session. Only [`sync`](Self::sync) notices if a new configuration has
-/// replaced that cell.
 #[derive(Clone, Debug, Default)]
 pub struct TreePin {
     identity: TreeIdentity,
@@ -170,11 +150,7 @@ impl TreePin {
             let stat = unless_unavailable(stat)?.flatten();
             anchors.extend(stat.and_then(|stat| Anchor::of(&path, &stat)));
         }
-        let replicated =
-            session.as_ref().and_then(|it| Some((it.replicated_id()?.to_owned(), it.epoch())));
-        // A replicated cell checks the identity of its ensembles itself, and a promotion changes all its nodes.
-        let session = session.filter(|session| session.epoch() == 0);
-        let identity = TreeIdentity { anchors, replicated };
+        let identity = TreeIdentity { anchors };
         Ok(TreePin { identity, session: Arc::new(Mutex::new(session)) })
     }
 
@@ -208,16 +184,15 @@ impl TreePin {
     ///
     /// # Errors
     ///
-    /// `WrongEnsemble` if the new session shows none of the pinned nodes or is in another replicated cell, and the
-    /// errors of requests.
+    /// `WrongEnsemble` if the new session shows none of the pinned nodes, and the errors of requests.
     pub async fn sync(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         conn.sync(path).await?;
-        let Some(bound) = self.session() else { return self.check_replicated(conn, path).await };
+        let Some(bound) = self.session() else { return Ok(()) };
         let current = conn.session(path).await?;
         if current.id() == bound.id() {
             return Ok(());
         }
-        if self.identity.recognize(conn, path).await? == Recognition::Same {
+        if self.identity.recognize(conn).await? == Recognition::Same {
             *self.session.lock() = Some(current);
             return Ok(());
         }
@@ -225,16 +200,6 @@ impl TreePin {
             "the session has ended, and no node shows that the new one is on the same tree; \
              check where the address leads, and try again",
         ))
-    }
-
-    /// Fails if a replicated cell was pinned, and a new configuration has replaced it with another cell.
-    async fn check_replicated(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
-        let Some((id, _)) = &self.identity.replicated else { return Ok(()) };
-        if conn.session(path).await?.replicated_id() == Some(id) {
-            return Ok(());
-        }
-        Err(Error::new("sync", path, ErrorKind::WrongEnsemble)
-            .with_detail("it is no longer the same replicated cell; check the configuration"))
     }
 }
 

@@ -37,8 +37,7 @@ use crate::runtime::backoff;
 ///
 /// - `NoNode` if `path` does not exist.
 /// - `Contended` if other clients create nodes below `path` on every try.
-/// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them. On a replicated
-///   cell also if `path` then has another `czxid`, because a promotion looks like a new node.
+/// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them.
 /// - `WrongEnsemble` if the session ends, and neither `path` nor an ancestor shows that the next session reaches the
 ///   same tree.
 /// - All errors of [`delete`](ConnExt::delete), with the path of the node.
@@ -114,11 +113,8 @@ async fn remove_until_done(
             // Nothing was sent, so the next attempt is as good as the first.
             (_, Ok(None)) if !has_written => {}
             (Some(original), Ok(Some(now))) if now.czxid == original => {}
-            (_, Ok(None)) => return Ok(tally.total()),
-            (Some(_), Ok(Some(_))) => {
-                let is_replaced = conn.session(path).await.is_ok_and(|it| it.has_stable_czxids());
-                return if is_replaced { Ok(tally.total()) } else { Err(err) };
-            }
+            // The node is gone, or another client has created a new one in its place.
+            (_, Ok(None)) | (Some(_), Ok(Some(_))) => return Ok(tally.total()),
             (_, Err(other)) if other.kind() == ErrorKind::WrongEnsemble => {
                 return Err(other.with_op(OPERATION).after_write_if(has_written));
             }

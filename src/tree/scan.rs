@@ -41,7 +41,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns an entry whose ACL and mode are unknown, for an implementation of [`Source`](super::Source).
+    /// Returns an entry whose ACL and mode are unknown, for an implementation of [`Source`](super::diff::Source).
     pub fn new(path: ZkPath, data: Bytes, stat: Stat) -> Self {
         Entry { path, data, stat, acl: Vec::new(), mode: None }
     }
@@ -79,7 +79,7 @@ impl Entry {
 pub struct Entries<'a>(BoxStream<'a, Result<Entry>>);
 
 impl<'a> Entries<'a> {
-    /// Wraps `entries`, for an implementation of [`Source`](super::Source).
+    /// Wraps `entries`, for an implementation of [`Source`](super::diff::Source).
     pub fn new(entries: impl Stream<Item = Result<Entry>> + Send + 'a) -> Self {
         Entries(entries.boxed())
     }
@@ -118,8 +118,6 @@ pub struct ScanOptions {
     pub acl: bool,
     /// Subtrees that are left out.
     pub excluded: Vec<ZkPath>,
-    /// Whether few nodes are read at once, so that other calls of the session do not wait behind them.
-    pub(crate) is_background: bool,
 }
 
 impl ScanOptions {
@@ -344,9 +342,7 @@ impl Scan<'_> {
             };
         }
         if !paths.is_empty() {
-            let limit =
-                if self.options.is_background { NODES_PER_ROUND_TRIP } else { MAX_ROUND_NODES };
-            let max_window = self.window.max(paths.len() * 4).min(limit);
+            let max_window = self.window.max(paths.len() * 4).min(MAX_ROUND_NODES);
             self.window = nodes_that_fit(bytes.div_ceil(paths.len())).min(max_window);
         }
     }

@@ -18,7 +18,7 @@ pub enum Change {
     Reset(ZkPath),
     /// The node was created.
     Created(ZkPath, Node),
-    /// The data of the node was set, or the promotion of a replicated cell has given it a new stat.
+    /// The data of the node was set.
     Updated(ZkPath, Node),
     /// The node was deleted.
     Deleted(ZkPath),

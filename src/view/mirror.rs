@@ -133,19 +133,17 @@ impl Mirror {
         pending.add(TreeEvent::Gap, &self.filter, max_changed);
         // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
         let conn = ScopedConn::new(self.conn.clone()).with_session(&session);
-        let epoch = session.epoch();
         let mut next_reread = None;
         loop {
             let events = pending.take();
             if events.is_gap {
                 self.set_state(State::Reading);
-                next_reread =
-                    self.report_outage_during(&session, self.reread(&conn, epoch)).await?;
+                next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
                 continue;
             }
             if !events.changed.is_empty() {
                 let found = self.report_outage_during(&session, read_some(&conn, events.changed));
-                self.update(found.await?, false, epoch)?;
+                self.update(found.await?, false)?;
             }
             // Newer changes do not count: in a busy subtree, some arrive during every read.
             if !pending.has_gap() && session.state() == SessionState::Connected {
@@ -153,8 +151,7 @@ impl Mirror {
                 backoff.reset();
             }
             if next_reread.is_some_and(|due| due.is_past()) {
-                next_reread =
-                    self.report_outage_during(&session, self.reread(&conn, epoch)).await?;
+                next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
             }
             let reread = next_reread.map(|due| sleep(due.remaining()));
             tokio::select! {
@@ -175,10 +172,10 @@ impl Mirror {
     }
 
     /// Reads and stores the whole subtree. Returns when that is due again.
-    async fn reread(&self, conn: &dyn Conn, epoch: u64) -> Result<Option<Moment>> {
+    async fn reread(&self, conn: &dyn Conn) -> Result<Option<Moment>> {
         let mut found = read_all(conn, &self.filter, &self.options).await?;
         self.nodes.read().mark_missing_as_deleted(&mut found.nodes);
-        self.update(found, true, epoch)?;
+        self.update(found, true)?;
         Ok(self.options.reread_every.map(Moment::after))
     }
 
@@ -194,7 +191,7 @@ impl Mirror {
     }
 
     /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
-    fn update(&self, found: FetchedNodes, is_full_read: bool, epoch: u64) -> Result<()> {
+    fn update(&self, found: FetchedNodes, is_full_read: bool) -> Result<()> {
         let mut nodes = self.nodes.write();
         if is_full_read {
             nodes.unreadable.clear();
@@ -202,9 +199,9 @@ impl Mirror {
         nodes.unreadable.retain(|path| !has(&found.nodes, path));
         nodes.unreadable.extend(found.unreadable);
         if nodes.snapshot.is_empty() && self.changes.receiver_count() == 0 {
-            nodes.fill(found.nodes, epoch);
+            nodes.fill(found.nodes);
         } else {
-            for batch in nodes.update(found.nodes, epoch).chunks(MAX_BATCH_LEN) {
+            for batch in nodes.update(found.nodes).chunks(MAX_BATCH_LEN) {
                 self.send(batch.into());
             }
         }

@@ -56,8 +56,6 @@
 //! - After a session expiry, all nodes are read again in the new session.
 //! - A consumer that is too slow gets a `Reset`, and then all nodes again.
 //! - If the task of a view panics, for example in your own `Conn`, the view reports `Ended`.
-//! - After the promotion of a replicated cell, a view reports each node as updated, and ephemeral nodes as deleted.
-//!   Through a gateway, it reports each node as deleted and recreated.
 
 mod changes;
 mod filter;

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::changes::Change;
-use crate::model::{Node, Stat, ZkPath};
+use crate::model::{Node, ZkPath};
 
 /// The nodes of a [`TreeView`](super::TreeView) at one time. Later changes do not affect it.
 ///
@@ -93,8 +93,6 @@ pub(super) struct NodeStore {
     pub(super) bytes: usize,
     /// Nodes that exist and may not be read.
     pub(super) unreadable: BTreeSet<ZkPath>,
-    /// The epoch of a replicated cell in which the nodes were read.
-    epoch: u64,
 }
 
 impl NodeStore {
@@ -109,26 +107,19 @@ impl NodeStore {
     }
 
     /// Fills an empty view without reporting changes. Takes less memory than [`update`](Self::update).
-    pub(super) fn fill(&mut self, updates: Updates, epoch: u64) {
-        self.epoch = epoch;
+    pub(super) fn fill(&mut self, updates: Updates) {
         let nodes = updates.into_iter().filter_map(|(path, node)| Some((path, node?))).collect();
         self.snapshot = Snapshot(Arc::new(nodes));
         self.bytes = self.snapshot.iter().map(|(path, node)| size(path, node)).sum();
     }
 
-    /// Applies `updates`, which were read in `epoch`. Returns the differences: deletions first, children before their
-    /// parents.
-    pub(super) fn update(&mut self, updates: Updates, epoch: u64) -> Vec<Change> {
-        // A promotion changes all zxids, and ends only the ephemeral nodes.
-        let is_promoted = std::mem::replace(&mut self.epoch, epoch) != epoch;
-        let is_other_node = |old: &Stat, new: &Stat| {
-            if is_promoted { old.is_ephemeral() } else { new.czxid != old.czxid }
-        };
+    /// Applies `updates`. Returns the differences: deletions first, children before their parents.
+    pub(super) fn update(&mut self, updates: Updates) -> Vec<Change> {
         let mut changes = Vec::new();
         let nodes = Arc::make_mut(&mut self.snapshot.0);
         for (path, new) in updates.iter().rev() {
             let Some(old) = nodes.get(path.as_str()) else { continue };
-            if new.as_ref().is_none_or(|new| is_other_node(&old.stat, &new.stat)) {
+            if new.as_ref().is_none_or(|new| new.stat.czxid != old.stat.czxid) {
                 self.bytes -= size(path, old);
                 nodes.remove(path.as_str());
                 changes.push(Change::Deleted(path.clone()));
@@ -142,7 +133,7 @@ impl NodeStore {
                 continue;
             };
             self.bytes -= size(&path, &old);
-            if is_promoted || old.stat.mzxid != new.stat.mzxid {
+            if old.stat.mzxid != new.stat.mzxid {
                 changes.push(Change::Updated(path, new));
             }
         }
@@ -158,6 +149,7 @@ pub(super) fn size(path: &ZkPath, node: &Node) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Stat;
 
     fn node(czxid: i64, mzxid: i64) -> Option<Node> {
         Some(Node { stat: Stat { czxid, mzxid, ..Stat::default() }, data: "x".into() })
@@ -183,10 +175,10 @@ mod tests {
     #[test]
     fn a_parent_is_created_first_and_deleted_last() {
         let mut nodes = NodeStore::default();
-        let changes = nodes.update(news(&[("/a/b", node(2, 2)), ("/a", node(1, 1))]), 0);
+        let changes = nodes.update(news(&[("/a/b", node(2, 2)), ("/a", node(1, 1))]));
         assert_eq!(shown(changes), ["+/a", "+/a/b"]);
         assert_eq!(nodes.bytes, "/a/a/bxx".len());
-        let changes = nodes.update(news(&[("/a/b", None), ("/a", None), ("/c", None)]), 0);
+        let changes = nodes.update(news(&[("/a/b", None), ("/a", None), ("/c", None)]));
         assert_eq!(shown(changes), ["-/a/b", "-/a"]);
         assert_eq!((nodes.bytes, nodes.snapshot.len()), (0, 0));
     }
@@ -195,20 +187,20 @@ mod tests {
     #[test]
     fn a_node_that_was_created_again_is_reported_as_deleted_and_created() {
         let mut nodes = NodeStore::default();
-        nodes.update(news(&[("/a", node(1, 1)), ("/a/b", node(2, 2))]), 0);
-        let changes = nodes.update(news(&[("/a", node(5, 5)), ("/a/b", node(6, 6))]), 0);
+        nodes.update(news(&[("/a", node(1, 1)), ("/a/b", node(2, 2))]));
+        let changes = nodes.update(news(&[("/a", node(5, 5)), ("/a/b", node(6, 6))]));
         assert_eq!(shown(changes), ["-/a/b", "-/a", "+/a", "+/a/b"]);
-        let changes = nodes.update(news(&[("/a", node(5, 7)), ("/a/b", node(6, 6))]), 0);
+        let changes = nodes.update(news(&[("/a", node(5, 7)), ("/a/b", node(6, 6))]));
         assert_eq!(shown(changes), ["~/a"]);
     }
 
     #[test]
     fn nodes_that_were_not_found_are_deleted() {
         let mut nodes = NodeStore::default();
-        nodes.update(news(&[("/a", node(1, 1)), ("/b", node(2, 2))]), 0);
+        nodes.update(news(&[("/a", node(1, 1)), ("/b", node(2, 2))]));
         let mut all = news(&[("/b", node(2, 2))]);
         nodes.mark_missing_as_deleted(&mut all);
-        assert_eq!(shown(nodes.update(all, 0)), ["-/a"]);
+        assert_eq!(shown(nodes.update(all)), ["-/a"]);
     }
 
     #[test]
@@ -216,7 +208,7 @@ mod tests {
         let mut nodes = NodeStore::default();
         let paths = ["/", "/a", "/a/b", "/a/b/c", "/a/b-", "/a/b!", "/a/b0", "/a-", "/a-/x"];
         let all: Vec<_> = paths.iter().map(|path| (*path, node(1, 1))).collect();
-        nodes.fill(news(&all), 0);
+        nodes.fill(news(&all));
         assert_eq!(nodes.bytes, paths.iter().map(|path| path.len() + 1).sum::<usize>());
         assert_eq!(nodes.snapshot.children("/"), ["a", "a-"]);
         assert_eq!(nodes.snapshot.children("/a"), ["b", "b!", "b-", "b0"]);

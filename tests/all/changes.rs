@@ -50,7 +50,7 @@ const CHANGES: [(&str, Writes); 25] = [
 ];
 
 /// The other subcommands with `--dry-run`. They change ensembles, or are the inverse of a change above.
-const OTHERS: [&str; 3] = ["member", "global", "undo"];
+const OTHERS: [&str; 2] = ["member", "undo"];
 
 /// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
 struct Fleet {

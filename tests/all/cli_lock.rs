@@ -205,7 +205,7 @@ fn the_command_knows_its_token_and_later_grants_have_greater_ones() {
         };
         assert_eq!(path, zk.path("l"));
         zxids.push(zxid.parse::<i64>().unwrap());
-        assert_eq!(token, format!("nyc/0/w/{:#x}", zxids.last().unwrap()));
+        assert_eq!(token, format!("nyc/w/{:#x}", zxids.last().unwrap()));
     }
     assert!(zxids.is_sorted() && zxids[0] < zxids[3], "{zxids:?}");
 }

@@ -7,8 +7,7 @@ use fork::Fork;
 use futures::FutureExt as _;
 use zkcells::view::{State, TreeView, ViewOptions};
 use zkcells::{
-    Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, GlobalOptions, MemoryConn, MetaConn,
-    SessionOptions, ZkConn,
+    Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, MemoryConn, MetaConn, SessionOptions, ZkConn,
 };
 use zkcells_testkit::cells::LocalCells;
 
@@ -26,9 +25,7 @@ fn calls_after_a_fork_fail_at_once_and_leave_the_parent_alone() {
         let text = format!(r#"{{"nyc": {{"addrs": "{servers}", "root": "/"}}}}"#);
         let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
         let zk = ZkConn::connect(&servers, SessionOptions::default()).await.unwrap();
-        let global =
-            GlobalConn::new([MemoryConn::new(), MemoryConn::new()], GlobalOptions::default());
-        global.init().await.unwrap();
+        let global = GlobalConn::new(zk.clone(), "/", [(MemoryConn::new(), "/copy")]).unwrap();
         let meta = MetaConn::new(cells.clone());
         let old: [(Arc<dyn Conn>, &str); 3] =
             [(Arc::new(zk.clone()), "/"), (Arc::new(meta), "/zk/nyc"), (Arc::new(global), "/")];

@@ -715,31 +715,15 @@ async fn a_reload_opens_new_cell_ports_and_disconnects_nobody() {
 }
 
 #[tokio::test]
-async fn a_replicated_cell_gets_no_cell_port() {
-    let replicated = json!({ "replicas": ["127.0.0.1:1", "127.0.0.1:2"] });
-    let mut running = Reloadable::start(json!({ "nyc": with_port(1), "g": replicated })).await;
-    let g = CellName::new("g").unwrap();
-    let bound = running.gateway.bind_cell(&g, "127.0.0.1:0").await.unwrap_err();
-    let cells = Cells::builder().config_json(json!({ "g": replicated }).to_string());
-    let rooted = Gateway::builder(cells.build().unwrap()).with_root(g).bind("127.0.0.1:0").await;
-    let reloaded = running.reload(json!({ "nyc": replicated }));
-    for refusal in [bound.to_string(), rooted.unwrap_err().to_string(), reloaded] {
-        assert!(refusal.contains("cannot have a cell port"), "{refusal}");
-    }
-}
-
-#[tokio::test]
 async fn a_reload_does_not_swap_the_tree_of_an_open_port() {
     let (_, _, direct, a) = rig().await;
     direct.create(format!("{a}/b"), "", Mode::Persistent).await.unwrap();
     let cell =
         |chroot: &str, root: &str| json!({ "addrs": format!("{}{chroot}", nyc()), "root": root });
-    let replicas = [format!("{}/c", nyc()), format!("{}/c", addrs("sjc"))];
     let running = Reloadable::start(json!({ "nyc": cell(&a, "/b"), "sjc": with_port(1) })).await;
     running.client_of("sjc").await.create("/a", "", Mode::Persistent).await.unwrap();
     for (config, expected) in [
         (json!({ "nyc": cell(&a, "/c"), "new": with_port(2) }), "its root would change"),
-        (json!({ "nyc": { "replicas": replicas, "root": "/b" } }), "/b to /c/b"),
         (json!({ "nyc": cell("/c", "/b") }), "/b to /c/b"),
         (json!({ "new": with_port(1) }), "port 1 is open for sjc"),
         (json!({ "new": with_port(2), "other": with_port(2) }), "new also has the gateway_port 2"),

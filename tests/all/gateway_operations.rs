@@ -1,4 +1,4 @@
-//! Running a gateway: its limits, its health checks, its shutdown, and cells that are secured or replicated.
+//! Running a gateway: its limits, its health checks, its shutdown, and cells that are secured or read-only.
 
 mod limits;
 mod proxy_protocol;

@@ -382,12 +382,12 @@ async fn the_doctors_verdict_is_in_the_list_of_cells_and_in_the_metrics() {
     let fleet = Fleet::new().await;
     fleet.nyc.stop_member(1).await.unwrap();
     until("the finding", || async {
-        let report =
-            &fleet.get("/v1/cells").await.json().await["cells"][0]["ensembles"][0]["report"];
+        let report = &fleet.get("/v1/cells").await.json().await["cells"][0]["ensemble"]["report"];
         report["verdict"] == "degraded" && report["findings"][0]["check"] == "member-down"
     })
     .await;
-    let series = r#"zkcells_ensemble_findings{cell="nyc",ensemble="1",check="member-down",severity="warning"} 1"#;
+    let series =
+        r#"zkcells_ensemble_findings{cell="nyc",check="member-down",severity="warning"} 1"#;
     until("the metric", || async { fleet.get("/metrics").await.text().await.contains(series) })
         .await;
 }
@@ -408,7 +408,7 @@ async fn a_cell_that_is_down_is_reported_and_delays_no_other() {
     events.until(is("down", json!(["sjc"]))).await;
     until("the roles", || async {
         let nyc = &fleet.get("/v1/cells").await.json().await["cells"][0];
-        nyc["error"] == "no quorum" && nyc["ensembles"][0]["servers"][2]["role"] == "no quorum"
+        nyc["error"] == "no quorum" && nyc["ensemble"]["servers"][2]["role"] == "no quorum"
     })
     .await;
 

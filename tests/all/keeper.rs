@@ -1,7 +1,6 @@
 //! On an imitation of ClickHouse Keeper, each operation works, falls back, or names what is missing.
 
 use std::fmt::Debug;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -9,8 +8,8 @@ use zkcells::internal::tree::{Aspects, Subtree};
 use zkcells::recipes::{Lock, ShardLock};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
-    CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, GlobalConn, GlobalOptions,
-    MemoryEnsemble, Mode, Multi, Version, internal, tree,
+    CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryEnsemble, Mode,
+    Multi, Version, internal, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, BackupOptions, Format};
@@ -154,15 +153,6 @@ async fn the_node_keeper_is_reserved_on_keeper_only() {
         saved.await.unwrap();
         assert_eq!(paths, expected);
     }
-}
-
-#[tokio::test]
-async fn a_replicated_cell_refuses_keeper() {
-    let keeper = Keeper::start(WRITABLE).await;
-    let ensembles: [Arc<dyn zkcells::Conn>; 2] =
-        [Arc::new(MemoryEnsemble::new().connect()), keeper.connect().await];
-    let conn = GlobalConn::new(ensembles, GlobalOptions::default());
-    assert_names(soon("the error", conn.init()).await, "replicated cell");
 }
 
 /// Runs `zk` in `dir`, on another thread, because this thread serves `keeper`.

@@ -40,7 +40,6 @@ mod gateway_operations;
 mod gateway_rules;
 mod gateway_tls;
 mod gateway_twin;
-mod global;
 mod groups;
 mod guides;
 mod history;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -10,9 +10,8 @@ use tracing::field::{Field, Visit};
 use tracing::{Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use zkcells::{
-    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions,
-    Loss, MemoryEnsemble, MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, ZkConn,
-    ZkPath,
+    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Loss, MetaConn, Mode, Multi,
+    Perms, Read, SessionOptions, Version, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -393,57 +392,6 @@ fn metrics_have_labels_for_cell_and_operation_only() {
         drop((watch, tree));
         conn.delete(&root, Version::Any).await.unwrap();
         conn.close().await.unwrap();
-    });
-}
-
-#[test]
-fn metrics_show_the_lag_of_a_replica_that_is_down() {
-    in_own_process(metrics_show_the_lag_of_a_replica_that_is_down, async {
-        let recorder = DebuggingRecorder::new();
-        let snapshots = recorder.snapshotter();
-        recorder.install().unwrap();
-        let lines = [(); 2].map(|()| Arc::new(MemoryEnsemble::new().connect()));
-        let options = GlobalOptions::default().with_require(zkcells::Require::AtLeast(0));
-        let conn = GlobalConn::new(lines.clone(), options);
-        conn.init().await.unwrap();
-        conn.settled().await.unwrap();
-        lines[1].lose_connection();
-        conn.create("/a", "", Mode::Persistent).await.unwrap();
-        let mut lagging = std::collections::BTreeSet::new();
-        crate::support::until("both gauges", || {
-            for (key, _, _, value) in snapshots.snapshot().into_vec() {
-                let is_replica =
-                    key.key().labels().any(|it| (it.key(), it.value()) == ("quorum", "2"));
-                let is_lag = key.key().name().starts_with("zkcells_replica_lag");
-                if is_replica && is_lag && matches!(value, DebugValue::Gauge(it) if it.0 > 0.0) {
-                    lagging.insert(key.key().name().to_string());
-                }
-            }
-            std::future::ready(lagging.len() == 2)
-        })
-        .await;
-    });
-}
-
-#[test]
-fn the_metric_of_the_alert_shows_whether_a_failover_would_succeed() {
-    in_own_process(the_metric_of_the_alert_shows_whether_a_failover_would_succeed, async {
-        const NAME: &str = "zkcells_failover_ready";
-        assert!(include_str!("../../etc/alerts.yml").contains(NAME));
-        let recorder = DebuggingRecorder::new();
-        let snapshots = recorder.snapshotter();
-        recorder.install().unwrap();
-        tokio::time::pause();
-        let lines = [(); 2].map(|()| Arc::new(MemoryEnsemble::new().connect()));
-        let conn = GlobalConn::new(lines.clone(), GlobalOptions::default());
-        conn.init().await.unwrap();
-        for expected in [1.0, 0.0] {
-            tokio::time::sleep(Duration::from_secs(40)).await;
-            let all = snapshots.snapshot().into_vec();
-            let (.., value) = all.into_iter().find(|it| it.0.key().name() == NAME).unwrap();
-            assert!(matches!(value, DebugValue::Gauge(it) if it.0 == expected), "{value:?}");
-            lines[1].lose_connection();
-        }
     });
 }
 

@@ -14,7 +14,7 @@ use zkcells_server::{Gateway, Server};
 use crate::support::command::Workdir;
 
 const TREE: &str = r#"{"/cfg/kafka/hosts": "k", "/cfg/zookeeper/config": "z", "/cfg/zkcells/hosts": "c",
-    "/served/zkcells/g/writes": "", "/replica/zkcells/g/applied": "", "/foreign/a": "", "/empty": ""}"#;
+    "/foreign/a": "", "/empty": ""}"#;
 
 /// A server with `TREE`, and a gateway to it. The cell `nyc` is its chroot `/cfg`, and `all` is all of it.
 struct Site {
@@ -103,13 +103,10 @@ fn reserved_names_are_ordinary_nodes_below_a_chroot() {
 }
 
 #[test]
-fn the_nodes_of_servers_gateways_and_replicas_are_left_out() {
+fn the_nodes_of_servers_are_left_out() {
     let site = Site::new();
     for args in ["zk://HOST/", "/zk/all", "--server GATEWAY /zk/all"] {
         assert!(!site.backup(args).contains("/zookeeper/quota"), "{args}");
-    }
-    for args in ["--server HOST/served /", "--server HOST/replica /"] {
-        assert!(site.backup(args).contains("backup: 1 saved"), "{args}");
     }
 }
 
@@ -188,29 +185,6 @@ fn each_cell_behind_a_gateway_has_its_own_zxid() {
     for args in ["--server GATEWAY /zk", "--server GATEWAY /"] {
         assert_eq!(header(&site.backup(args))["zxids"].as_array().unwrap().len(), 3);
     }
-}
-
-#[test]
-fn a_replicated_cell_below_chroots_copies_a_node_called_zookeeper() {
-    let sites = [Site::new(), Site::new()];
-    let replicas = sites.each_ref().map(|site| format!("{}/empty", site.server.address()));
-    let config = json!({"nyc": {"replicas": replicas, "root": "/"}});
-    std::fs::write(sites[0].dir.dir.join("cells.json"), config.to_string()).unwrap();
-    sites[0].zk("global init nyc", 0);
-    sites[0].zk("create /zk/nyc/zookeeper copied", 0);
-    assert_eq!(sites[1].zk("cat zk://HOST/empty/zookeeper", 0), "copied");
-    assert!(sites[0].backup("/zk/nyc").contains("backup: 2 saved"));
-}
-
-#[test]
-fn a_replicated_cell_with_one_chroot_refuses_a_node_called_zookeeper() {
-    let sites = [Site::new(), Site::new()];
-    let replicas =
-        [format!("{}/empty", sites[0].server.address()), sites[1].server.address().to_string()];
-    let config = json!({"nyc": {"replicas": replicas, "root": "/"}});
-    std::fs::write(sites[0].dir.dir.join("cells.json"), config.to_string()).unwrap();
-    sites[0].zk("global init nyc --take-over", 0);
-    assert!(sites[0].zk("create /zk/nyc/zookeeper lost", 1).contains("use another name"));
 }
 
 /// Returns the consistency of a cut of `/`, whose `/zk` has a blank stat. `exists` fails for the `hidden` paths.

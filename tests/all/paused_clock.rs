@@ -8,8 +8,8 @@ use zkcells::recipes::{
     Barrier, DoubleBarrier, Election, Lock, NewItem, Owner, Queue, Semaphore, ShardLock,
 };
 use zkcells::{
-    Conn, ConnExt as _, DEFAULT_TIMEOUT, Error, ErrorKind, EventKind, GlobalConn, GlobalOptions,
-    MemoryConn, MemoryEnsemble, Mode, Moment, ScopedConn, SessionOptions, ZkConn,
+    ConnExt as _, DEFAULT_TIMEOUT, Error, ErrorKind, EventKind, GlobalConn, MemoryConn,
+    MemoryEnsemble, Mode, Moment, ScopedConn, SessionOptions, ZkConn,
 };
 
 use crate::support::servers::nyc;
@@ -101,13 +101,13 @@ async fn nodes_expire_on_time_without_a_call() {
 
 #[tokio::test(start_paused = true)]
 async fn background_work_runs_before_the_clock_jumps() {
-    let ensembles = [MemoryEnsemble::new(), MemoryEnsemble::new()];
-    let conns = ensembles.iter().map(|ensemble| Arc::new(ensemble.connect()) as Arc<dyn Conn>);
-    let conn = GlobalConn::new(conns, GlobalOptions::default());
+    let source = MemoryEnsemble::from_json(r#"{"/app": ""}"#).unwrap();
+    let site = MemoryEnsemble::new();
+    let conn = GlobalConn::new(source.connect(), "/app", [(site.connect(), "/app")]).unwrap();
     sleep(HOUR).await;
-    timeout(5 * SECOND, conn.init()).await.unwrap().unwrap();
-    timeout(5 * SECOND, conn.create("/motd", "hi", Mode::Persistent)).await.unwrap().unwrap();
-    assert_eq!(ensembles[1].connect().get("/motd").await.unwrap().data, "hi");
+    let _mirrors = conn.start_mirrors().unwrap();
+    timeout(5 * SECOND, conn.create("/app/motd", "hi", Mode::Persistent)).await.unwrap().unwrap();
+    assert_eq!(site.connect().get("/app/motd").await.unwrap().data, "hi");
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,9 +7,8 @@ use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::internal::tree::{Consistency, ScanOptions, Source as _, Subtree, Versions};
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
-    MemoryConn, MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn,
-    internal, tree,
+    Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn, MemoryEnsemble,
+    Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, internal, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};
@@ -188,42 +187,6 @@ async fn a_secret_is_not_copied_to_a_node_that_stays_readable_after_a_lost_acl()
     });
     assert_eq!(sync(&conn).await.unwrap_err().kind(), ErrorKind::BadVersion);
     assert_eq!(conn.get("/b/c/n").await.unwrap().data, "old");
-}
-
-#[tokio::test]
-async fn a_promotion_does_not_pass_for_a_lost_delete() {
-    for operation in ["remove_all", "sync"] {
-        let replica = MemoryConn::new();
-        // The zxids of the replica are far ahead, so no node keeps its `czxid`.
-        for _ in 0..500 {
-            replica.create("/pad", "", Mode::Persistent).await.unwrap();
-            replica.delete("/pad", Version::Any).await.unwrap();
-        }
-        let global =
-            Arc::new(GlobalConn::new([MemoryConn::new(), replica], GlobalOptions::default()));
-        global.init().await.unwrap();
-        for path in ["/a", "/b/c/extra"] {
-            tree::ensure_path(&global, path).await.unwrap();
-        }
-        let mut operator = Some(global.clone());
-        let conn = Intercept::new(global).on(move |request| {
-            let is_delete = matches!(request.op, Op::Delete { .. } | Op::Multi(_));
-            let operator = operator.take_if(|_| is_delete && request.path == "/b/c/extra")?;
-            let lost = request.error(ErrorKind::OutcomeUnknown);
-            Some(Pending::new(async move {
-                operator.promote(Default::default()).await.unwrap();
-                Err(lost)
-            }))
-        });
-        let done = match operation {
-            "remove_all" => tree::remove_all(&conn, "/b/c/extra").await.map(drop),
-            _ => sync(&conn).await,
-        };
-        let kind =
-            if operation == "sync" { ErrorKind::BadVersion } else { ErrorKind::OutcomeUnknown };
-        assert_eq!(done.expect_err(operation).kind(), kind);
-        assert!(conn.exists("/b/c/extra").await.unwrap().is_some());
-    }
 }
 
 #[tokio::test]
@@ -505,21 +468,4 @@ mod real_time {
             repeat("library", "/app/library"),
         );
     }
-}
-
-#[tokio::test]
-async fn a_pin_refuses_another_replicated_cell() {
-    let connect = async || {
-        let config = r#"{"global": {"replicas": ["memory:", "memory:"]}}"#;
-        let conn =
-            zkcells::MetaConn::new(zkcells::Cells::builder().config_json(config).build().unwrap());
-        tree::ensure_path(&conn, "/zk/global/app").await.unwrap();
-        conn
-    };
-    let pinned = connect().await;
-    let path = "/zk/global/app".parse().unwrap();
-    let pin = internal::tree::TreePin::take(&pinned, &path).await.unwrap();
-    pin.sync(&pinned, &path).await.unwrap();
-    let err = pin.sync(&connect().await, &path).await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::WrongEnsemble);
 }

@@ -2,15 +2,14 @@
 //!
 //! The contract suite has the basic cases for each kind of connection.
 
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Lock, Released};
 use zkcells::{
-    Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, GlobalOptions, Intercept,
-    MemoryConn, MetaConn, Mode, Multi, MultiOp, Result, ScopedConn, Version, ZkConn, tree,
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MetaConn, Mode, Multi,
+    Result, ScopedConn, Version, ZkConn, tree,
 };
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -220,46 +219,6 @@ async fn a_lost_write_does_not_stop_another_cell_in_the_same_session() {
     other_cell.await.unwrap();
     assert!(alias.await.is_err());
     assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
-}
-
-async fn replicated(primary: Arc<dyn Conn>) -> GlobalConn {
-    let replica: Arc<dyn Conn> = Arc::new(MemoryConn::new());
-    let conn = GlobalConn::new([primary, replica], GlobalOptions::default());
-    conn.init().await.unwrap();
-    prepare(&conn).await;
-    conn
-}
-
-#[tokio::test]
-async fn a_write_that_waits_for_the_primary_is_stopped_by_one_that_was_lost_there() {
-    let primary = Arc::new(MemoryConn::new());
-    let conn = replicated(primary.clone()).await;
-    primary.refuse();
-    primary.drop_request(OpKind::Multi.below("/data"));
-    let data = conn.set("/data", "new", Version::Any);
-    until("the loss", || async { primary.fault_counts().dropped == 1 }).await;
-    let ready = conn.set("/ready", "new", Version::Any);
-    primary.accept();
-    assert_eq!(failure(data.await), Some(ErrorKind::OutcomeUnknown));
-    assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
-}
-
-#[tokio::test]
-async fn a_write_in_a_new_session_of_a_replicated_cell_does_not_overtake_one_of_the_old_session() {
-    let primary = Arc::new(MemoryConn::new());
-    let expiring = primary.clone();
-    let expires_once = Once::new();
-    let conn = replicated(Intercept::new(primary).on(move |request| {
-        if request.path == "/member" && matches!(&request.op, Op::Multi(ops) if matches!(ops.last(), Some(MultiOp::Set { .. }))) {
-            expires_once.call_once(|| expiring.expire());
-        }
-        None
-    }))
-    .await;
-    let first = conn.set("/member", "new", Version::Any);
-    let ready = conn.set("/ready", "new", Version::Any);
-    assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
-    assert_eq!(failure(first.await), Some(ErrorKind::NotSent));
 }
 
 #[tokio::test]

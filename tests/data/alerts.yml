@@ -5,7 +5,6 @@ tests:
     input_series:
       - { series: 'up{instance="a",job="zkcells"}', values: 1x30 }
       - { series: 'zkcells_gateway_cell_up{instance="a",cell="nyc"}', values: 1x30 }
-      - { series: 'zkcells_failover_ready{instance="a",cell="global"}', values: 1x15 0 1x14 }
       - { series: 'zkcells_gateway_stale_replies_total{instance="a",cell="nyc"}', values: 0x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="0.1"}', values: 0+600x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
@@ -23,7 +22,6 @@ tests:
     input_series:
       - { series: 'up{instance="a",job="zkcells"}', values: 0x30 }
       - { series: 'zkcells_gateway_cell_up{instance="a",cell="nyc"}', values: 0x30 }
-      - { series: 'zkcells_failover_ready{instance="a",cell="global"}', values: 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 }
       - { series: 'zkcells_gateway_stale_replies_total{instance="a",cell="nyc"}', values: 0+60x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="0.1"}', values: 0+540x30 }
       - { series: 'zkcells_gateway_request_duration_seconds_bucket{instance="a",kind="read",le="1"}', values: 0+600x30 }
@@ -75,11 +73,6 @@ tests:
         exp_alerts:
           - exp_labels: { instance: a, severity: warning }
             exp_annotations: { summary: "a refuses connections; its log has the reason." }
-      - alertname: ZkcellsFailoverWouldBeRefused
-        eval_time: 25m
-        exp_alerts:
-          - exp_labels: { cell: global, severity: warning }
-            exp_annotations: { summary: "A failover of the cell global would be refused; run zk global status for the reason." }
       - alertname: ZkcellsClientThrottled
         eval_time: 25m
         exp_alerts:
@@ -108,42 +101,42 @@ tests:
   # The gateway b cannot reach member 2, but a can.
   - interval: 1m
     input_series:
-      - { series: 'zkcells_member_ok{instance="a",cell="nyc",ensemble="1",member="1"}', values: 0x30 }
-      - { series: 'zkcells_member_ok{instance="a",cell="nyc",ensemble="1",member="2"}', values: 1x30 }
-      - { series: 'zkcells_member_ok{instance="b",cell="nyc",ensemble="1",member="2"}', values: 0x30 }
-      - { series: 'zkcells_ensemble_voters{instance="a",cell="nyc",ensemble="1"}', values: 3x30 }
-      - { series: 'zkcells_ensemble_spare_voters{instance="a",cell="nyc",ensemble="1"}', values: 0x30 }
-      - { series: 'zkcells_ensemble_voters{instance="a",cell="lab",ensemble="1"}', values: 1x30 }
-      - { series: 'zkcells_ensemble_spare_voters{instance="a",cell="lab",ensemble="1"}', values: 0x30 }
-      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="disk-stalled",severity="failure"}', values: 1x30 }
-      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="member-down",severity="warning"}', values: 1x30 }
-      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",ensemble="1",check="no-vote",severity="warning"}', values: 1x30 }
-      - { series: 'zkcells_ensemble_verdict{instance="a",cell="nyc",ensemble="1",verdict="degraded"}', values: 1x30 }
-      - { series: 'zkcells_ensemble_verdict{instance="b",cell="nyc",ensemble="1",verdict="unknown"}', values: 1x30 }
-      - { series: 'zkcells_ensemble_verdict{instance="a",cell="lab",ensemble="1",verdict="unknown"}', values: 1x30 }
+      - { series: 'zkcells_member_ok{instance="a",cell="nyc",member="1"}', values: 0x30 }
+      - { series: 'zkcells_member_ok{instance="a",cell="nyc",member="2"}', values: 1x30 }
+      - { series: 'zkcells_member_ok{instance="b",cell="nyc",member="2"}', values: 0x30 }
+      - { series: 'zkcells_ensemble_voters{instance="a",cell="nyc"}', values: 3x30 }
+      - { series: 'zkcells_ensemble_spare_voters{instance="a",cell="nyc"}', values: 0x30 }
+      - { series: 'zkcells_ensemble_voters{instance="a",cell="lab"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_spare_voters{instance="a",cell="lab"}', values: 0x30 }
+      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",check="disk-stalled",severity="failure"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",check="member-down",severity="warning"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_findings{instance="a",cell="nyc",check="no-vote",severity="warning"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_verdict{instance="a",cell="nyc",verdict="degraded"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_verdict{instance="b",cell="nyc",verdict="unknown"}', values: 1x30 }
+      - { series: 'zkcells_ensemble_verdict{instance="a",cell="lab",verdict="unknown"}', values: 1x30 }
     alert_rule_test:
       - eval_time: 25m
         alertname: ZkcellsEnsembleUnchecked
         exp_alerts:
-          - exp_labels: { severity: warning, cell: lab, ensemble: "1" }
+          - exp_labels: { severity: warning, cell: lab }
             exp_annotations: { summary: "No gateway can check all members of lab; run zk status." }
       - eval_time: 25m
         alertname: ZkcellsMemberUnhealthy
         exp_alerts:
-          - exp_labels: { severity: warning, cell: nyc, ensemble: "1", member: "1" }
+          - exp_labels: { severity: warning, cell: nyc, member: "1" }
             exp_annotations: { summary: "Member 1 of nyc is down, lags or has a stalled disk; run zk status." }
       - eval_time: 25m
         alertname: ZkcellsNoSpareVoter
         exp_alerts:
-          - exp_labels: { severity: critical, cell: nyc, ensemble: "1" }
+          - exp_labels: { severity: critical, cell: nyc }
             exp_annotations: { summary: "One more failure stops nyc; run zk status." }
       - eval_time: 25m
         alertname: ZkcellsEnsembleFailing
         exp_alerts:
-          - exp_labels: { severity: critical, cell: nyc, ensemble: "1", check: disk-stalled }
+          - exp_labels: { severity: critical, cell: nyc, check: disk-stalled }
             exp_annotations: { summary: "nyc has the failure disk-stalled; run zk doctor." }
       - eval_time: 25m
         alertname: ZkcellsEnsembleWarning
         exp_alerts:
-          - exp_labels: { severity: warning, cell: nyc, ensemble: "1", check: no-vote }
+          - exp_labels: { severity: warning, cell: nyc, check: no-vote }
             exp_annotations: { summary: "nyc has the warning no-vote; run zk doctor." }

@@ -13,9 +13,8 @@ const queueUp = async (path) => {
 };
 
 module.exports = {
-  async the_overview_has_servers_charts_and_replica_lag(browser) {
-    const { url, config: file } = await gateway([], { mirrored: { replicas: [config.nyc, config.sjc] } });
-    zk("--config", file, "global", "init", "mirrored");
+  async the_overview_has_servers_and_charts(browser) {
+    const { url } = await gateway();
     const page = await open(browser, url);
     await page.view.getByRole("link", { name: "global" }).click();
     const card = page.getByRole("region", { name: "global" });
@@ -24,10 +23,6 @@ module.exports = {
     assert.match(await card.innerText(), /3\.\d+\.\d+/);
     await card.locator("path[d*=L]").first().waitFor({ state: "attached" });
     await page.shows("forceSync=no");
-    await page.view.getByRole("link", { name: "mirrored" }).click();
-    await page.shows(/Ensemble 2: replica, lag [\d.]+ s, 0 writes behind/);
-    await page.shows("Failover: would succeed, to ensemble 2");
-    await page.shows("may lack what other tools");
     await page.says("live");
     await inspect(page, "overview");
   },

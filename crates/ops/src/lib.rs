@@ -20,7 +20,7 @@
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_ops::{CheckOptions, Target, Verdict, status};
 //! let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
-//! let targets = Target::all_of(&cells.cell(&zkcells::CellName::new("nyc")?)?);
+//! let targets = [Target::new(&cells.cell(&zkcells::CellName::new("nyc")?)?)];
 //! let reports = status(&targets, &CheckOptions::default()).await;
 //! assert_eq!(reports[0].verdict, Verdict::Healthy);
 //! # Ok(()) }

@@ -73,7 +73,7 @@ pub(super) struct Context {
     /// Whether the subcommand waits, for example for a lock. A timeout then gives the exit code `NOT_ACQUIRED`.
     waits: bool,
     tally: Tally,
-    /// The connections to close at the end besides `conn`, keyed by server list or replicated cell.
+    /// The connections to close at the end besides `conn`, keyed by server list or purpose.
     pub(super) extra_conns: Arc<Mutex<HashMap<String, Arc<dyn Conn>>>>,
     /// Overrides the exit code that follows from `tally`.
     code: Option<u8>,
@@ -86,7 +86,7 @@ struct Tally {
     failed: usize,
     /// Cells and subtrees that could not be read.
     unavailable: usize,
-    /// Differences between trees, skipped subtrees, and problems of replicated cells.
+    /// Differences between trees, and skipped subtrees.
     differences: usize,
 }
 
@@ -214,7 +214,7 @@ impl Context {
         self.tally.unavailable += 1;
     }
 
-    /// Counts a difference between trees, a skipped subtree, or a problem of a replicated cell.
+    /// Counts a difference between trees, or a skipped subtree.
     ///
     /// The exit code becomes 3, unless an error is also reported.
     pub(super) fn count_difference(&mut self) {

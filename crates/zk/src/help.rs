@@ -23,7 +23,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Copy, compare and back up", "cp mv diff sync backup restore"),
     ("ACLs and quotas", "acl whoami quota"),
     ("Locks, leaders, barriers and queues", "lock elect who barrier queue shards"),
-    ("Operate cells", "cells status doctor member global load"),
+    ("Operate cells", "cells status doctor member load"),
     ("Serve", "ui gateway top dns test-server"),
     ("From Vitess's zk", "chmod elock qlock zip unzip pdns"),
     ("Set up the shell", "completion man"),

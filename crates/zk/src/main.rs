@@ -12,7 +12,7 @@
 //! | 1 | an error, which is printed on stderr; everything else was done |
 //! | 2 | usage error; nothing was done |
 //! | 3 | a partial result: some cells or subtrees could not be read, and the rest is complete |
-//! | 3 | also: compared trees differ, an ensemble of a replicated cell has a problem, or a check has a warning |
+//! | 3 | also: compared trees differ, or a check has a warning |
 //! | 4 | a lock, leadership or node was lost |
 //! | 5 | a lock, leadership or node was not acquired in time, or a member cannot be spared |
 //! | 6 | `zk lock --once-per` skipped its command |

@@ -49,7 +49,7 @@ pub(super) struct CommonOptions {
     #[arg(env = "ZK_MAX_REQUEST", hide_env_values = true)]
     max_request: Option<usize>,
 
-    /// Accept stale reads: from a server in read-only mode, or from a primary without its replicas
+    /// Accept stale reads from a server in read-only mode
     #[arg(long, value_parser = FalseyValueParser::new(), global = true)]
     #[arg(env = "ZK_ALLOW_READ_ONLY", hide_env_values = true)]
     allow_read_only: bool,

@@ -63,6 +63,22 @@ fn bad_keys_are_errors() {
 }
 
 #[test]
+fn a_cell_with_replicas_gets_the_same_advice_whatever_its_other_keys() {
+    for fields in [
+        r#""replicas": ["a:1", "b:1"]"#,
+        r#""replicas": [], "require": 1"#,
+        r#""require": 1, "max_lease": "5s", "reads": "compare", "exclude": [], "replicas": ["a:1"]"#,
+        r#""addrs": "a:1", "replicas": "b:1""#,
+    ] {
+        assert_eq!(
+            message(&format!("{{\"global\": {{{fields}}}}}")),
+            "key \"global\": replicas: a cell cannot have several ensembles; use \"addrs\" with one \
+             ensemble, and a mirror for local copies"
+        );
+    }
+}
+
+#[test]
 fn bad_values_are_errors() {
     let cell = "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
     let auth = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
@@ -70,15 +86,11 @@ fn bad_values_are_errors() {
     let tls = "expected true, or an object with ca, cert, key, password, \
         ca_password, server_name and properties, each optional";
     let duration = "expected a duration such as \"15s\" or \"500ms\"";
-    let fields = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or gateway_port, or for a replicated cell \
-                  replicas, require, max_lease, exclude and reads instead of addrs";
+    let fields = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members or gateway_port";
     let address = "expected \"host:port,host:port\", optionally followed by /chroot, or \
                    \"memory:\" or \"memory:tree.json\"";
     let servers = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
-    let whole = "is a whole ensemble, but a list has single servers; for a replicated cell write \
-                 {\"replicas\": [\"a1:2181,a2:2181\", \"b1:2181\"]}";
-    let list =
-        "expected the ensembles, the primary first: [\"a1:2181,a2:2181\", \"b1:2181,b2:2181\"]";
+    let whole = format!("is a whole ensemble, but a list has single servers; {servers}");
     let maxbuffer = "expected the jute.maxbuffer of the servers in bytes, such as 4194304";
     let missing = "No such file or directory (os error 2)";
     let object = |rest: &str| format!("{{\"addrs\": \"a:1\", {rest}}}");
@@ -93,41 +105,6 @@ fn bad_values_are_errors() {
         ("[\"a:1\", \"memory:\"]".into(), format!("server 2: \"memory:\" {whole}")),
         ("{\"addrs\": [\"a:1,b:1\"]}".into(), format!("addrs: server 1: \"a:1,b:1\" {whole}")),
         ("[\"a\", \"\"]".into(), format!("a host is missing in \"a,\"; {address}")),
-        (
-            "{\"replicas\": \"a:1\"}".into(),
-            "replicas: found the string \"a:1\"; expected a list".into(),
-        ),
-        ("{\"replicas\": []}".into(), format!("replicas: the list is empty; {list}")),
-        (
-            "{\"replicas\": [\"a:1\", 2]}".into(),
-            format!("replicas: ensemble 2: found the number 2; {address}"),
-        ),
-        (
-            "{\"replicas\": [\"a:1\", \"a:1\"]}".into(),
-            format!("replicas: ensemble 2: a:1 is listed twice; {list}"),
-        ),
-        (
-            object("\"replicas\": [\"b:1\"]"),
-            format!("addrs and replicas are mutually exclusive; {cell}"),
-        ),
-        (
-            object("\"require\": 1"),
-            "require, max_lease, exclude and reads are for replicated cells; use replicas instead of addrs"
-                .into(),
-        ),
-        (
-            "{\"replicas\": [\"a:1\"], \"require\": -1}".into(),
-            "require: found the number -1; expected \"all\" or a number of replicas, such as 1"
-                .into(),
-        ),
-        (
-            r#"{"replicas": ["a:1", "b:1"], "max_lease": "10ms"}"#.into(),
-            r#"max_lease: found the string "10ms"; expected a duration from "1s" to "1h""#.into(),
-        ),
-        (
-            "{\"replicas\": [\"a:1\"], \"reads\": true}".into(),
-            "reads: found true; expected \"primary\" or \"compare\"".into(),
-        ),
         ("\"\"".into(), format!("the address is empty; {address}")),
         (
             "\"a:1/x/\"".into(),

@@ -136,33 +136,11 @@ fn an_object_has_more_settings() {
 
 #[test]
 fn a_list_is_the_servers_of_one_ensemble() {
-    let text = r#"{"nyc": ["a1", "a2:2182"], "sjc": {"addrs": ["b1:1", "b2/x"], "root": "/app"},
-                   "lax": {"replicas": [["a1", "a2"], "b1"]}}"#;
+    let text = r#"{"nyc": ["a1", "a2:2182"], "sjc": {"addrs": ["b1:1", "b2/x"], "root": "/app"}}"#;
     let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
     let address = |name: &str| cells.cell(&cell(name)).unwrap().address;
     assert_eq!(address("nyc"), Address::Zk("a1:2181,a2:2182".parse().unwrap()));
     assert_eq!(address("sjc"), Address::Zk("b1:1,b2:2181/x".parse().unwrap()));
-    assert_eq!(address("lax").to_string(), "a1:2181,a2:2181 | b1:2181");
-}
-
-#[test]
-fn replicas_are_several_ensembles() {
-    let text = r#"{"nyc": {"replicas": ["a1,a2:2182", "b1/x", "memory:"]},
-                   "sjc": {"replicas": ["a", "b"], "require": 1, "reads": "compare", "root": "/app"},
-                   "lax": {"replicas": ["a", "b"], "require": "all", "reads": "first"}}"#;
-    let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
-    let set = |name: &str| match cells.cell(&cell(name)).unwrap().address {
-        Address::Replicated(replicas) => replicas,
-        other => panic!("{other}"),
-    };
-    let nyc = set("nyc");
-    assert_eq!(nyc.to_string(), "a1:2181,a2:2182 | b1:2181/x | memory:");
-    assert_eq!((nyc.ensembles.len(), nyc.require, nyc.reads), (3, Require::All, Reads::Primary));
-    assert!(!nyc.is_memory());
-    let sjc = set("sjc");
-    assert_eq!((sjc.require, sjc.reads), (Require::AtLeast(1), Reads::Compare));
-    assert_eq!(cells.cell(&cell("sjc")).unwrap().root, Some(path("/app")));
-    assert_eq!((set("lax").require, set("lax").reads), (Require::All, Reads::Primary));
 }
 
 #[test]

@@ -287,9 +287,7 @@ impl CacheState {
             Op::ReadMany(reads) if !request.is_atomic => {
                 return self.read_many(&request, reads.clone(), self.options.acl_bound);
             }
-            Op::Sync if !request.confirms_earlier_writes() && !request.checks_primary() => {
-                return self.sync(request);
-            }
+            Op::Sync => return self.sync(request),
             _ => None,
         };
         let Some(kind) = kind else {

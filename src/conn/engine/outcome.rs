@@ -433,7 +433,7 @@ fn is_set_once(ops: &[MultiOp], path: &ZkPath) -> bool {
 }
 
 /// The stat that a node had when it was created with `data`.
-pub(crate) fn at_creation(stat: &Stat, data: &[u8]) -> Stat {
+fn at_creation(stat: &Stat, data: &[u8]) -> Stat {
     Stat {
         czxid: stat.czxid,
         mzxid: stat.czxid,

@@ -1,4 +1,4 @@
-//! `UnsentCalls`: the bounded queue in which calls wait for a session or a primary.
+//! `UnsentCalls`: the bounded queue in which calls wait for a session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,32 +16,6 @@ const SWEEP_AFTER_BYTES: usize = 8 << 20;
 pub(crate) fn queue_is_full(request: &Request) -> Error {
     let why = "too many requests are queued for this cell already; send fewer at once";
     request.error(ErrorKind::NotSent).with_detail(why)
-}
-
-/// A call that can wait in [`UnsentCalls`].
-pub(crate) trait Unsent {
-    /// When the call fails. It must not change while the call waits.
-    fn deadline(&self) -> Moment;
-
-    /// Whether its caller is gone, so that it can be dropped without a reply.
-    fn is_withdrawn(&self) -> bool;
-
-    /// The size of its request in bytes.
-    fn size(&self) -> usize;
-}
-
-impl<S> Unsent for Job<S> {
-    fn deadline(&self) -> Moment {
-        self.request.deadline()
-    }
-
-    fn is_withdrawn(&self) -> bool {
-        Job::is_withdrawn(self)
-    }
-
-    fn size(&self) -> usize {
-        self.request.wire_size()
-    }
 }
 
 /// Calls that have not been sent, ordered by position and by deadline.
@@ -68,10 +42,10 @@ impl<T> Default for UnsentCalls<T> {
     }
 }
 
-impl<T: Unsent> UnsentCalls<T> {
+impl<S> UnsentCalls<Job<S>> {
     /// Removes the abandoned calls at the front. Fails with `NotSent` if the queue then has no room for `request`.
     pub(crate) fn check_room(&mut self, request: &Request) -> Result<()> {
-        while self.first().is_some_and(T::is_withdrawn) {
+        while self.first().is_some_and(Job::is_withdrawn) {
             self.pop();
         }
         if self.calls.len() >= MAX_CALLS {
@@ -82,9 +56,9 @@ impl<T: Unsent> UnsentCalls<T> {
     }
 
     /// Inserts a call at `position`, which no other call has.
-    pub(crate) fn insert(&mut self, position: u64, call: T) {
-        let size = call.size();
-        self.deadlines.insert((call.deadline(), position));
+    pub(crate) fn insert(&mut self, position: u64, call: Job<S>) {
+        let size = call.request.wire_size();
+        self.deadlines.insert((call.request.deadline(), position));
         self.calls.insert(position, call);
         self.count_new_call(size);
     }
@@ -98,36 +72,30 @@ impl<T: Unsent> UnsentCalls<T> {
         }
     }
 
-    /// Adds a call behind all others.
-    pub(crate) fn push(&mut self, call: T) {
-        let next = self.calls.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.insert(next, call);
-    }
-
     /// Removes abandoned calls. In an outage they would fill the queue.
-    pub(crate) fn sweep(&mut self) {
+    fn sweep(&mut self) {
         self.new_calls = 0;
         self.new_bytes = 0;
         let deadlines = &mut self.deadlines;
         self.calls.retain(|position, call| {
             let stays = !call.is_withdrawn();
             if !stays {
-                deadlines.remove(&(call.deadline(), *position));
+                deadlines.remove(&(call.request.deadline(), *position));
             }
             stays
         });
     }
 
-    pub(crate) fn first(&self) -> Option<&T> {
+    pub(crate) fn first(&self) -> Option<&Job<S>> {
         self.calls.values().next()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Job<S>> {
         self.calls.values()
     }
 
     /// The calls before `position`.
-    pub(crate) fn before(&mut self, position: u64) -> impl Iterator<Item = &mut T> {
+    pub(crate) fn before(&mut self, position: u64) -> impl Iterator<Item = &mut Job<S>> {
         self.calls.range_mut(..position).map(|(_, call)| call)
     }
 
@@ -135,22 +103,22 @@ impl<T: Unsent> UnsentCalls<T> {
     pub(crate) fn remove_if(
         &mut self,
         position: u64,
-        matches: impl FnOnce(&T) -> bool,
-    ) -> Option<T> {
+        matches: impl FnOnce(&Job<S>) -> bool,
+    ) -> Option<Job<S>> {
         let call = self.calls.get(&position).filter(|call| matches(call))?;
-        self.deadlines.remove(&(call.deadline(), position));
+        self.deadlines.remove(&(call.request.deadline(), position));
         self.calls.remove(&position)
     }
 
     /// Removes the first call.
-    pub(crate) fn pop(&mut self) -> Option<(u64, T)> {
+    pub(crate) fn pop(&mut self) -> Option<(u64, Job<S>)> {
         let (position, call) = self.calls.pop_first()?;
-        self.deadlines.remove(&(call.deadline(), position));
+        self.deadlines.remove(&(call.request.deadline(), position));
         Some((position, call))
     }
 
     /// Removes a call whose deadline has passed.
-    pub(crate) fn pop_overdue(&mut self) -> Option<T> {
+    pub(crate) fn pop_overdue(&mut self) -> Option<Job<S>> {
         let (deadline, position) = *self.deadlines.first()?;
         if !deadline.is_past() {
             return None;
@@ -160,7 +128,7 @@ impl<T: Unsent> UnsentCalls<T> {
     }
 
     /// Removes all calls, and returns them in order.
-    pub(crate) fn take(&mut self) -> impl Iterator<Item = T> + use<T> {
+    pub(crate) fn take(&mut self) -> impl Iterator<Item = Job<S>> + use<S> {
         std::mem::take(self).calls.into_values()
     }
 
@@ -186,7 +154,7 @@ mod tests {
         let mut callers = Vec::new();
         while queue.check_room(&request).is_ok() {
             let (job, caller) = Job::new(request.clone(), None);
-            queue.push(job);
+            queue.insert(callers.len() as u64, job);
             callers.push(caller);
         }
         assert_eq!(callers.len(), MAX_CALLS);

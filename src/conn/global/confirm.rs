@@ -1,255 +1,239 @@
-//! Delays the reply to a `GlobalConn` write until enough replicas have applied the write.
+//! How a `GlobalConn` learns that a copy has its writes.
 //!
-//! One observer per replica reads its position (the last applied write) for all waiting writes.
+//! A position cannot show that, because deletes and ACL changes return no zxid. So it sends the mirror a request:
 //!
-//! A restored primary reuses old zxids, so a position from before the restore would seem to include new writes. Such
-//! a primary gets no more heartbeats. So on each new route, a position counts only up to the replica's heartbeat,
-//! until the observer has seen that heartbeat change.
+//! ```text
+//! GlobalConn   create wait/<id> with the paths ─▶ watch it ───────────────────▶ deleted: check the session
+//! mirror                                       ─▶ sync, read the paths, copy ─▶ delete it
+//! ```
+//!
+//! Only the mirror may delete a request. So that none pile up while it is stuck, a connection has at most one on each
+//! copy, and the writes that wait meanwhile share the next.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
-use super::nodes::{Applied, Position, Term, parse};
-use super::route::Route;
-use super::{ReplicatedCell, reason, until};
-use crate::conn::ConnExt as _;
-use crate::model::{ErrorKind, Moment, Result, ZkPath};
-use crate::runtime::background::{or_pending, sleep};
+use crate::conn::scoped::ScopedConn;
+use crate::conn::{Conn, ConnExt as _};
+use crate::mirror::nodes::{MirrorPaths, Record, SourceId};
+use crate::mirror::requests::MAX_REQUEST_PATHS;
+use crate::model::{
+    Acl, CreateOptions, ErrorKind, EventKind, Mode, Moment, Multi, Perms, Rebase, Result, Version,
+    ZkPath,
+};
+use crate::recipes::common::{Json as _, random_id};
+use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::backoff::Backoff;
 
-/// How long `close` waits for replicas to get the last write.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pauses between attempts, as while a mirror starts or a standby takes over.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 
-/// The channels between waiting writes and the observers of the replicas.
-#[derive(Default)]
-pub(super) struct Confirmations {
-    /// The newest write of this connection.
-    pub(super) written: watch::Sender<Option<Position>>,
-    /// Has a receiver for each write that `close` waits for.
-    pub(super) in_progress: watch::Sender<()>,
-    /// The newest write that a caller has waited for. Observers read until their replica has it.
-    awaited: watch::Sender<Option<Position>>,
-    /// The progress of each replica on the current route, by ensemble index.
-    seen: watch::Sender<BTreeMap<usize, ReplicaProgress>>,
+/// One copy of the subtree of a `GlobalConn`. Clones share their requests.
+#[derive(Clone, Debug)]
+pub(super) struct TreeCopy {
+    pub(super) source: Arc<dyn Conn>,
+    pub(super) top: ZkPath,
+    pub(super) conn: Arc<dyn Conn>,
+    pub(super) paths: MirrorPaths,
+    queue: Arc<Mutex<WriteQueue>>,
 }
 
-/// The progress of one replica.
-#[derive(Default)]
-struct ReplicaProgress {
-    position: Option<Position>,
-    skipped: Vec<ZkPath>,
+/// The writes that wait for one copy.
+#[derive(Debug, Default)]
+struct WriteQueue {
+    writes: VecDeque<WaitingWrite>,
+    /// Whether a task sends requests. It ends when `writes` is empty.
+    has_task: bool,
+    /// The last request, unless it is known to be deleted.
+    last_request: Option<ZkPath>,
+    /// Why the last request could not be made.
+    problem: Option<String>,
 }
 
-/// What an observer knows about the heartbeat of its replica on one route.
-#[derive(Clone, Copy)]
-enum HeartbeatState {
-    Unread,
-    /// It has had this zxid in all reads.
-    Unchanged(Option<i64>),
-    Changed,
+#[derive(Debug)]
+struct WaitingWrite {
+    /// Its paths, in which `/` is the top node.
+    paths: Vec<ZkPath>,
+    outcome: oneshot::Sender<Outcome>,
 }
 
-impl Confirmations {
-    /// Forgets what was seen on an earlier route.
-    pub(super) fn reset(&self) {
-        self.seen.send_modify(BTreeMap::clear);
-    }
-
-    /// Notes a round of this connection's replicator, which has checked the history of the replica `index`.
-    pub(super) fn note_own_round(&self, index: usize, applied: &Applied) {
-        let progress =
-            ReplicaProgress { position: applied.position, skipped: applied.skipped.clone() };
-        self.seen.send_modify(|seen| advance(seen, index, progress));
-    }
+/// How a request has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Copied,
+    Skipped,
+    OtherSource,
+    Closed,
 }
 
-/// Stores `progress` for the replica `index`, unless a later one is known.
-fn advance(seen: &mut BTreeMap<usize, ReplicaProgress>, index: usize, progress: ReplicaProgress) {
-    let known = seen.entry(index).or_default();
-    if progress.position >= known.position {
-        *known = progress;
-    }
-}
-
-impl ReplicatedCell {
-    /// Waits until `enough` accepts the list of replicas that have the write to `paths` at `position`.
-    pub(super) async fn wait_for(
-        &self,
-        position: Position,
-        paths: &[ZkPath],
-        enough: impl Fn(&[usize]) -> bool,
-        deadline: Moment,
-    ) -> Result<()> {
-        let Confirmations { written, awaited, seen, .. } = &self.confirmations;
-        written.send_modify(|newest| *newest = Some(position).max(*newest));
-        // `close` waits for `written` in any case. `awaited` stays as it is, so that the observers stay idle.
-        if enough(&[]) {
-            return Ok(());
-        }
-        awaited.send_modify(|newest| *newest = Some(position).max(*newest));
-        // A position in a later term proves nothing, because the promotion may have lost the write.
-        let reached = |it: &ReplicaProgress| {
-            it.position.is_some_and(|at| at.0 == position.0 && at >= position)
-        };
-        let skipped = |it: &ReplicaProgress| {
-            it.skipped.iter().find(|top| paths.iter().any(|path| path.is_in(top))).cloned()
-        };
-        let has = |it: &ReplicaProgress| reached(it) && skipped(it).is_none();
-        let confirmed = until(seen, |seen| {
-            let have: Vec<_> =
-                seen.iter().filter(|(_, it)| has(it)).map(|(index, _)| *index).collect();
-            enough(&have).then_some(())
+impl WriteQueue {
+    /// Takes the writes for the next request. If there are none, the task must end.
+    fn take_batch(&mut self) -> Option<Vec<WaitingWrite>> {
+        self.writes.retain(|write| !write.outcome.is_closed());
+        self.has_task = !self.writes.is_empty();
+        let mut paths = 0;
+        let fitting = self.writes.iter().take_while(|write| {
+            paths += write.paths.len();
+            paths <= MAX_REQUEST_PATHS
         });
-        tokio::select! {
+        let count = fitting.count();
+        self.has_task.then(|| self.writes.drain(..count).collect())
+    }
+}
+
+impl TreeCopy {
+    pub(super) fn new(
+        source: Arc<dyn Conn>,
+        top: ZkPath,
+        conn: Arc<dyn Conn>,
+        paths: MirrorPaths,
+    ) -> Self {
+        TreeCopy { source, top, conn, paths, queue: Arc::default() }
+    }
+
+    /// Names this copy in a message.
+    pub(super) fn name(&self) -> String {
+        format!("{} on {}", self.paths.copy, self.conn)
+    }
+
+    /// Waits until the copy has the current state of the source's `paths`. The error names the copy and the reason.
+    pub(super) async fn confirm(&self, paths: &[ZkPath], deadline: Moment) -> Result<(), String> {
+        let to_relative = Rebase::new(self.top.clone(), ZkPath::root());
+        let paths: Vec<_> = paths.iter().filter_map(|path| to_relative.apply(path)).collect();
+        for paths in paths.chunks(MAX_REQUEST_PATHS) {
+            self.wait_for(paths.to_vec(), deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_for(&self, paths: Vec<ZkPath>, deadline: Moment) -> Result<(), String> {
+        let (outcome, ended) = oneshot::channel();
+        self.enqueue(WaitingWrite { paths, outcome })?;
+        let outcome = tokio::select! {
             biased;
-            () = confirmed => return Ok(()),
-            () = self.term_ended(position.0) => {
-                let why = "the primary was replaced before replicas confirmed it";
-                return Err(self.error(ErrorKind::OutcomeUnknown, why));
-            }
-            () = sleep(deadline.remaining()) => {}
-            () = self.stopped() => {}
-        }
-        // The write is not confirmed. The rest finds the reason for each replica that lacks it.
-        let Some(primary) = self.route.borrow().clone() else {
-            return Err(self.error(ErrorKind::NotReplicated, "the primary is no longer available"));
+            outcome = ended => outcome.ok(),
+            () = sleep(deadline.remaining()) => None,
         };
-        let replicas = self.replicas.borrow().clone();
-        let seen = seen.borrow();
-        let lacking = (0..)
-            .zip(replicas)
-            .filter(|(index, _)| *index != primary.index && !seen.get(index).is_some_and(has));
-        let reasons =
-            lacking.map(|(index, replica)| match (replica, seen.get(&index).and_then(skipped)) {
-                (Err(err), _) => reason(&err),
-                (_, Some(path)) => self.skipped_message(index, &[path]),
-                _ => {
-                    format!("ensemble {} has not caught up; see the replication status", index + 1)
-                }
-            });
-        Err(self.error(ErrorKind::NotReplicated, reasons.collect::<Vec<_>>().join("; ")))
-    }
-
-    /// Waits until the verified primary has a term other than `term`.
-    pub(super) async fn term_ended(&self, term: Term) {
-        let is_other = |route: &Arc<Route>| route.identity.term != term;
-        until(&self.route, |now| now.as_ref().is_some_and(is_other).then_some(())).await;
-    }
-
-    pub(super) fn skipped_message(&self, index: usize, paths: &[ZkPath]) -> String {
-        let paths = super::nodes::list(paths);
-        format!(
-            "the replicator cannot copy {paths} to ensemble {}; \
-             run a replicator with all permissions",
-            index + 1
-        )
-    }
-
-    /// Waits until all writes have returned, and the reachable replicas have them.
-    pub(super) async fn finish_writes(&self) {
-        let deadline = Moment::after(CLOSE_TIMEOUT);
-        tokio::select! {
-            // Each of these writes has a deadline.
-            () = self.confirmations.in_progress.closed() => {}
-            () = self.any_down_after(CLOSE_TIMEOUT) => {}
-        }
-        let written = *self.confirmations.written.borrow();
-        let replicas = self.replicas.borrow().iter().flatten().count();
-        if let Some(position) = written {
-            // The connection closes in any case.
-            let _ = self.wait_for(position, &[], |have| have.len() >= replicas, deadline).await;
-        }
-    }
-
-    /// Waits for `delay`, and then until the primary or a replica is unusable.
-    async fn any_down_after(&self, delay: Duration) {
-        sleep(delay).await;
-        let is_any_down = |all: &Vec<Result<_, _>>| {
-            // The primary has an entry too, which is never a valid replica.
-            all.iter().flatten().count() + 1 < all.len() || self.route.borrow().is_none()
+        let problem = self.queue.lock().problem.clone();
+        let why = match outcome {
+            Some(Outcome::Copied) => return Ok(()),
+            Some(Outcome::Skipped) => "its mirror cannot copy the node; see the mirror's log",
+            Some(Outcome::OtherSource) => "it is the copy of another source",
+            Some(Outcome::Closed) => "the connection is closed",
+            None => problem.as_deref().unwrap_or("it has not confirmed in time"),
         };
-        until(&self.replicas, |all| is_any_down(all).then_some(())).await;
+        Err(format!("{}: {why}", self.name()))
     }
 
-    /// Waits until the ensemble `index` is a valid replica. Returns the primary and the member id.
-    pub(super) async fn next_replica(&self, index: usize) -> (Arc<Route>, String) {
-        loop {
-            let route = self.next_route().await;
-            let member = until(&self.replicas, |all| {
-                all.get(index)?.clone().ok().filter(|_| route.index != index)
-            });
-            tokio::select! {
+    fn enqueue(&self, write: WaitingWrite) -> Result<(), String> {
+        let mut queue = self.queue.lock();
+        if !queue.has_task {
+            BACKGROUND.spawn(self.clone().send_requests())?;
+            queue.has_task = true;
+        }
+        queue.writes.push_back(write);
+        Ok(())
+    }
+
+    /// Sends one request after another, until no write waits.
+    async fn send_requests(self) {
+        let mut halves = Vec::new();
+        while let Some(mut batch) = halves.pop().or_else(|| self.queue.lock().take_batch()) {
+            let paths: Vec<_> = batch.iter().flat_map(|write| write.paths.clone()).collect();
+            let abandoned: Vec<_> = batch.iter_mut().map(|write| write.outcome.closed()).collect();
+            let outcome = tokio::select! {
                 biased;
-                () = self.route_lost(&route) => {}
-                member = member => return (route, member),
+                _ = join_all(abandoned) => continue,
+                outcome = self.request_with_retries(paths.to_json()) => outcome,
+            };
+            // One skipped node must not fail the other writes.
+            if outcome == Outcome::Skipped && batch.len() > 1 {
+                halves.push(batch.split_off(batch.len() / 2));
+                halves.push(batch);
+                continue;
+            }
+            for write in batch {
+                // Its caller may have given up.
+                let _ = write.outcome.send(outcome);
             }
         }
     }
 
-    /// Reads the position of the replica `index` whenever a write waits for it.
-    pub(super) async fn observe(&self, index: usize) {
-        // A connection that never waits for a write causes no reads here.
-        until(&self.confirmations.awaited, |it| *it).await;
+    async fn request_with_retries(&self, paths: Vec<u8>) -> Outcome {
+        let mut pauses = RETRY_BACKOFF;
         loop {
-            let (route, member) = self.next_replica(index).await;
-            tokio::select! {
-                biased;
-                () = self.route_lost(&route) => {}
-                // The survey reports what is wrong with the replica.
-                _ = self.observe_on(&route, index, &member) => sleep(Duration::from_millis(100)).await,
-            }
-        }
-    }
-
-    /// Publishes the position of the replica `index` for as long as it is the valid replica `member`.
-    async fn observe_on(&self, route: &Arc<Route>, index: usize, member: &str) -> Result<()> {
-        let Confirmations { awaited, seen, .. } = &self.confirmations;
-        let term = route.identity.term;
-        let mut heartbeat = HeartbeatState::Unread;
-        loop {
-            let is_behind = |awaited: &Option<Position>| {
-                let seen = seen.borrow();
-                // A later round can copy a skipped subtree without moving the position, so reading continues.
-                let has = |it: &ReplicaProgress| it.position >= *awaited && it.skipped.is_empty();
-                (!seen.get(&index).is_some_and(has)).then_some(())
-            };
-            until(awaited, is_behind).await;
-            if self.next_replica(index).await.1 != member {
-                return Ok(());
-            }
-            let beat = match heartbeat {
-                HeartbeatState::Changed => None,
-                _ => Some(self.ensemble(route.index).exists_watch(self.options.heartbeat(member))),
-            };
-            let (node, next_batch) = self.ensemble(index).get_watch(self.options.applied()).await?;
-            let Applied { position, skipped, .. } = parse(&self.options.home, &node.data)?;
-            let applied = position.filter(|(of, _)| *of == term);
-            let mut position = applied;
-            let mut next_beat = None;
-            if let Some(beat) = beat {
-                let (stat, watch) = beat.await?;
-                let zxid = stat.map(|stat| stat.mzxid);
-                heartbeat = match heartbeat {
-                    HeartbeatState::Unchanged(first) if first != zxid => HeartbeatState::Changed,
-                    _ => HeartbeatState::Unchanged(zxid),
-                };
-                // The primary may have been restored, so a position beyond its heartbeat may be from before that.
-                position = applied.min(zxid.map(|zxid| (term, zxid)));
-                next_beat = (position < applied).then_some(watch);
-            }
-            seen.send_modify(|seen| {
-                // `reset` follows each change of the route.
-                if self.is_current(route) {
-                    advance(seen, index, ReplicaProgress { position, skipped });
+            let problem = match self.request(&paths).await {
+                Ok(Some(outcome)) => return outcome,
+                Ok(None) => None,
+                Err(err) if err.kind() == ErrorKind::Closed => return Outcome::Closed,
+                Err(err) if err.kind() == ErrorKind::NoNode => {
+                    Some("no mirror holds its lock".into())
                 }
-            });
-            // A round writes its heartbeat before its batch, so it is usually enough to wait for the batch.
-            tokio::select! {
-                _ = next_batch => {}
-                _ = or_pending(next_beat) => {}
+                Err(err) => Some(err.to_string()),
+            };
+            self.queue.lock().problem = problem;
+            sleep(pauses.next_delay()).await;
+        }
+    }
+
+    /// Sends a request for `paths`, and waits for the mirror's reply. Returns `None` if it has missed that reply.
+    async fn request(&self, paths: &[u8]) -> Result<Option<Outcome>> {
+        let session = self.conn.session(&self.paths.wait).await?;
+        let conn = ScopedConn::new(self.conn.clone()).with_session(&session).with_reordering();
+        let has_mirror = Multi::new().check(&self.paths.lock, Version::Any);
+        let last_request = self.queue.lock().last_request.clone();
+        if let Some(last) = last_request {
+            match conn.exists_watch(last).await {
+                Ok((Some(stat), changed)) if session.owns(&stat) => {
+                    conn.multi(has_mirror).await?;
+                    self.queue.lock().problem = None;
+                    changed.await;
+                    return Ok(None);
+                }
+                Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
+                // It is gone, or a stranger has reused its name.
+                _ => {}
             }
         }
+
+        let interruptions = session.interruptions();
+        let id = random_id();
+        let node = self.paths.wait.child(&id);
+        self.queue.lock().last_request = Some(node.clone());
+        // The mirror's identity is unknown here. A stranger who writes the request can only make it fail.
+        let acl = vec![Acl::world(Perms::READ | Perms::WRITE)];
+        let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl).with_id(id);
+        let (_, _, (stat, changed)) = {
+            let checked = conn.multi(has_mirror.clone());
+            let created = conn.create(&node, paths, options);
+            tokio::try_join!(checked, created, conn.exists_watch(&node))?
+        };
+        self.queue.lock().problem = None;
+        if stat.is_none_or(|stat| stat.version != 0 || !session.owns(&stat)) {
+            return Ok(None);
+        }
+        match changed.await.kind {
+            EventKind::Deleted => self.queue.lock().last_request = None,
+            EventKind::DataChanged => return Ok(Some(Outcome::Skipped)),
+            _ => return Ok(None),
+        }
+
+        // The end of the session deletes the request, too, so a transaction must show that it is alive.
+        let (_, state, top) = tokio::try_join!(
+            conn.multi(has_mirror),
+            conn.get(&self.paths.state),
+            self.source.exists(&self.top)
+        )?;
+        let record = Record::parse(&self.paths.state, &state.data)?;
+        if top.is_none_or(|top| SourceId::of(&self.top, &top) != record.source) {
+            return Ok(Some(Outcome::OtherSource));
+        }
+        // After a reconnect, a watch reports only the deletion of a request that was also marked as skipped.
+        Ok((session.interruptions() == interruptions).then_some(Outcome::Copied))
     }
 }

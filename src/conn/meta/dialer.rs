@@ -1,21 +1,18 @@
 //! `Dialer`: the factory with which `ConnCache` turns the configuration of a cell into a connection.
 //!
-//! `CellDialer` is the default. It supports ZooKeeper servers, in-memory ensembles and replicated cells.
+//! `CellDialer` is the default. It supports ZooKeeper servers and in-memory ensembles.
 
 use std::fmt::{self, Debug};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use crate::cells::{Address, CellConfig, Replicas};
+use crate::cells::{Address, CellConfig};
 use crate::conn::Conn;
-use crate::conn::global::{GlobalConn, GlobalOptions};
 use crate::conn::memory::MemoryEnsemble;
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
-use crate::model::{Error, ErrorKind, Rebase, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Result, ZkPath};
 
 /// Creates connections to cells with one kind of address.
 pub trait Dialer: Debug + Send + Sync + 'static {
@@ -88,22 +85,17 @@ impl Dialer for CellDialer {
                 .conn(hosts, cell.mount().to(), cell.session_options(self.give_up_after))
                 .map(movable),
             Address::Memory(_) => in_memory(cell),
-            Address::Replicated(set) => cell
-                .connect_to_replicas(self.give_up_after, |_| {})
-                .map(|(conn, ensembles)| movable_replicated(conn, ensembles, set.clone())),
         })
     }
 }
 
-/// Connects to one ensemble of a replicated cell.
-fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConnection> {
+/// Connects to the ensemble of `cell`, with a session that no other cell shares.
+fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<Arc<dyn Conn>> {
     match &cell.address {
         Address::Zk(hosts) => {
-            ZkConn::with_hosts(hosts.clone(), cell.session_options(give_up_after)).map(movable)
+            Ok(Arc::new(ZkConn::with_hosts(hosts.clone(), cell.session_options(give_up_after))?))
         }
-        Address::Memory(_) => in_memory(cell),
-        address => Err(Error::new("cell", cell.name.as_str(), ErrorKind::Unsupported)
-            .with_detail(format!("{address} cannot be an ensemble of a replicated cell"))),
+        Address::Memory(_) => Ok(in_memory(cell)?.conn),
     }
 }
 
@@ -115,44 +107,8 @@ fn movable(conn: ZkConn) -> CellConnection {
     let moved = conn.clone();
     CellConnection::new(conn).on_address_change(move |cell| match &cell.address {
         Address::Zk(hosts) => moved.move_to(hosts.clone()),
-        _ => false,
+        Address::Memory(_) => false,
     })
-}
-
-fn movable_replicated(
-    conn: GlobalConn,
-    ensembles: Vec<CellConnection>,
-    set: Replicas,
-) -> CellConnection {
-    let before = Mutex::new(set);
-    CellConnection::new(conn).on_address_change(move |cell| {
-        let mut before = before.lock();
-        let Address::Replicated(after) = &cell.address else { return false };
-        let addresses = before.ensembles.iter().zip(&after.ensembles);
-        let has_moved = differs_only_in_addresses(&before, after)
-            && ensembles.iter().zip(addresses).all(|(ensemble, (old, new))| {
-                let moved = CellConfig { address: new.clone(), ..cell.clone() };
-                old == new || ensemble.change_address(&moved)
-            });
-        *before = after.clone();
-        has_moved
-    })
-}
-
-/// The node that marks each ensemble of `cell`, relative to the chroot of its address.
-fn home(cell: &CellConfig) -> ZkPath {
-    ZkPath::root().child("zkcells").child(cell.name.as_str())
-}
-
-/// Whether only the addresses of ensembles have changed, not their order.
-///
-/// If two ensembles had swapped places, their sessions would be resumed on the wrong servers.
-fn differs_only_in_addresses(before: &Replicas, after: &Replicas) -> bool {
-    let same = Replicas { ensembles: before.ensembles.clone(), ..after.clone() } == *before;
-    same && before.ensembles.len() == after.ensembles.len()
-        && before.ensembles.iter().zip(&after.ensembles).all(|(old, new)| {
-            old == new || !(before.ensembles.contains(new) || after.ensembles.contains(old))
-        })
 }
 
 /// Whether connections to both cells may share a session.
@@ -166,7 +122,7 @@ pub(crate) fn share_session(one: &CellConfig, other: &CellConfig) -> bool {
     }
 }
 
-/// Connections to the ensembles of a cell, for tools that need more than its tree.
+/// Connections to the ensemble of a cell, for tools that need more than its tree.
 impl CellConfig {
     /// Returns the options of the cell's sessions. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
     pub fn session_options(&self, give_up_after: Option<Duration>) -> SessionOptions {
@@ -188,22 +144,22 @@ impl CellConfig {
         }
     }
 
-    /// Connects to the single ensemble in the address of the cell. Paths are relative to its chroot.
+    /// Connects to the ensemble of the cell. Paths are relative to its chroot.
     ///
     /// Calls do not wait for servers that are down; see [`SessionOptions::with_give_up_after`].
     ///
     /// # Errors
     ///
-    /// `Unsupported` for a replicated cell.
+    /// The errors of creating a [`ZkConn`], or of [`MemoryEnsemble::load`].
     pub fn connect_to_ensemble(&self) -> Result<Arc<dyn Conn>> {
-        Ok(dial_ensemble(self, Some(Duration::ZERO))?.conn)
+        dial_ensemble(self, Some(Duration::ZERO))
     }
 
     /// Connects to the servers of the cell without a chroot. Also returns the root of the cell on those servers.
     ///
     /// # Errors
     ///
-    /// `Unsupported` for a replicated cell.
+    /// The errors of creating a [`ZkConn`], or of [`MemoryEnsemble::load`].
     pub fn connect_without_chroot(
         &self,
         give_up_after: Option<Duration>,
@@ -212,70 +168,8 @@ impl CellConfig {
         let (address, top) = match &self.address {
             Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
             Address::Memory(_) => (self.address.clone(), top),
-            Address::Replicated(_) => {
-                let err = Error::new("cell", self.name.as_str(), ErrorKind::Unsupported);
-                return Err(err
-                    .with_detail("the cell has several ensembles; connect to one by its address"));
-            }
         };
-        Ok((dial_ensemble(&CellConfig { address, ..self.clone() }, give_up_after)?.conn, top))
-    }
-
-    /// Connects to the ensembles of a replicated cell.
-    ///
-    /// Each ensemble keeps its identity in [`GlobalOptions::home`], below the chroot of its address. Ensembles in memory
-    /// are initialized at once.
-    ///
-    /// # Errors
-    ///
-    /// `BadArguments` if the cell has only one ensemble, and errors of the dialers.
-    pub fn connect_to_replicas(
-        &self,
-        give_up_after: Option<Duration>,
-        adjust: impl FnOnce(&mut GlobalOptions),
-    ) -> Result<(GlobalConn, Vec<CellConnection>)> {
-        let Address::Replicated(set) = &self.address else {
-            let err = Error::new("cell", self.name.as_str(), ErrorKind::BadArguments);
-            return Err(err.with_detail(format!(
-                "it has one ensemble, {}; a replicated cell has \"replicas\" in the configuration",
-                self.address
-            )));
-        };
-        let ensembles = set.ensembles.iter().enumerate().map(|(replica, address)| {
-            dial_ensemble(
-                &CellConfig {
-                    address: address.clone(),
-                    replica,
-                    null_data: true,
-                    allow_read_only: false,
-                    ..self.clone()
-                },
-                give_up_after,
-            )
-        });
-        let ensembles: Vec<CellConnection> = ensembles.collect::<Result<_>>()?;
-        let top = self.mount().to().clone();
-        let to_ensembles = Rebase::new(ZkPath::root(), top.clone());
-        let mut options = GlobalOptions {
-            require: set.require,
-            max_lease: set.max_lease,
-            reads: set.reads,
-            home: home(self),
-            top,
-            excluded: set.excluded.iter().filter_map(|path| to_ensembles.apply(path)).collect(),
-            allow_stale_reads: self.allow_read_only,
-            max_request: self.max_request,
-            acl: self.acl.clone().unwrap_or_default(),
-            auto_init: set.is_memory(),
-            has_chroots: set
-                .ensembles
-                .iter()
-                .all(|it| matches!(it, Address::Zk(hosts) if !hosts.chroot().is_root())),
-            ..GlobalOptions::default()
-        };
-        adjust(&mut options);
-        let conn = GlobalConn::new(ensembles.iter().map(|ensemble| ensemble.conn.clone()), options);
-        Ok((conn, ensembles))
+        Ok((dial_ensemble(&CellConfig { address, ..self.clone() }, give_up_after)?, top))
     }
 
     /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`. Its connections share it.
@@ -288,39 +182,10 @@ impl CellConfig {
             let err = Error::new("cell", self.name.as_str(), ErrorKind::Unsupported);
             return Err(err.with_detail("it is not in memory"));
         };
-        let key = (self.name.clone(), self.replica, self.address.clone());
+        let key = (self.name.clone(), self.address.clone());
         self.embedded.ensemble(key, || match file {
             None => Ok(MemoryEnsemble::new()),
             Some(file) => MemoryEnsemble::load(file),
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cells::{Reads, Require};
-
-    fn set(ensembles: &[&str]) -> Replicas {
-        let ensembles = ensembles.iter().map(|hosts| Address::Zk(hosts.parse().unwrap())).collect();
-        Replicas {
-            ensembles,
-            require: Require::All,
-            max_lease: Duration::ZERO,
-            reads: Reads::Primary,
-            excluded: Vec::new(),
-        }
-    }
-
-    #[test]
-    fn ensembles_may_change_addresses_but_not_order() {
-        let before = set(&["a:1", "b:1", "c:1"]);
-        assert!(differs_only_in_addresses(&before, &before));
-        assert!(differs_only_in_addresses(&before, &set(&["a:1", "b:2", "c:1"])));
-        for after in [&["b:1", "a:1", "c:1"][..], &["a:1", "b:1"], &["b:1", "d:1", "c:1"]] {
-            assert!(!differs_only_in_addresses(&before, &set(after)), "{after:?}");
-        }
-        let others = Replicas { require: Require::AtLeast(1), ..before.clone() };
-        assert!(!differs_only_in_addresses(&before, &others));
     }
 }

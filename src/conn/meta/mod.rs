@@ -31,7 +31,7 @@ use pool::{CellRoute, ConnCache};
 /// root is probably a mistake, and calls fail with [`NoCellRoot`](ErrorKind::NoCellRoot) until `/zk/<cell>` itself
 /// is created. A missing chroot, or the root of a second cell on an ensemble, must also be created in that way.
 ///
-/// Replicated cells are not checked. The check costs a healthy cell one request, and is not repeated: if the root is
+/// The check costs a healthy cell one request, and is not repeated: if the root is
 /// deleted later, the cell looks empty until the next write recreates it. Backups always check for themselves.
 ///
 /// Each cell has at most one session, however its name is spelled. Replies, events and errors use the

@@ -62,7 +62,7 @@ impl CheckedCell {
             Op::Multi(ops) => ops
                 .iter()
                 .any(|op| matches!(op, MultiOp::Create { path, .. } if *path == self.root)),
-            Op::Session | Op::EndSession | Op::WhoAmI | Op::Sync | Op::Ephemerals => true,
+            Op::Session | Op::WhoAmI | Op::Sync | Op::Ephemerals => true,
             _ => false,
         }
     }

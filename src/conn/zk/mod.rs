@@ -84,7 +84,7 @@ use shared_session::CellMembership;
 ///
 /// - Containers are not created, so the parent nodes of recipes are persistent, and are not cleaned up.
 /// - `ephemerals` fails. If cells share a session, the ephemeral nodes of a closed cell stay until the session ends.
-/// - Sequence counters are unknown, so backups store upper bounds. Shard locks and replicated cells refuse Keeper.
+/// - Sequence counters are unknown, so backups store upper bounds. Shard locks refuse Keeper.
 /// - Copies, comparisons and backups of a whole ensemble omit `/keeper`. A `/keeper` on the ZooKeeper side is reported
 ///   as skipped if it cannot be compared or copied.
 ///

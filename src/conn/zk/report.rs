@@ -167,7 +167,7 @@ impl SessionReporter {
 
     /// Reports that the session has ended, and with it the leases on `paths`.
     ///
-    /// Either a server has expired the session, or `Op::EndSession` has abandoned it.
+    /// Either a server has expired the session, or it was read-only and the driver has abandoned it.
     pub(super) fn expired(&mut self, session: &Session, paths: Vec<ZkPath>) {
         self.set_session_gauge(None);
         self.end_outage();

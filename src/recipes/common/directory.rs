@@ -9,8 +9,8 @@ pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
 
 /// Creates `dir` with `data`, and its missing ancestors. The identities in `acl` get `Perms::DIRECTORY`.
 ///
-/// Without support for containers the directory is persistent. `NodeExists`, `OutcomeUnknown` and
-/// `NotReplicated` are ignored: the caller tries again if the directory is missing.
+/// Without support for containers the directory is persistent. `NodeExists` and `OutcomeUnknown`
+/// are ignored: the caller tries again if the directory is missing.
 pub(crate) async fn make(
     conn: &dyn Conn,
     dir: &ZkPath,
@@ -28,7 +28,7 @@ pub(crate) async fn make(
     match created {
         Ok(_) => Ok(()),
         Err(err) => match err.kind() {
-            ErrorKind::NodeExists | ErrorKind::OutcomeUnknown | ErrorKind::NotReplicated => Ok(()),
+            ErrorKind::NodeExists | ErrorKind::OutcomeUnknown => Ok(()),
             _ => Err(err),
         },
     }

@@ -4,7 +4,7 @@ use super::token::Token;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Ack, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp, MultiReply, Session, SessionState,
+    Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp, MultiReply, Session, SessionState,
     Version, ZkPath,
 };
 
@@ -43,7 +43,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Returns the connection, bound to the session of the grant. Its writes do not wait for replicas.
+    /// Returns the connection, bound to the session of the grant. Its writes are reorderable.
     #[doc(hidden)]
     pub fn session_conn(&self) -> &dyn crate::conn::Conn {
         &self.conn
@@ -98,7 +98,7 @@ impl Grant {
         if !self.is_valid() {
             return GuardState::Lost;
         }
-        let expires_soon = self.valid_until().remaining() < self.lease.timeout() / 6;
+        let expires_soon = self.valid_until().remaining() < self.session().timeout() / 6;
         if expires_soon || self.session().state() != SessionState::Connected {
             return GuardState::Jeopardy;
         }
@@ -115,34 +115,16 @@ impl Grant {
     /// # Errors
     ///
     /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise the errors of [`ConnExt::multi`]; their
-    /// indexes refer to `ops`. `NotReplicated` on a replicated cell means that the writes were applied to the
-    /// primary and not yet to enough replicas.
+    /// indexes refer to `ops`.
     pub fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
-        self.multi_if_held(self.conn.clone().with_ack(Ack::Replicas), ops.into())
-    }
-
-    /// Same as [`multi`](Self::multi), for writes of the recipe itself: the primary alone confirms them.
-    #[doc(hidden)]
-    pub fn multi_on_primary(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
-        self.multi_if_held(self.conn.clone(), ops)
-    }
-
-    /// Waits until the earlier writes to `path` would survive a failover, even if the cell requires no replica.
-    ///
-    /// # Errors
-    ///
-    /// `NotReplicated`; `BadPath` if the cell excludes `path` from replication.
-    #[doc(hidden)]
-    pub async fn confirm_for_failover(&self, path: &ZkPath) -> crate::Result<()> {
-        if self.token.epoch() > 0 {
-            self.conn.clone().with_ack(Ack::EarlierWritesAlways).sync(path).await?;
-        }
-        Ok(())
+        // These writes are the caller's, so they keep their order.
+        self.multi_if_held(self.conn.clone().without_reordering(), ops.into())
     }
 
     /// Same as [`multi`](Self::multi), for a write that its recipe awaits before the next one.
-    pub(crate) fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
-        self.multi_if_held(self.conn.clone().with_ack(Ack::Replicas).with_reordering(), ops)
+    #[doc(hidden)]
+    pub fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
+        self.multi_if_held(self.conn.clone(), ops)
     }
 
     fn multi_if_held(&self, conn: impl Conn, ops: Multi) -> Pending<Vec<MultiReply>> {

@@ -13,7 +13,6 @@ mod name_choice;
 pub(super) mod node_names;
 mod owner;
 pub(super) mod permits;
-mod primary_ack;
 mod read_nodes;
 mod record;
 mod retry;

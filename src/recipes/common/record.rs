@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json::Json;
 use super::waiter::Waiter;
-use crate::model::{Multi, Session, Stat, Version, ZkPath};
+use crate::model::{Multi, Version, ZkPath};
 
 /// The last grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,23 +16,12 @@ pub(crate) struct GrantRecord {
     pub(crate) holder: String,
     /// The transaction that created that node.
     pub(crate) czxid: i64,
-    /// The epoch of a replicated cell to which `czxid` belongs; otherwise 0.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub(crate) epoch: u64,
-}
-
-fn is_zero(epoch: &u64) -> bool {
-    *epoch == 0
 }
 
 impl GrantRecord {
     /// The record of a grant to `waiter`.
     fn new(waiter: &Waiter) -> Self {
-        GrantRecord {
-            holder: waiter.path.name().to_owned(),
-            czxid: waiter.stat.czxid,
-            epoch: waiter.session.epoch(),
-        }
+        GrantRecord { holder: waiter.path.name().to_owned(), czxid: waiter.stat.czxid }
     }
 
     /// Returns the `multi` that records a grant to `waiter`. It fails if the node of `waiter` is deleted, or
@@ -47,13 +36,6 @@ impl GrantRecord {
 
     /// Whether it is the grant of `waiter`.
     pub(crate) fn belongs_to(&self, waiter: &Waiter) -> bool {
-        self.holder == waiter.path.name() && self.is_for(&waiter.stat, &waiter.session)
-    }
-
-    /// Whether the node with the holder's name, which has `stat` in `session`, is the one that got the grant.
-    ///
-    /// A promotion deletes ephemeral nodes, and gives persistent ones another czxid.
-    pub(crate) fn is_for(&self, stat: &Stat, session: &Session) -> bool {
-        self.czxid == stat.czxid || (self.epoch != session.epoch() && !stat.is_ephemeral())
+        self.holder == waiter.path.name() && self.czxid == waiter.stat.czxid
     }
 }

@@ -250,13 +250,6 @@ impl Waiter {
     ///
     /// This client's node is deleted, or the session has ended.
     pub(crate) async fn lease(&mut self) -> Result<Lease> {
-        let is_replicated = self.session.epoch() > 0;
-        if is_replicated && self.limit.may_wait {
-            self.limit.set_wait_reason(
-                "too few replicas confirm the primary, or a promotion's grace period is still running; it ends \
-                 when a client or replicator has run for the cell's max_lease",
-            );
-        }
         loop {
             match self.conn.lease_seen(&self.path, &self.stat).await {
                 Ok(lease) if lease.is_valid() => return Ok(lease),
@@ -267,8 +260,6 @@ impl Waiter {
                     self.own_node.disown();
                     return Err(self.error(ErrorKind::Revoked));
                 }
-                // Unlike a primary, a replica can be down for longer than the session lasts.
-                Err(err) if is_replicated && !self.limit.may_wait => return Err(err),
                 Err(err) => self.pause_after(err).await?,
             }
         }

@@ -198,8 +198,7 @@ impl CyclicBarrier {
             // If the generation to reset is over, the current parties came later.
             (*first.get_or_insert(now) == now).then(|| state.reset(&why).with_settings_of(self))
         });
-        let reset = self.conn.confirmed(&path, reset).await;
-        reset.map(drop).map_err(|err| err.with_op(OP).after_write_if(first.is_some()))
+        reset.await.map(drop).map_err(|err| err.with_op(OP).after_write_if(first.is_some()))
     }
 
     /// Whether the barrier is broken. The death of a party shows only after another party has detected it.

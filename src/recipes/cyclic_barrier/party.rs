@@ -39,7 +39,7 @@ pub(super) struct Party {
 /// An arrival that was written, or may have been.
 #[derive(Clone, Copy, Debug)]
 struct Arrived {
-    /// The id of the state. Unlike a czxid, it survives the promotion of a replica.
+    /// The id of the state, which changes if the node is created again.
     barrier_id: u64,
     generation: u64,
     position: usize,
@@ -70,9 +70,7 @@ impl Party {
         if passed.as_ref().map_or_else(|err| err.kind() == ErrorKind::Broken, |_| true) {
             self.arrived = None;
         }
-        let index = passed?;
-        // Otherwise a failover could bring back the generation that has just opened.
-        self.barrier.conn.confirm(&self.session, &self.limit.path).await.map(|()| index)
+        passed
     }
 
     async fn arrive_and_wait(&mut self) -> Result<usize> {
@@ -83,7 +81,7 @@ impl Party {
             backoff::under_contention(conflicts).await;
             let found = match written.take() {
                 Some(written) => Ok(Some(written)),
-                None => self.read().await,
+                None => self.barrier.read(&self.limit.path).await,
             };
             let (node, state) = match found {
                 Ok(Some(found)) => found,
@@ -125,14 +123,6 @@ impl Party {
                 self.pause_after(err).await?;
             }
         }
-    }
-
-    /// Reads the state. A tolerant party follows a promotion, so that the new primary can confirm the opening.
-    async fn read(&mut self) -> Result<Option<(Node, CyclicState)>> {
-        if self.barrier.tolerant && self.session.epoch() > 0 {
-            self.session = self.barrier.conn.session(&self.limit.path).await?;
-        }
-        self.barrier.read(&self.limit.path).await
     }
 
     /// The index of this party's arrival if its generation has opened. `None` if the party waits or has not

@@ -305,7 +305,7 @@ impl Election {
         let mut missing = false;
         loop {
             let ops = if missing { create() } else { set() };
-            let err = match guard.multi_on_primary(ops).await {
+            let err = match guard.multi_reorderable(ops).await {
                 Ok(_) => return Ok(()),
                 Err(err) => err.with_op(OP),
             };

@@ -158,10 +158,7 @@ impl Observer {
         Ok(first.and_then(|Contender { owner, path, token, stat, .. }| {
             let owner = owner?;
             let same = owner.hostname == record.owner.hostname && owner.pid == record.owner.pid;
-            let cell = token.cell();
-            let epoch = token.epoch();
-            let mode = LockMode::Exclusive;
-            same.then(|| (path, Token::new(cell, epoch, mode, stat.czxid)))
+            same.then(|| (path, Token::new(token.cell(), LockMode::Exclusive, stat.czxid)))
         }))
     }
 }

@@ -213,7 +213,7 @@ impl Backlog {
         }
         // Most lanes are empty, so they are listed together.
         let empty = self.lanes.iter_mut().filter(|lane| lane.names.is_empty());
-        try_join_all(empty.map(|lane| lane.relist_if_stale(&queue.primary, dirs))).await?;
+        try_join_all(empty.map(|lane| lane.relist_if_stale(&queue.conn, dirs))).await?;
         let mut claimed = HashSet::new();
         let mut order: Vec<usize> = (0..self.lanes.len()).collect();
         // Items that keep failing are due again and again, so they take turns with the others.
@@ -269,11 +269,11 @@ impl Backlog {
 
     async fn list_lanes(&mut self, queue: &Queue, dirs: &Dirs) -> Result<()> {
         if self.prepared.is_none_or(|prepared| prepared.elapsed() > RECHECK_AFTER / 2) {
-            dirs.prepare(&queue.primary, &queue.acl).await?;
+            dirs.prepare(&queue.conn, &queue.acl).await?;
             self.prepared = Some(Moment::now());
         }
         let (paths, hint) = if dirs.is_native() {
-            let (lanes, hint) = watched_read::children(&queue.primary, dirs.items.clone()).await?;
+            let (lanes, hint) = watched_read::children(&queue.conn, dirs.items.clone()).await?;
             (dirs.lanes(&lanes.names), Some(hint))
         } else {
             (vec![dirs.items.clone()], None)
@@ -307,7 +307,7 @@ impl Backlog {
         let Some(lane) = self.lanes.get_mut(index) else { return Ok((Vec::new(), false)) };
         let is_short =
             !dirs.is_append_only(&lane.dir) || lane.first(queue, dirs, want).len() < want;
-        let mut is_fresh = is_short && lane.relist_if_stale(&queue.primary, dirs).await?;
+        let mut is_fresh = is_short && lane.relist_if_stale(&queue.conn, dirs).await?;
         if !self.is_shared {
             return Ok((lane.first(queue, dirs, want), false));
         }
@@ -319,7 +319,7 @@ impl Backlog {
             }
             let count = first.len();
             let known = lane.names.len();
-            let claims = lane.probe(&queue.primary, dirs, &first).await?;
+            let claims = lane.probe(&queue.conn, dirs, &first).await?;
             let (taken, free): (Vec<_>, Vec<_>) = first
                 .into_iter()
                 .filter(|item| lane.names.contains(&item.into()))
@@ -334,7 +334,7 @@ impl Backlog {
             }
             if count == reach {
                 reach *= 4;
-            } else if is_fresh || !lane.relist_if_stale(&queue.primary, dirs).await? {
+            } else if is_fresh || !lane.relist_if_stale(&queue.conn, dirs).await? {
                 claimed.extend(taken.iter().map(|item| item.name().to_owned()));
                 return Ok((free, true));
             } else {
@@ -370,8 +370,7 @@ impl Backlog {
             }
         }
         if !claimed.is_empty() {
-            let (claims, hint) =
-                watched_read::children(&queue.primary, dirs.claims.clone()).await?;
+            let (claims, hint) = watched_read::children(&queue.conn, dirs.claims.clone()).await?;
             if claimed.iter().any(|name| claims.names.binary_search(name).is_err()) {
                 reasons.push(async {}.boxed());
             }

@@ -20,7 +20,7 @@ use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::model::{
-    Ack, Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
     Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::{
@@ -117,7 +117,6 @@ impl Claim {
     /// - `Revoked` or `SessionExpired` if the claim was lost. This call has removed nothing.
     /// - `OutcomeUnknown` if the reply was lost, and then the session ended and the item is gone: another worker
     ///   may have removed it. Also if no server responds for two session timeouts.
-    /// - `NotReplicated` on a replicated cell: the item is removed on the primary.
     ///
     /// After other errors the item is given back.
     ///
@@ -290,12 +289,8 @@ pub(super) async fn claim(
     tickets: Vec<Ticket>,
     is_contended: bool,
 ) -> Result<Vec<Claim>> {
-    let site = Site { conn: queue.primary.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
-    let conn = queue.primary.clone().with_session(&session);
-    if session.epoch() > 0 {
-        // A claim counts as an attempt, even if its lease then fails because replicas are down.
-        conn.clone().with_ack(Ack::CurrentPrimary).sync(&dirs.claims).await?;
-    }
+    let site = Site { conn: queue.conn.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
+    let conn = queue.conn.clone().with_session(&session);
     let attempt =
         Attempt { site: Arc::new(site), conn, session, owner: Owner::here(&random_id()).to_json() };
     let mut running = MustFinish(Some(Box::pin(attempt.run(tickets, is_contended))));

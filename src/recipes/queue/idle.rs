@@ -53,8 +53,8 @@ pub(super) struct IdlePlace {
 impl IdlePlace {
     /// Joins the line in `dir`.
     pub(super) async fn join(queue: &Queue, dir: &ZkPath) -> Result<Self> {
-        let session = queue.primary.session(dir).await?;
-        let conn = queue.primary.clone().with_session(&session);
+        let session = queue.conn.session(dir).await?;
+        let conn = queue.conn.clone().with_session(&session);
         let id = random_id();
         let prefix = dir.child(&format!("{id}-"));
         let options = CreateOptions::from(Mode::EphemeralSequential)

@@ -110,9 +110,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 #[doc(alias = "LockingQueue", alias = "DistributedQueue")]
 pub struct Queue {
-    /// For puts, which wait for replicas as configured.
-    conn: Arc<dyn Conn>,
-    primary: ScopedConn,
+    conn: ScopedConn,
     path: Result<ZkPath>,
     layout: Layout,
     lock_path: Option<Result<ZkPath>>,
@@ -138,10 +136,8 @@ struct SharedState {
 impl Queue {
     /// Returns the queue at `path`, in the native layout. The first put or take creates its directories.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        let conn: Arc<dyn Conn> = Arc::new(conn);
         Queue {
-            primary: ScopedConn::for_recipe(conn.clone()),
-            conn,
+            conn: ScopedConn::for_recipe(conn),
             path: path.into_path(),
             layout: Layout::Native,
             lock_path: None,
@@ -217,7 +213,6 @@ impl Queue {
     ///
     /// - `OutcomeUnknown` if a reply was lost, and no server could be reached for a minute. The item is stored once
     ///   or not at all.
-    /// - `NotReplicated` on a replicated cell: the item is stored on the primary.
     ///
     /// After all other errors, nothing is stored:
     ///
@@ -349,7 +344,7 @@ impl Queue {
     ///
     /// `BadArguments` if the path has another layout, and the errors of reads. A missing queue is empty.
     pub async fn list(&self) -> Result<Vec<QueueItem>> {
-        let items = async { list::list(&self.primary, &self.dirs()?).await };
+        let items = async { list::list(&self.conn, &self.dirs()?).await };
         items.await.map_err(|err| err.with_op("list"))
     }
 
@@ -378,7 +373,7 @@ impl Queue {
                 return Err(Error::new("requeue", &item.path, ErrorKind::BadArguments)
                     .with_detail("it is not set aside in this queue"));
             }
-            let mut new = NewItem::new(self.primary.get(&item.path).await?.data);
+            let mut new = NewItem::new(self.conn.get(&item.path).await?.data);
             if let Some(priority) = item.priority {
                 // Curator has more priorities, which `put` refuses.
                 new = new.with_priority(priority.try_into().unwrap_or(u16::MAX));
@@ -412,7 +407,7 @@ impl Queue {
 
     /// Sets an item aside during a take. After a transient error the item is free again, and a later take retries.
     async fn set_aside(&self, claim: Claim, reason: &str) -> Result<()> {
-        use ErrorKind::{NoAuth, NotEmpty, NotReplicated, QuotaExceeded, TooLarge};
+        use ErrorKind::{NoAuth, NotEmpty, QuotaExceeded, TooLarge};
         let item = claim.ticket.item.clone();
         let warning = match claim.set_aside().await {
             Err(err) if err.is_transient() => return Ok(()),
@@ -420,8 +415,8 @@ impl Queue {
                 self.shared.local.send_modify(|local| _ = local.stuck.insert(item.name().into()));
                 format!("{reason}, and is skipped because it cannot be set aside: {err}")
             }
-            Err(err) if err.kind() != NotReplicated => return Err(err),
-            _ => format!("{reason}, so it is set aside"),
+            Err(err) => return Err(err),
+            Ok(()) => format!("{reason}, so it is set aside"),
         };
         warn!(target: "zkcells::recipes", path = item.as_str(), warning, "a queue item is not delivered");
         Ok(())
@@ -455,11 +450,11 @@ impl Queue {
                 Ok(claims) if !claims.is_empty() => return Ok(claims),
                 Ok(_) => may_wait_for_servers = limit.may_wait,
                 Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                    pause_or_reopen(&self.primary, err).await?
+                    pause_or_reopen(&self.conn, err).await?
                 }
                 Err(err) if may_wait_for_servers => {
                     limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
-                    pause_or_reopen(&self.primary, err).await?;
+                    pause_or_reopen(&self.conn, err).await?;
                 }
                 Err(err) => return Err(err),
             }
@@ -518,7 +513,7 @@ impl Take<'_> {
                 let cached = queue.shared.session.lock().take();
                 let session = match cached.filter(|session| !session.state().is_over()) {
                     Some(session) => session,
-                    None => wait_for_session(&queue.primary, limit).await?,
+                    None => wait_for_session(&queue.conn, limit).await?,
                 };
                 match claim::claim(queue, &self.dirs, session.clone(), tickets, is_probed).await {
                     Ok(claims) => {
@@ -530,15 +525,6 @@ impl Take<'_> {
                         pause.await;
                     }
                     Err(err) if err.kind() == ErrorKind::TooLarge && self.max > 1 => self.max /= 2,
-                    // A replicated cell has listed the items, but grants nothing now.
-                    Err(err)
-                        if err.kind() == ErrorKind::NotSent
-                            && limit.may_wait
-                            && session.epoch() > 0 =>
-                    {
-                        limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
-                        pause_or_reopen(&queue.primary, err).await?;
-                    }
                     Err(err) => return Err(err.at_index(None)),
                 }
             }

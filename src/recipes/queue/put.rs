@@ -171,8 +171,8 @@ async fn store(
             ErrorKind::BadVersion => conflicts += 1,
             ErrorKind::NoNode if creations < MAX_CREATE_ATTEMPTS => {
                 creations += 1;
-                dirs.prepare(&queue.primary, &queue.acl).await?;
-                try_join_all(lanes.iter().map(|lane| create_dir(&queue.primary, lane, &queue.acl)))
+                dirs.prepare(&queue.conn, &queue.acl).await?;
+                try_join_all(lanes.iter().map(|lane| create_dir(&queue.conn, lane, &queue.acl)))
                     .await?;
             }
             ErrorKind::NodeExists => {
@@ -193,13 +193,13 @@ async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<()> {
         return Ok(());
     }
     for _ in 0..MAX_CREATE_ATTEMPTS {
-        let stat = queue.primary.exists(lane).await?;
+        let stat = queue.conn.exists(lane).await?;
         let Some(stat) = stat.filter(|stat| stat.sequences_left() < FEW_NUMBERS) else {
             checked_lanes.lock().insert(lane.clone(), Moment::now());
             return Ok(());
         };
         let reset = match stat.num_children {
-            0 => try_reset(&queue.primary, lane, stat.next_sequence()).await,
+            0 => try_reset(&queue.conn, lane, stat.next_sequence()).await,
             _ => Err(Error::new("put", lane, ErrorKind::SequenceExhausted).with_detail(
                 "they restart when the directory is empty; \
                  let workers take its items, and put again",
@@ -227,13 +227,13 @@ async fn wait_for_room(
 ) -> Result<Option<MultiOp>> {
     backoff::after_conflicts(conflicts, DEFAULT_TIMEOUT).await;
     let prepare = async || {
-        dirs.prepare(&queue.primary, &queue.acl).await?;
-        sweep(&queue.primary, &dirs.receipts).await;
+        dirs.prepare(&queue.conn, &queue.acl).await?;
+        sweep(&queue.conn, &dirs.receipts).await;
         Ok::<_, Error>(())
     };
     queue.shared.prepared.get_or_try_init(prepare).await?;
     let Some(max_len) = queue.max_len else { return Ok(None) };
-    let conn = &queue.primary;
+    let conn = &queue.conn;
     let mut has_waited = 0;
     loop {
         let wait = async {
@@ -275,8 +275,8 @@ async fn wait_for_room(
 
 /// Counts the items. The version is read first, and each put with a length limit increases it.
 async fn len_and_version(queue: &Queue, dirs: &Dirs) -> Result<(usize, i32)> {
-    let lanes = queue.primary.children(&dirs.items).await?;
-    let stats = dirs.lanes(&lanes.names).into_iter().map(|lane| queue.primary.exists(lane));
+    let lanes = queue.conn.children(&dirs.items).await?;
+    let stats = dirs.lanes(&lanes.names).into_iter().map(|lane| queue.conn.exists(lane));
     let stats = try_join_all(stats).await?.into_iter().flatten();
     Ok((stats.map(|stat| stat.num_children.unsigned_abs() as usize).sum(), lanes.stat.version))
 }

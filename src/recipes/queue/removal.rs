@@ -7,7 +7,7 @@ use super::claim::Claim;
 use super::layout::create_dir;
 use crate::conn::ConnExt as _;
 use crate::conn::receipt::Receipt;
-use crate::model::{Ack, Error, ErrorKind, Mode, Moment, Multi, MultiOp, Result, Stat, Version};
+use crate::model::{Error, ErrorKind, Mode, Moment, Multi, MultiOp, Result, Stat, Version};
 use crate::recipes::common::{loss_error, pause_after, random_id};
 
 /// How far the removal of a claim's item has come.
@@ -61,7 +61,6 @@ async fn remove_with_retries(
         };
         *may_have_removed |= err.may_have_applied();
         match err.kind() {
-            ErrorKind::NotReplicated => claims.iter_mut().for_each(mark_removed),
             ErrorKind::OutcomeUnknown if settle(claims).await? => return Ok(()),
             ErrorKind::OutcomeUnknown => continue,
             _ => claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone),
@@ -139,24 +138,24 @@ async fn settle(claims: &mut [Claim]) -> Result<bool> {
     let give_up = Moment::after(first.session().timeout() * 2);
     let applied = loop {
         match was_applied(first, receipt.as_ref()).await {
-            Err(err) if err.kind() != ErrorKind::NotReplicated => {
+            Err(err) => {
                 if give_up.is_past() || pause_after(err.clone()).await.is_err() {
                     let unknown = Error::new("ack", &first.ticket.item, ErrorKind::OutcomeUnknown);
                     return Err(unknown.with_cause(err));
                 }
             }
-            applied => break applied,
+            Ok(applied) => break applied,
         }
     };
-    if matches!(applied, Ok(false)) {
-        claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone);
-    } else {
+    if applied {
         claims.iter_mut().for_each(mark_removed);
+    } else {
+        claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone);
     }
-    applied
+    Ok(applied)
 }
 
-/// Whether the removal was applied. If so, waits for replicas as the removal itself would have.
+/// Whether the removal was applied.
 async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<bool> {
     if let Some(receipt) = receipt {
         return Ok(receipt.committed().await?.is_some());
@@ -177,5 +176,5 @@ async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<boo
     // If the session still commits, no worker got the item through its expiry.
     let mark = claim.site.dirs.claims.child(&random_id());
     let write = Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any);
-    claim.conn.clone().with_ack(Ack::Replicas).multi(write).await.map(|_| true)
+    claim.conn.clone().without_reordering().multi(write).await.map(|_| true)
 }

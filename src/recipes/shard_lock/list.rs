@@ -8,8 +8,7 @@ use crate::model::{Error, ErrorKind, Node, Result, ZkPath};
 
 /// The members in a group's data; `None` before the publication.
 ///
-/// The members need not exist: the list may come from a copied tree, or from another ensemble of a replicated
-/// cell.
+/// The members need not exist: the list may come from a copied tree.
 ///
 /// # Errors
 ///

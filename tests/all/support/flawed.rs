@@ -122,7 +122,7 @@ impl AnyGuard for FlawedGuard {
                 let exchange = Multi::new().delete(&writer, Version::Any);
                 conn.multi(exchange.create(&path, "", options)).await?;
             }
-            let token = Token::new(self.token.cell(), 0, LockMode::Shared, self.token.zxid());
+            let token = Token::new(self.token.cell(), LockMode::Shared, self.token.zxid());
             let proof = Proof::Committed(conn.lease(&path).await?);
             let own = Own { conn, path, stat: self.own.stat };
             Ok(boxed(FlawedGuard { own, proof, token, flaw: self.flaw, can_downgrade: false }))
@@ -248,7 +248,7 @@ impl Recipe for FlawedLock {
             let own = tokio::spawn(Self::enter(flaw, conn, format!("{path}/{kind}-")));
             let own = own.await.unwrap()?;
             Self::wait(flaw, &own, &dir).await?;
-            let token = Token::new(session.cell(), 0, mode, own.stat.czxid);
+            let token = Token::new(session.cell(), mode, own.stat.czxid);
             let proof = Self::prove(flaw, &own, session.timeout() / 2).await?;
             Ok(boxed(FlawedGuard { own, proof, token, flaw, can_downgrade }))
         }

@@ -152,7 +152,7 @@ pub enum Evidence {
     /// Its last write has a receipt, or only other fields of its data have changed since.
     #[default]
     Receipts,
-    /// It has the data or the ACL that was written. After a restore or a promotion, receipts match no node.
+    /// It has the data or the ACL that was written. After a restore, receipts match no node.
     Content,
     /// Like `Receipts`, but a deleted node is also restored if a client has since created it without data.
     ReceiptsOrEmpty,

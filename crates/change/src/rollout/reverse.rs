@@ -142,7 +142,7 @@ async fn add_present_acls(
     let mut unknown = Vec::new();
     for ((edit, state), node) in edits.iter().zip(nodes) {
         let Ok(Some(node)) = node else { continue };
-        // A promotion or a restore resets ACL versions.
+        // A restore resets ACL versions.
         let has_first_acl = *state == EditState::Applied
             && node.stat.aversion == 0
             && evidence != Evidence::Content;
@@ -265,7 +265,7 @@ impl CellReversal {
             }
             _ => {}
         }
-        // A promotion or a restored node starts the ACL version again, so it may look as if this was never applied.
+        // A restored node starts the ACL version again, so it may look as if this was never applied.
         let is_applied_acl = edit.is_later_acl() && state == EditState::Applied;
         let node = match node {
             Ok(Some(node)) if is_applied_acl => Some(node),

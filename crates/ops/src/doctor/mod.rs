@@ -73,7 +73,7 @@ const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_ops::{CheckOptions, Target, doctor};
 /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
-/// let targets = Target::all_of(&cells.cell(&zkcells::CellName::new("nyc")?)?);
+/// let targets = [Target::new(&cells.cell(&zkcells::CellName::new("nyc")?)?)];
 /// for (report, _) in doctor(&targets, &CheckOptions::default(), &|_| {}).await {
 ///     assert_eq!(report.findings, []);
 /// }

@@ -18,7 +18,7 @@ use crate::model::{Check, CheckOptions, Report, Severity, Target};
 fn small_cell() -> (MetaConn, Vec<Target>) {
     let config = r#"{"nyc": {"addrs": "memory:", "root": "/app", "max_request": 20000}}"#;
     let cells = Cells::builder().config_json(config).build().unwrap();
-    let targets = Target::all_of(&cells.cell(&CellName::new("nyc").unwrap()).unwrap());
+    let targets = vec![Target::new(&cells.cell(&CellName::new("nyc").unwrap()).unwrap())];
     (MetaConn::new(cells), targets)
 }
 

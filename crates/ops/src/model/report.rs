@@ -181,8 +181,6 @@ impl fmt::Display for MemberStatus {
 pub struct Report {
     /// The name of the cell, or of the directory.
     pub cell: String,
-    /// The number of the ensemble in a replicated cell, from 1.
-    pub ensemble: Option<usize>,
     /// The state of the members as a whole. It is `Unknown` for a directory.
     pub verdict: Verdict,
     /// The reason for the verdict, in one line.
@@ -209,7 +207,6 @@ impl Report {
     pub fn new(name: impl Into<String>) -> Self {
         Report {
             cell: name.into(),
-            ensemble: None,
             verdict: Verdict::Unknown,
             summary: String::new(),
             voters: None,
@@ -254,7 +251,7 @@ impl Report {
     }
 
     pub(crate) fn about(self, target: &Target) -> Self {
-        Report { cell: target.config.name.to_string(), ensemble: target.ensemble, ..self }
+        Report { cell: target.config.name.to_string(), ..self }
     }
 
     pub(crate) fn member(&self, id: u64) -> Option<&MemberStatus> {

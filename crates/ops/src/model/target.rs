@@ -1,4 +1,4 @@
-//! `Target`: one ensemble of a cell. `CheckOptions`: deadlines and thresholds.
+//! `Target`: the ensemble of a cell. `CheckOptions`: deadlines and thresholds.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,37 +10,20 @@ use zkcells_wire::membership::Transport;
 
 use super::finding::Check;
 
-/// One ensemble of a cell, and the nodes that [`doctor`](crate::doctor) reads there.
+/// The ensemble of a cell, and the nodes that [`doctor`](crate::doctor) reads there.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The cell, with the address of this ensemble alone.
     pub(crate) config: CellConfig,
-    /// The number of the ensemble in a replicated cell, from 1.
-    pub(crate) ensemble: Option<usize>,
     /// The path that stands for the root of the cell in findings and in `subtrees`.
     pub(crate) top: ZkPath,
     pub(crate) subtrees: Vec<ZkPath>,
 }
 
 impl Target {
-    /// Returns each ensemble of `cell`: one, unless the cell is replicated.
-    pub fn all_of(cell: &CellConfig) -> Vec<Target> {
+    /// Returns the ensemble of `cell`, with all nodes of the cell.
+    pub fn new(cell: &CellConfig) -> Self {
         let top = Cells::path_of(&cell.name);
-        let target = |address: &Address, ensemble: Option<usize>| {
-            let mut config = cell.clone();
-            config.address = address.clone();
-            config.replica = ensemble.map_or(0, |number| number - 1);
-            Target { config, ensemble, top: top.clone(), subtrees: vec![top.clone()] }
-        };
-        match &cell.address {
-            Address::Replicated(replicas) => replicas
-                .ensembles
-                .iter()
-                .zip(1..)
-                .map(|(it, number)| target(it, Some(number)))
-                .collect(),
-            address => vec![target(address, None)],
-        }
+        Target { config: cell.clone(), subtrees: vec![top.clone()], top }
     }
 
     /// Spells paths without `/zk/<cell>`.

@@ -57,13 +57,7 @@ async fn check_cell(
     problems: &mut Vec<Error>,
 ) -> Result<(), Error> {
     let config = cells.cell(cell)?;
-    let ensembles = match &config.address {
-        Address::Replicated(replicas) => replicas.ensembles.clone(),
-        address => vec![address.clone()],
-    };
-    for address in &ensembles {
-        problems.extend(check_servers(address, &config).await.err());
-    }
+    problems.extend(check_servers(&config).await.err());
     let top = Cells::path_of(cell);
     if config.allow_read_only && conn.session(&top).await?.is_read_only() {
         let why =
@@ -88,17 +82,10 @@ pub(super) async fn check_admission(cells: &Cells, cell: &CellName) -> Option<Er
     ))
 }
 
-/// Sends a request to the first ensemble of a cell, with `tls` and without credentials.
+/// Sends a request to a cell, with `tls` and without credentials.
 async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
-    let address = match &config.address {
-        Address::Replicated(replicas) => replicas.ensembles.first().unwrap_or(&config.address),
-        address => address,
-    };
-    let address = address.clone();
-    let tls = Some(tls);
     let mut anonymous = config.clone();
-    anonymous.address = address;
-    anonymous.tls = tls;
+    anonymous.tls = Some(tls);
     anonymous.auth.clear();
     let conn = anonymous.connect_to_ensemble()?;
     let read = conn.exists("/").await;
@@ -108,8 +95,8 @@ async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
 }
 
 /// Fails if a server accepts no more connections from this machine.
-async fn check_servers(address: &Address, config: &CellConfig) -> Result<(), Error> {
-    let Address::Zk(hosts) = address else { return Ok(()) };
+async fn check_servers(config: &CellConfig) -> Result<(), Error> {
+    let Address::Zk(hosts) = &config.address else { return Ok(()) };
     let survey = Servers::new(hosts, config.tls.clone()).survey(Moment::now(), PROBE_TIMEOUT).await;
     if survey.full.is_empty() {
         return Ok(());
@@ -173,23 +160,16 @@ fn check_acl(
 
 /// Returns the local IP addresses from which this machine reaches the servers of a cell.
 async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
-    let ensembles = match &config.address {
-        Address::Zk(_) => std::slice::from_ref(&config.address),
-        Address::Replicated(set) => &set.ensembles[..],
-        _ => return vec![IpAddr::from([127, 0, 0, 1])],
-    };
+    let Address::Zk(hosts) = &config.address else { return vec![IpAddr::from([127, 0, 0, 1])] };
     let mut own = Vec::new();
-    for ensemble in ensembles {
-        let Address::Zk(hosts) = ensemble else { continue };
-        for server in Servers::new(hosts, None).addresses().await {
-            let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-            // Connecting a UDP socket selects the local address without sending a packet.
-            let address = UdpSocket::bind(any).and_then(|socket| {
-                socket.connect(server)?;
-                socket.local_addr()
-            });
-            own.extend(address.ok().map(|address| address.ip()));
-        }
+    for server in Servers::new(hosts, None).addresses().await {
+        let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        // Connecting a UDP socket selects the local address without sending a packet.
+        let address = UdpSocket::bind(any).and_then(|socket| {
+            socket.connect(server)?;
+            socket.local_addr()
+        });
+        own.extend(address.ok().map(|address| address.ip()));
     }
     own.sort_unstable();
     own.dedup();

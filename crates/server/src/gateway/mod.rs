@@ -40,7 +40,7 @@ use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, Moment};
 
 pub use self::options::GatewayBuilder;
-use self::ports::open_ports::{OpenPorts, PortNumbers, check_writable};
+use self::ports::open_ports::{OpenPorts, PortNumbers};
 use self::state::{CellPort, Core, PortKind};
 use super::socket;
 use super::socket::listen_error;
@@ -187,14 +187,13 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `UnknownCell`; `Config` for a replicated cell; `AddressInUse` or `Io` if the address cannot be used.
+    /// `UnknownCell`; `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind_cell(
         &mut self,
         cell: &CellName,
         address: impl ToSocketAddrs,
     ) -> Result<SocketAddr, Error> {
         let cell = self.core.cells().cell(cell)?.name;
-        check_writable(&self.core.cells(), &cell)?;
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.ports
             .get_mut()
@@ -369,7 +368,6 @@ impl GatewayBuilder {
         let is_free_port = addresses.iter().any(|address| address.port() == 0);
         let numbers = if is_free_port { PortNumbers::Free } else { PortNumbers::Configured };
         let (listener, address) = socket::listen(&addresses[..]).await.map_err(listen_error)?;
-        self.root.iter().try_for_each(|cell| check_writable(&self.cells, cell))?;
         let mut gateway = Gateway::start(self, address, numbers).await?;
         let ports = gateway.ports.get_mut();
         match gateway.core.first_port() {

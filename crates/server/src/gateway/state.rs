@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use zkcells::internal::CellConfig;
-use zkcells::{Address, CellName, Cells, Error, Moment};
+use zkcells::{CellName, Cells, Error, Moment};
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
@@ -149,17 +148,11 @@ impl Core {
     pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
         let mut current = self.cells.lock();
         let mut started = Vec::new();
-        let mut known = cells.known();
-        if !self.options.has_zookeeper_ports {
-            // The web UI alone needs no links. But its writes to a replicated cell wait for a replicator.
-            let is_replicated = |cell: CellConfig| matches!(cell.address, Address::Replicated(_));
-            known.retain(|name| {
-                self.options.web.allows_writes && cells.cell(name).is_ok_and(is_replicated)
-            });
-        }
+        // The web UI alone needs no links.
+        let known = if self.options.has_zookeeper_ports { cells.known() } else { Vec::new() };
         for name in &known {
             let config = cells.cell(name)?;
-            if current.1.get(name.as_str()).is_none_or(|cell| cell.config != config) {
+            if current.1.get(name.as_str()).is_none_or(|cell| cell.upstream().config != config) {
                 started.push((name.to_string(), RunningCell::start(config, &self.settings)?));
             }
         }

@@ -42,7 +42,7 @@ impl Examination {
         changed: &watch::Sender<()>,
     ) {
         let options = CheckOptions::default();
-        let Some(configured) = Target::all_of(config).pop() else { return };
+        let configured = Target::new(config);
         loop {
             let mut target = configured.clone();
             if let Some(servers) = servers.filter(|_| config.follow_members) {

@@ -8,11 +8,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zkcells::internal::CellConfig;
-use zkcells::internal::replication::{Primary, Replicate, Report as ReplicationReport};
-use zkcells::{Address, CellName, Cells, ConnExt as _, ErrorKind, GlobalConn, Moment};
+use zkcells::{Address, CellName, Cells, ConnExt as _, ErrorKind, Moment};
 
 use super::monitor::EnsembleMonitor;
-use super::sources::{HttpSource, IDLE_TIMEOUT};
+use super::sources::HttpSource;
 use crate::gateway::observe::metrics::EnsembleReport;
 
 /// The time between two reads of a cell's root.
@@ -36,8 +35,6 @@ pub(super) enum RootProbe {
 #[derive(Default)]
 struct Findings {
     root: RootProbe,
-    /// The index of the ensemble that serves the cell.
-    primary: usize,
     /// When the next read is due, unless that is now.
     next_read: Option<Moment>,
 }
@@ -45,27 +42,14 @@ struct Findings {
 struct WatchedCell {
     config: CellConfig,
     findings: Arc<Mutex<Findings>>,
-    observer: Option<ReplicaObserver>,
     tasks: JoinSet<()>,
-}
-
-/// A connection to a replicated cell that copies nothing, with the task that follows its primary.
-struct ReplicaObserver {
-    conn: Arc<GlobalConn>,
-    looked: Moment,
-    _task: JoinSet<()>,
 }
 
 /// What is known about the health of a cell.
 pub(super) struct MonitoredCell {
     pub(super) config: CellConfig,
-    /// Each ensemble with its address.
-    pub(super) ensembles: Vec<(Address, Arc<EnsembleMonitor>)>,
-    /// The index of the ensemble that serves the cell.
-    pub(super) primary: usize,
+    pub(super) monitor: Arc<EnsembleMonitor>,
     pub(super) root: RootProbe,
-    /// It is empty unless the cell is replicated.
-    pub(super) replication: ReplicationReport,
 }
 
 #[derive(Default)]
@@ -85,11 +69,8 @@ pub(super) struct Fleet {
 impl Fleet {
     /// Returns the health of all `cells`, sorted by name, for somebody who is looking. `source` reads their roots.
     pub(super) fn look(&self, cells: &Cells, source: &Arc<HttpSource>) -> Vec<MonitoredCell> {
-        let all = self.survey(cells, |cell| {
-            cell.read_root(source, &self.changed);
-            cell.observe_replicas();
-        });
-        all.iter().flat_map(|cell| &cell.ensembles).for_each(|(_, monitor)| monitor.look());
+        let all = self.survey(cells, |cell| cell.read_root(source, &self.changed));
+        all.iter().for_each(|cell| cell.monitor.look());
         all
     }
 
@@ -97,23 +78,17 @@ impl Fleet {
     pub(super) fn reports(&self, cells: &Cells) -> Vec<EnsembleReport> {
         let mut reports = Vec::new();
         for cell in self.survey(cells, |_| {}) {
-            for (number, (_, monitor)) in (1..).zip(&cell.ensembles) {
-                let report = monitor.health.lock().examination.report();
-                let cell = cell.config.name.clone();
-                reports.extend(report.map(|report| EnsembleReport { cell, number, report }));
-            }
+            let report = cell.monitor.health.lock().examination.report();
+            let cell = cell.config.name;
+            reports.extend(report.map(|report| EnsembleReport { cell, report }));
         }
         reports
     }
 
-    /// Closes the connections to replicated cells, and the traffic meters, if nobody has looked for a while.
+    /// Closes the traffic meters if nobody has looked for a while.
     pub(super) fn close_if_idle(&self) {
-        let mut state = self.state.lock();
-        for (_, monitor) in &state.monitors {
+        for (_, monitor) in &self.state.lock().monitors {
             monitor.sampler.forget_if_idle();
-        }
-        for cell in state.cells.values_mut() {
-            cell.observer.take_if(|it| it.looked.elapsed() > IDLE_TIMEOUT);
         }
     }
 
@@ -132,30 +107,17 @@ impl Fleet {
             let mut cell = cell.unwrap_or_else(|| WatchedCell::new(config));
             while cell.tasks.try_join_next().is_some() {}
             refresh(&mut cell);
-            let findings = cell.findings.lock();
             let config = cell.config.clone();
-            let monitored = |ensemble: CellConfig| {
-                let address = ensemble.address.clone();
-                let find = |all: &[(CellConfig, Arc<EnsembleMonitor>)]| {
-                    all.iter().find(|it| is_same_ensemble(&it.0, &ensemble)).map(|it| it.1.clone())
-                };
-                if let Some(monitor) = find(&state.monitors) {
-                    return (address, monitor);
-                }
-                let start =
-                    || Arc::new(EnsembleMonitor::start(ensemble.clone(), self.changed.clone()));
-                let monitor = find(&old.monitors).unwrap_or_else(start);
-                state.monitors.push((ensemble, monitor.clone()));
-                (address, monitor)
+            let find = |all: &[(CellConfig, Arc<EnsembleMonitor>)]| {
+                all.iter().find(|it| is_same_ensemble(&it.0, &config)).map(|it| it.1.clone())
             };
-            all.push(MonitoredCell {
-                ensembles: ensembles_of(&config).into_iter().map(monitored).collect(),
-                primary: findings.primary,
-                root: findings.root,
-                replication: cell.observer.as_ref().map(|it| it.conn.report()).unwrap_or_default(),
-                config,
+            let start = || Arc::new(EnsembleMonitor::start(config.clone(), self.changed.clone()));
+            let monitor = find(&state.monitors).unwrap_or_else(|| {
+                let monitor = find(&old.monitors).unwrap_or_else(start);
+                state.monitors.push((config.clone(), monitor.clone()));
+                monitor
             });
-            drop(findings);
+            all.push(MonitoredCell { config, monitor, root: cell.findings.lock().root });
             state.cells.insert(cell.config.name.clone(), cell);
         }
         all.sort_by(|one, other| one.config.name.as_str().cmp(other.config.name.as_str()));
@@ -165,7 +127,7 @@ impl Fleet {
 
 impl WatchedCell {
     fn new(config: CellConfig) -> WatchedCell {
-        WatchedCell { config, findings: Arc::default(), observer: None, tasks: JoinSet::new() }
+        WatchedCell { config, findings: Arc::default(), tasks: JoinSet::new() }
     }
 
     /// Reads the root of the cell, if that is due.
@@ -197,43 +159,6 @@ impl WatchedCell {
             }
         });
     }
-
-    /// Starts to follow the primary and the replicas of a replicated cell.
-    fn observe_replicas(&mut self) {
-        if let Some(observer) = &mut self.observer {
-            observer.looked = Moment::now();
-            return;
-        }
-        if !matches!(self.config.address, Address::Replicated(_)) {
-            return;
-        }
-        let dialled = self.config.connect_to_replicas(None, |it| it.replicate = Replicate::Never);
-        let Ok((global, _)) = dialled else { return };
-        let conn = Arc::new(global);
-        let global = conn.clone();
-        let findings = self.findings.clone();
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            loop {
-                let primary = Primary::of(&global).await;
-                findings.lock().primary = primary.index;
-                primary.replaced().await;
-            }
-        });
-        self.observer = Some(ReplicaObserver { conn, looked: Moment::now(), _task: task });
-    }
-}
-
-/// Returns `cell` once for each of its ensembles, with the address of that ensemble.
-fn ensembles_of(cell: &CellConfig) -> Vec<CellConfig> {
-    let Address::Replicated(replicas) = &cell.address else { return vec![cell.clone()] };
-    let ensemble = |(replica, address): (usize, &Address)| {
-        let mut config = cell.clone();
-        config.address = address.clone();
-        config.replica = replica;
-        config
-    };
-    replicas.ensembles.iter().enumerate().map(ensemble).collect()
 }
 
 /// Whether two cells can share a monitor.

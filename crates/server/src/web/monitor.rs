@@ -282,7 +282,7 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
             Ok(ensemble) => vec![("memory".into(), PollTarget::Memory(Served::of(&ensemble)))],
             Err(err) => missing(err.to_string()),
         },
-        _ => missing("not the address of one ensemble".into()),
+        _ => missing("this kind of address cannot be polled".into()),
     }
 }
 

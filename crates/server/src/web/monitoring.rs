@@ -54,10 +54,8 @@ mod tests {
             .lines()
             .filter_map(|it| it.trim_start_matches("# TYPE ").split([' ', '{']).next())
             .collect();
-        // Prometheus itself adds `up`. The library exports the other one, and has a test for it.
-        let elsewhere = ["up", "zkcells_failover_ready"];
-        let unknown =
-            names.into_iter().filter(|name| !elsewhere.contains(name) && !exported.contains(name));
+        // Prometheus itself adds `up`.
+        let unknown = names.into_iter().filter(|name| *name != "up" && !exported.contains(name));
         unknown.map(String::from).collect()
     }
 

@@ -78,7 +78,7 @@ impl SamplerState {
         let (meter, _) = match &mut self.meter {
             Some(running) => running,
             empty => {
-                let target = Target::all_of(config).pop().ok_or("the cell has no servers")?;
+                let target = Target::new(config);
                 let meter = TrafficMeter::start(&target, &CheckOptions::default()).await?;
                 sleep(FIRST_SAMPLE).await;
                 empty.insert((meter, Instant::now()))

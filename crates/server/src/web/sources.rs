@@ -11,12 +11,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
-use zkcells::internal::replication::Replicate;
 use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialers};
-use zkcells::{Address, Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ZkPath};
+use zkcells::{Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ZkPath};
 
 /// How long the connection stays open after the last request.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The anonymous cache gets the gateway's cache budget divided by this number. All others together get the same.
 const BUDGET_SHARE: u64 = 4;
@@ -47,13 +46,7 @@ impl Dialer for UserDialer {
         let mut cell = cell.clone();
         cell.auth = self.settings.auth.iter().cloned().collect();
         cell.null_data |= self.settings.null_data;
-        if !matches!(cell.address, Address::Replicated(_)) {
-            return self.inner.dial(&cell);
-        }
-        // A replicator without credentials could not copy private nodes.
-        let dialled =
-            cell.connect_to_replicas(None, |options| options.replicate = Replicate::Never);
-        Some(dialled.map(|(conn, _)| CellConnection::new(conn)))
+        self.inner.dial(&cell)
     }
 }
 

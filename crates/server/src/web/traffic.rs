@@ -3,7 +3,6 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -39,30 +38,14 @@ pub(super) async fn busiest(
     let cell = site.monitored_cells().into_iter().find(|it| it.config.name.as_str() == name);
     let cell =
         cell.ok_or_else(|| failure(StatusCode::NOT_FOUND, format!("there is no cell {name}")))?;
-    let samples: Vec<_> = cell.ensembles.iter().map(|(_, monitor)| monitor.traffic()).collect();
-    let mut total = 0.0;
-    let mut connections = Vec::new();
-    let mut unchecked = Vec::new();
-    let mut is_measured = false;
-    for sample in join_all(samples).await {
-        match sample {
-            Ok(traffic) => {
-                is_measured = true;
-                total += traffic.requests_per_second;
-                connections.extend_from_slice(&traffic.connections);
-                unchecked.extend_from_slice(&traffic.unchecked);
-            }
-            Err(why) => unchecked.push(why),
-        }
-    }
-    if !is_measured {
-        let why = format!("cannot list the clients of {name}: {}", unchecked.join("; "));
-        return Err(failure(StatusCode::SERVICE_UNAVAILABLE, why));
-    }
+    let traffic = cell.monitor.traffic().await.map_err(|why| {
+        let why = format!("cannot list the clients of {name}: {why}");
+        failure(StatusCode::SERVICE_UNAVAILABLE, why)
+    })?;
     Ok(Json(json!({
-        "requests_per_second": total,
-        "clients": busiest_clients(&connections, |it| &it.ip, by, ROWS),
-        "connections": busiest_clients(&connections, |it| &it.client, by, ROWS),
-        "unchecked": unchecked,
+        "requests_per_second": traffic.requests_per_second,
+        "clients": busiest_clients(&traffic.connections, |it| &it.ip, by, ROWS),
+        "connections": busiest_clients(&traffic.connections, |it| &it.client, by, ROWS),
+        "unchecked": traffic.unchecked,
     })))
 }

@@ -141,7 +141,6 @@ pub(crate) struct Current {
     /// Never `Unknown`: if no node identifies the tree, the address decides.
     pub(crate) recognition: Recognition,
     /// Whether it has another address than before. A copy of a data directory has the same nodes.
-    /// Never true for a replicated cell.
     pub(crate) may_be_copy: bool,
     /// The stored tree, with its present address.
     pub(crate) tree: Tree,
@@ -174,17 +173,16 @@ async fn find_tree(
     let renamed = rename_of(context, tree).and_then(|rename| rename.apply(&path));
     let address = address_of(context, renamed.as_ref().unwrap_or(&path));
     let has_same_address = address.as_ref().is_some_and(|address| is_address_of(tree, address));
-    let recognition = match tree.identity.recognize(nodes, &path).await? {
+    let recognition = match tree.identity.recognize(nodes).await? {
         Recognition::Unknown if has_same_address => Recognition::Same,
         Recognition::Unknown => Recognition::Other,
         known => known,
     };
-    let may_be_copy = !has_same_address && !tree.identity.is_replicated();
     let mut tree = tree.clone();
     if let Some(address) = address {
         (tree.servers, tree.server_path) = address;
     }
-    Ok(Current { pin, recognition, may_be_copy, tree })
+    Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree })
 }
 
 /// Returns the error for a `cell` that leads to another tree than `change` was made on.

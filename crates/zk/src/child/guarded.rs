@@ -144,13 +144,7 @@ pub(crate) async fn supervise(
 ) -> Result<Ended, Error> {
     let Job { args, mut environment, input } = job;
     environment.push(("ZK_TOKEN", guard.token().to_string()));
-    let number = guard.token().number().map(|number| number.to_string());
-    if number.is_none() {
-        print_message(
-            "warning: ZK_TOKEN_NUMBER is empty, because the token is too large; use ZK_TOKEN",
-        );
-    }
-    environment.push(("ZK_TOKEN_NUMBER", number.unwrap_or_default()));
+    environment.push(("ZK_TOKEN_NUMBER", guard.token().zxid().to_string()));
     let lease_end = guard.valid_until();
     let mut flags = vec![format!("--kill-after={}ns", args.kill_after.as_nanos())];
     flags.extend(log::is_json().then(|| "--log-format=json".into()));
@@ -248,7 +242,7 @@ impl Monitor<'_> {
         let mut is_reported = false;
         loop {
             // A reconnect may shorten the session timeout.
-            let grace = MAX_GRACE.min(self.guard.lease().timeout() / 6);
+            let grace = MAX_GRACE.min(self.guard.lease().session().timeout() / 6);
             let margin = SUPERVISOR_MARGIN.min(grace / 2);
             let lease_end = self.guard.valid_until();
             if self.lost.is_none() && self.guard.is_valid() {

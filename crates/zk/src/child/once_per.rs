@@ -11,8 +11,6 @@
 //! Periods are not aligned to the clock, because cron fires exactly at such boundaries. They are counted from the
 //! first run, and each one opens a tenth of a period early. Early and late runs do not move them.
 //!
-//! On a replicated cell, a replica must have the record before the command starts, or a failover would allow a second run.
-//!
 //! A skip looks normal, so nobody notices a wrong one. It needs a record that was written for this lock, by a
 //! plausible clock, for a command that was really started. Any other record is an error until the next run is due.
 
@@ -21,7 +19,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use zkcells::internal::if_exists;
-use zkcells::recipes::{Grant, Guard, Owner, Token};
+use zkcells::recipes::{Grant, Guard, Owner};
 use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_data::inspect::who::LAST_RUN;
 
@@ -97,20 +95,11 @@ impl LastRun {
         if is_on_schedule && (is_just_before_opening || is_early_after_gap) { now } else { start }
     }
 
-    /// Why this record may not be trusted to skip a run, at the time `now` and by the holder of `token`.
-    fn distrust_reason(
-        &self,
-        now: i64,
-        lock_created_ms: i64,
-        token: &Token,
-    ) -> Option<&'static str> {
-        // A new primary has its own `ctime` for each node.
-        let is_from_old_primary = self.owner.id.parse::<Token>().is_ok_and(|old| {
-            old.cell() == token.cell() && (1..token.epoch()).contains(&old.epoch())
-        });
+    /// Why this record may not be trusted to skip a run at the time `now`.
+    fn distrust_reason(&self, now: i64, lock_created_ms: i64) -> Option<&'static str> {
         if self.run_ms > now.saturating_add(CLOCK_TOLERANCE) {
             Some("is in the future, so a server's clock was or is wrong")
-        } else if self.lock_created_ms != lock_created_ms && !is_from_old_primary {
+        } else if self.lock_created_ms != lock_created_ms {
             Some("was copied or restored from another tree")
         } else if !self.started {
             Some("may not have started its command")
@@ -206,9 +195,9 @@ async fn confirm_start(lock: &Grant, record: &ZkPath) -> Result<(), Error> {
     let Some(node) = if_exists(lock.session_conn().get(record).await)? else { return Ok(()) };
     let Some(last) = LastRun::from_json(&node.data) else { return Ok(()) };
     let data = LastRun { started: true, ..last }.to_json();
-    lock.multi_on_primary(Multi::new().set(record, data, Version::Exact(node.stat.version)))
+    lock.multi_reorderable(Multi::new().set(record, data, Version::Exact(node.stat.version)))
         .await?;
-    lock.confirm_for_failover(record).await
+    Ok(())
 }
 
 async fn try_claim(
@@ -243,11 +232,11 @@ async fn try_claim(
                 Error::new("", record, ErrorKind::BadData).with_detail(why)
             })?;
             if last.owner == *owner {
-                return lock.confirm_for_failover(record).await.map(|()| None);
+                return Ok(None);
             }
 
             if own_node.ctime < last.next_due(period) {
-                let Some(reason) = last.distrust_reason(now, lock_created_ms, lock.token()) else {
+                let Some(reason) = last.distrust_reason(now, lock_created_ms) else {
                     return Ok(Some(last));
                 };
                 let why = format!(
@@ -260,18 +249,8 @@ async fn try_claim(
             Multi::new().set(record, data, Version::Exact(node.stat.version))
         }
     };
-    // A record that cannot be confirmed would block the period without a run.
-    lock.confirm_for_failover(record).await.map_err(|err| not_run(&err))?;
-    lock.multi_on_primary(write).await.map_err(|err| err.at_index(None))?;
-    lock.confirm_for_failover(record).await.map(|()| None)
-}
-
-/// Returns the error for a run that was neither recorded nor started, because of `err`.
-fn not_run(err: &Error) -> Error {
-    let why = err.detail().map_or_else(|| err.kind().to_string(), String::from);
-    Error::new("", err.path(), ErrorKind::Unsupported).with_detail(format!(
-        "the command was not run, because its record must survive a failover: {why}"
-    ))
+    lock.multi_reorderable(write).await.map_err(|err| err.at_index(None))?;
+    Ok(None)
 }
 
 /// Whether `err` leaves open who has the period, so that the record must be read again.
@@ -286,9 +265,8 @@ mod tests {
     use std::sync::Arc;
 
     use zkcells::fault::OpKind;
-    use zkcells::internal::replication::{Promotion, Replicate};
     use zkcells::recipes::Lock;
-    use zkcells::{GlobalConn, GlobalOptions, MemoryConn, MemoryEnsemble, Require, SessionOptions};
+    use zkcells::{MemoryConn, MemoryEnsemble, SessionOptions};
 
     use super::*;
 
@@ -423,55 +401,6 @@ mod tests {
         assert!(attempt_on_copy(Duration::ZERO, HOUR).await.unwrap().is_none());
         let err = attempt_on_copy(Duration::ZERO, HOUR / 2).await.unwrap_err();
         assert!(err.to_string().contains("copied"), "{err}");
-    }
-
-    type Line = Arc<MemoryConn>;
-
-    /// Returns a client of a replicated cell whose writes need no replica, and its sessions.
-    fn replicated(
-        ensembles: &[MemoryEnsemble; 2],
-        options: GlobalOptions,
-    ) -> (Arc<GlobalConn>, [Line; 2]) {
-        let lines = ensembles.each_ref().map(|it| Arc::new(it.connect()));
-        (Arc::new(GlobalConn::new(lines.clone(), options.with_require(Require::AtLeast(0)))), lines)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_run_is_skipped_after_a_failover() {
-        let ensembles = [MemoryEnsemble::new(), MemoryEnsemble::new()];
-        let (conn, lines) = replicated(&ensembles, GlobalOptions::default());
-        conn.init().await.unwrap();
-        lines[1].delay(Duration::from_millis(300));
-        lines[0].delay(Duration::from_millis(10));
-        assert!(is_due(Lock::new(conn.clone(), "/job").acquire().await.unwrap()).await);
-        lines.iter().for_each(|line| line.lose_connection());
-
-        let (operator, lines) = replicated(&ensembles, GlobalOptions::default());
-        lines[0].lose_connection();
-        let mut failover = Promotion::default();
-        failover.old_primary_is_off = true;
-        operator.promote(failover).await.unwrap();
-        let alone = Arc::new(GlobalConn::new([ensembles[1].connect()], GlobalOptions::default()));
-        let mut setup = zkcells::internal::replication::Setup::default();
-        setup.removed_are_off = true;
-        alone.init_with(setup).await.unwrap();
-        assert!(!is_due(Lock::new(alone, "/job").acquire().await.unwrap()).await);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_run_that_no_replica_would_record_is_refused_and_keeps_its_period() {
-        let excluded = GlobalOptions::default().with_excluded([ZkPath::new("/job").unwrap()]);
-        for (options, why) in [(excluded, "excluded"), (GlobalOptions::default(), "not caught up")]
-        {
-            let ensembles = [MemoryEnsemble::new(), MemoryEnsemble::new()];
-            replicated(&ensembles, options.clone()).0.init().await.unwrap();
-            let (conn, _) = replicated(&ensembles, options.with_replicate(Replicate::Never));
-            let guard = Lock::new(conn.clone(), "/job").acquire().await.unwrap();
-            let record = ZkPath::new("/job/once-per").unwrap();
-            let err = claim(&guard, &record, HOUR).await.unwrap_err();
-            assert!(err.to_string().contains(why), "{err}");
-            assert_eq!(conn.exists(&record).await.unwrap(), None);
-        }
     }
 
     #[tokio::test]

@@ -15,10 +15,10 @@ use zkcells_server::Gateway;
 use crate::context::Context;
 use crate::exit::{FAILED, PARTIAL, Stop};
 use crate::input::args::PathArgs;
-use crate::input::ensembles::{ProbeArgs, cells_named, check_names, targets_of};
+use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of};
 use crate::input::target;
-use crate::term::describe::counted;
-use crate::term::health::{item, print_findings, print_unchecked, print_verdict, title};
+use crate::term::describe::{counted, printable};
+use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
 use crate::term::names::{cell_depth, display_name};
 use crate::term::output::{print_message, with_causes};
 use crate::term::progress::Progress;
@@ -175,7 +175,7 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
         } else {
             out.line(format!(
                 "{}: {}; {}",
-                title(report),
+                printable(&report.cell),
                 report.summary,
                 counted(report.findings.len(), "finding")
             ))?;
@@ -249,16 +249,15 @@ async fn check_cells(
 ) -> Result<Vec<(Report, Option<Survey>)>, Error> {
     let mut targets: Vec<Target> = Vec::new();
     for (cell, subtrees) in places {
-        for target in targets_of(context, &cell)? {
-            targets.push(subtrees.clone().into_iter().fold(target, Target::with_subtrees));
-        }
+        let target = target_of(context, &cell)?;
+        targets.push(subtrees.into_iter().fold(target, Target::with_subtrees));
     }
     let progress = Progress::new("nodes read");
     let results = doctor(&targets, options, &|nodes| progress.add(nodes)).await;
     Ok(results.into_iter().map(|(report, survey)| (report, Some(survey))).collect())
 }
 
-/// Adds the problems of a gateway to the report of each cell, or of its first ensemble.
+/// Adds the problems of a gateway to the report of each cell.
 #[cfg(feature = "servers")]
 async fn check_gateway(
     cells: &Cells,
@@ -266,9 +265,7 @@ async fn check_gateway(
     options: &CheckOptions,
 ) {
     let gateway = Gateway::builder(cells.clone());
-    for (report, _) in
-        results.iter_mut().filter(|(it, survey)| survey.is_some() && it.ensemble <= Some(1))
-    {
+    for (report, _) in results.iter_mut().filter(|(_, survey)| survey.is_some()) {
         let Ok(cell) = CellName::new(&report.cell) else { continue };
         for problem in gateway.check_cell(&cell).await {
             report.add(Finding::new(Check::Gateway, with_causes(&problem.with_op(""))), options);

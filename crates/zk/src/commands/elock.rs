@@ -88,12 +88,7 @@ async fn create(
         let conn = ScopedConn::new(context.conn.clone()).with_session(&session);
         let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
-                // After a promotion, a replicated cell grants no lease for a while.
-                let patience = deadline.remaining().max(context.timeout);
-                let lease = ScopedConn::new(conn.clone())
-                    .with_timeout(patience)
-                    .lease_seen(path, &stat)
-                    .await?;
+                let lease = conn.lease_seen(path, &stat).await?;
                 return Ok((conn, lease));
             }
             Err(err) if err.kind() == ErrorKind::NodeExists => err,

@@ -14,9 +14,8 @@ use zkcells_ops::{
 
 use crate::context::Context;
 use crate::exit::{FAILED, NOT_ACQUIRED, Stop};
-use crate::input::ensembles::{ProbeArgs, cells_named, check_names, targets_of};
+use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of};
 use crate::sys::command::resolve;
-use crate::term::describe::counted;
 use crate::term::health::by_reason;
 use crate::term::names::shell_quoted;
 use crate::term::output::print_message;
@@ -91,9 +90,6 @@ pub(crate) struct EnsembleArgs {
     /// The cell; required if there are several
     #[arg(long, value_name = "CELL")]
     cell: Option<String>,
-    /// The number of the ensemble, in a replicated cell
-    #[arg(long, value_name = "N")]
-    ensemble: Option<usize>,
 }
 
 /// The options of the gate.
@@ -138,20 +134,11 @@ pub(crate) struct RestartArgs {
 
 impl EnsembleArgs {
     fn target(&self, context: &Context) -> Result<Target, Stop> {
-        let usage =
-            |why: String| Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why));
         let [cell] = &cells_named(context, self.cell.as_slice())?[..] else {
-            return Err(usage("name one cell with --cell, or one ensemble with --server".into()));
+            let why = "name one cell with --cell, or one ensemble with --server";
+            return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
         };
-        let targets = targets_of(context, cell)?;
-        let number = self.ensemble.or((targets.len() == 1).then_some(1));
-        let target = number.and_then(|number| targets.get(number.checked_sub(1)?)).cloned();
-        target.ok_or_else(|| {
-            usage(format!(
-                "{cell} has {}; choose one with --ensemble",
-                counted(targets.len(), "ensemble")
-            ))
-        })
+        Ok(target_of(context, cell)?)
     }
 }
 

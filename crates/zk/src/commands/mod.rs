@@ -19,7 +19,6 @@ mod edit;
 mod elect;
 mod elock;
 mod find;
-mod global;
 mod grep;
 #[cfg(feature = "servers")]
 mod load;
@@ -187,9 +186,6 @@ pub(super) enum Subcommand {
     Supervise(supervisor::SuperviseArgs),
     /// Show the ranges of a shard lock and their holders
     Shards(shards::ShardsArgs),
-    /// Set up, check and repair a cell replicated across ensembles
-    #[command(subcommand)]
-    Global(global::GlobalCommand),
 }
 
 impl Subcommand {
@@ -378,7 +374,6 @@ impl Subcommand {
             #[cfg(feature = "servers")]
             Self::Pdns(args) => pdns::run(context.named("pdns"), args).boxed(),
             Self::Shards(args) => shards::run(context.named("shards"), args).boxed(),
-            Self::Global(args) => global::run(context, args).boxed(),
             // `lifecycle::run` has handled these, because they need no `Context`.
             Self::Supervise(_) | Self::Completion(_) => future::ok(()).boxed(),
             #[cfg(feature = "manuals")]

@@ -290,7 +290,7 @@ impl Stored<'_> {
         self.sent = last;
         let stored = args.store(queue, std::mem::take(batch)).await;
         match stored.as_ref().map_err(Error::kind) {
-            Ok(()) | Err(ErrorKind::NotReplicated) => self.lines = last,
+            Ok(()) => self.lines = last,
             Err(ErrorKind::OutcomeUnknown) => {}
             Err(_) => self.sent = self.lines,
         }
@@ -586,10 +586,6 @@ async fn process(
         Ok(Next::Again)
     };
     let next = match done {
-        Err(err) if err.kind() == ErrorKind::NotReplicated => {
-            context.print(err);
-            Next::Finished
-        }
         Err(err) if err.is_transient() => {
             context.print(err);
             Next::Again

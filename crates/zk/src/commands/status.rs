@@ -8,7 +8,7 @@ use zkcells_ops::{CheckOptions, MemberStatus, Report, Target, Verdict, check_rea
 
 use crate::context::Context;
 use crate::exit::{FAILED, PARTIAL, Stop};
-use crate::input::ensembles::{ProbeArgs, cells_named, targets_of};
+use crate::input::ensembles::{ProbeArgs, cells_named, target_of};
 use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
 use crate::term::output::{Output, print_message, table};
 
@@ -59,7 +59,7 @@ pub(crate) struct StatusArgs {
 pub(super) async fn run(context: &mut Context, args: StatusArgs) -> Result<(), Stop> {
     let mut targets = Vec::new();
     for cell in cells_named(context, &args.cells)? {
-        targets.extend(targets_of(context, &cell)?);
+        targets.push(target_of(context, &cell)?);
     }
     let options = args.probe.options(context);
     if !args.member_of.is_empty() {

@@ -8,7 +8,6 @@ use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum as _;
-use futures::future::join_all;
 use hyper_util::rt::TokioIo;
 use zkcells::internal::servers::connect_to_host;
 use zkcells::{CellName, Error, ErrorKind, Secret, Tls};
@@ -18,7 +17,7 @@ use zkcells_server::top::{ClientRow, MAX_ROWS, TopOrder, TopReport, TopRow, busi
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::ensembles::{ProbeArgs, cells_named, targets_of};
+use crate::input::ensembles::{ProbeArgs, cells_named, target_of};
 use crate::term::describe::{printable, short_text};
 use crate::term::output::{Output, print_error, table};
 
@@ -221,18 +220,13 @@ async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop>
     };
     let [cell] = &cells_named(context, &names)?[..] else { return Err(usage("name one cell")) };
     let options = args.probe.options(context);
-    let mut meters = Vec::new();
-    for target in targets_of(context, cell)? {
-        let started = TrafficMeter::start(&target, &options).await;
-        meters.push(
-            started
-                .map_err(|why| Error::new("top", "", ErrorKind::Unsupported).with_detail(why))?,
-        );
-    }
+    let started = TrafficMeter::start(&target_of(context, cell)?, &options).await;
+    let mut meter =
+        started.map_err(|why| Error::new("top", "", ErrorKind::Unsupported).with_detail(why))?;
     loop {
         tokio::time::sleep(args.interval.max(MIN_INTERVAL)).await;
-        let samples = join_all(meters.iter_mut().map(TrafficMeter::sample)).await;
-        print_servers(&mut context.out, args, samples)?;
+        let sample = meter.sample().await;
+        print_servers(&mut context.out, args, sample)?;
         if args.once {
             return Ok(());
         }
@@ -248,10 +242,8 @@ fn client_rows(
     busiest_clients(all, name, args.by, args.limit.into())
 }
 
-fn print_servers(out: &mut Output, args: &TopArgs, samples: Vec<Traffic>) -> Result<(), Stop> {
-    let total: f64 = samples.iter().map(|it| it.requests_per_second).sum();
-    let unchecked: Vec<_> = samples.iter().flat_map(|it| it.unchecked.clone()).collect();
-    let all: Vec<_> = samples.into_iter().flat_map(|it| it.connections).collect();
+fn print_servers(out: &mut Output, args: &TopArgs, sample: Traffic) -> Result<(), Stop> {
+    let Traffic { requests_per_second: total, connections: all, unchecked, .. } = sample;
     let clients = client_rows(&all, |it| &it.ip, args);
     let connections = client_rows(&all, |it| &it.client, args);
     out.item(|| {

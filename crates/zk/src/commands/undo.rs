@@ -198,7 +198,7 @@ async fn attach(
         };
         match current.recognition {
             Recognition::Same if !current.may_be_copy || args.other_tree => {}
-            Recognition::Same | Recognition::Other if !args.other_tree => {
+            _ if !args.other_tree => {
                 let advice =
                     "use the same configuration or --server, or accept this tree with --other-tree";
                 return Err(identity::other_tree(change, &cell, advice));

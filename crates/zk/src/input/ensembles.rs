@@ -90,12 +90,10 @@ pub(crate) fn cells_named(context: &Context, names: &[String]) -> Result<Vec<Cel
     Ok(cells)
 }
 
-/// Returns the ensembles of `cell`, with paths as the command line spells them.
-pub(crate) fn targets_of(context: &Context, cell: &CellName) -> Result<Vec<Target>, Error> {
+/// Returns the ensemble of `cell`, with paths as the command line spells them.
+pub(crate) fn target_of(context: &Context, cell: &CellName) -> Result<Target, Error> {
     // Each member takes some connections, and the soft limit is often 256 or 1,024.
     zkcells_os::process::raise_max_open_files();
-    let targets = Target::all_of(&context.cells.cell(cell)?).into_iter();
-    Ok(targets
-        .map(|it| if context.is_single_ensemble { it.without_prefix() } else { it })
-        .collect())
+    let target = Target::new(&context.cells.cell(cell)?);
+    Ok(if context.is_single_ensemble { target.without_prefix() } else { target })
 }

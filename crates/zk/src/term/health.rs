@@ -10,14 +10,6 @@ use super::names::display_name;
 use super::output::{Colour, Output, print_message};
 use crate::exit::Stop;
 
-/// Returns the name of the cell, with the number of the ensemble if the cell is replicated.
-pub(crate) fn title(report: &Report) -> String {
-    match report.ensemble {
-        Some(number) => format!("{} (ensemble {number})", report.cell),
-        None => printable(&report.cell),
-    }
-}
-
 /// Prints the line with the verdict.
 pub(crate) fn print_verdict(out: &mut Output, report: &Report) -> Result<(), Stop> {
     let colour = match report.verdict {
@@ -27,7 +19,7 @@ pub(crate) fn print_verdict(out: &mut Output, report: &Report) -> Result<(), Sto
     };
     out.line(format!(
         "{}: {}: {}",
-        title(report),
+        printable(&report.cell),
         out.paint(colour, report.verdict),
         printable(&report.summary)
     ))
@@ -67,7 +59,6 @@ pub(crate) fn print_findings(out: &mut Output, report: &Report) -> Result<(), St
 pub(crate) fn item(report: &Report) -> Item {
     Item::default()
         .with("cell", &report.cell)
-        .with("ensemble", report.ensemble)
         .with("verdict", report.verdict)
         .with("summary", &report.summary)
         .with("voters", report.voters)
@@ -100,7 +91,7 @@ pub(crate) fn print_unchecked(out: &mut Output, reports: &[&Report]) -> Result<(
     let mut gaps = BTreeMap::<(String, String), Vec<String>>::new();
     for report in reports {
         for gap in by_reason(&report.unchecked()) {
-            gaps.entry(gap).or_default().push(title(report));
+            gaps.entry(gap).or_default().push(printable(&report.cell));
         }
     }
     for ((checks, reason), cells) in gaps {

@@ -180,8 +180,6 @@ impl EnsembleState {
             Op::Multi(ops) => self.multi(session, ops)?,
             // All clients share one state, so no read is ever stale.
             Op::Sync => Reply::Done,
-            // `MemoryLink::call` handles this operation.
-            Op::EndSession => return Err(ErrorKind::Unsupported.into()),
             Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
             Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
         })

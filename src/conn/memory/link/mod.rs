@@ -138,11 +138,6 @@ impl MemoryLink {
         if let Err(err) = self.check(&state, &request) {
             return Pending::ready(Err(err));
         }
-        if matches!(request.op, Op::EndSession) {
-            let ended =
-                request.check_session(state.session.id()).map(|()| self.end_session(&mut state));
-            return Pending::ready(ended.map(|()| Reply::Done));
-        }
         if state.is_immediate() {
             let result = self.execute(&mut state, &request);
             self.ensemble.schedule_expiry();

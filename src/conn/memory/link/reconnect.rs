@@ -16,16 +16,6 @@ use crate::conn::engine::zxids::SeenZxids;
 use crate::model::{ErrorKind, Request, SessionState};
 
 impl MemoryLink {
-    /// Ends the session, also while the link is broken.
-    pub(super) fn end_session(&self, state: &mut LinkState) {
-        self.ensemble.state().end_session(state.session.id(), SessionState::Expired);
-        if let LinkStatus::Lost(client) = &mut state.status
-            && let Some(client) = client.take()
-        {
-            client.end(SessionState::Expired);
-        }
-    }
-
     /// Breaks the link, and restores it at once unless `InjectedFaults::refusing` is set.
     ///
     /// Returns `false` if the link was not up.

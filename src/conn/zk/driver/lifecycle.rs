@@ -235,7 +235,7 @@ impl Driver {
     }
 
     /// Abandons the session, and closes it on the server if one is connected.
-    pub(super) fn end_session(&mut self) {
+    fn end_session(&mut self) {
         self.drain();
         if let Some(transport) = self.link.take() {
             tokio::spawn(tokio::time::timeout(DEFAULT_TIMEOUT, transport.close()));

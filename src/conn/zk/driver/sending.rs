@@ -23,9 +23,6 @@ impl Driver {
             job.refuse();
         } else if let Err(err) = self.sessions.check_id(&job.request) {
             job.respond(Err(err));
-        } else if matches!(job.request.op, Op::EndSession) {
-            self.end_session();
-            job.respond(Ok(Reply::Done));
         } else if let Some(lease) = self.local_lease(&job.request) {
             job.respond(Ok(lease));
         } else {

@@ -33,7 +33,7 @@ fn refused_but_applied(
 
 #[tokio::test]
 async fn a_node_created_in_spite_of_an_error_does_not_stay() {
-    for kind in [ErrorKind::NotReplicated, ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
+    for kind in [ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
         let ensemble = MemoryEnsemble::new();
         let (conn, left) = refused_but_applied(&ensemble, kind);
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
@@ -47,7 +47,7 @@ async fn a_node_created_in_spite_of_an_error_does_not_stay() {
 
 #[tokio::test]
 async fn a_node_created_in_spite_of_an_error_ends_with_its_wait() {
-    for kind in [ErrorKind::NotReplicated, ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
+    for kind in [ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
         let ensemble = MemoryEnsemble::new();
         let (conn, left) = refused_but_applied(&ensemble, kind);
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);

@@ -20,7 +20,7 @@ struct SolePermit(Guard, Token);
 impl SolePermit {
     fn boxed(guard: Guard) -> Box<dyn AnyGuard> {
         let shared = guard.token();
-        let token = Token::new(shared.cell(), shared.epoch(), LockMode::Exclusive, shared.zxid());
+        let token = Token::new(shared.cell(), LockMode::Exclusive, shared.zxid());
         boxed(SolePermit(guard, token))
     }
 }

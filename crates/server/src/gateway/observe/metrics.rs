@@ -80,11 +80,9 @@ impl ReplyCounts {
 #[derive(Default)]
 pub(crate) struct Page(pub(crate) String);
 
-/// The report of the doctor about one ensemble of a cell.
+/// The report of the doctor about the ensemble of a cell.
 pub(crate) struct EnsembleReport {
     pub(crate) cell: CellName,
-    /// The position of the ensemble in its cell, from 1.
-    pub(crate) number: usize,
     pub(crate) report: Arc<Report>,
 }
 
@@ -126,11 +124,9 @@ impl Page {
         series: &dyn Fn(&Report) -> Vec<(String, u64)>,
     ) {
         self.line(format_args!("# TYPE {name} gauge"));
-        for EnsembleReport { cell, number, report } in reports {
+        for EnsembleReport { cell, report } in reports {
             for (labels, value) in series(report) {
-                self.line(format_args!(
-                    "{name}{{cell=\"{cell}\",ensemble=\"{number}\"{labels}}} {value}"
-                ));
+                self.line(format_args!("{name}{{cell=\"{cell}\"{labels}}} {value}"));
             }
         }
     }

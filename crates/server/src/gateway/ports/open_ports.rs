@@ -10,13 +10,12 @@ use std::sync::Arc;
 
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
-use zkcells::internal::CellConfig;
-use zkcells::{Address, CellName, Cells, Error, ErrorKind};
+use zkcells::{CellName, Cells, Error, ErrorKind};
 
 use super::accept;
 use crate::gateway::check::check_ports;
 use crate::gateway::state::{CellPort, Core, PortKind};
-use crate::gateway::upstream::cell::{RootState, root_on};
+use crate::gateway::upstream::cell::{RootState, root_of};
 use crate::socket::{listen_at, listen_error};
 
 /// Which numbers the cell ports of the configuration get.
@@ -27,20 +26,13 @@ pub(crate) enum PortNumbers {
     Free,
 }
 
-/// The root of a cell on one ensemble.
-#[derive(Clone, PartialEq)]
-struct Root {
-    address: Address,
-    path: String,
-}
-
 /// The ZooKeeper ports of a gateway.
 pub(crate) struct OpenPorts {
     core: Arc<Core>,
     ip: IpAddr,
     numbers: PortNumbers,
-    /// The roots of each cell that has been configured.
-    roots: HashMap<CellName, Vec<Root>>,
+    /// The root of each cell that has been configured, as a path on its servers.
+    roots: HashMap<CellName, String>,
     /// The cells whose root has been found.
     served: HashSet<CellName>,
     /// The tasks that accept connections.
@@ -89,11 +81,11 @@ impl OpenPorts {
             }
         }
         for name in cells.known() {
-            let mut new = roots_of(&cells.cell(&name)?);
-            let mut known = roots.remove(&name).unwrap_or_default();
-            check_roots(&name, &known, &new)?;
-            known.retain(|root| !new.contains(root));
-            new.append(&mut known);
+            let root = root_of(&cells.cell(&name)?);
+            let new = if root.is_empty() { "/".to_string() } else { root };
+            if let Some(old) = roots.get(&name).filter(|old| **old != new) {
+                return Err(refusal(&name, format!("its root would change from {old} to {new}")));
+            }
             roots.insert(name, new);
         }
         let listeners = self.listen(&cells)?;
@@ -108,9 +100,6 @@ impl OpenPorts {
     /// Returns the listeners for the ports of `cells` that are not open yet.
     fn listen(&self, cells: &Cells) -> Result<Vec<(TcpListener, CellPort)>, Error> {
         let open = self.core.cell_ports.lock().clone();
-        for port in &open {
-            check_writable(cells, &port.cell)?;
-        }
         let mut new = Vec::new();
         for (cell, number) in cells.gateway_ports() {
             match open.iter().find(|port| port.number == number) {
@@ -137,79 +126,9 @@ impl OpenPorts {
     }
 }
 
-/// Returns the root of `cell` on each of its ensembles.
-fn roots_of(cell: &CellConfig) -> Vec<Root> {
-    let ensembles = match &cell.address {
-        Address::Replicated(replicas) => &replicas.ensembles[..],
-        address => std::slice::from_ref(address),
-    };
-    let root = |address: &Address| {
-        let path = Some(root_on(address, cell)).filter(|path| !path.is_empty());
-        Root { address: address.clone(), path: path.unwrap_or_else(|| "/".into()) }
-    };
-    ensembles.iter().map(root).collect()
-}
-
-/// Fails if `cell` is replicated. Clients of a cell port could not see its epochs, so their tokens would go back.
-pub(crate) fn check_writable(cells: &Cells, cell: &CellName) -> Result<(), Error> {
-    if !cells.cell(cell).is_ok_and(|config| matches!(config.address, Address::Replicated(_))) {
-        return Ok(());
-    }
-    Err(Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(
-        "a replicated cell cannot have a cell port; read it on the read port, and write with zk, the library or the HTTP API",
-    ))
-}
-
-fn shares_a_server(one: &Address, other: &Address) -> bool {
-    let (Address::Zk(one), Address::Zk(other)) = (one, other) else { return false };
-    one.hosts().iter().any(|host| other.hosts().contains(host))
-}
-
-/// Fails if one of the `new` roots of `cell` differs from the `known` root on its ensemble.
-fn check_roots(cell: &CellName, known: &[Root], new: &[Root]) -> Result<(), Error> {
-    for (position, root) in new.iter().enumerate() {
-        let mut old: Vec<_> =
-            known.iter().filter(|old| shares_a_server(&old.address, &root.address)).collect();
-        // Unknown servers may be the same ensemble under a new address, so compare by position.
-        if old.is_empty() {
-            old.extend(known.get(position));
-        }
-        if let Some(first) = old.first().filter(|_| old.iter().all(|old| old.path != root.path)) {
-            return Err(refusal(
-                cell,
-                format!("its root would change from {} to {}", first.path, root.path),
-            ));
-        }
-    }
-    Ok(())
-}
-
 fn refusal(cell: &CellName, change: String) -> Error {
     Error::new("serve", cell.as_str(), ErrorKind::Config).with_detail(format!(
         "{change}, so clients could keep locks or watches in the wrong tree; \
          stop these clients, and restart the gateway"
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_roots_of_replicas_are_matched_by_their_servers() {
-        let roots = |ensembles: &[&str]| -> Vec<Root> {
-            let json = serde_json::json!({ "g": { "replicas": ensembles, "root": "/" } });
-            let cells = Cells::builder().config_json(json.to_string()).build().unwrap();
-            roots_of(&cells.cell(&CellName::new("g").unwrap()).unwrap())
-        };
-        for (new, is_allowed) in [
-            (&["b:1/y", "a:1/x"][..], true),
-            (&["a:1/x", "b:1/y", "c:1/z"], true),
-            (&["b:1/x", "a:1/y"], false),
-            (&["c:1/z", "b:1/y"], false),
-        ] {
-            let checked = check_roots(&CellName::local(), &roots(&["a:1/x", "b:1/y"]), &roots(new));
-            assert_eq!(checked.is_ok(), is_allowed, "{new:?}");
-        }
-    }
 }

@@ -11,7 +11,7 @@
 //! # Limits
 //!
 //! - Each cell has one server, so no follower lags. All tasks share one thread, so races between threads are not found.
-//! - There are no replicated cells, no TLS, and no cell that enforces authentication.
+//! - There is no TLS, and no cell that enforces authentication.
 //! - A restored cell never catches up with its lost zxids. Lock holders from before a restore or a wipe are not
 //!   checked.
 //! - Random runs allow a watcher to miss a node that is created and deleted again, as happens while a link is broken.

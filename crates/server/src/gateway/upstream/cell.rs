@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use zkcells::internal::replication::Primary;
 use zkcells::internal::servers::Servers;
 use zkcells::internal::{Backoff, CellConfig};
 use zkcells::{
@@ -121,7 +120,6 @@ pub(crate) struct Upstream {
     pub(crate) settings: Arc<GatewaySettings>,
     /// The chroot of the address; empty if there is none.
     chroot: String,
-    primary: Option<Primary>,
     /// Why the last attempt to connect the shared link has failed.
     obstacle: Mutex<Option<Obstacle>>,
     /// The subjects of the gateway's certificate, as the servers spell them.
@@ -143,15 +141,9 @@ impl Drop for Subscription {
 #[derive(Clone, Copy, Debug)]
 struct Unavailable;
 
-/// Returns the refusal of a link to a primary that may have been replaced.
-fn unchecked(err: &Error) -> Refusal {
-    Refusal::new(err.detail().unwrap_or("the primary is unreachable"))
-}
-
 impl Upstream {
     pub(crate) fn new(
         config: CellConfig,
-        primary: Option<Primary>,
         settings: &Arc<GatewaySettings>,
     ) -> Result<Arc<Upstream>, Error> {
         let (dialer, chroot) = match &config.address {
@@ -170,7 +162,6 @@ impl Upstream {
                     "",
                 )
             }
-            Address::Replicated(_) => (LinkDialer::NoPrimary, ""),
             _ => {
                 let err = Error::new("serve", config.name.as_str(), zkcells::ErrorKind::Config);
                 return Err(err.with_detail("a gateway cannot relay to this kind of address"));
@@ -185,13 +176,12 @@ impl Upstream {
         let is_local = settings.local.as_ref() == Some(&config.name);
         let names = [config.name.clone()].into_iter().chain(is_local.then(CellName::local));
         let names = names.map(|name| Cells::path_of(&name).as_str().to_string()).collect();
-        let root = root_on(&config.address, &config);
-        let epoch = primary.as_ref().map_or(0, Primary::epoch);
+        let root = root_of(&config);
         let local = settings.local.as_ref().map_or("", CellName::as_str);
         let mut all = settings.upstreams.lock();
         all.retain(|known| known.strong_count() > 0);
         let upstream = Arc::new(Upstream {
-            meaning: format!("{} {epoch} {root} {local}", config.name),
+            meaning: format!("{} {root} {local}", config.name),
             in_tree: Mount::new(names, root.clone()),
             as_root: Mount::new(vec![String::new()], root),
             shared: SharedLink::new(
@@ -202,7 +192,7 @@ impl Upstream {
             obstacle: Mutex::default(),
             subjects: Mutex::default(),
             has_root: OnceCell::new(),
-            root_state: Mutex::new(if primary.is_none() && config.may_lack_root() {
+            root_state: Mutex::new(if config.may_lack_root() {
                 RootState::Unchecked
             } else {
                 RootState::Usable
@@ -210,7 +200,6 @@ impl Upstream {
             settings: settings.clone(),
             chroot,
             dialer,
-            primary,
             config,
         });
         all.push(Arc::downgrade(&upstream));
@@ -295,12 +284,7 @@ impl Upstream {
         request: &ConnectRequest,
         deadline: Moment,
     ) -> Result<ServerLink, Refusal> {
-        let link = self.dialer.open(request, deadline, |why| self.warn(why)).await?;
-        if let Some(primary) = &self.primary {
-            // The primary may have been replaced while it was down.
-            Box::pin(primary.check_session(deadline)).await.map_err(|err| unchecked(&err))?;
-        }
-        Ok(link)
+        self.dialer.open(request, deadline, |why| self.warn(why)).await
     }
 
     /// Sends `requests` on the shared link, and repeats them while they are throttled. Fails if that link is down.
@@ -389,15 +373,11 @@ impl Upstream {
         }
         [&self.chroot, path].concat()
     }
-
-    pub(crate) fn is_replicated(&self) -> bool {
-        self.primary.is_some() || matches!(self.config.address, Address::Replicated(_))
-    }
 }
 
-/// Returns the path of the root of `cell` on the servers at `address`, with their chroot. It is empty for `/`.
-pub(crate) fn root_on(address: &Address, cell: &CellConfig) -> String {
-    let chroot = match address {
+/// Returns the path of the root of `cell` on its servers, with their chroot. It is empty for `/`.
+pub(crate) fn root_of(cell: &CellConfig) -> String {
+    let chroot = match &cell.address {
         Address::Zk(hosts) => hosts.chroot().as_str().trim_end_matches('/'),
         _ => "",
     };

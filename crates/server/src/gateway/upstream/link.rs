@@ -44,8 +44,6 @@ pub(crate) struct ServerLink {
 pub(crate) enum LinkDialer {
     Servers(Servers),
     Memory(Arc<ServerState>),
-    /// A replicated cell whose primary is not known yet.
-    NoPrimary,
     #[cfg(test)]
     Simulated(Arc<crate::gateway::simulation::Process>, String),
 }
@@ -169,7 +167,6 @@ impl LinkDialer {
                     .await
                     .map_err(|err| Refusal::new(err.to_string()))
             }
-            LinkDialer::NoPrimary => Err(Refusal::new("its primary is not known")),
             #[cfg(test)]
             LinkDialer::Simulated(process, hosts) => {
                 let opening = async {
@@ -198,7 +195,6 @@ impl LinkDialer {
         match self {
             LinkDialer::Servers(all) => !all.survey(Moment::now(), wait).await.servers.is_empty(),
             LinkDialer::Memory(_) => true,
-            LinkDialer::NoPrimary => false,
             #[cfg(test)]
             LinkDialer::Simulated(..) => true,
         }

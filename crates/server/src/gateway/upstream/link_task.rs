@@ -99,7 +99,8 @@ pub(crate) async fn run(upstream: &Upstream) {
             () = keep_connected(upstream) => {}
             () = members::follow(&upstream.config, servers) => {}
         },
-        _ => keep_connected(upstream).await,
+        #[cfg(test)]
+        LinkDialer::Simulated(..) => keep_connected(upstream).await,
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! | module | question |
 //! |---|---|
-//! | `running_cell` | Which ensemble serves the cell now? |
+//! | `running_cell` | When do the links of a cell start and end? |
 //! | `cell`, `link` | How is a connection to that ensemble opened? |
 //! | `link_task` | How does the shared link survive a break? |
 

@@ -1,7 +1,7 @@
 // The overview: one table of all cells, the unhealthy ones first, and the members, findings and charts of one cell.
 
 import { request } from "./api.js";
-import { age, badge, count, counted, duration, faint, input, link, make, table, update, visible, warning } from "./dom.js";
+import { age, badge, count, duration, faint, input, link, make, table, update, visible, warning } from "./dom.js";
 import { POLL_INTERVAL, fleet, follow, repeat } from "./fleet.js";
 import { TOP, address } from "./paths.js";
 
@@ -64,51 +64,37 @@ const diagnosis = (report, servers) => [
   report.unchecked.length > 0 && faint(`Unchecked: ${report.unchecked.map(({ check }) => check).join(", ")}. Run zk doctor for the reasons; it also checks the nodes.`),
 ];
 
-const lagOf = ({ role, lag_seconds: seconds, lag_changes: changes, progress }) => {
-  if (role === "primary") return "primary";
-  if (role === "former-primary") return "former primary";
-  if (progress) return `replica; ${progress}`;
-  return seconds === null ? "lag unknown" : `replica, lag ${count(seconds)} s, ${counted(changes, "write")} behind`;
-};
-
-const ensemble = ({ servers, history, replication, report, changed_at: changedAt }, index, { length }) => [
-  length > 1 && make("h3", {}, `Ensemble ${index + 1}: ${replication ? lagOf(replication) : "lag unknown"}`),
+const ensemble = ({ servers, history, report, changed_at: changedAt }) => [
   make("div", { className: "charts" }, SERIES.map((name, series) => chart(history, name, series, !servers.some(({ role }) => role)))),
   report ? diagnosis(report, servers) : faint("The members are being checked."),
   changedAt && make("small", {}, "A server last changed its role ", age(changedAt), " ago."),
 ];
 
-const forecast = ({ ready, ensemble: number, risks }) => [
-  make("h3", {}, ready ? `Failover: would succeed, to ensemble ${number}` : "Failover: would be refused"),
-  risks.map(({ text, refused }) => (refused ? warning(text) : faint(text))),
-];
-
 /** The doctor's verdict, unless the gateway's own state of the cell is worse. */
-const verdictOf = ({ state, ensembles }) => {
-  const verdicts = ensembles.map(({ report }) => report?.verdict ?? "checking");
-  // While any ensemble serves the cell, it is not down.
-  const all = [...verdicts.map((one) => (one === "down" ? "degraded" : one)), state];
+const verdictOf = ({ state, ensemble: { report } }) => {
+  const verdict = report?.verdict ?? "checking";
+  // While the gateway reaches the cell, it is not down.
+  const all = [verdict === "down" ? "degraded" : verdict, state];
   return VERDICTS.find((one) => all.includes(one));
 };
 
-const findingsOf = ({ ensembles }) => ensembles.flatMap(({ report }) => report?.findings ?? []);
+const findingsOf = (cell) => cell.ensemble.report?.findings ?? [];
 const worstOf = (cell) => Math.min(SEVERITIES.length, ...findingsOf(cell).map(({ severity }) => SEVERITIES.indexOf(severity)));
 
 const card = (cell) => make("section", { className: `card ${colour(verdictOf(cell))}`, ariaLabel: cell.name },
   make("h2", {}, cell.name, badge(verdictOf(cell), colour(verdictOf(cell))), cell.local && badge("local", ""),
     link(address(`${TOP}/${cell.name}`), "Browse nodes"), link(address(TOP), "Close")),
   cell.error && warning(cell.error),
-  cell.failover ? forecast(cell.failover).flat() : [],
-  cell.ensembles.flatMap(ensemble).flat());
+  ensemble(cell.ensemble).flat());
 
 const cellRow = (cell) => {
-  const members = cell.ensembles.flatMap(({ report }) => report?.members ?? []);
+  const { report } = cell.ensemble;
+  const members = report?.members ?? [];
   const lags = members.map(({ lag }) => lag?.transactions).filter((one) => typeof one === "number");
   const nodes = members.map((one) => one.nodes).filter((one) => typeof one === "number");
   const checks = [...new Set(findingsOf(cell).map(({ check }) => check))];
-  const replicas = cell.ensembles.map(({ replication }) => replication?.lag_seconds).filter((one) => typeof one === "number");
-  const unknown = cell.ensembles.find(({ report }) => report?.verdict === "unknown")?.report.summary;
-  const notes = [cell.error ?? unknown, ...checks, replicas.length > 0 && `replica lag ${count(Math.max(...replicas))} s`].filter(Boolean).join("; ");
+  const unknown = report?.verdict === "unknown" && report.summary;
+  const notes = [cell.error ?? unknown, ...checks].filter(Boolean).join("; ");
   return {
     cells: [
       link(address(TOP, { cell: cell.name }), cell.name),
@@ -130,7 +116,7 @@ export const overview = ({ parameters }, signal) => {
   const filter = input({ id: "filter", type: "search", placeholder: "Filter", ariaLabel: "Filter the cells", oninput: () => cells && draw() });
   const element = make("div", {}, details, make("div", { className: "toolbar compact" }, summary, filter), list,
     faint("Nodes, clients and watches count the whole ensemble. Lag is in transactions."
-      + " Members are checked every 30 s and after each change of a role, and replica lag every 15 s."
+      + " Members are checked every 30 s and after each change of a role."
       + (parameters.cell ? " Latency is a server's own average since its start." : "")));
   let [cells, problem, asked, shown, known] = [null, null, 0, 0, ""];
   const draw = () => {

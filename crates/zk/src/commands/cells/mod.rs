@@ -21,7 +21,7 @@ struct Probe {
     session: Session,
     latency: Duration,
     version: Option<String>,
-    /// The worst verdict of the cell's ensembles, and its reason.
+    /// The verdict about the cell's ensemble, and its reason.
     verdict: Option<(Verdict, String)>,
 }
 
@@ -144,15 +144,10 @@ async fn add_verdicts(
     let probes = states.iter_mut().map(|state| state.as_mut()?.as_mut().ok());
     let probes: Vec<_> =
         cells.iter().zip(probes).filter_map(|(cell, probe)| Some((cell, probe?))).collect();
-    let targets: Vec<_> = probes.iter().flat_map(|(cell, _)| Target::all_of(cell)).collect();
+    let targets: Vec<_> = probes.iter().map(|(cell, _)| Target::new(cell)).collect();
     let reports = status(&targets, options).await;
-    for (cell, probe) in probes {
-        let worst =
-            reports.iter().filter(|it| it.cell == cell.name.as_str()).max_by_key(|it| it.verdict);
-        probe.verdict = worst.map(|report| match report.ensemble {
-            Some(number) => (report.verdict, format!("ensemble {number}: {}", report.summary)),
-            None => (report.verdict, report.summary.clone()),
-        });
+    for ((_, probe), report) in probes.into_iter().zip(reports) {
+        probe.verdict = Some((report.verdict, report.summary));
     }
 }
 

@@ -80,9 +80,6 @@ fn explain(client: &Client, write: &Request) -> String {
     let cell = path.and_then(|path| Cells::cell_of(&path).ok());
     let advice = match cell.and_then(|cell| client.core.upstream(cell.as_str())) {
         None => "use a cell port".into(),
-        Some(upstream) if upstream.is_replicated() => {
-            format!("{} is replicated, so use zk, the library or the HTTP API", upstream.name())
-        }
         Some(upstream) => match client.core.port_of(&upstream.config.name) {
             Some(port) => {
                 format!("use port {port}, and leave out /zk/{} in paths", upstream.name())
