@@ -18,6 +18,7 @@ mod changes;
 mod cli;
 mod cli_cells;
 mod cli_lock;
+mod cli_mirror;
 mod cli_writes;
 mod conn_zk;
 mod contract;

@@ -82,6 +82,7 @@ fn default_events(args: &Args) -> DefaultEvents {
         Subcommand::Server(servers::ServerCommand::Ui(_)) => DefaultEvents::Warnings,
         #[cfg(feature = "servers")]
         Subcommand::Server(_) => DefaultEvents::Server,
+        Subcommand::Sync(sync) if sync.follows() => DefaultEvents::Server,
         // It causes outages on purpose, and reports them itself.
         Subcommand::Member(_) => DefaultEvents::Off,
         Subcommand::Watch(_) => DefaultEvents::Warnings,

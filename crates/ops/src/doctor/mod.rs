@@ -2,6 +2,7 @@
 
 mod cliffs;
 mod files;
+mod mirrors;
 mod nodes;
 mod orphans;
 mod quotas;

@@ -10,16 +10,18 @@ use futures::future::join_all;
 use zkcells::internal::recipes::{NodeKind, mixed_names_warning};
 use zkcells::internal::tree::{BatchReader, Entry, Window};
 use zkcells::internal::{Rebase, wall_clock};
+use zkcells::mirror::Status;
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
 use zkcells_data::inspect::recipes::is_contender;
 
 use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
+use super::mirrors;
 use super::orphans::{Suspect, suspect};
 use crate::model::text::{counted, share};
 use crate::model::{Check, CheckOptions, Finding, Report, Severity};
 
 /// The checks that need every node.
-pub(super) const NEED_NODES: [Check; 9] = [
+pub(super) const NEED_NODES: [Check; 10] = [
     Check::SequenceNearEnd,
     Check::VersionNearEnd,
     Check::ListingNearLimit,
@@ -29,6 +31,7 @@ pub(super) const NEED_NODES: [Check; 9] = [
     Check::MixedLockNames,
     Check::LockWithoutSession,
     Check::Orphan,
+    Check::Mirror,
 ];
 
 /// The bytes of a listing without its names: the header, their number, and the stat.
@@ -37,6 +40,8 @@ const LISTING_OVERHEAD: u64 = 16 + 4 + 68;
 const LENGTH_BYTES: u64 = 4;
 /// The most contenders of one lock whose names are compared.
 const MAX_CONTENDERS: usize = 100_000;
+/// The most copies of mirrors whose status is read.
+const MAX_COPIES: usize = 1000;
 /// How many suspects are collected before their markers and referents are read.
 const SUSPECTS_PER_BATCH: usize = 500;
 /// The batches in which they are read.
@@ -75,6 +80,8 @@ pub(super) struct NodeChecks<'a> {
     ancestors: Vec<Directory>,
     cliffs: BTreeMap<Check, Vec<Cliff>>,
     suspects: Vec<Suspect>,
+    /// The copies of mirrors.
+    copies: Vec<ZkPath>,
     unreadable: Option<(u64, Error)>,
 }
 
@@ -97,6 +104,7 @@ impl<'a> NodeChecks<'a> {
             ancestors: Vec::new(),
             cliffs: BTreeMap::new(),
             suspects: Vec::new(),
+            copies: Vec::new(),
             unreadable: None,
         }
     }
@@ -146,6 +154,15 @@ impl<'a> NodeChecks<'a> {
             );
         } else if self.options.wants(Check::Orphan) {
             self.suspects.extend(suspect(&path, self.to_shown.from()));
+        }
+        if let Some(copy) = mirrors::copy_of(&path).filter(|_| self.options.wants(Check::Mirror)) {
+            if self.copies.len() < MAX_COPIES {
+                self.copies.push(copy);
+            } else {
+                self.report
+                    .checks
+                    .leave(&[Check::Mirror], "there are too many copies; name a subtree");
+            }
         }
         if stat.num_children > 0 {
             let directory = Directory {
@@ -253,6 +270,28 @@ impl<'a> NodeChecks<'a> {
         }
     }
 
+    /// Reports the copies that are stale or incomplete. In a saved tree, their age means nothing.
+    async fn check_copies(&mut self, age: TreeAge) {
+        let max_age = if age == TreeAge::Live { mirrors::MAX_AGE } else { Duration::MAX };
+        let conn = self.conn;
+        let copies = std::mem::take(&mut self.copies);
+        let reads: Vec<_> = copies.iter().map(|copy| Status::read(conn, copy.clone())).collect();
+        let statuses = join_all(reads).await;
+        for (copy, status) in copies.iter().zip(statuses) {
+            match mirrors::judge(status, max_age) {
+                Ok(findings) => {
+                    for finding in findings {
+                        self.add(finding, copy);
+                    }
+                }
+                Err(err) => {
+                    let reason = format!("{}: {}", self.shown(copy), err.kind());
+                    self.report.checks.leave(&[Check::Mirror], &reason);
+                }
+            }
+        }
+    }
+
     /// Reports the nodes of a session that no longer exists.
     pub(super) fn add_abandoned(&mut self, session: i64) {
         let Some(Owned { first, count, .. }) = self.sessions.remove(&session) else { return };
@@ -269,6 +308,7 @@ impl<'a> NodeChecks<'a> {
             self.complete(done);
         }
         self.check_suspects().await;
+        self.check_copies(age).await;
         let mut sessions: Vec<_> = self
             .sessions
             .drain()

@@ -140,6 +140,8 @@ checks! {
         "it blocks the lock until it is deleted";
     Orphan, "orphan", Notice, "Kafka, Pulsar, ClickHouse, Helix or Flink has left a node behind.",
         "check the node before you delete it: a restarting process looks like a dead one";
+    Mirror, "mirror", Warning, "The copy of a mirror is stale or incomplete.",
+        "its clients read old data; check that \"zk sync --follow\" runs, and read its log";
     LocalSessions, "local-sessions", Warning, "Local sessions are enabled.",
         "an expired lock holder can then still write, and elections end sessions; set localSessionsEnabled=false, unless you need read-only mode";
     QuotaNotEnforced, "quota-not-enforced", Warning, "A quota only writes log lines.",

@@ -19,6 +19,7 @@ mod edit;
 mod elect;
 mod elock;
 mod find;
+mod follow;
 mod grep;
 #[cfg(feature = "servers")]
 mod load;

@@ -16,6 +16,7 @@ use zkcells_data::PathFilter;
 use zkcells_data::archive::SnapshotOptions;
 use zkcells_data::sources::is_above_cells;
 
+use super::follow::FollowArgs;
 use crate::change::guards::GuardArgs;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::trees::TreeCopy;
@@ -45,6 +46,7 @@ Examples:
   zk sync zk://old:2181/ zk://old:2181/kafka    the same, into a chroot of itself
   zk sync dir:conf /zk/nyc/conf                 from a directory, as in zk cp -r
   zk sync dir:conf '/zk/*/conf' --dry-run       exit with 3 if a cell has drifted
+  zk sync --follow /zk/global/a '/zk/*/a'       keep a copy in each other cell
 
 A directory deletes only nodes that an earlier sync copied from files, unless --prune
 is given. Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
@@ -62,7 +64,12 @@ with 3. With --no-acl, new nodes get their cell's default ACL.
 A copy never grants more permissions than its source. To write below protected
 nodes, zk may need to authenticate as any user (--auth), or else --open-temporarily.
 
-If the command is interrupted, run it again.")]
+If the command is interrupted, run it again.
+
+With --follow, there is no plan. TARGET must be new or a mirror's copy, and only the
+name of its cell can have wildcards. Data and read permissions are copied. Further
+processes are standbys. If all mirrors have stopped, the exit code is 1. See
+etc/docs/global-data.md.")]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
@@ -74,12 +81,21 @@ pub(crate) struct SyncArgs {
     allow_empty: bool,
     #[command(flatten)]
     json_check: JsonArgs,
+    #[command(flatten)]
+    mirrors: FollowArgs,
     /// A node, zk://HOST:PORT/PATH, dir:DIRECTORY, a backup or a data directory; with --server, write file:/PATH for a file
     pub(super) source: String,
     /// The node or zk://HOST:PORT/PATH to change; wildcards are allowed
     pub(super) target: String,
     #[command(flatten)]
     sides: SideOptions,
+}
+
+impl SyncArgs {
+    /// Whether it runs mirrors.
+    pub(crate) fn follows(&self) -> bool {
+        self.mirrors.follow
+    }
 }
 
 /// The arguments of `zk restore`.
@@ -182,6 +198,9 @@ impl SyncFlags {
 }
 
 pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Stop> {
+    if args.follows() {
+        return args.mirrors.run(context, &args.source, &args.target, &args.sides).await;
+    }
     check_target(&args.target)?;
     let target = Side::open_tree(context, &args.target, &args.sides.target())?;
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;

@@ -1,0 +1,258 @@
+//! `zk sync --follow`, and what other subcommands say about its copies.
+
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::Child;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version};
+use zkcells_server::Server;
+use zkcells_testkit::cells::fresh_root;
+
+use crate::support::command::{Outcome, Workdir, signal, silent};
+use crate::support::{until, within};
+
+const TO_ALL: &str = "/zk/global/config /zk/*/config";
+const STATE: &str = "/config.mirror/state";
+const LOCK: &str = "/config.mirror/lock";
+
+/// A test server, and a client without credentials.
+struct Site {
+    server: Server,
+    conn: MemoryConn,
+}
+
+impl Site {
+    async fn start() -> Site {
+        // No session expires during a test, so a lock that is gone was released.
+        let builder = Server::memory().with_tick(Duration::from_secs(300));
+        let server = builder.bind("127.0.0.1:0").await.unwrap();
+        let conn = server.ensemble().connect();
+        Site { server, conn }
+    }
+
+    fn cell(&self) -> Value {
+        json!({"addrs": self.server.connect_string(), "root": "/"})
+    }
+
+    async fn shows(&self, data: &str) {
+        until(data, || async {
+            self.conn.get("/config").await.is_ok_and(|node| node.data == data)
+        })
+        .await;
+    }
+
+    async fn is_unlocked(&self) -> bool {
+        self.conn.exists(LOCK).await.unwrap().is_none()
+    }
+}
+
+/// The cells `global`, whose `/config` has the data `one`, and `nyc`.
+struct Sites {
+    global: Site,
+    nyc: Site,
+    zk: Workdir,
+}
+
+impl Sites {
+    async fn start() -> Sites {
+        let sites =
+            Sites { global: Site::start().await, nyc: Site::start().await, zk: Workdir::new("{}") };
+        sites.global.conn.create("/config", "one", Mode::Persistent).await.unwrap();
+        sites.configure(json!({}));
+        sites
+    }
+
+    /// Replaces the configuration by both cells and `others`.
+    fn configure(&self, mut others: Value) {
+        others["global"] = self.global.cell();
+        others["nyc"] = self.nyc.cell();
+        let new = self.zk.dir.join("new.json");
+        std::fs::write(&new, others.to_string()).unwrap();
+        std::fs::rename(new, self.zk.dir.join("cells.json")).unwrap();
+    }
+
+    fn run(&self, words: &str) -> Outcome {
+        self.zk.run(&words.split(' ').collect::<Vec<_>>())
+    }
+
+    fn follow(&self, words: &str) -> Follower {
+        let log = self.zk.dir.join(fresh_root());
+        let mut command = self.zk.zk(&["sync", "--follow", "--timeout=60s"]);
+        command.args(words.split(' ')).env_remove("RUST_LOG").stderr(File::create(&log).unwrap());
+        Follower { child: command.spawn().unwrap(), log }
+    }
+}
+
+/// A running `zk sync --follow`.
+struct Follower {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Follower {
+    fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
+    }
+
+    async fn logs(&self, text: &str) {
+        until(text, || async { self.log().contains(text) }).await;
+    }
+
+    async fn exit_code(&mut self) -> Option<i32> {
+        until("the exit", || std::future::ready(self.child.try_wait().unwrap().is_some())).await;
+        self.child.wait().unwrap().code()
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        // It may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_follow_the_configuration_although_a_cell_is_dead() {
+    let sites = Sites::start().await;
+    let (_listener, dead) = silent();
+    sites.configure(json!({"dead": dead}));
+    let follower = sites.follow(TO_ALL);
+    follower.logs("following copy=/zk/nyc/config").await;
+
+    let sjc = Site::start().await;
+    sites.configure(json!({"dead": dead, "sjc": sjc.cell()}));
+    sjc.shows("one").await;
+    sites.configure(json!({"dead": dead}));
+    follower.logs("the copy stays copy=/zk/sjc/config").await;
+    until("the release", || sjc.is_unlocked()).await;
+
+    sites.global.conn.set("/config", "two", Version::Any).await.unwrap();
+    sites.nyc.shows("two").await;
+    sjc.shows("one").await;
+    let log = follower.log();
+    assert_eq!(log.matches("following copy=/zk/nyc/config").count(), 1, "{log}");
+    assert!(!log.contains("copy=/zk/global"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_passes_the_lock_to_a_standby() {
+    let sites = Sites::start().await;
+    let mut first = sites.follow(TO_ALL);
+    first.logs("following copy=").await;
+    let mut second = sites.follow(TO_ALL);
+    second.logs("standby copy=").await;
+    signal(first.child.id(), "-TERM");
+    assert_eq!(first.exit_code().await, Some(143));
+    second.logs("following copy=").await;
+    signal(second.child.id(), "-INT");
+    assert_eq!(second.exit_code().await, Some(130));
+    until("the release", || sites.nyc.is_unlocked()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_between_addresses_is_protected_by_the_credentials_of_the_target() {
+    let sites = Sites::start().await;
+    std::fs::write(sites.zk.dir.join("secret"), "mirror:secret").unwrap();
+    let from = sites.global.server.address();
+    let to = sites.nyc.server.address();
+    let _follower =
+        sites.follow(&format!("zk://{from}/config zk://{to}/config --target-auth digest:secret"));
+    sites.nyc.shows("one").await;
+    let err = sites.nyc.conn.set("/config", "mine", Version::Any).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_arguments_are_explained_and_create_nothing() {
+    let sites = Sites::start().await;
+    for (words, code, text) in [
+        ("/zk/global/config /zk/nyc/config --yes", 2, "cannot be used with"),
+        ("/zk/global/config /zk/nyc/config --dry-run", 2, "cannot be used with"),
+        ("/zk/global/config /zk/nyc/config --exclude a", 2, "cannot be used with"),
+        ("/zk/global/config /zk/nyc/config --offline .", 2, "--offline only works"),
+        ("dir:. /zk/nyc/config", 2, "only between nodes"),
+        ("/zk/*/config /zk/nyc/config", 2, "one source"),
+        ("/zk/global/config /zk/*/con*", 2, "only the name of a cell"),
+        ("/zk/global/config /zk/x*/config", 1, "matches no cell"),
+        ("/zk/local/other /zk/n*/config", 1, "matches no cell"),
+        ("/zk/global/typo /zk/*/config", 1, "does not exist"),
+    ] {
+        let mut follower = sites.follow(words);
+        assert_eq!(follower.exit_code().await, Some(code), "{words}: {}", follower.log());
+        assert!(follower.log().contains(text), "{words}: {}", follower.log());
+    }
+    assert_eq!(sites.nyc.conn.exists("/config").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_source_is_copied_only_where_the_state_is_deleted() {
+    let sites = Sites::start().await;
+    let mut first = sites.follow(TO_ALL);
+    first.logs("following copy=").await;
+    sites.global.conn.delete("/config", Version::Any).await.unwrap();
+    assert_eq!(first.exit_code().await, Some(1));
+    assert!(first.log().contains("delete /zk/nyc/config.mirror/state"), "{}", first.log());
+
+    // The mirror of a new cell keeps the process running.
+    sites.global.conn.create("/config", "two", Mode::Persistent).await.unwrap();
+    let sjc = Site::start().await;
+    sites.configure(json!({"sjc": sjc.cell()}));
+    let second = sites.follow(TO_ALL);
+    second.logs("stopped: ").await;
+    sjc.shows("two").await;
+    sites.nyc.shows("one").await;
+    let (_, changed) = sites.nyc.conn.get_watch("/config").await.unwrap();
+    sites.nyc.conn.delete(STATE, Version::Any).await.unwrap();
+    within(Duration::from_secs(120), "the restart", changed).await;
+    sites.nyc.shows("two").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_time_of_a_copy_is_a_metric() {
+    let sites = Sites::start().await;
+    let follower = sites.follow(&format!("{TO_ALL} --metrics 127.0.0.1:0"));
+    follower.logs("following copy=").await;
+    let log = follower.log();
+    let (_, address) = log.lines().find_map(|line| line.split_once("metrics on ")).unwrap();
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let mut page = String::new();
+    stream.read_to_string(&mut page).unwrap();
+    let series = r#"zkcells_mirror_as_of_timestamp_seconds{copy="/zk/nyc/config"} "#;
+    assert!(page.contains(series), "{page}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_unhealthy_copies_are_reported() {
+    let sites = Sites::start().await;
+    let mut follower = sites.follow(TO_ALL);
+    follower.logs("following copy=").await;
+    let (_, report, _) = sites.run("doctor nyc");
+    assert!(report.contains("nyc") && !report.contains("/config"), "{report}");
+    let (code, _, warnings) = sites.run("who /zk/nyc");
+    assert_eq!((code, warnings.as_str()), (Some(0), ""));
+    signal(follower.child.id(), "-TERM");
+    follower.exit_code().await;
+    until("the release", || sites.nyc.is_unlocked()).await;
+
+    let healthy = sites.nyc.conn.get(STATE).await.unwrap().data;
+    for (field, value, evidence) in [
+        ("as_of_ms", json!(1), "years old; no mirror holds the lock"),
+        ("as_of_ms", Value::Null, "has never been completed"),
+        ("stopped", json!("it is a test"), "has stopped, because it is a test"),
+        ("skipped", json!(2), "skips 2 nodes"),
+        ("source", Value::Null, "missing or damaged"),
+    ] {
+        let mut state: Value = serde_json::from_slice(&healthy).unwrap();
+        state[field] = value;
+        sites.nyc.conn.set(STATE, state.to_string(), Version::Any).await.unwrap();
+        let (code, report, _) = sites.run("doctor nyc --only mirror --json");
+        assert_eq!(code, Some(3), "{report}");
+        assert!(report.contains("\"/zk/nyc/config\"") && report.contains(evidence), "{report}");
+    }
+}
