@@ -54,6 +54,7 @@ mod layers;
 mod lock_names;
 mod logs;
 mod meta;
+mod mirror;
 mod moves;
 mod moving_guide;
 mod naming;

@@ -1,0 +1,175 @@
+//! Who can read and write a copy, and what happens to nodes that the mirror may not read.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use zkcells::mirror::State;
+use zkcells::{
+    Acl, ConnExt as _, CreateOptions, ErrorKind, Intercept, Mode, Multi, Perms, Version,
+};
+
+use super::{
+    COMPARISON, COPY, LOCK, ROUND, SOURCE, STATE, Sites, WAIT, assert_error, credentials, follow,
+    now, private, refusal, user,
+};
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_has_the_readers_of_the_source_and_only_the_mirror_as_writer() {
+    let sites = Sites::new();
+    sites.set_acl("/config/a", [private("alice"), vec![user("bob", Perms::WRITE)]].concat());
+    let _mirror = sites.mirror().await;
+    let (acl, stat) = sites.target.acl("/copy/a").await.unwrap();
+    assert_eq!(acl, [user("alice", Perms::READ), user("mirror", Perms::ALL)]);
+    let stranger = sites.stranger();
+    for write in [
+        Multi::new().set(COPY, "", Version::Any),
+        Multi::new().create("/copy/b", "", Mode::Persistent),
+        Multi::new().set(STATE, "", Version::Any),
+        Multi::new().delete(LOCK, Version::Any),
+    ] {
+        assert_eq!(stranger.multi(write).await.unwrap_err().kind(), ErrorKind::NoAuth);
+    }
+    // The mirror's own entry is no difference.
+    sleep(COMPARISON).await;
+    assert_eq!(sites.target.exists("/copy/a").await.unwrap(), Some(stat));
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_the_old_nor_the_new_reader_sees_the_data_of_the_other() {
+    let sites = Sites::new();
+    sites.set_acl("/config/a", private("alice"));
+    let target = Intercept::new(sites.target_conn());
+    let _mirror = follow(sites.source_conn(), target.clone()).await;
+    let readers =
+        ["alice", "bob"].map(|name| sites.target.ensemble().connect_with(credentials(name)));
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let log = seen.clone();
+    target.on(move |_| {
+        log.lock().push(
+            readers.each_ref().map(|it| now(it.get("/copy/a")).ok().map(|node| node.data[0])),
+        );
+        None
+    });
+    sites.set_acl("/config/a", private("bob"));
+    sites.put("/config/a", "2");
+    sleep(ROUND).await;
+    let mut seen = seen.lock();
+    seen.dedup();
+    assert_eq!(*seen, [[Some(b'1'), None], [None, None], [None, Some(b'2')]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_arrives_with_the_next_comparison() {
+    let sites = Sites::new();
+    let _mirror = sites.mirror().await;
+    sites.set_acl("/config/a", private("alice"));
+    sleep(COMPARISON).await;
+    assert_eq!(sites.stranger().get("/copy/a").await.unwrap_err().kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_data_does_not_get_the_acl_of_new_data_that_is_rejected() {
+    let sites = Sites::new();
+    sites.set_acl("/config/a", private("alice"));
+    let target = sites.target.ensemble().connect_with(credentials("mirror").with_max_request(4000));
+    let _mirror = follow(sites.source_conn(), target).await;
+    sites.put("/config/a", &"x".repeat(5000));
+    sites.set_acl("/config/a", Acl::open());
+    sleep(COMPARISON).await;
+    assert_eq!(sites.status().skipped, 1);
+    assert_eq!(sites.stranger().get("/copy/a").await.unwrap_err().kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_credentials_only_public_nodes_are_copied() {
+    let sites = Sites::new();
+    sites.put("/config/secret", "");
+    sites.set_acl("/config/secret", private("alice"));
+    let _mirror = follow(sites.source_conn(), sites.stranger()).await;
+    assert_eq!(sites.target.children(COPY).await.unwrap().names, ["a"]);
+    assert_eq!(sites.status().skipped, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_skipped_subtree_keeps_its_older_copy_until_it_is_resumed() {
+    let unreadable = vec![user("alice", Perms::ALL)];
+    let hidden_hashes = vec![user("alice", Perms::ALL), user("mirror", Perms::READ)];
+    for acl in [unreadable, hidden_hashes] {
+        let sites = Sites::new();
+        sites.put("/config/a/changed", "1");
+        sites.put("/config/a/deleted", "1");
+        let _mirror = sites.mirror().await;
+        let mut expected = sites.copy();
+        sites.set_acl("/config/a", acl);
+        sleep(COMPARISON).await;
+        sites.put("/config/a/changed", "2");
+        sites.put("/config/a/created", "2");
+        sites.source.delete("/config/a/deleted", Version::Any).await.unwrap();
+        sites.put("/config/b", "2");
+        expected.insert("/b".into(), "2".into());
+        sleep(COMPARISON).await;
+        assert_eq!(sites.copy(), expected);
+        assert_eq!(sites.status().skipped, 1);
+
+        sites.set_acl("/config/a", Acl::open());
+        sites.put("/config/a", "2");
+        sleep(ROUND).await;
+        sites.assert_equal();
+        assert_eq!(sites.status().skipped, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_skipped_node_that_is_deleted_leaves_the_copy_and_the_count() {
+    let sites = Sites::new();
+    let _mirror = sites.mirror().await;
+    sites.set_acl("/config/a", vec![user("alice", Perms::ALL)]);
+    sleep(COMPARISON).await;
+    assert_eq!(sites.status().skipped, 1);
+    sites.source.delete("/config/a", Version::Any).await.unwrap();
+    sleep(COMPARISON).await;
+    sites.assert_equal();
+    assert_eq!(sites.status().skipped, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_of_a_stranger_change_nothing_and_stop_nothing() {
+    let sites = Sites::new();
+    sites.put("/outside", "secret");
+    let mirror = sites.mirror().await;
+    let before = sites.target.exists("/copy/a").await.unwrap();
+    let stranger = sites.stranger();
+    let deep = format!(r#"["{}"]"#, "/x".repeat(5000));
+    for paths in
+        ["no JSON", r#"["/../outside"]"#, r#"["/", "/a", "/outside", "/x/y"]"#, deep.as_str()]
+    {
+        stranger.create(format!("{WAIT}/r"), paths, Mode::EphemeralSequential).await.unwrap();
+    }
+    let closed = CreateOptions::from(Mode::Ephemeral).with_acl(vec![user("eve", Perms::ALL)]);
+    stranger.create(format!("{WAIT}/closed"), "[]", closed).await.unwrap();
+    stranger.create(format!("{WAIT}/dir"), "[]", Mode::Persistent).await.unwrap();
+    stranger.create(format!("{WAIT}/dir/child"), "[]", Mode::Ephemeral).await.unwrap();
+    sites.put("/config/b", "2");
+    sleep(ROUND).await;
+    sites.assert_equal();
+    assert_eq!(sites.target.exists("/copy/a").await.unwrap(), before);
+    assert_eq!(stranger.children(WAIT).await.unwrap().names, ["closed", "dir"]);
+    assert!(matches!(mirror.state(), State::Following), "{mirror:?}");
+    // A deletion would confirm the request.
+    let err = stranger.delete(format!("{WAIT}/closed"), Version::Any).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoAuth);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_a_stranger_has_prepared_get_no_data() {
+    let sites = Sites::new();
+    let mut nodes = Multi::new();
+    for path in [COPY, "/copy/mine", "/copy.mirror", WAIT] {
+        nodes = nodes.create(path, "", Mode::Persistent);
+    }
+    sites.stranger().multi(nodes).await.unwrap();
+    let err = refusal(sites.source_conn(), SOURCE, sites.target_conn(), COPY).await;
+    assert_error(&err, ErrorKind::NoAuth, "other credentials");
+    assert_eq!(sites.target.children(COPY).await.unwrap().names, ["mine"]);
+}
