@@ -168,8 +168,7 @@ impl Trees {
                 Record::new(SourceId::of(self.top(), &top)).to_json(),
                 shared(owner, Perms::READ),
             )
-            // Without `DELETE`, because the deletion of a request confirms it.
-            .create(wait, "", shared(owner, Perms::READ | Perms::CREATE));
+            .create(wait, "", for_requests(owner));
         self.target.multi(nodes).await.map(drop)
     }
 
@@ -192,6 +191,11 @@ impl Trees {
 /// Returns the options for a node of `owner` on which all other clients have the permissions `others`.
 fn shared(owner: &Acl, others: Perms) -> CreateOptions {
     CreateOptions::default().with_acl(vec![Acl::world(others), owner.clone()])
+}
+
+/// Returns the options for the node `wait`. Other clients lack `DELETE`, because a deletion confirms a request.
+fn for_requests(owner: &Acl) -> CreateOptions {
+    shared(owner, Perms::READ | Perms::CREATE)
 }
 
 /// Whether a mirror has shown that it was given the copy's source.
@@ -282,6 +286,9 @@ impl Claim {
             return Err(trees.foreign_copy());
         }
 
+        if target.exists(&paths.wait).await?.is_none() {
+            target.create(&paths.wait, "", for_requests(owner)).await?;
+        }
         let (mut record, version) = match stored {
             Some(stored) => stored,
             None => {

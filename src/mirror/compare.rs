@@ -57,8 +57,13 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
             // The error does not say which side is unreadable.
             Err(err) if err.kind() == ErrorKind::NoAuth => {
                 let path = ZkPath::new(err.path())?;
-                for path in to_source.apply(&path).into_iter().chain([path]) {
-                    inbox.add_difference(path, 0).await;
+                let original = to_source.apply(&path).filter(|original| *original != path);
+                match original {
+                    Some(original) => {
+                        inbox.add_difference(original, 0).await;
+                        inbox.add_difference(path, 0).await;
+                    }
+                    None => inbox.add_unreadable(path).await,
                 }
             }
             Err(err) => return Err(err),
@@ -92,12 +97,12 @@ pub(super) async fn wait_for_position(
     loop {
         let start = Moment::now();
         trees.source.sync(trees.top()).await?;
-        if has_reached(trees, position).await? {
+        if may_have_reached(trees, position).await? {
             return Ok(());
         }
         let why = format!(
-            "no readable node of the source is as new as the copy (zxid {position:#x}); \
-             if the source was restored on purpose, or its newest node is unreadable, delete {} to continue",
+            "no node of the source is as new as the copy (zxid {position:#x}); \
+             if the source was restored on purpose, delete {} to overwrite the copy",
             trees.paths.state
         );
         let behind = trees.error(ErrorKind::Diverged, why);
@@ -109,14 +114,17 @@ pub(super) async fn wait_for_position(
     }
 }
 
-/// Whether a node of the source has changed at or after `zxid`. A deletion counts for the parent.
-async fn has_reached(trees: &Trees, zxid: i64) -> Result<bool> {
+/// Whether a node of the source has changed at or after `zxid`, or is unreadable and so may have.
+///
+/// A deletion counts for the parent.
+async fn may_have_reached(trees: &Trees, zxid: i64) -> Result<bool> {
     let mut entries = scan(&trees.source, trees.top(), ScanOptions::default());
     while let Some(entry) = entries.next().await {
         match entry {
             Ok(entry) if last_change(&entry.stat) >= zxid => return Ok(true),
-            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
-            _ => {}
+            Ok(_) => {}
+            Err(err) if err.kind() == ErrorKind::NoAuth => return Ok(true),
+            Err(err) => return Err(err),
         }
     }
     Ok(false)

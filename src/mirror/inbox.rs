@@ -33,7 +33,9 @@ pub(super) struct WaitRequest {
 pub(super) struct Work {
     /// The paths of the source to read again.
     pub(super) paths: Vec<ZkPath>,
-    /// The size of their data, as far as it is known.
+    /// The `paths` whose subtrees a comparison could not read.
+    pub(super) unreadable: Vec<ZkPath>,
+    /// The size of the data of `paths`, as far as it is known.
     bytes: usize,
     pub(super) requests: Vec<WaitRequest>,
     /// The newest zxid that a comparison has seen in the source.
@@ -94,6 +96,12 @@ impl Inbox {
             state.work.paths.push(path);
             state.work.bytes += bytes;
         });
+    }
+
+    /// Adds a node whose subtree was not compared, once there is room.
+    pub(super) async fn add_unreadable(&self, path: ZkPath) {
+        self.add_difference(path.clone(), 0).await;
+        self.state.send_modify(|state| state.work.unreadable.push(path));
     }
 
     /// Adds `request`, once there is room and the trees have been compared.

@@ -14,7 +14,8 @@
 //! # What a copy shows
 //!
 //! - **States, not each write.** A *round* reads the changed nodes as they were at one zxid. It is atomic on the copy if
-//!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, and
+//!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do catch-ups and the rounds
+//!   of a source that is too busy to be read at one zxid. They
 //!   [say so](Status::is_consistent). No node goes back in time, unless the source does.
 //! - **Names and data.** Ephemeral nodes, versions, sequence counters and quotas are not copied. Containers and TTL
 //!   nodes become persistent, and a recreated node is an update.
@@ -27,12 +28,17 @@
 //! - A new ACL has no event, so it waits for the node's next change or the next comparison of both trees. The pause
 //!   between comparisons is about 30 s, or 20 times their duration if that is longer.
 //! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
-//!   readers' digest hashes from a mirror without `ADMIN`. **Its older copy stays**, under its older ACL.
+//!   readers' digest hashes from a mirror without `ADMIN`. **Its older copy stays**, under its older ACL, so a
+//!   revocation that also locks out the mirror never arrives. An unreadable node counts even if it is ephemeral. Since
+//!   3.8.4 and 3.9.2 it has no events, so it may be noticed only by the next comparison.
+//! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source.
+//! - During a catch-up, a node that was opened can still list children that were deleted while it was private.
 //! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
+//!   A recursive delete removes that node last, so it can empty the copy first.
 //! - Clients that may create or delete below the copy's parent are trusted, so protect that parent. They could put
 //!   their own nodes in place of a copy that is missing or empty.
-//! - Any client of the target can add requests. They only cause reading, but a flood of them delays or stalls the mirror.
-//!   To prevent that, restrict `CREATE` on `wait`.
+//! - Any client of the target can add requests. They never choose what is written, but each round that they cause
+//!   costs the source a `sync`, and a flood stalls the mirror. To prevent that, restrict `CREATE` on `wait`.
 //! - A new ACL cannot be part of a transaction, so only the mirror's session fences it. It could arrive after a
 //!   standby's writes if the lock is deleted by hand, or if the target's servers have local sessions.
 //! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.
@@ -136,8 +142,8 @@ impl Mirror {
     /// Starts to copy the subtree `from` of `source` to `to` on `target`, on a background thread.
     ///
     /// `to` must be missing, or be a copy that a mirror with the same credentials has created. Its missing ancestors get
-    /// the connection's default ACL. To copy [null data](crate::null), both connections must keep it. Neither may be
-    /// a cache.
+    /// the connection's default ACL. To copy [null data](crate::null), both connections must keep it; comparisons
+    /// take it for empty data. Neither connection may be a cache.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
 //! The mirror's side of the requests with which a `GlobalConn` waits for its writes.
 //!
-//! A request is a JSON list of paths, in which `/` is the top node. Anyone may create one, so it only causes reading,
+//! A request is a JSON list of paths, in which `/` is the top node. Anyone may create one, so it only causes a round,
 //! and a request that cannot be read or deleted is left alone. After a round that began later, the mirror deletes the
 //! request. If a path was skipped, the same transaction first sets its data.
 
@@ -30,10 +30,13 @@ pub(super) async fn receive(trees: &Trees, inbox: &Inbox) -> Result<Infallible> 
     loop {
         let (events, listing) =
             tokio::try_join!(trees.target.watch_tree(dir), trees.target.children(dir))?;
-        // This ends at a gap, after which the directory is listed again.
+        // This ends at a gap or a change of the directory itself, which is then listed again.
         let created = stream::unfold(events, |mut events| async move {
             loop {
                 let TreeEvent::Changed(event) = events.next().await? else { return None };
+                if event.path == *dir {
+                    return None;
+                }
                 if event.kind == EventKind::Created && event.path.parent().as_ref() == Some(dir) {
                     return Some((event.path, events));
                 }

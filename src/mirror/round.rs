@@ -15,7 +15,7 @@ use std::time::Duration;
 use tracing::{Level, warn};
 
 use super::claim::{Claim, Trees};
-use super::inbox::{Inbox, WaitRequest, with_ancestors};
+use super::inbox::{Inbox, WaitRequest, Work, with_ancestors};
 use super::nodes::Record;
 use super::plan::{Plan, Planner};
 use super::requests;
@@ -91,9 +91,7 @@ impl<'a> Rounds<'a> {
                 }
                 work = self.inbox.next_round() => work,
             };
-            self.mark(&work.paths);
-            self.requests.extend(work.requests);
-            if self.round(work.newest).await? {
+            if self.round(work).await? {
                 on_complete();
                 requests::reply(self.trees, self.inbox, std::mem::take(&mut self.requests)).await?;
             }
@@ -109,9 +107,10 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Runs a round after the source was compared up to the zxid `newest`. Returns whether the copy now has all
-    /// writes from before the last `sync`.
-    async fn round(&mut self, newest: i64) -> Result<bool> {
+    /// Runs a round. Returns whether the copy now has all writes from before the last `sync`.
+    async fn round(&mut self, work: Work) -> Result<bool> {
+        self.mark(&work.paths);
+        self.requests.extend(work.requests);
         let Rounds { trees, claim, inbox, .. } = *self;
         // This is read before any await, because a comparison that ends later has added paths for the next round.
         let knew_all_differences = inbox.knows_all_differences();
@@ -135,13 +134,14 @@ impl<'a> Rounds<'a> {
         if !self.tracker.marked().is_empty() {
             inbox.wake();
         }
-        // The descendants of a node that was skipped have had their events, so only a comparison finds them.
+        // The descendants of a node that was skipped or unreadable get no new events, so only a comparison finds them.
         let exists = |path: &&ZkPath| matches!(nodes.get(*path), Some(Ok(Some(_))));
-        let subtrees: Vec<_> = plan.retried.iter().filter(exists).cloned().collect();
+        let subtrees: Vec<_> =
+            plan.retried.iter().chain(&work.unreadable).filter(exists).cloned().collect();
         let is_complete = knew_all_differences && self.tracker.marked().is_empty();
         let resumes_subtree = |plan: &Plan| subtrees.iter().any(|path| !plan.is_skipped(path));
 
-        self.writer.record.position = position.max(zxid).max(newest);
+        self.writer.record.position = position.max(zxid).max(work.newest);
         let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
         let finish = |plan: &Plan, record: &mut Record| {
             let skipped = skipped_elsewhere + plan.skipped.len();

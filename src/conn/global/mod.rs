@@ -54,6 +54,8 @@ use crate::runtime::background::BACKGROUND;
 /// - `close` first waits for earlier writes and compared reads, at most until their deadlines.
 /// - While a write waits, any client of a copy's ensemble can read its path, or make it fail with `NotReplicated`.
 /// - The session must be able to read the top node, by the same path within its cell as the mirrors.
+/// - A clone of the source's data directory looks like the source. After such a move, give the mirrors the new address
+///   first, or they confirm writes that they do not see.
 ///
 /// Modelled on Vitess's `GlobalConn`.
 #[derive(Debug)]

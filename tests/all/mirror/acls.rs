@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use zkcells::mirror::State;
 use zkcells::{
-    Acl, ConnExt as _, CreateOptions, ErrorKind, Intercept, Mode, Multi, Perms, Version,
+    Acl, ConnExt as _, CreateOptions, ErrorKind, Intercept, Mode, Multi, Pending, Perms, Version,
 };
 
 use super::{
@@ -172,4 +172,59 @@ async fn nodes_that_a_stranger_has_prepared_get_no_data() {
     let err = refusal(sites.source_conn(), SOURCE, sites.target_conn(), COPY).await;
     assert_error(&err, ErrorKind::NoAuth, "other credentials");
     assert_eq!(sites.target.children(COPY).await.unwrap().names, ["mine"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_whose_newest_node_is_unreadable_is_not_taken_for_a_restored_one() {
+    let sites = Sites::new();
+    let source = sites.source_conn();
+    let mirror = follow(source.clone(), sites.target_conn()).await;
+    sites.put("/config/a", "2");
+    sleep(ROUND).await;
+    sites.set_acl("/config/a", vec![user("ann", Perms::ALL)]);
+    source.expire();
+    sleep(COMPARISON).await;
+    assert!(matches!(mirror.state(), State::Following), "{}", mirror.state());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subtree_that_opens_during_the_first_copy_is_complete_when_the_mirror_is_ready() {
+    let sites = Sites::new();
+    sites.put("/config/a/child", "");
+    sites.set_acl("/config/a", vec![user("ann", Perms::ALL)]);
+    let owner = sites.clone();
+    let mut is_closed = true;
+    let source = Intercept::new(sites.source_conn()).on(move |request| {
+        // Only a round reads atomically, so the comparison has ended.
+        if request.is_atomic() && std::mem::take(&mut is_closed) {
+            owner.set_acl("/config/a", Acl::open());
+        }
+        None
+    });
+    let _mirror = follow(source, sites.target_conn()).await;
+    sites.assert_equal();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_directory_of_requests_is_created_again() {
+    let sites = Sites::new();
+    let mirror = sites.mirror().await;
+    sites.target.delete(WAIT, Version::Any).await.unwrap();
+    sleep(COMPARISON).await;
+    assert!(sites.target.exists(WAIT).await.unwrap().is_some());
+    assert!(matches!(mirror.state(), State::Following), "{}", mirror.state());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_that_is_too_busy_for_a_cut_is_copied_and_not_called_consistent() {
+    let sites = Sites::new();
+    let source = Intercept::new(sites.source_conn());
+    let _mirror = follow(source.clone(), sites.target_conn()).await;
+    source.on(|request| {
+        request.is_atomic().then(|| Pending::ready(Err(request.error(ErrorKind::Contended))))
+    });
+    sites.put("/config/b", "2");
+    sleep(ROUND).await;
+    sites.assert_equal();
+    assert!(!sites.status().is_consistent);
 }

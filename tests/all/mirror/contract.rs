@@ -7,14 +7,15 @@ use tokio::sync::OnceCell;
 use zkcells::fault::OpKind;
 use zkcells::mirror::Mirror;
 use zkcells::{
-    Auth, Conn, ConnExt as _, GlobalConn, MemoryEnsemble, Mode, Pending, Result, SessionOptions,
-    ZkConn, ZkPath,
+    Auth, Conn, ConnExt as _, GlobalConn, MemoryEnsemble, Mode, Pending, Result, ScopedConn,
+    SessionOptions, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::{LocalCells, aged_ensemble, fresh_root};
 use zkcells_testkit::contract::Subject;
 use zkcells_testkit::contract_suite;
 
 use super::credentials;
+use crate::support::LIMIT;
 
 #[derive(Clone)]
 enum Ensemble {
@@ -103,7 +104,8 @@ impl Subject for Global {
             if global.compares_reads {
                 conn = conn.with_compared_reads();
             }
-            Ok(Arc::new(conn) as Arc<dyn Conn>)
+            // All mirrors of the suite share one thread.
+            Ok(Arc::new(ScopedConn::new(conn).with_timeout(LIMIT)) as Arc<dyn Conn>)
         })
     }
 

@@ -44,7 +44,7 @@ enum Violation {
 #[derive(Clone, Copy)]
 enum Flaw {
     ReplaysStaleWrites,
-    NeverNarrowsAcls,
+    LeavesAclsOpen,
     SplitsTransactions,
     DropsDeletes,
 }
@@ -198,7 +198,7 @@ impl World {
     /// Applies the flaw of a control to a request of a mirror.
     fn tamper(&self, op: &mut Op) {
         match (self.flaw, op) {
-            (Some(Flaw::NeverNarrowsAcls), Op::SetAcl { acl, .. }) => {
+            (Some(Flaw::LeavesAclsOpen), Op::SetAcl { acl, .. }) => {
                 acl.push(Acl::world(Perms::READ))
             }
             (Some(flaw), Op::Multi(ops)) => {
@@ -414,13 +414,13 @@ fn is_caught(flaw: Flaw, violation: Violation) -> bool {
 }
 
 #[test]
-fn stale_writes_without_fencing_are_caught() {
+fn replayed_stale_writes_are_caught() {
     assert!(is_caught(Flaw::ReplaysStaleWrites, Violation::BackInTime));
 }
 
 #[test]
 fn acls_that_stay_open_are_caught() {
-    assert!(is_caught(Flaw::NeverNarrowsAcls, Violation::Leak));
+    assert!(is_caught(Flaw::LeavesAclsOpen, Violation::Leak));
 }
 
 #[test]
