@@ -289,3 +289,18 @@ async fn neither_a_disconnect_nor_a_shutdown_interrupts_a_write() {
     assert_eq!(ui.stop().await.matches(r#""Ok""#).count(), 2);
     assert_eq!(ui.admin.exists("/zk/nyc/app").await.unwrap(), None);
 }
+
+#[tokio::test]
+async fn a_delete_that_is_denied_halfway_says_what_has_become_of_the_nodes() {
+    let ui = Ui::start().await;
+    // These names need several transactions.
+    for number in 0..100 {
+        ui.admin
+            .create(format!("/zk/nyc/app/config/{number:02000}"), "", Mode::Persistent)
+            .await
+            .unwrap();
+    }
+    ui.admin.set_acl("/zk/nyc/app", [Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    let (status, reply) = ui.send("DELETE /v1/zk/nyc/app/config?nodes=101", "").await;
+    assert!(status == 403 && reply.to_string().contains("rolled back"), "{reply}");
+}

@@ -100,7 +100,7 @@ impl Job {
         if self.expected.version() == Version::Any && czxid.is_none() && nodes.is_none() {
             for _ in 0..MAX_JOURNALED_WRITES {
                 match self.attempt().await {
-                    Err(err) if err.kind() == ErrorKind::BadVersion => {}
+                    Err(err) if err.kind() == ErrorKind::BadVersion && !err.may_have_applied() => {}
                     result => return result,
                 }
             }
@@ -202,13 +202,21 @@ impl Job {
         let (kind, state) = match report.cells.first().map(|cell| cell.outcome) {
             None | Some(CellOutcome::Unchanged) => return Err(failure),
             Some(CellOutcome::RolledBack) => {
-                return Err(failure.with_detail("the change was rolled back"));
+                let state = "clients may have seen the change, but it was rolled back";
+                let kind = match failure.kind() {
+                    // That describes only the last request.
+                    ErrorKind::NotSent => ErrorKind::ConnectionLoss,
+                    kind => kind,
+                };
+                return Err(Error::new("", failure.path(), kind).with_detail(state).after_write());
             }
             Some(CellOutcome::Changed) => (failure.kind(), "the change is partly applied"),
             Some(CellOutcome::Unknown) => (ErrorKind::OutcomeUnknown, "the change may be applied"),
         };
         let advice = undo.map(|undo| format!("; see {undo}")).unwrap_or_default();
-        Err(Error::new("", failure.path(), kind).with_detail(format!("{state}{advice}")))
+        Err(Error::new("", failure.path(), kind)
+            .with_detail(format!("{state}{advice}"))
+            .after_write())
     }
 }
 

@@ -203,6 +203,8 @@ fn error_reply(err: &Error) -> Failure {
 /// Returns the text of `err` without advice about the gateway's configuration, which its users cannot see.
 fn describe(err: &Error) -> String {
     match err.kind() {
+        // The detail says what has become of the nodes.
+        _ if err.may_have_applied() => err.to_string(),
         ErrorKind::UnknownCell if err.path().split('/').nth(2) == Some("local") => {
             err.clone().with_detail("this gateway does not know its local cell").to_string()
         }

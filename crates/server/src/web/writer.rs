@@ -143,8 +143,8 @@ impl Writer {
         let written = write.await;
         guard.result = match &written {
             Ok(_) => "Ok".into(),
-            // Some of the nodes may be gone.
-            Err(_) if paths.len() > 1 => OUTCOME_UNKNOWN.into(),
+            // Some or all of the write may have been applied.
+            Err(err) if paths.len() > 1 || err.may_have_applied() => OUTCOME_UNKNOWN.into(),
             Err(err) => {
                 format!("{:?}", err.kind()).chars().take_while(char::is_ascii_alphabetic).collect()
             }
@@ -177,8 +177,9 @@ impl Writer {
                     None => Ok(paths.len() - skipped.len()),
                 }
             };
-            let partial =
-                |err: Error| err.with_detail("other nodes of the subtree may have been deleted");
+            let partial = |err: Error| {
+                err.with_detail("other nodes of the subtree may have been deleted").after_write()
+            };
             deleted += self.audited((OpCode::Delete, paths), write).await.map_err(partial)?;
         }
         Ok(deleted)

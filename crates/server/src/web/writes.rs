@@ -77,7 +77,9 @@ pub(super) async fn delete(
     let deleted = writer.audited((OpCode::Delete, slice::from_ref(&path)), write).await;
     deleted.map_err(|err| match below {
         0 => error_reply(&err),
-        _ => error_reply(&err.with_detail(format!("{below} nodes below it were deleted"))),
+        _ => error_reply(
+            &err.with_detail(format!("{below} nodes below it were deleted")).after_write(),
+        ),
     })?;
     Ok(Json(json!({ "path": path.as_str(), "deleted": below + 1 })))
 }
