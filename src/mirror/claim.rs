@@ -64,10 +64,15 @@ impl Trees {
     /// Returns why the copy with `record` must not follow a source whose top node has the stat `top`.
     pub(super) fn reason_to_stop(&self, record: &Record, top: Option<&Stat>) -> Option<String> {
         let path = self.top();
-        record.stopped.clone().or_else(|| match top {
+        let earlier =
+            record.stopped.as_ref().map(|why| format!("a mirror has stopped earlier ({why})"));
+        earlier.or_else(|| match top {
             None => Some(format!("the source {path} is missing")),
             Some(top) if SourceId::of(path, top) == record.source => None,
-            Some(_) => Some(format!("the source {path} is not the node that was copied so far")),
+            Some(_) => Some(format!(
+                "the source {path} is not the node that was copied so far, {} in its cell",
+                record.source.path
+            )),
         })
     }
 
@@ -78,6 +83,11 @@ impl Trees {
             "{why}, so the copy stays as it is; once the source is right, delete {state} to overwrite the copy"
         );
         self.error(ErrorKind::WrongEnsemble, why)
+    }
+
+    /// Returns the error for a top node that would be skipped for the reason `why`.
+    pub(super) fn uncopyable(&self, why: &str) -> Error {
+        self.error(ErrorKind::NoAuth, format!("{} cannot be copied: {why}", self.top()))
     }
 
     /// Returns the current stat of the source's top node.
@@ -146,7 +156,12 @@ impl Trees {
         let why = match found {
             (None, None, _) => return Ok(None),
             (_, Some(copy), Some(dir)) if copy.czxid == dir.czxid => return Ok(Some(copy.czxid)),
-            (_, Some(_), _) => "it exists, and no mirror has created it; choose a new path".into(),
+            (_, Some(_), Some(_)) => format!(
+                "no mirror has created it together with {dir}; if it is a restored copy, delete both"
+            ),
+            (_, Some(_), None) => {
+                "it exists, and no mirror has created it; choose a new path".into()
+            }
             (Some(_), None, _) => format!("it is missing, but {dir} exists; delete that, too"),
         };
         Err(self.error(ErrorKind::BadArguments, why))
@@ -156,6 +171,9 @@ impl Trees {
     async fn create_copy(&self, top: Option<Stat>, owner: &Acl) -> Result<()> {
         let top = self.check_new_source(top).await?;
         self.check_ancestors(&top).await?;
+        // A copy that was created without credentials would be refused once the mirror has some.
+        let (acl, _) = self.source.acl(self.top()).await?;
+        CopyAcls::new(vec![owner.clone()]).for_copy(&acl).map_err(|why| self.uncopyable(why))?;
         let MirrorPaths { copy, dir, state, wait, .. } = &self.paths;
         if let Some(parent) = copy.parent() {
             ensure_path(&self.target, parent).await?;
@@ -168,8 +186,22 @@ impl Trees {
                 Record::new(SourceId::of(self.top(), &top)).to_json(),
                 shared(owner, Perms::READ),
             )
-            .create(wait, "", for_requests(owner));
-        self.target.multi(nodes).await.map(drop)
+            .create(wait, "", self.for_requests(owner).await?);
+        self.target.multi(nodes).await.map(drop).map_err(|err| err.at_index(None))
+    }
+
+    /// Returns the options for the node `wait`. Only clients that may create beside the copy may create there, so it
+    /// opens no protected ensemble. They lack `DELETE`, because a deletion confirms a request.
+    async fn for_requests(&self, owner: &Acl) -> Result<CreateOptions> {
+        let parent = self.paths.copy.parent().unwrap_or_else(ZkPath::root);
+        let acl = match self.target.acl(parent).await {
+            Err(err) if err.kind() == ErrorKind::NoAuth => Vec::new(),
+            found => found?.0,
+        };
+        let creators = acl.into_iter().filter(|it| it.perms.has(Perms::CREATE) && !it.is_hidden());
+        let mut options = shared(owner, Perms::READ);
+        options.acl.extend(creators.map(|entry| Acl { perms: Perms::CREATE, ..entry }));
+        Ok(options)
     }
 
     async fn read_record(&self) -> Result<Option<(Record, i32)>> {
@@ -191,11 +223,6 @@ impl Trees {
 /// Returns the options for a node of `owner` on which all other clients have the permissions `others`.
 fn shared(owner: &Acl, others: Perms) -> CreateOptions {
     CreateOptions::default().with_acl(vec![Acl::world(others), owner.clone()])
-}
-
-/// Returns the options for the node `wait`. Other clients lack `DELETE`, because a deletion confirms a request.
-fn for_requests(owner: &Acl) -> CreateOptions {
-    shared(owner, Perms::READ | Perms::CREATE)
 }
 
 /// Whether a mirror has shown that it was given the copy's source.
@@ -287,7 +314,7 @@ impl Claim {
         }
 
         if target.exists(&paths.wait).await?.is_none() {
-            target.create(&paths.wait, "", for_requests(owner)).await?;
+            target.create(&paths.wait, "", trees.for_requests(owner).await?).await?;
         }
         let (mut record, version) = match stored {
             Some(stored) => stored,
@@ -299,10 +326,11 @@ impl Claim {
             }
         };
         record.writer = id;
-        record.stopped = trees.reason_to_stop(&record, top.as_ref());
+        let reason_to_stop = trees.reason_to_stop(&record, top.as_ref());
+        record.stopped = record.stopped.or(reason_to_stop.clone());
         // The new version fails all transactions of earlier holders that are still on their way.
         let stat = target.set(&paths.state, record.to_json(), Version::Exact(version)).await?;
-        match &record.stopped {
+        match &reason_to_stop {
             Some(why) => Err(trees.stopped(why)),
             None => Ok(Claim { _lock: lock, czxid, acls, record, version: stat.version }),
         }

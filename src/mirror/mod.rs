@@ -37,7 +37,8 @@
 //!   A recursive delete removes that node last, so it can empty the copy first.
 //! - Clients that may create or delete below the copy's parent are trusted, so protect that parent. They could put
 //!   their own nodes in place of a copy that is missing or empty.
-//! - Any client of the target can add requests. They never choose what is written, but each round that they cause
+//! - Those who could create there when `wait` was created can add requests.
+//!   They never choose what is written, but each round that they cause
 //!   costs the source a `sync`, and a flood stalls the mirror. To prevent that, restrict `CREATE` on `wait`.
 //! - A new ACL cannot be part of a transaction, so only the mirror's session fences it. It could arrive after a
 //!   standby's writes if the lock is deleted by hand, or if the target's servers have local sessions.

@@ -48,7 +48,7 @@ impl MirrorPaths {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SourceId {
     /// Its path within its cell, because one transaction can create several nodes.
-    path: String,
+    pub(super) path: String,
     czxid: i64,
     ctime: i64,
 }

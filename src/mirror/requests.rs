@@ -1,6 +1,6 @@
 //! The mirror's side of the requests with which a `GlobalConn` waits for its writes.
 //!
-//! A request is a JSON list of paths, in which `/` is the top node. Anyone may create one, so it only causes a round,
+//! A request is a JSON list of paths, in which `/` is the top node. Strangers may create one, so it only causes a round,
 //! and a request that cannot be read or deleted is left alone. After a round that began later, the mirror deletes the
 //! request. If a path was skipped, the same transaction first sets its data.
 
@@ -23,6 +23,8 @@ pub(crate) const MAX_REQUEST_PATHS: usize = 250;
 const MAX_PATH_BYTES: usize = 64 << 10;
 /// The most bytes that the paths of a request may have together with their ancestors.
 const MAX_EXPANDED_BYTES: usize = 1 << 20;
+/// The most names in those paths together. A round looks at each ancestor of each path.
+const MAX_EXPANDED_NAMES: usize = 25_000;
 
 /// Passes all requests to `inbox`, until an error.
 pub(super) async fn receive(trees: &Trees, inbox: &Inbox) -> Result<Infallible> {
@@ -69,12 +71,14 @@ fn parse(top: &ZkPath, data: &[u8]) -> Option<Vec<ZkPath>> {
     let paths = Vec::<ZkPath>::from_json(data).filter(|paths| paths.len() <= MAX_REQUEST_PATHS)?;
     let mut expanded = BTreeSet::new();
     let mut bytes = 0;
+    let mut names = 0;
     for path in paths.iter().flat_map(with_ancestors) {
         let size = path.as_str().len();
-        if expanded.insert(path) {
+        if expanded.insert(path.clone()) {
             bytes += size;
+            names += path.components().count();
         }
-        if size > MAX_PATH_BYTES || bytes > MAX_EXPANDED_BYTES {
+        if size > MAX_PATH_BYTES || bytes > MAX_EXPANDED_BYTES || names > MAX_EXPANDED_NAMES {
             return None;
         }
     }

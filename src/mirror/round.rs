@@ -115,6 +115,9 @@ impl<'a> Rounds<'a> {
         // This is read before any await, because a comparison that ends later has added paths for the next round.
         let knew_all_differences = inbox.knows_all_differences();
         let start = self.sync().await?;
+        if self.tracker.check_events().is_err() {
+            return Err(trees.error(ErrorKind::ConnectionLoss, "events of the source were missed"));
+        }
         let (Changes { zxid, nodes }, is_cut) = match self.tracker.cut(&trees.source).await {
             Err(err) if err.kind() == ErrorKind::Contended => {
                 (self.tracker.read_without_cut(&trees.source).await?, false)
@@ -156,9 +159,7 @@ impl<'a> Rounds<'a> {
         };
         self.writer.apply(&mut plan, finish).await?;
         if let Some(why) = plan.skipped.get(trees.top()) {
-            return Err(
-                trees.error(ErrorKind::NoAuth, format!("{} cannot be copied: {why}", trees.top()))
-            );
+            return Err(trees.uncopyable(why));
         }
         self.note_skipped(&plan);
         if resumes_subtree(&plan) {

@@ -76,7 +76,7 @@ impl<'a> Writer<'a> {
                 Err(err) if is_rejection(&err) => err,
                 Err(err) => return Err(err),
             };
-            // The first and the last operation of a transaction concern `state` and the lock.
+            // `commit` adds one operation before the batch, and some after it.
             let rejected = match err.index() {
                 Some(index) if (1..=count).contains(&index) => ops.get(index - 1),
                 Some(_) => None,
@@ -88,7 +88,7 @@ impl<'a> Writer<'a> {
                 }
             };
             let Some((path, _)) = rejected else { return Err(err) };
-            plan.skipped.insert(path.clone(), err.at_index(None).to_string());
+            plan.skipped.insert(path.clone(), err.at_index(None).at(path).to_string());
             // Otherwise many rejected nodes would each cost a large request.
             limit = count.div_ceil(2);
         }
@@ -117,12 +117,16 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes `ops` and `record` in one transaction, unless another client has written `state` or deleted the lock.
+    /// Writes `ops` and `record` in one transaction, unless another client has written `state`, or deleted the lock
+    /// or the copy.
     pub(super) async fn commit(&mut self, ops: Vec<MultiOp>, record: Record) -> Result<()> {
         let version = Version::Exact(self.version);
         let mut transaction = Multi::new().set(&self.trees.paths.state, record.to_json(), version);
         transaction.extend(ops);
-        self.trees.target.multi(transaction.check(&self.trees.paths.lock, Version::Any)).await?;
+        let paths = &self.trees.paths;
+        let transaction =
+            transaction.check(&paths.lock, Version::Any).check(&paths.copy, Version::Any);
+        self.trees.target.multi(transaction).await?;
         self.version = self.version.wrapping_add(1);
         self.record = record;
         Ok(())

@@ -228,3 +228,45 @@ async fn a_source_that_is_too_busy_for_a_cut_is_copied_and_not_called_consistent
     sites.assert_equal();
     assert!(!sites.status().is_consistent);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_mirror_lets_no_stranger_create_nodes_on_a_protected_ensemble() {
+    let sites = Sites::new();
+    sites.target.set_acl("/", private("ann"), Version::Any).await.unwrap();
+    let _mirror = sites.mirror().await;
+    let request = format!("{WAIT}/request");
+    let denied = sites.stranger().create(&request, "[]", Mode::Ephemeral).await.unwrap_err();
+    assert_eq!(denied.kind(), ErrorKind::NoAuth);
+    let ann = sites.target.ensemble().connect_with(credentials("ann"));
+    ann.create(&request, "[]", Mode::Ephemeral).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_without_credentials_does_not_block_the_corrected_one() {
+    let sites = Sites::new();
+    sites.set_acl(SOURCE, private("ann"));
+    let err = refusal(sites.source_conn(), SOURCE, sites.stranger(), COPY).await;
+    assert_error(&err, ErrorKind::NoAuth, "no credentials");
+    let _mirror = sites.mirror().await;
+    sites.assert_equal();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_copy_stops_its_mirror_at_the_next_round() {
+    let sites = Sites::new();
+    let mirror = sites.mirror().await;
+    zkcells::tree::remove_all(&sites.target, COPY).await.unwrap();
+    sleep(10 * ROUND).await;
+    assert!(matches!(mirror.state(), State::Stopped(_)), "{}", mirror.state());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_a_very_deep_path_is_not_read() {
+    let sites = Sites::new();
+    let _mirror = sites.mirror().await;
+    let request = format!("{WAIT}/request");
+    let paths = format!("[{:?}]", "/a".repeat(300));
+    now(sites.target.create(&request, paths, Mode::Ephemeral)).unwrap();
+    let (_, reply) = now(sites.target.get_watch(&request)).unwrap();
+    assert_eq!(reply.await.kind, zkcells::EventKind::DataChanged);
+}
