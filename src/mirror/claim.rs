@@ -65,12 +65,12 @@ impl Trees {
     pub(super) fn reason_to_stop(&self, record: &Record, top: Option<&Stat>) -> Option<String> {
         let path = self.top();
         let earlier =
-            record.stopped.as_ref().map(|why| format!("a mirror has stopped earlier ({why})"));
+            record.stopped.as_ref().map(|why| format!("a mirror stopped earlier because {why}"));
         earlier.or_else(|| match top {
             None => Some(format!("the source {path} is missing")),
             Some(top) if SourceId::of(path, top) == record.source => None,
             Some(_) => Some(format!(
-                "the source {path} is not the node that was copied so far, {} in its cell",
+                "the source {path} is not the node that was copied so far (which had the path {} in its cell)",
                 record.source.path
             )),
         })
@@ -171,7 +171,7 @@ impl Trees {
     async fn create_copy(&self, top: Option<Stat>, owner: &Acl) -> Result<()> {
         let top = self.check_new_source(top).await?;
         self.check_ancestors(&top).await?;
-        // A copy that was created without credentials would be refused once the mirror has some.
+        // This comes first, because a copy that was created without credentials would block a later start with them.
         let (acl, _) = self.source.acl(self.top()).await?;
         CopyAcls::new(vec![owner.clone()]).for_copy(&acl).map_err(|why| self.uncopyable(why))?;
         let MirrorPaths { copy, dir, state, wait, .. } = &self.paths;
@@ -190,8 +190,8 @@ impl Trees {
         self.target.multi(nodes).await.map(drop).map_err(|err| err.at_index(None))
     }
 
-    /// Returns the options for the node `wait`. Only clients that may create beside the copy may create there, so it
-    /// opens no protected ensemble. They lack `DELETE`, because a deletion confirms a request.
+    /// Returns the options for the node `wait`. Only clients with `CREATE` on the copy's parent get it here, so that a
+    /// protected ensemble stays protected. They lack `DELETE`, because a deletion confirms a request.
     async fn for_requests(&self, owner: &Acl) -> Result<CreateOptions> {
         let parent = self.paths.copy.parent().unwrap_or_else(ZkPath::root);
         let acl = match self.target.acl(parent).await {

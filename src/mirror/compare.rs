@@ -59,6 +59,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
                 let path = ZkPath::new(err.path())?;
                 let original = to_source.apply(&path).filter(|original| *original != path);
                 match original {
+                    // Either path may be meant. A wrong guess in `add_unreadable` would repeat the catch-up forever.
                     Some(original) => {
                         inbox.add_difference(original, 0).await;
                         inbox.add_difference(path, 0).await;

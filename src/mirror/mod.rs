@@ -15,8 +15,8 @@
 //!
 //! - **States, not each write.** A *round* reads the changed nodes as they were at one zxid. It is atomic on the copy if
 //!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do catch-ups and the rounds
-//!   of a source that is too busy to be read at one zxid. They
-//!   [say so](Status::is_consistent). No node goes back in time, unless the source does.
+//!   of a source that is too busy to be read at one zxid. [`Status::is_consistent`] is then `false`.
+//!   No node goes back in time, unless the source does.
 //! - **Names and data.** Ephemeral nodes, versions, sequence counters and quotas are not copied. Containers and TTL
 //!   nodes become persistent, and a recreated node is an update.
 //! - **Data only under an ACL that it had at the source.** The source's readers get `READ`, and only the mirror's
@@ -29,17 +29,16 @@
 //!   between comparisons is about 30 s, or 20 times their duration if that is longer.
 //! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
 //!   readers' digest hashes from a mirror without `ADMIN`. **Its older copy stays**, under its older ACL, so a
-//!   revocation that also locks out the mirror never arrives. An unreadable node counts even if it is ephemeral. Since
-//!   3.8.4 and 3.9.2 it has no events, so it may be noticed only by the next comparison.
+//!   revocation that also locks out the mirror never arrives. An unreadable node counts as skipped even if it is
+//!   ephemeral. Since ZooKeeper 3.8.4 and 3.9.2, it triggers no events, so it may go unnoticed until the next comparison.
 //! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source.
-//! - During a catch-up, a node that was opened can still list children that were deleted while it was private.
+//! - During a catch-up, a node that has become readable can still list children that were deleted while it was private.
 //! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
 //!   A recursive delete removes that node last, so it can empty the copy first.
 //! - Clients that may create or delete below the copy's parent are trusted, so protect that parent. They could put
 //!   their own nodes in place of a copy that is missing or empty.
-//! - Those who could create there when `wait` was created can add requests.
-//!   They never choose what is written, but each round that they cause
-//!   costs the source a `sync`, and a flood stalls the mirror. To prevent that, restrict `CREATE` on `wait`.
+//! - Clients with `CREATE` on `wait` can add requests; that permission is copied once from the copy's parent. A request
+//!   never chooses what is written, but its round costs the source a `sync`, so a flood stalls the mirror.
 //! - A new ACL cannot be part of a transaction, so only the mirror's session fences it. It could arrive after a
 //!   standby's writes if the lock is deleted by hand, or if the target's servers have local sessions.
 //! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.

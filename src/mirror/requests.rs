@@ -1,7 +1,7 @@
 //! The mirror's side of the requests with which a `GlobalConn` waits for its writes.
 //!
-//! A request is a JSON list of paths, in which `/` is the top node. Strangers may create one, so it only causes a round,
-//! and a request that cannot be read or deleted is left alone. After a round that began later, the mirror deletes the
+//! A request is a JSON list of paths, in which `/` is the top node. Other clients create it, so it only triggers a round,
+//! and is ignored if it cannot be read or deleted. After a round that began later, the mirror deletes the
 //! request. If a path was skipped, the same transaction first sets its data.
 
 use std::collections::BTreeSet;

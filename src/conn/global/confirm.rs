@@ -122,7 +122,9 @@ impl TreeCopy {
         let problem = self.queue.lock().problem.clone();
         let why = match outcome {
             Some(Outcome::Copied) => return Ok(()),
-            Some(Outcome::Skipped) => "its mirror cannot copy the node; see the mirror's log",
+            Some(Outcome::Skipped) => {
+                "its mirror cannot copy the node (see its log), or the path is too long to confirm"
+            }
             Some(Outcome::OtherSource) => "it is the copy of another source",
             Some(Outcome::Closed) => "the connection is closed",
             None => problem.as_deref().unwrap_or("it has not confirmed in time"),

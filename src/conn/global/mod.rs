@@ -53,8 +53,9 @@ use crate::runtime::background::BACKGROUND;
 /// - Ephemeral nodes are not copied, so their creates and sets do not wait. Their deletes do.
 /// - `close` first waits for earlier writes and compared reads, at most until their deadlines.
 /// - While a write waits, any client of a copy's ensemble can read its path, or make it fail with `NotReplicated`.
-/// - Each copy's session needs `CREATE` on `<target>.mirror/wait`, which is taken from the ACL of the copy's parent.
-/// - A path with more than about 200 levels is copied, but not confirmed.
+/// - Each copy's session needs `CREATE` on `<target>.mirror/wait`. The mirror copies that permission once from the
+///   copy's parent, where it needs `ADMIN` to see `digest` users.
+/// - A write to a path with more than about 200 levels is copied, but fails with `NotReplicated`.
 /// - The source's session must be able to read the top node, by the same path within its cell as the mirrors.
 /// - A clone of the source's data directory looks like the source. After such a move, give the mirrors the new address
 ///   first, or they confirm writes that they do not see.
