@@ -153,7 +153,7 @@ async fn the_command_for_all_cells_makes_exactly_the_edit() {
 #[tokio::test]
 async fn the_command_for_all_cells_matches_no_other_node() {
     let ui = Ui::start().await;
-    for name in ["*", "**", "confi?", "[c]onfig", "{config,b}", r"\config", "it's \"$a\" "] {
+    for name in ["*", "**", "confi?", "confi[g]", "{config,b}", r"\config", "it's \"$a\" "] {
         ui.edit_all_cells(&format!("/app/{name}"), "old", "new").await;
         assert_eq!(ui.data(&format!("/zk/sjc/app/{name}")).await, "new");
         assert_eq!(ui.data("/zk/nyc/app/config").await, "old", "{name}");
