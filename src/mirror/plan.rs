@@ -146,6 +146,10 @@ impl Planner<'_> {
     async fn read_copy(&self, copy: &ZkPath, value: &Value) -> Result<Option<CopiedNode>> {
         value.as_ref().map_err(Clone::clone)?;
         let target = &self.trees.target;
+        // A node that was set since the last round is written without a comparison. Another one may only have a new
+        // child or a repeated event. Its data is requested together with the ACL, which saves a round trip.
+        let may_be_equal = persistent(value).is_some_and(|it| it.stat.mzxid <= self.position);
+        let old_data = may_be_equal.then(|| target.get(copy));
         let found = if_exists(target.acl(copy).await)?;
         if *copy == self.trees.paths.copy
             && found.as_ref().is_none_or(|(_, stat)| stat.czxid != self.claim.czxid)
@@ -154,15 +158,11 @@ impl Planner<'_> {
         }
         let Some((acl, stat)) = found else { return Ok(None) };
         let mut node = CopiedNode { acl, stat, needs_data: false, descendants: Vec::new() };
-        match persistent(value) {
-            // A node that was set since the last round is written without the round trip that compares it.
-            Some(source) => {
-                node.needs_data = source.stat.mzxid > self.position
-                    || source.stat.data_length != stat.data_length
-                    || (stat.data_length > 0 && target.get(copy).await?.data != source.data);
-            }
-            None if stat.num_children > 0 => node.descendants = walk(target, copy).await?,
-            None => {}
+        match (persistent(value), old_data) {
+            (Some(source), Some(old)) => node.needs_data = old.await?.data != source.data,
+            (Some(_), None) => node.needs_data = true,
+            (None, _) if stat.num_children > 0 => node.descendants = walk(target, copy).await?,
+            (None, _) => {}
         }
         Ok(Some(node))
     }
