@@ -2,7 +2,8 @@
 
 use zkcells::Error;
 use zkcells::ErrorKind::{
-    AuthFailed, BadArguments, Config, InvalidAcl, NoCellRoot, NotSent, TooLarge, Unsupported,
+    AuthFailed, BadArguments, Config, InvalidAcl, NoAuth, NoCellRoot, NoNode, NotSent, TooLarge,
+    Unsupported,
 };
 
 /// Returns a hint for the kind of `err`, unless `err` already names a flag.
@@ -23,6 +24,8 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
             "zk acl set -n --show-secrets digest:USER:PERMISSIONS ANY_NODE prints the hash"
         }
         InvalidAcl if mentions("has no ACLs") => "see --no-acl",
+        NoAuth if mentions("exclude this node") => "see --exclude",
+        NoNode if mentions("with its parents") => "zk touch -p does that",
         NoCellRoot => "zk touch creates a node",
         NotSent if mentions("allow_read_only") => "see --allow-read-only",
         TooLarge if mentions("max_request") => "see --max-request",
