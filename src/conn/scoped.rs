@@ -101,10 +101,15 @@ impl<C: Conn> ScopedConn<C> {
     /// its task's order. So it can be applied twice, and undo another client's write in between. A read is resent even
     /// if it can then show a later write of its task.
     ///
-    /// A write also succeeds if its result is there already, whoever has written it: a create finds a new node with its
-    /// data, a set finds its data at the next version, or a delete finds no node. So do not use this for counters, or to
-    /// decide which client was first. Other repetitions that a server rejects remain `OutcomeUnknown`: a `multi` that
-    /// creates, deletes or compares versions, and a create whose node was set in between.
+    /// After a lost reply, a create succeeds if it finds a new node with its data, and a delete if it finds no node. So
+    /// do not use this to decide which client was first. A second attempt can fail with `NodeExists`, `NoNode` or
+    /// `NotEmpty` like any other, but [`may_have_applied`](crate::Error::may_have_applied) is then true.
+    ///
+    /// Writes that are not safe to repeat always fail with `BadArguments`: a sequential create, a write with
+    /// `Version::Exact`, and a `multi` that creates or deletes. Send them on the inner connection.
+    ///
+    /// Until a write has its result, its task's next write to that node waits, unless both only set data. So does the
+    /// task's next write without this declaration. Each wait takes one round trip.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -117,9 +122,9 @@ impl<C: Conn> ScopedConn<C> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The declaration does not cover sequential creates, `retry_change`, or the writes that locks, queues and counters
-    /// make for themselves. It covers `Grant::multi`. [`promises`](crate::promises) lists the cases that remain
-    /// `OutcomeUnknown`, such as the end of the session.
+    /// The declaration also covers `Grant::multi`, `tree::put` and `tree::create_all`. It has no effect on
+    /// `retry_change`, on bulk writes, or on the writes that locks, queues and counters make for themselves.
+    /// [`promises`](crate::promises) lists the cases that remain `OutcomeUnknown`, such as the end of the session.
     #[must_use]
     #[doc(alias = "idempotent")]
     #[doc(alias = "retry")]

@@ -48,8 +48,10 @@ impl Request {
     /// - `BadPath` if a path ends in `/` and the operation is not a sequential create.
     /// - `InvalidAcl` if an ACL is empty.
     /// - `BadArguments` if a TTL is not between 1 ms and 2^40 − 1 ms, or if a check or an ACL change expects version -1.
+    /// - `BadArguments` if a write is [declared safe to repeat](crate::ScopedConn::with_idempotence), but is not.
     /// - `NodeExists` for a create of `/` that is not sequential.
     pub fn check(&self, largest: usize) -> Result<()> {
+        self.check_idempotence()?;
         match &self.op {
             Op::Create { options, .. } => self.check_create(&self.path, options)?,
             Op::SetAcl { acl, .. } if acl.is_empty() => {
@@ -95,6 +97,25 @@ impl Request {
             return Err(self.error(ErrorKind::TooLarge).with_detail(why));
         }
         Ok(())
+    }
+
+    /// Refuses a write that is declared safe to repeat, although its first attempt changes the result of a second.
+    fn check_idempotence(&self) -> Result<()> {
+        let write = match &self.op {
+            _ if !self.may_repeat() || self.only_checks() || self.only_overwrites() => {
+                return Ok(());
+            }
+            Op::Create { .. } if self.is_sequential_create() => "a sequential create",
+            Op::Set { .. }
+            | Op::Delete { version: Version::Exact(_) }
+            | Op::SetAcl { version: Version::Exact(_), .. } => "a write that expects a version",
+            Op::Multi(_) => "a multi that creates, deletes or expects a version",
+            _ => return Ok(()),
+        };
+        let why = format!(
+            "{write} is not safe to repeat; use a connection that is not declared idempotent"
+        );
+        Err(self.error(ErrorKind::BadArguments).with_detail(why))
     }
 
     fn check_create(&self, path: &ZkPath, options: &CreateOptions) -> Result<()> {

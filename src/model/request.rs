@@ -523,15 +523,23 @@ impl Request {
 
     /// Whether this write may be sent again although it may have been applied.
     ///
-    /// The declaration does not cover the writes of recipes, which have their own protocols, or sequential creates.
+    /// The declaration does not cover the writes of recipes, which have their own protocols.
     pub(crate) fn may_repeat(&self) -> bool {
-        let is_sequential = match &self.op {
-            Op::Multi(ops) => ops.iter().any(
-                |op| matches!(op, MultiOp::Create { options, .. } if options.mode.is_sequential()),
-            ),
-            _ => self.is_sequential_create(),
-        };
-        self.is_idempotent && !self.is_reorderable && !self.delete_if_abandoned && !is_sequential
+        self.is_idempotent && !self.is_reorderable && !self.delete_if_abandoned
+    }
+
+    /// Whether it at most replaces the data of nodes, whatever their versions.
+    pub(crate) fn only_overwrites(&self) -> bool {
+        match &self.op {
+            Op::Set { version, .. } => *version == Version::Any,
+            Op::Multi(ops) => ops.iter().all(|op| match op {
+                MultiOp::Set { version, .. } | MultiOp::Check { version, .. } => {
+                    *version == Version::Any
+                }
+                _ => false,
+            }),
+            _ => false,
+        }
     }
 
     /// Whether it is a multi of checks, which changes nothing.

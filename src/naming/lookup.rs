@@ -65,19 +65,11 @@ pub async fn write(
         let error = Error::new("name", &path, ErrorKind::BadData);
         return Err(error.with_detail(bad.join("; ")));
     }
-    let written = match conn.set(&path, text.clone(), version).await {
-        Err(err) if err.kind() == ErrorKind::NoNode && version == Version::Any => {
-            match tree::create_all(conn, &path, text.clone(), Mode::Persistent).await {
-                // Another client has created it meanwhile.
-                Err(err) if err.kind() == ErrorKind::NodeExists => {
-                    conn.set(&path, text, version).await.map(drop)
-                }
-                created => created.map(drop),
-            }
-        }
-        set => set.map(drop),
+    let written = match version {
+        Version::Any => tree::put(conn, &path, text, Mode::Persistent).await,
+        _ => conn.set(&path, text, version).await,
     };
-    written.map_err(|err| err.with_op("name"))
+    written.map(drop).map_err(|err| err.with_op("name"))
 }
 
 /// Whether `node` is a member of its parent's service: it is ephemeral, or an instance of Curator's service discovery.

@@ -248,7 +248,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let data = self.encode("set", value)?;
         match self.conn.set(self.path("set")?, data.clone(), Version::Any).await {
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                self.write("set", |_| Ok(data.clone())).await
+                let created = self.write("set", |_| Ok(data.clone())).await;
+                created.map_err(|later| later.after_write_if(err.may_have_applied()))
             }
             written => written,
         }

@@ -1,6 +1,5 @@
 //! Creates one node and its missing ancestors.
 
-use std::error::Error as _;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -81,15 +80,10 @@ impl<'a> OwnWrites<'a> {
         OwnWrites { conn, may_have_applied: AtomicBool::new(false) }
     }
 
-    /// Sends `op`. If it was repeated and then found no node, the error is `NoNode`, so that the call continues.
+    /// Sends `op`. The call continues after some errors, so this remembers whether they followed a lost attempt.
     async fn send(&self, op: MultiOp) -> Result<Reply> {
-        self.conn.call(to_request(op)).await.map_err(|err| {
-            let cause = err.source().and_then(|it| it.downcast_ref::<Error>()).map(Error::kind);
-            if !lost_write::is_lost(&err) || cause != Some(ErrorKind::NoNode) {
-                return err;
-            }
-            self.may_have_applied.store(true, Ordering::Relaxed);
-            Error::new("", err.path(), ErrorKind::NoNode)
+        self.conn.call(to_request(op)).await.inspect_err(|err| {
+            self.may_have_applied.fetch_or(err.may_have_applied(), Ordering::Relaxed);
         })
     }
 

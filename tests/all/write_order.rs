@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::recipes::{Counter, Lock, Released};
+use zkcells::recipes::{Counter, Lock, Queue, Released};
 use zkcells::{
     Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MetaConn, Mode, Multi,
-    Result, ScopedConn, SessionState, Version, ZkConn, tree,
+    Pending, Result, ScopedConn, SessionState, Version, ZkConn, tree,
 };
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -353,12 +353,17 @@ async fn the_check_of_a_lost_write_ends_at_its_deadline() {
 #[tokio::test]
 async fn idempotent_writes_survive_a_lost_request_or_reply() {
     let failures = async |conn: Arc<dyn Conn>, lose: &dyn Fn()| {
-        let conn = ScopedConn::new(conn).with_timeout(LIMIT).with_idempotence();
+        let plain = ScopedConn::new(conn).with_timeout(LIMIT);
+        let conn = plain.clone().with_idempotence();
         let mut failures = Vec::new();
-        for write in 0..12_u8 {
+        for write in 0..14_u8 {
             lose();
             let failed = match write {
-                0 => failure(conn.set("/data", "first", Version::Exact(0)).await),
+                0 => {
+                    let created = conn.create("/pair", "first", Mode::Persistent);
+                    let set = conn.set("/pair", "second", Version::Any);
+                    failure(tokio::try_join!(created, set))
+                }
                 1 => failure(conn.set("/data", "second", Version::Any).await),
                 2 => failure(conn.create("/plain", "", Mode::Persistent).await),
                 3 => failure(conn.create("/own", "", Mode::Ephemeral).await),
@@ -369,14 +374,17 @@ async fn idempotent_writes_survive_a_lost_request_or_reply() {
                 8 => failure(tree::create_all(&conn, "/leaf", "", Mode::Persistent).await),
                 9 => failure(tree::put(&conn, "/absent", "", Mode::Persistent).await),
                 10 => failure(tree::create_all(&conn, "/dir/leaf", "", Mode::Persistent).await),
-                // The control, which the declaration does not cover.
-                _ => failure(conn.create("/n-", "", Mode::PersistentSequential).await),
+                11 => failure(conn.create("/ready", "", Mode::Persistent).await),
+                12 => failure(conn.delete("/dir", Version::Any).await),
+                // The control.
+                _ => failure(plain.create("/n-", "", Mode::PersistentSequential).await),
             };
             failures.extend(failed.map(|kind| (write, kind)));
         }
         failures
     };
-    let expected = [(11, ErrorKind::OutcomeUnknown)];
+    let expected =
+        [(11, ErrorKind::NodeExists), (12, ErrorKind::NotEmpty), (13, ErrorKind::OutcomeUnknown)];
     let (proxy, real) = relayed().await;
     assert_eq!(failures(real, &|| proxy.drop_request(OpKind::Write)).await, expected);
     let (proxy, real) = relayed().await;
@@ -388,15 +396,14 @@ async fn idempotent_writes_survive_a_lost_request_or_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idempotent_write_is_not_resent_after_its_session_or_a_later_write() {
-    for event in ["nothing", "expiry", "release", "later write"] {
+async fn an_idempotent_write_is_not_resent_after_its_session() {
+    for event in ["nothing", "expiry", "release"] {
         let conn = in_memory().await;
         let other = conn.ensemble().connect();
         let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
         conn.delay(LIMIT);
         let set =
             ScopedConn::new(conn.clone()).with_idempotence().set("/data", "ours", Version::Any);
-        let _later = (event == "later write").then(|| conn.set("/data", "later", Version::Any));
         if event == "release" {
             tokio::spawn(async move { drop(guard) }).await.unwrap();
         }
@@ -477,30 +484,86 @@ async fn idempotent_calls_are_resent_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idempotent_write_does_not_succeed_if_the_repetition_of_an_earlier_one_undoes_it() {
-    let mut wrong = Vec::new();
-    for (first, second, version, succeeds) in [
-        ("/data", "/data", Some(Version::Exact(1)), false),
-        ("/new", "/new", None, false),
-        ("/data", "/data", Some(Version::Any), true),
-        ("/ready", "/data", Some(Version::Exact(0)), true),
-    ] {
+async fn pipelined_idempotent_writes_to_one_node_end_as_without_a_fault() {
+    const WRITES: [&str; 4] = ["create", "set", "multi", "delete"];
+    fn send(conn: &dyn Conn, write: &str, path: &str, data: &str) -> Pending<()> {
+        match write {
+            "create" => conn.create(path, data, Mode::Persistent).and_then(|_| Ok(())),
+            "set" => conn.set(path, data, Version::Any).and_then(|_| Ok(())),
+            "multi" => conn.multi(Multi::new().set(path, data, Version::Any)).and_then(|_| Ok(())),
+            _ => conn.delete(path, Version::Any),
+        }
+    }
+    let run = async |first: &str, second: &str, is_declared: bool, delay: Duration| {
         let memory = in_memory().await;
         let conn = ScopedConn::new(memory.clone()).with_idempotence();
-        memory.delay(LIMIT);
-        let _earlier = conn.set(first, "first", Version::Any);
-        let later = match version {
-            Some(version) => conn.set(second, "second", version).and_then(|_| Ok(())),
-            None => conn.create(second, "second", Mode::Persistent).and_then(|_| Ok(())),
-        };
+        let path = if first == "create" { "/new" } else { "/data" };
+        memory.delay(delay);
+        let earlier = send(&conn, first, path, "first");
+        let later_conn: &dyn Conn = if is_declared { &conn } else { &memory };
+        let later = send(later_conn, second, path, "second");
         memory.delay(Duration::ZERO);
         memory.cut();
-        let seen = (failure(later.await), conn.get(second).await.unwrap().data == "second");
-        if seen != ((!succeeds).then_some(ErrorKind::OutcomeUnknown), succeeds) {
-            wrong.push(format!("{first}, {second}, {version:?}: {seen:?}"));
+        let failures = [failure(earlier.await), failure(later.await)];
+        (failures, conn.get(path).await.ok().map(|node| node.data))
+    };
+    let mut wrong = Vec::new();
+    for first in WRITES {
+        for second in WRITES {
+            for is_declared in [true, false] {
+                let seen = run(first, second, is_declared, LIMIT).await;
+                if seen != run(first, second, is_declared, Duration::ZERO).await {
+                    wrong.push(format!("{first}, {second}, {is_declared}: {seen:?}"));
+                }
+            }
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_waits_for_an_idempotent_write_delays_no_other_task() {
+    let memory = in_memory().await;
+    let other = memory.ensemble().connect();
+    let conn = ScopedConn::new(memory.clone()).with_idempotence();
+    memory.delay(LIMIT);
+    let created = conn.create("/new", "first", Mode::Persistent);
+    let _waiting = conn.set("/new", "second", Version::Any);
+    tokio::spawn(async move { drop(conn.set("/new", "theirs", Version::Any)) }).await.unwrap();
+    let node = other.get("/new").await.unwrap();
+    assert_eq!((&node.data[..], node.stat.version), (&b"theirs"[..], 1));
+    // The other task has hidden the result of the create, so the error must not deny it.
+    memory.delay(Duration::ZERO);
+    memory.cut();
+    let err = created.await.unwrap_err();
+    assert_eq!((err.kind(), err.may_have_applied()), (ErrorKind::NodeExists, true));
+}
+
+#[tokio::test]
+async fn an_idempotent_connection_refuses_only_the_callers_unrepeatable_writes() {
+    let conn = ScopedConn::new(in_memory().await).with_idempotence();
+    let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+    let exact = Version::Exact(0);
+    let set = || Multi::new().set("/data", "", Version::Any);
+    let refused = [
+        failure(conn.create("/n-", "", Mode::PersistentSequential).await),
+        failure(conn.set("/data", "", exact).await),
+        failure(conn.set_acl("/data", Acl::open(), exact).await),
+        failure(conn.delete("/data", exact).await),
+        failure(conn.multi(set().check("/ready", exact)).await),
+        failure(conn.multi(set().delete("/ready", Version::Any)).await),
+        failure(guard.multi(creates(1)).await),
+    ];
+    assert_eq!(refused, [Some(ErrorKind::BadArguments); 7]);
+    let accepted = [
+        failure(conn.multi(Multi::new().check("/data", exact)).await),
+        failure(guard.multi(set()).await),
+        failure(conn.retry_change("/data", Mode::Persistent, |_| Ok(Some("new"))).await),
+        failure(Counter::new(conn.clone(), "/count").add(1).await),
+        failure(Queue::new(conn.clone(), "/queue").put("job").await),
+        failure(tree::remove_all(&conn, "/queue").await),
+    ];
+    assert_eq!(accepted, [None; 6]);
 }
 
 mod real_time {

@@ -2,15 +2,15 @@
 //!
 //! A job outlives a broken connection, so that its request can be resolved or sent again.
 //!
-//! The job decides whether that is allowed, in `result_without_sending`. A write is not sent again:
+//! The job decides whether that is allowed, in `check_sendable`. A write is not sent again:
 //!
 //! - behind a lost write of its task;
 //! - in another session, or after its lease has lapsed;
 //! - if a later write of its task to a related node may have been applied;
 //! - if a later *release* may have been applied. That is a write that deletes the node of a guard, or any ephemeral node
-//!   of the session. Guards move between tasks, so the writes of every task may be those of its holder.
+//!   of the session. Guards move between tasks, so any task may have written for the holder.
 //!
-//! The last rule would fail idempotent writes, so a release is not sent until they have their results.
+//! The last two rules would fail idempotent writes, so the later write waits for their results instead (`waits_for`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::late_copy::Origin;
 use super::meters::Meters;
 use super::outcome::WriteOutcome;
 use super::owned_node::{Call, unclaimed};
-use super::precedence::must_precede;
+use super::precedence::{hinders_repetition, must_precede};
 use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Loss, Op, Reply, Request, Result, ZkPath};
 use crate::runtime::reports;
@@ -56,8 +56,6 @@ pub(crate) struct Job<S = ()> {
     /// Whether the last attempt of this write is not known to have failed.
     is_in_doubt: bool,
     is_release: bool,
-    /// The reply to an idempotent write whose result was there already when its outcome was resolved.
-    shown_result: Option<Box<Reply>>,
 }
 
 impl<S: Default> Job<S> {
@@ -80,7 +78,6 @@ impl<S: Default> Job<S> {
             is_overtaken: false,
             sent_in: None,
             is_in_doubt: false,
-            shown_result: None,
         };
         (job, pending)
     }
@@ -93,7 +90,7 @@ impl<S> Job<S> {
         let result = unclaimed(result, &self.request, self.abandon.as_ref());
         let Some(responder) = self.responder.take() else { return };
         let result = match result {
-            Err(err) if self.may_be_applied => self.after_failed_repetition(err),
+            Err(err) if self.may_be_applied => Err(self.after_failed_repetition(err)),
             result => result,
         };
         if let Err(err) = &result {
@@ -109,22 +106,20 @@ impl<S> Job<S> {
         responder.send(result);
     }
 
-    /// Returns the result of a write that has failed with `err`, although an earlier attempt may have been applied.
-    fn after_failed_repetition(&mut self, err: Error) -> Result<Reply> {
-        match (err.kind(), self.shown_result.take().map(|reply| *reply)) {
-            (ErrorKind::NodeExists, Some(reply @ Reply::Created(..)))
-            | (ErrorKind::BadVersion, Some(reply @ Reply::Stat(_)))
-            | (ErrorKind::NoNode, Some(reply @ Reply::Done)) => Ok(reply),
-            (ErrorKind::OutcomeUnknown, _) => Err(err),
-            // `tree::put` and `create_all` continue after this cause.
-            (ErrorKind::NoNode, _) if self.request.may_repeat() => {
-                let why = "the connection broke, and the write could not be repeated";
-                Err(self.request.error(ErrorKind::OutcomeUnknown).with_detail(why).with_cause(err))
+    /// Returns the error of a write that has failed with `err`, although an earlier attempt may have been applied.
+    fn after_failed_repetition(&self, err: Error) -> Error {
+        match err.kind() {
+            ErrorKind::OutcomeUnknown => err,
+            // The write would get the same error if it were called now, and callers branch on these kinds.
+            ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::NotEmpty
+                if self.request.may_repeat() =>
+            {
+                err.after_write()
             }
             _ => {
                 let why =
                     format!("the connection broke, and the write could not be repeated: {err}");
-                Err(self.request.error(ErrorKind::OutcomeUnknown).with_detail(why))
+                self.request.error(ErrorKind::OutcomeUnknown).with_detail(why)
             }
         }
     }
@@ -138,14 +133,17 @@ impl<S> Job<S> {
         self.is_release
     }
 
-    /// Whether this release must wait for the result of an `earlier` call in flight.
-    ///
-    /// Plain deletes of ephemeral nodes do not wait for each other, or a session could delete one per round trip.
+    /// Whether this call must wait for the result of an `earlier` call in flight, which may have to be resent.
     pub(crate) fn waits_for(&self, earlier: &Self) -> bool {
-        earlier.request.turn.is_some()
-            && earlier.request.may_repeat()
-            && !earlier.is_withdrawn()
-            && (self.request.is_release || !earlier.is_release)
+        let waits = hinders_repetition(&earlier.request, &self.request)
+            || (self.is_release && earlier.delays_release(&self.request));
+        waits && !earlier.is_withdrawn()
+    }
+
+    /// Whether this call would be resent even after `release`, and may be a write of its holder.
+    fn delays_release(&self, release: &Request) -> bool {
+        let write = &self.request;
+        write.turn.is_some() && write.may_repeat() && (release.is_release || !self.is_release)
     }
 
     /// Notes that the request is about to be sent in `session`.
@@ -200,21 +198,16 @@ impl<S> Job<S> {
         S: 'a,
     {
         self.was_cut = true;
+        // A write that conflicts with an idempotent write has waited for its result.
+        let earlier = earlier.filter(|job| !job.request.may_repeat());
         let broke = "the connection broke";
         match outcome {
             Ok(WriteOutcome::Applied(reply)) => self.respond(Ok(reply)),
             Ok(WriteOutcome::NotApplied) => return self.for_next_attempt(),
-            Ok(WriteOutcome::Repeatable(shown)) => {
+            Ok(WriteOutcome::Repeatable) => {
                 self.may_be_applied = true;
-                let earlier: Vec<_> = earlier.collect();
-                let may_be_undone = earlier.iter().any(|job| job.may_undo(&self.request));
-                self.shown_result = shown.filter(|_| !may_be_undone).map(Box::new);
-                let earlier = earlier.into_iter();
-                if self.is_release {
+                if self.is_release || self.request.may_repeat() {
                     self.mark_overtaken(earlier);
-                } else if self.request.may_repeat() {
-                    // Idempotent writes are repeated together, which restores their order.
-                    self.mark_overtaken(earlier.filter(|job| !job.request.may_repeat()));
                 }
                 return self.for_next_attempt();
             }
@@ -225,13 +218,6 @@ impl<S> Job<S> {
         }
         self.mark_overtaken(earlier);
         None
-    }
-
-    /// Whether a repetition of this call could overwrite the result of the `later` write of its task.
-    fn may_undo(&self, later: &Request) -> bool {
-        self.request.may_repeat()
-            && must_precede(&self.request, later)
-            && self.request.paths().contains(&&later.path)
     }
 
     /// Returns this write for another attempt, unless its caller is gone.
@@ -290,13 +276,12 @@ impl<S> Job<S> {
         }
     }
 
-    /// Returns the result of the call if it must not be sent now, in `session`.
-    pub(crate) fn result_without_sending(&mut self, session: i64) -> Option<Result<Reply>> {
-        if let Err(err) = self.request.check_turn().and_then(|()| self.check_resend(session)) {
-            return Some(Err(err));
-        }
+    /// Fails if the call must not be sent now, in `session`.
+    pub(crate) fn check_sendable(&self, session: i64) -> Result<()> {
+        self.request.check_turn()?;
+        self.check_resend(session)?;
         if !self.is_overtaken {
-            return None;
+            return Ok(());
         }
         let err = if self.request.op.is_write() {
             let why = "the connection broke, and a later release, or write to a related node, may have been applied";
@@ -306,7 +291,7 @@ impl<S> Job<S> {
                 "its reply was lost, and a later write may have changed its node; read it again";
             self.request.error(ErrorKind::ConnectionLoss).with_detail(why)
         };
-        Some(self.shown_result.take().map(|reply| *reply).ok_or(err))
+        Err(err)
     }
 
     /// Fails if this write was sent before, in another session than `session` or under a lease that has lapsed.
@@ -396,7 +381,7 @@ mod tests {
         assert_eq!(error_after(drop), ErrorKind::OutcomeUnknown);
         assert_eq!(error_after(|mut job| job.had_no_effect()), ErrorKind::Closed);
         let repeatable = error_after(|job| {
-            job.resolved(Ok(WriteOutcome::Repeatable(None)), std::iter::empty());
+            job.resolved(Ok(WriteOutcome::Repeatable), std::iter::empty());
         });
         assert_eq!(repeatable, ErrorKind::OutcomeUnknown);
     }
@@ -421,8 +406,8 @@ mod tests {
     fn a_write_that_was_not_applied_is_resent_only_in_its_session() {
         let (mut job, _reply) = write();
         job.sending(1);
-        let mut job = job.resolved(Ok(WriteOutcome::NotApplied), std::iter::empty()).unwrap();
-        assert!(job.result_without_sending(1).is_none());
-        assert_eq!(job.result_without_sending(2).unwrap().unwrap_err().kind(), ErrorKind::NotSent);
+        let job = job.resolved(Ok(WriteOutcome::NotApplied), std::iter::empty()).unwrap();
+        assert!(job.check_sendable(1).is_ok());
+        assert_eq!(job.check_sendable(2).unwrap_err().kind(), ErrorKind::NotSent);
     }
 }

@@ -29,9 +29,7 @@ pub(crate) enum WriteOutcome<T = Reply> {
     /// It was not applied, so it can be sent again.
     NotApplied,
     /// It may have been applied, or a late copy may still be, but it is safe to send again.
-    ///
-    /// If that fails, the outcome stays unknown, unless the nodes show its result already. That result is given here.
-    Repeatable(Option<T>),
+    Repeatable,
     /// The servers cannot tell. The text describes what they show.
     Unknown(String),
 }
@@ -57,40 +55,30 @@ pub(crate) async fn resolve(
     let outcome = resolve_by_evidence(conn, request, zxid_before, late_copy).await;
     let is_inconclusive = match &outcome {
         Ok(WriteOutcome::Applied(_) | WriteOutcome::NotApplied) => false,
-        Ok(WriteOutcome::Repeatable(_) | WriteOutcome::Unknown(_)) => true,
+        Ok(WriteOutcome::Repeatable | WriteOutcome::Unknown(_)) => true,
         Err(err) => err.kind() == ErrorKind::NoAuth,
     };
     if !is_inconclusive || !request.may_repeat() {
         return outcome;
     }
-    // The write is resent even if its result is there, because an earlier write that is resent may undo it.
-    match shown_result(conn, request, session, zxid_before).await {
-        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(WriteOutcome::Repeatable(None)),
-        shown => shown.map(WriteOutcome::Repeatable),
+    // A later session may be on another ensemble, whose nodes prove nothing.
+    if zxid_before == i64::MIN || !matches!(request.op, Op::Create { .. } | Op::Delete { .. }) {
+        return Ok(WriteOutcome::Repeatable);
     }
-}
-
-/// Returns the reply to `write` if its node is as that write leaves it. Another client may have made it so.
-async fn shown_result(
-    conn: &dyn Conn,
-    write: &Request,
-    session: i64,
-    zxid_before: i64,
-) -> Result<Option<Reply>> {
-    let node = if_exists(conn.get(&write.path).await)?;
-    Ok(match (&write.op, node) {
-        (Op::Delete { .. }, None) => Some(Reply::Done),
-        (Op::Create { data, options }, Some(node)) if node.data == *data => {
-            let owner = node.stat.is_ephemeral().then_some(node.stat.ephemeral_owner);
-            let is_like_ours = node.stat.czxid > zxid_before
-                && owner == options.mode.is_ephemeral().then_some(session);
-            is_like_ours.then(|| Reply::Created(write.path.clone(), at_creation(&node.stat, data)))
+    // A second create or delete would be rejected, so its result counts, whichever client has caused it.
+    Ok(match (&request.op, if_exists(conn.get(&request.path).await)) {
+        (Op::Delete { .. }, Ok(None)) => WriteOutcome::Applied(Reply::Done),
+        (Op::Create { data, options }, Ok(Some(node)))
+            if node.data == *data
+                && node.stat.czxid > zxid_before
+                && node.stat.is_ephemeral().then_some(node.stat.ephemeral_owner)
+                    == options.mode.is_ephemeral().then_some(session) =>
+        {
+            let stat = at_creation(&node.stat, data);
+            WriteOutcome::Applied(Reply::Created(request.path.clone(), stat))
         }
-        (Op::Set { data, version }, Some(node)) if node.data == *data => {
-            let previous = Version::Exact(node.stat.version.wrapping_sub(1));
-            [Version::Any, previous].contains(version).then_some(Reply::Stat(node.stat))
-        }
-        _ => None,
+        (_, Err(err)) if err.kind() != ErrorKind::NoAuth => return Err(err),
+        _ => WriteOutcome::Repeatable,
     })
 }
 
@@ -112,9 +100,9 @@ async fn resolve_by_evidence(
     };
     Ok(match (resolve_so_far(conn, request, zxid_before).await?, guard) {
         // A retry is safe, because only one of the two copies can use up the version.
-        (WriteOutcome::NotApplied, VersionGuard::Open) => WriteOutcome::Repeatable(None),
+        (WriteOutcome::NotApplied, VersionGuard::Open) => WriteOutcome::Repeatable,
         // Nothing would keep both the late copy and a retry from being applied.
-        (WriteOutcome::NotApplied | WriteOutcome::Repeatable(_), VersionGuard::None) => {
+        (WriteOutcome::NotApplied | WriteOutcome::Repeatable, VersionGuard::None) => {
             WriteOutcome::Unknown(
                 "it shows no effect yet, but servers with local sessions can still apply it".into(),
             )
@@ -187,7 +175,7 @@ async fn resolve_so_far(
     Ok(match step {
         OpOutcome::Applied((path, stat)) => WriteOutcome::Applied(Reply::Created(path, stat)),
         OpOutcome::NotApplied => WriteOutcome::NotApplied,
-        OpOutcome::Repeatable(_) => WriteOutcome::Repeatable(None),
+        OpOutcome::Repeatable => WriteOutcome::Repeatable,
         OpOutcome::Unknown(seen) => WriteOutcome::Unknown(seen),
     })
 }
@@ -247,7 +235,7 @@ impl Resolver<'_> {
     /// The outcome of a create whose node is missing, although its parent has changed.
     fn missing(&self, options: &CreateOptions) -> OpOutcome {
         if self.is_contender && options.mode.is_ephemeral() && options.id.is_some() {
-            OpOutcome::Repeatable(None)
+            OpOutcome::Repeatable
         } else {
             OpOutcome::Unknown("there is no node now".into())
         }
@@ -421,7 +409,7 @@ impl Resolver<'_> {
             match step {
                 OpOutcome::NotApplied => return Ok(WriteOutcome::NotApplied),
                 OpOutcome::Applied((_, stat)) => return self.applied_multi(ops, stat.czxid).await,
-                OpOutcome::Repeatable(_) => return Ok(WriteOutcome::Repeatable(None)),
+                OpOutcome::Repeatable => return Ok(WriteOutcome::Repeatable),
                 OpOutcome::Unknown(what) => seen = format!("{}: {what}", op.path()),
             }
         }

@@ -47,6 +47,26 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
     }
 }
 
+/// Whether `earlier` is an idempotent write that could not be repeated once the `later` call of its task is sent.
+///
+/// For example, a set hides the result of a create, and a delete makes a second set fail.
+pub(super) fn hinders_repetition(earlier: &Request, later: &Request) -> bool {
+    let are_ordered =
+        earlier.turn.is_some() && later.turn.is_some() && earlier.caller == later.caller;
+    if !are_ordered || !earlier.may_repeat() {
+        return false;
+    }
+    if !later.may_repeat() {
+        return true;
+    }
+    // These are repeated together, which restores their order.
+    if earlier.only_overwrites() && later.only_overwrites() {
+        return false;
+    }
+    let written = earlier.paths();
+    later.paths().iter().any(|path| written.contains(path))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

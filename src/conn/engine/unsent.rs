@@ -1,7 +1,7 @@
 //! `UnsentCalls`: the bounded queue in which calls wait for a session.
 //!
 //! A call that must wait blocks only the later calls of its own caller. So the first call of each caller stands in the
-//! `Line` for what it may have to wait for. Only the first call of each line is ever examined.
+//! `Line` for what it may have to wait for.
 //!
 //! Bulk reads wait for the earlier calls of their caller, too, but block only its later bulk reads.
 
@@ -187,7 +187,7 @@ impl<S> UnsentCalls<S> {
     /// The position of the first call, other than a read of nodes, that may be sent behind the calls `in_flight`.
     pub(crate) fn first_besides_reads<'a>(
         &self,
-        mut in_flight: impl Iterator<Item = (u64, &'a Job<S>)>,
+        in_flight: impl Iterator<Item = (u64, &'a Job<S>)>,
     ) -> Option<u64>
     where
         S: 'a,
@@ -199,9 +199,19 @@ impl<S> UnsentCalls<S> {
                 return self.calls.range(..position).next().is_none();
             }
             self.writes.first() == Some(&position)
-                && !in_flight.any(|(earlier, call)| earlier < position && release.waits_for(call))
         });
-        release.into_iter().chain(self.first_in(Line::Other)).min()
+        let mut waiting = BTreeSet::new();
+        // Only writes wait for results: a release, or the next call of a task with an idempotent write.
+        for (earlier, call) in in_flight.take_while(|_| !self.writes.is_empty()) {
+            let sequence = call.request.may_repeat().then(|| Sequence::of(call));
+            let next = sequence.and_then(|it| self.sequences.get(&it)?.first().copied());
+            waiting.extend(release.into_iter().chain(next).filter(|&position| {
+                earlier < position && self.get(position).is_some_and(|it| it.waits_for(call))
+            }));
+        }
+        let is_ready = |position: &u64| !waiting.contains(position);
+        let other = self.lines[Line::Other as usize].iter().copied().find(is_ready);
+        release.filter(is_ready).into_iter().chain(other).min()
     }
 
     /// The calls at and after `position`.

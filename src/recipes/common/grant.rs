@@ -133,7 +133,8 @@ impl Grant {
     /// # Errors
     ///
     /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise the errors of [`ConnExt::multi`]; their
-    /// indexes refer to `ops`.
+    /// indexes refer to `ops`. If the recipe's connection is [idempotent](ScopedConn::with_idempotence), `ops` must be
+    /// safe to repeat.
     pub fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
         // These writes are the caller's, so they keep their order.
         self.multi_if_held(self.conn.clone().without_reordering(), ops.into())
@@ -158,7 +159,9 @@ impl Grant {
         let ops: Multi = std::iter::once(check).chain(ops).collect();
         let conn = conn.with_lease(&self.lease);
         let written = conn.multi(ops).map_err(move |err| match err.index() {
-            Some(0) if err.kind() == ErrorKind::NoNode => loss_error("multi", &path, Loss::Deleted),
+            Some(0) if err.kind() == ErrorKind::NoNode => {
+                loss_error("multi", &path, Loss::Deleted).after_write_if(err.may_have_applied())
+            }
             Some(0) => Error::new("multi", &path, err.kind()),
             Some(index) => err.with_index(index - 1),
             None => err,

@@ -204,8 +204,8 @@ impl MemoryLink {
                 self.open_next_session(state);
             }
             let session = state.session.id();
-            if let Some(result) = job.result_without_sending(session) {
-                job.respond(result);
+            if let Err(err) = job.check_sendable(session) {
+                job.respond(Err(err));
                 continue;
             }
             let kind = kind_of(&job.request.op);
@@ -290,7 +290,7 @@ impl MemoryLink {
 }
 
 impl LinkState {
-    /// Removes the first waiting call that is not held back by a release.
+    /// Removes the first waiting call that needs no earlier result.
     fn pop_ready(&mut self) -> Option<(u64, Job)> {
         let reads = Line::READS.into_iter().filter_map(|line| self.waiting.first_in(line));
         let other =

@@ -92,7 +92,7 @@ impl MemoryLink {
         let mut state = self.state();
         while let Some(mut it) = state.delayed.pop_front() {
             it.job.respond(it.result);
-            // A release may have waited for this reply.
+            // A write may have waited for this reply.
             self.execute_waiting(&mut state);
         }
         let before = std::mem::replace(&mut state.status, LinkStatus::Closed);

@@ -131,7 +131,7 @@ impl Driver {
             job.respond(Err(if is_spent { ErrorKind::TooLarge } else { SPLIT }.into()));
             return None;
         }
-        let refusal = job.result_without_sending(self.sessions.id());
+        let refusal = job.check_sendable(self.sessions.id()).err().map(Err);
         if let Some(result) = refusal.or_else(|| self.local_reply(&job.request)) {
             job.respond(result);
             return None;

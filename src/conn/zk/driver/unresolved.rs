@@ -75,11 +75,11 @@ impl Driver {
         let name = match &outcome {
             Ok(WriteOutcome::Applied(_)) => "applied",
             Ok(WriteOutcome::NotApplied) => "not applied",
-            Ok(WriteOutcome::Repeatable(_)) => "repeatable",
+            Ok(WriteOutcome::Repeatable) => "repeatable",
             Ok(WriteOutcome::Unknown(_)) | Err(_) => UNKNOWN,
         };
         self.report.resolved(&job.request, name);
-        if let Ok(WriteOutcome::Applied(reply) | WriteOutcome::Repeatable(Some(reply))) = &outcome {
+        if let Ok(WriteOutcome::Applied(reply)) = &outcome {
             self.ephemerals.applied(&job.request, reply);
         }
 

@@ -476,8 +476,8 @@ mod tests {
             let lost = calls.replied(1).unwrap();
             calls.keep_unresolved(1, lost);
             succeed(&mut calls, 2);
-            let refusal = calls.resolved(1).unwrap().result_without_sending(1);
-            assert_eq!(refusal.is_none(), is_resent, "{later}");
+            let checked = calls.resolved(1).unwrap().check_sendable(1);
+            assert_eq!(checked.is_ok(), is_resent, "{later}");
         }
     }
 
