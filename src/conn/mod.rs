@@ -70,8 +70,8 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   awaited or dropped all its stopped writes. Reads, other tasks, and the requests of recipes are exempt.
 /// - **Resends.** A write is not resent in another session, or after a later release of its session may have been
 ///   applied. A release deletes the node of a guard, or another ephemeral node of the session. It is sent after the
-///   earlier writes of all tasks. Otherwise, the requests of different tasks have no order. A release does not stop
-///   `retry_change`, bulk writes or recipes.
+///   earlier writes of all tasks. Otherwise, the requests of different tasks have no order. This holds for each request: a
+///   call of several requests, such as `retry_change`, makes new ones for as long as it is polled.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its

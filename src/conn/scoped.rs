@@ -136,7 +136,7 @@ impl<C: Conn> ScopedConn<C> {
     /// Exempts the requests from their task's order, for code that awaits each write that it depends on.
     ///
     /// Such writes are not stopped by a lost write, and stop no other write. If a server throttles them, they are sent
-    /// again even after later writes.
+    /// again even after later writes. A release waits for their results.
     #[doc(hidden)]
     #[must_use]
     pub fn with_reordering(mut self) -> Self {

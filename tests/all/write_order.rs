@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::json;
 use zkcells::recipes::{Counter, Lock, Queue, Released};
 use zkcells::{
-    Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MetaConn, Mode, Multi,
-    Pending, Result, ScopedConn, SessionState, Version, ZkConn, tree,
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn, MetaConn,
+    Mode, Multi, Pending, Result, ScopedConn, SessionState, Version, ZkConn, tree,
 };
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
@@ -456,6 +456,48 @@ async fn a_release_waits_for_idempotent_writes_without_stalling_other_tasks() {
         proxy.heal();
     };
     check(real, &other, &|| proxy.black_hole(Direction::ToClient), &cut).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_waits_for_the_writes_of_helpers_unless_they_are_dropped() {
+    let mut wrong = Vec::new();
+    for helper in ["retry_change", "ensure_path", "remove_all"] {
+        for is_dropped in [false, true] {
+            let memory = in_memory().await;
+            let other = memory.ensemble().connect();
+            let guard = Lock::new(memory.clone(), "/lock").acquire().await.unwrap();
+            let node = guard.path().clone();
+            let link = memory.clone();
+            let conn = Intercept::new(memory.clone()).on(move |request| {
+                if request.op.is_write() {
+                    link.delay(LIMIT);
+                }
+                None
+            });
+            let writer = tokio::spawn(async move {
+                match helper {
+                    "ensure_path" => failure(tree::ensure_path(&conn, "/dir").await),
+                    "remove_all" => failure(tree::remove_all(&conn, "/data").await),
+                    _ => failure(
+                        conn.retry_change("/data", Mode::Persistent, |_| Ok(Some("new"))).await,
+                    ),
+                }
+            });
+            until("the write", || async { memory.fault_counts().delayed > 0 }).await;
+            if is_dropped {
+                writer.abort();
+                writer.await.unwrap_err();
+            }
+            drop(guard);
+            if other.exists(&node).await.unwrap().is_none() != is_dropped {
+                wrong.push((helper, is_dropped));
+            }
+            memory.delay(Duration::ZERO);
+            memory.cut();
+            until("the release", || async { other.exists(&node).await.unwrap().is_none() }).await;
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test(start_paused = true)]

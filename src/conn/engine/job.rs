@@ -11,6 +11,7 @@
 //!   of the session. Guards move between tasks, so any task may have written for the holder.
 //!
 //! The last two rules would fail idempotent writes, so the later write waits for their results instead (`waits_for`).
+//! A release also waits for reorderable writes, which no later write stops.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -143,7 +144,13 @@ impl<S> Job<S> {
     /// Whether this call would be resent even after `release`, and may be a write of its holder.
     fn delays_release(&self, release: &Request) -> bool {
         let write = &self.request;
-        write.turn.is_some() && write.may_repeat() && (release.is_release || !self.is_release)
+        // Releases of one kind do not wait for each other, or a session could send only one per round trip.
+        let is_peer = write.is_release || (self.is_release && !release.is_release);
+        // A recipe that joins a queue or claims an item does not write for a holder.
+        let is_contender =
+            write.is_reorderable && write.session.is_some() && write.op.creates_ephemeral();
+        let is_resent = self.sent_in.is_some() && (write.is_reorderable || write.may_repeat());
+        is_resent && !is_peer && !is_contender
     }
 
     /// Notes that the request is about to be sent in `session`.
