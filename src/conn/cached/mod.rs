@@ -59,7 +59,8 @@ use crate::model::{
 /// A read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): until the reply to that call
 /// has been awaited, all reads of its cell go to the servers. After a `sync`, each node of the cell is read
 /// again. A [`read_many`](crate::ConnExt::read_many) is served from memory for all of its nodes in a cell, or
-/// for none of them.
+/// for none of them. Concurrent misses of a node share one request if they are
+/// [declared idempotent](crate::ScopedConn::with_idempotence).
 ///
 /// # Limits
 ///
@@ -93,7 +94,7 @@ struct CacheState {
     callers: Callers,
     entries: moka::sync::Cache<Key, Arc<CacheEntry>>,
     subtrees: Subtrees,
-    /// Reads in flight. Later reads with the same key share their reply.
+    /// Reads in flight. Later reads with the same key may share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
 }
 
@@ -380,16 +381,19 @@ impl CacheState {
         })
     }
 
-    /// Reads from the servers, and stores the reply. With `Reuse::All`, joins such a read in flight.
+    /// Reads from the servers, and stores the reply. With `Reuse::All`, it may join such a read in flight.
     fn fetch(self: &Arc<Self>, request: Request, kind: ReadKind, reuse: Reuse) -> Pending<Reply> {
         let Some(ticket) = self.subtrees.ticket(&request.path) else {
             return self.conn.call(request);
         };
         let key = Key { path: request.path.clone(), kind };
+        // A shared read can be sent or repeated after the later writes of this task, and would then show them.
+        let is_unordered = self.callers == Callers::Independent || request.is_idempotent;
         let mut fills = self.fills.lock();
         let joined = fills.get(&key).and_then(|fill| {
             // The read in flight must have missed no change, and must end by this request's deadline.
-            let can_join = reuse == Reuse::All
+            let can_join = is_unordered
+                && reuse == Reuse::All
                 && self.subtrees.is_current(&fill.ticket)
                 && !fill.ticket.predates_sync()
                 && fill.deadline <= request.deadline();
@@ -404,9 +408,9 @@ impl CacheState {
             let sent = Moment::now();
             let read = self.conn.call(request.clone());
             let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
-            // The read of a scan can outlast its deadline, so no other read may join it.
-            if let Some(response) = response.downgrade().filter(|_| !request.has_timeout_per_reply)
-            {
+            // The read of a scan waits behind that scan and can outlast its deadline, so no other read may join it.
+            let is_scan = request.is_bulk || request.has_timeout_per_reply;
+            if let Some(response) = response.downgrade().filter(|_| !is_scan) {
                 fills.insert(key, Fill { id, ticket, deadline, response });
             }
             response

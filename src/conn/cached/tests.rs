@@ -3,6 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{Acl, Mode, Perms, Version};
 
@@ -101,6 +102,7 @@ async fn callers_share_a_read_unless_the_node_has_changed() {
     let conn = CachedConn::new(conn, CacheOptions::default());
     conn.exists("/a").await.unwrap();
     conn.watched("/a").await;
+    let conn = ScopedConn::new(conn).with_idempotence();
     let one = conn.get("/a");
     let two = conn.get("/a");
     let first = replies.recv().await.unwrap();
@@ -114,6 +116,32 @@ async fn callers_share_a_read_unless_the_node_has_changed() {
     assert_eq!((one.await.unwrap().data, two.await.unwrap().data), ("1".into(), "1".into()));
     // The late reply has not replaced the newer reply.
     assert_eq!(conn.get("/a").await.unwrap().data, "2");
+}
+
+#[tokio::test]
+async fn a_read_does_not_depend_on_an_earlier_read_that_fails_or_is_dropped() {
+    for (is_shared, is_dropped) in [(true, true), (true, false), (false, true), (false, false)] {
+        let inner = Intercept::new(Arc::new(MemoryConn::new()));
+        let cache = CachedConn::new(inner.clone(), CacheOptions::default());
+        cache.create("/a", "old", Mode::Persistent).await.unwrap();
+        cache.watched("/a").await;
+        let reads = AtomicUsize::new(0);
+        inner.on(move |request| {
+            let fails =
+                matches!(request.op, Op::Get(_)) && reads.fetch_add(1, Ordering::SeqCst) == 0;
+            fails.then(|| Pending::ready(Err(request.error(crate::ErrorKind::Timeout))))
+        });
+        let first = cache.get("/a");
+        let conn = ScopedConn::new(cache);
+        let conn = if is_shared { conn.with_idempotence() } else { conn };
+        let second = conn.get("/a");
+        if is_dropped {
+            drop(first);
+        }
+        conn.set("/a", "new", Version::Any).await.unwrap();
+        // Only an idempotent read may show the later write.
+        assert_eq!(second.await.unwrap().data, if is_shared { "new" } else { "old" });
+    }
 }
 
 #[tokio::test]
