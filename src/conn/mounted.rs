@@ -104,8 +104,8 @@ impl Chroot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::model::{ErrorKind, Mode, Multi, MultiReply, TreeEvent, Version};
+    use crate::conn::{ConnExt as _, Intercept, MemoryConn};
+    use crate::model::{ErrorKind, Mode, Multi, MultiReply, Op, TreeEvent, Version};
 
     #[tokio::test]
     async fn all_paths_are_the_callers() {
@@ -129,6 +129,19 @@ mod tests {
         let ops = Multi::new().check("/a", Version::Any).delete("/a/b", Version::Any);
         let err = conn.multi(ops).await.unwrap_err();
         assert_eq!(err.to_string(), "multi[1] /a/b: no such node");
+    }
+
+    #[tokio::test]
+    async fn the_probe_of_the_root_does_not_queue_behind_a_scan() {
+        let (sender, sent) = std::sync::mpsc::channel();
+        let inner = Intercept::new(Arc::new(MemoryConn::new())).on(move |request| {
+            sender.send((request.path.to_string(), request.is_bulk)).unwrap();
+            None
+        });
+        let read = Request::new(Op::Acl, ZkPath::new("/b").unwrap());
+        let _reply = MountedConn::new(inner, "/a").call(Request { is_bulk: true, ..read });
+        let sent: Vec<_> = sent.try_iter().collect();
+        assert_eq!(sent, [("/a/b".to_string(), true), ("/a".to_string(), false)]);
     }
 
     #[tokio::test]

@@ -198,6 +198,22 @@ async fn dns_does_not_deny_a_name_that_it_may_not_read() {
 }
 
 #[tokio::test]
+async fn an_unreadable_node_hides_dns_names_only_in_its_cell() {
+    for (cell, is_served) in [("nyc", false), ("sjc", true)] {
+        let nodes = r#"{"/zk/nyc/web/a/x": "", "/zk/sjc/web": ""}"#;
+        let conn = MemoryEnsemble::from_json(nodes).unwrap().connect();
+        let entries = r#"{"entries": [{"ipv4": "10.0.0.9"}]}"#;
+        conn.create(format!("/zk/{cell}/web/x.a"), entries, Mode::Persistent).await.unwrap();
+        conn.set_acl("/zk/nyc/web/a", unreadable(), Version::Any).await.unwrap();
+        let cells = cells(&["nyc", "sjc"]);
+        let zone = Zone::new(conn, &cells, "zk", "/zk/*/web", ZoneOptions::default()).unwrap();
+        soon("the zone", zone.ready()).await;
+        let answer = zone.answer("x.a.zk", Kind::A);
+        assert_eq!(matches!(answer, Answer::Records(_)), is_served, "{cell}: {answer:?}");
+    }
+}
+
+#[tokio::test]
 async fn zk_watch_does_not_run_its_command_on_an_incomplete_list() {
     let conn = connect(&nyc(), PATIENT).await;
     let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));
@@ -237,7 +253,7 @@ async fn ages_count_from_the_last_reply() {
     soon("the view", tree.ready()).await.unwrap();
     soon("the view", all.ready()).await.unwrap();
     let caches = [MAX_STALE, LIMIT * 10].map(|max_stale| {
-        let options = CacheOptions::default().with_acl_bound(LIMIT).with_max_stale(max_stale);
+        let options = CacheOptions::default().with_acl_bound(LIMIT * 10).with_max_stale(max_stale);
         CachedConn::new(conn.clone(), options)
     });
     for cache in &caches {
