@@ -236,7 +236,7 @@ impl SessionOptions {
         self
     }
 
-    /// Sends each read as a request of its own, also those of `read_many` and of scans. Only consistent backups, mirrors
+    /// Sends each read as a request of its own, even in `read_many` and in scans. Only consistent backups, mirrors
     /// and queue workers still send multi-reads.
     ///
     /// By default, `get` and `children` without a watch are merged into one multi-read if they wait to be sent together.

@@ -43,7 +43,7 @@ pub fn parent_options(path: &ZkPath, child: &CreateOptions) -> Result<CreateOpti
     }
     if !acl.is_empty() && !acl.iter().any(|entry| entry.perms.has(Perms::CREATE)) {
         return Err(Error::new("create", path, ErrorKind::InvalidAcl).with_detail(
-            "this missing parent would get the ACL of its child, which lets nobody write; create it first",
+            "this missing parent would get the ACL of its child, which lets no client write; create it first",
         ));
     }
     Ok(CreateOptions::default().with_acl(acl))

@@ -40,7 +40,7 @@ use crate::runtime::backoff;
 /// # Errors
 ///
 /// - `NodeExists` if `path` exists.
-/// - `InvalidAcl` if an ancestor is missing, and the ACL lets nobody write.
+/// - `InvalidAcl` if an ancestor is missing, and the ACL lets no client write.
 /// - `NoCellRoot` if the root of the cell is missing, and either the ensemble has other nodes, or the root would be
 ///   open to all clients although the node is not.
 /// - `Contended` if other clients delete the created nodes on every try.

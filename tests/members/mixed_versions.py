@@ -1,4 +1,4 @@
-"""Writes under a leader with ZooKeeper 3.9.5, and compares its tree with those of followers with 3.8.0.
+"""Writes under a leader with ZooKeeper 3.9.5, and compares its tree with each 3.8.0 follower's tree.
 
 The example `jobs` stands for users of the library. One follower is down when the clients connect, and joins later.
 """

@@ -112,7 +112,7 @@ impl Edit {
     ///
     /// # Errors
     ///
-    /// `InvalidAcl` if `child` lets nobody write.
+    /// `InvalidAcl` if `child` lets no client write.
     pub fn create_parent(path: ZkPath, child: &[Acl]) -> Result<Edit> {
         new_parent(path, child).map(Edit::Create)
     }
