@@ -63,7 +63,7 @@ impl MemoryLink {
             {
                 it.job.respond(it.result);
             }
-            // A release may have waited for these replies.
+            // A write may have waited for these replies.
             self.execute_waiting(state);
             if let Some(first) = state.delayed.front() {
                 schedule(first.due);
