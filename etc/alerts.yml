@@ -29,7 +29,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Member {{ $labels.member }} of {{ $labels.cell }} is down, lags or has a stalled disk; run zk status."
+          summary: "Member {{ $labels.member }} of {{ $labels.cell }} is down, is slow, lags or has a stalled disk; run zk status."
 
       # Without mntr, a member whose machine is off looks like one behind a firewall, and has no zkcells_member_ok.
       - alert: ZkcellsEnsembleUnchecked
@@ -60,7 +60,7 @@ groups:
         for: 20m
         labels: { severity: critical }
         annotations:
-          summary: "One more failure stops {{ $labels.cell }}; run zk status."
+          summary: "One more failure may stop {{ $labels.cell }}; run zk status."
 
       - alert: ZkcellsEnsembleFailing
         expr: max by (cell, check) (zkcells_ensemble_findings{severity="failure",check!="no-quorum"}) > 0

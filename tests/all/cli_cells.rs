@@ -256,6 +256,24 @@ fn touch_waits_only_once_for_a_dead_ensemble() {
 }
 
 #[test]
+fn only_a_refusal_and_never_a_timeout_makes_a_cell_down() {
+    let (_listener, address) = silent();
+    let zk = Workdir::new(&format!(r#"{{"nyc": "{address}", "sjc": "127.0.0.1:1"}}"#));
+    let mut wrong = Vec::new();
+    for subcommand in ["status", "doctor"] {
+        for (cell, wait, verdict, expected) in
+            [("nyc", "100ms", "unknown", 3), ("sjc", "60s", "down", 1)]
+        {
+            let (code, output, _) = zk.run(&[subcommand, cell, "--probe-timeout", wait]);
+            if code != Some(expected) || !output.starts_with(&format!("{cell}: {verdict}: ")) {
+                wrong.push((subcommand, code, output));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
 fn several_dead_cells_cost_one_timeout() {
     let dead: Vec<_> = (0..4).map(|_| silent()).collect();
     let zk = Cells::new(|nyc, sjc| {
@@ -276,7 +294,7 @@ fn several_dead_cells_cost_one_timeout() {
     let lines: Vec<Vec<&str>> = output.lines().map(|l| l.split_whitespace().collect()).collect();
     assert_eq!(lines.len(), 6, "{output}");
     for (line, (_, at)) in lines.iter().zip(&dead) {
-        assert_eq!(line[1..7], ["down", "-", "-", "-", "-", at], "{output}");
+        assert_eq!(line[1..7], ["unreachable", "-", "-", "-", "-", at], "{output}");
         assert!(
             line[7..].join(" ").contains("did not accept the request by the deadline"),
             "{output}"

@@ -124,12 +124,12 @@ tests:
         alertname: ZkcellsMemberUnhealthy
         exp_alerts:
           - exp_labels: { severity: warning, cell: nyc, member: "1" }
-            exp_annotations: { summary: "Member 1 of nyc is down, lags or has a stalled disk; run zk status." }
+            exp_annotations: { summary: "Member 1 of nyc is down, is slow, lags or has a stalled disk; run zk status." }
       - eval_time: 25m
         alertname: ZkcellsNoSpareVoter
         exp_alerts:
           - exp_labels: { severity: critical, cell: nyc }
-            exp_annotations: { summary: "One more failure stops nyc; run zk status." }
+            exp_annotations: { summary: "One more failure may stop nyc; run zk status." }
       - eval_time: 25m
         alertname: ZkcellsEnsembleFailing
         exp_alerts:

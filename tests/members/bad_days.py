@@ -93,7 +93,7 @@ def a_load_balancer_with_a_frozen_member_is_neither_healthy_nor_a_second_leader(
     for _ in range(8):
         report = doctor(address)
         assert "two-leaders" not in str(report["findings"]), report
-        assert ["member-frozen", frozen.id] in found(report) or "list the address of each" in str(report), report
+        assert ["member-slow", frozen.id] in found(report) or report["verdict"] == "unknown", report
         assert report["verdict"] != "healthy", report
 
 

@@ -50,13 +50,37 @@ def members_that_are_down_or_frozen():
     one, other = ensemble.followers()
     expect("healthy", ensemble.address, "healthy", [])
     one.freeze()
-    expect("frozen", ensemble.address, "degraded", [("member-frozen", one.id)])
+    expect("frozen", ensemble.address, "degraded", [("member-slow", one.id)])
     one.kill()
     expect("down-and-not-listed", leader.address, "degraded", [("member-down", one.id)])
     assert "degraded" in zk(ensemble.address, "cells", code=3)
     other.freeze()
-    expect("leader-without-followers", ensemble.address, "down", [("no-quorum", None)])
+    findings = [("member-down", one.id), ("member-slow", other.id), ("member-slow", leader.id)]
+    expect("leader-without-followers", ensemble.address, "unknown", findings)
+    until("the leader resigns", lambda: "not currently serving" in leader.ask("srvr"))
     zk(ensemble.address, "status", code=1)
+
+
+@test
+def a_slow_server_is_not_down():
+    link = SlowLink(Ensemble(ids=(1,)).start().servers[0].port)
+    link.delay = 1.2
+    address = f"127.0.0.1:{link.port}"
+    assert "--probe-timeout" in expect(None, address, "unknown", [("member-slow", None)])["summary"]
+    assert " slow " in zk(address, "cells", code=3)
+    zk(address, "status", "--probe-timeout", "20s")
+
+
+@test
+def a_throttled_server_is_neither_down_nor_stalled():
+    # Each server admits one session an hour.
+    throttle = ["-Dzookeeper.connection_throttle_tokens=1", "-Dzookeeper.connection_throttle_fill_time=3600000"]
+    for ids in (1,), (1, 2, 3):
+        ensemble = Ensemble(ids=ids, settings=ALL_WORDS, properties=throttle).start()
+        clients = [client(server.address) for server in ensemble.servers]
+        report = doctor(ensemble.address)
+        assert report["verdict"] == "unknown" and {check for check, _ in found(report)} <= {"member-slow"}, report
+        clients[0].create("/written")
 
 
 @test

@@ -512,7 +512,7 @@ mod tests {
     #[test]
     fn with_one_unhealthy_member_only_that_member_may_stop() {
         assert_eq!(spare("healthy").len(), 3);
-        assert_eq!(spare("frozen"), [(MemberState::Frozen, Role::Voter)]);
+        assert_eq!(spare("frozen"), [(MemberState::Slow, Role::Voter)]);
         assert_eq!(spare("down-and-not-listed"), [(MemberState::Down, Role::Voter)]);
         assert_eq!(spare("lagging"), [(MemberState::Lagging, Role::Follower)]);
         assert_eq!(spare("stalled-leader"), [(MemberState::DiskStalled, Role::Leader)]);

@@ -23,7 +23,7 @@ const SURVEY_CHECKS: [Check; 26] = [
     Check::TreesDiffer,
     Check::DiskStalled,
     Check::MemberDown,
-    Check::MemberFrozen,
+    Check::MemberSlow,
     Check::MemberNotServing,
     Check::MemberLagging,
     Check::NoVote,
@@ -124,14 +124,22 @@ impl Judge<'_> {
         self.roster.rows.iter().any(Row::commits)
     }
 
-    /// Whether no server commits, and too few are left unchecked to be a quorum that this machine cannot see.
+    /// Whether no server claims to serve, and most have shown that they do not. Silence shows nothing.
     fn lacks_quorum(&self) -> bool {
         let rows = &self.roster.rows;
-        let unchecked =
-            rows.iter().filter(|row| row.status.state == MemberState::Unchecked).count();
-        let is_hidden =
-            self.roster.balancer_problem().is_some() || rows.iter().any(Row::rejects_client);
-        !self.commits() && !is_hidden && unchecked * 2 <= rows.len() && !rows.is_empty()
+        let is_out = |row: &&Row<'_>| {
+            matches!(row.status.state, MemberState::Down | MemberState::NotServing)
+        };
+        let may_serve = |row: &Row<'_>| row.observed().is_some_and(|it| it.write.is_some());
+        self.survey.reference().is_none()
+            && !rows.iter().filter(|row| !is_out(row)).any(may_serve)
+            && rows.iter().filter(is_out).count() * 2 > rows.len()
+    }
+
+    /// Whether the survey does not show if `row` works. A timeout counts against it only if a leader commits in time.
+    fn is_unknown(&self, row: &Row<'_>) -> bool {
+        row.status.state == MemberState::Unchecked
+            || (row.status.state == MemberState::Slow && self.roster.leader().is_none())
     }
 
     /// Records for each check whether every server could be examined.
@@ -154,8 +162,7 @@ impl Judge<'_> {
     /// Returns why the survey does not show the whole ensemble, if it does not.
     fn why_incomplete(&self) -> Option<String> {
         let roster = &self.roster;
-        let mut unchecked =
-            roster.rows.iter().filter(|row| row.status.state == MemberState::Unchecked);
+        let mut unchecked = roster.rows.iter().filter(|row| self.is_unknown(row));
         if let Some(row) = roster.rows.iter().find(|row| row.rejects_client()) {
             return row.status.problem.clone();
         }
@@ -181,6 +188,8 @@ impl Judge<'_> {
                 "; list an address for each member"
             } else if !self.commits() && roster.rows.iter().any(is_waiting) {
                 "; if those servers are off, see \"Recover a lost quorum\" in the operating guide"
+            } else if row.status.state == MemberState::Slow {
+                "; try a longer --probe-timeout"
             } else {
                 ""
             };
@@ -205,10 +214,6 @@ impl Judge<'_> {
         );
         if self.lacks_quorum() {
             findings.push(self.no_quorum());
-            let stalled = rows.iter().filter(|row| row.status.state == MemberState::DiskStalled);
-            findings.extend(stalled.map(|it| {
-                Finding::new(Check::DiskStalled, it.status.with_problem()).of(it.status.id)
-            }));
             return self.add(findings);
         }
         let foreign = rows.iter().filter(|row| row.status.state == MemberState::Foreign);
@@ -228,16 +233,10 @@ impl Judge<'_> {
         let rows = &self.roster.rows;
         let problems: Vec<_> = rows.iter().map(|row| row.status.with_problem()).collect();
         let finding = Finding::new(Check::NoQuorum, problems.join("; "));
-        let follows =
-            |row: &&Row<'_>| row.observed().is_some_and(|it| it.first().mode == Some("follower"));
         if rows.iter().all(|row| row.status.state == MemberState::Down) {
             finding.with_advice("check the address and the network, and start the servers")
         } else if rows.len() == 1 {
-            finding.with_advice("check that server and the network; a port for TLS needs --tls; if the ensemble has other members, list the address of each, because they may have a quorum")
-        } else if rows.iter().all(|row| row.status.state == MemberState::Frozen) {
-            finding.with_advice("check the network and the machines; a port for TLS needs --tls")
-        } else if rows.iter().filter(follows).count() * 2 > rows.len() {
-            finding.with_advice("the followers still wait for their leader, and should elect another within syncLimit; check again")
+            finding.with_advice("check that server and the network; if the ensemble has other members, list the address of each, because they may have a quorum")
         } else {
             finding
         }
@@ -251,7 +250,7 @@ impl Judge<'_> {
         });
         let check = match status.state {
             MemberState::Ok | MemberState::Foreign | MemberState::Unchecked => return None,
-            MemberState::Lagging | MemberState::NotServing
+            MemberState::Lagging | MemberState::Slow
                 if still_leads && self.roster.leader().is_some_and(|it| it.status != *status) =>
             {
                 let evidence = format!(
@@ -261,7 +260,7 @@ impl Judge<'_> {
             }
             _ if is_outside => return None,
             MemberState::Down => Check::MemberDown,
-            MemberState::Frozen => Check::MemberFrozen,
+            MemberState::Slow => Check::MemberSlow,
             MemberState::NotServing => Check::MemberNotServing,
             MemberState::Lagging => Check::MemberLagging,
             MemberState::DiskStalled => Check::DiskStalled,
@@ -687,7 +686,11 @@ impl Judge<'_> {
         let healthy = roster.voters().filter(|row| row.status.state == MemberState::Ok).count();
         let majority =
             roster.membership.as_ref().filter(|it| !it.has_groups).map(|it| it.majority());
-        let is_counted = roster.voters().all(|row| row.status.state != MemberState::Unchecked);
+        // An unreachable voter may be switched off, so it is not spare, unless the leader counts it as a follower.
+        let may_have_lost_voter = roster.leader().is_some()
+            && roster.balancer_problem().is_none()
+            && roster.lost_followers() != Some(0);
+        let is_counted = may_have_lost_voter || !roster.voters().any(|row| self.is_unknown(row));
         let is_standalone =
             roster.leader().is_some_and(|row| row.status.role == Some(Role::Standalone));
         self.report.voters =
@@ -748,9 +751,7 @@ impl Judge<'_> {
             Check::TwoLeaders => "two servers claim to be the leader",
             Check::NoVote => "a server serves clients, but is not a member",
             Check::ConfigsDiffer => "the members have different configurations",
-            Check::MemberDown if worst.member.is_none() && report.spare_voters.is_none() => {
-                &worst.evidence
-            }
+            Check::MemberDown if worst.member.is_none() => &worst.evidence,
             _ => return,
         };
         report.summary = problem.into();

@@ -54,8 +54,8 @@ pub(crate) fn max_concurrent_surveys() -> usize {
 ///
 /// # Limits
 ///
-/// - The verdict is also `Down` during an election, and for up to `syncLimit` after a leader freezes. A gateway's
-///   address gives `Unknown`.
+/// - The verdict is also `Down` during an election. Timeouts never give `Down`, so an ensemble is `Unknown` if most of
+///   its machines are off or frozen. A gateway's address gives `Unknown`, too.
 /// - A member that the connect string lacks is tried at the client port of its server line, or else at the connect
 ///   string's port. It is unchecked if neither works, or if its machine is off, unless `mntr` shows that the leader has
 ///   lost it.

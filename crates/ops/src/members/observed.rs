@@ -238,6 +238,11 @@ impl Observed {
         self.first().nodes == Some(0)
     }
 
+    /// Whether the write test has failed or timed out. Rejected credentials do not count.
+    pub(crate) fn has_failed_write(&self) -> bool {
+        matches!(self.write, Some(WriteTest::Failed(_) | WriteTest::TimedOut))
+    }
+
     /// Returns the session that has committed a transaction through this server.
     pub(crate) fn session(&self) -> Option<i64> {
         match self.write {

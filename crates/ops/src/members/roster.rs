@@ -20,7 +20,8 @@ pub(crate) struct Roster<'a> {
 /// One server.
 pub(crate) struct Row<'a> {
     pub(crate) status: MemberStatus,
-    /// Its index in the survey, and what it has reported; `None` for a member that no address leads to.
+    /// Its index in the survey, and what it has reported; `None` for a member that no address leads to, and for an
+    /// address whose replies cannot be attributed to a member.
     pub(crate) seen: Option<(usize, &'a Observed)>,
     /// Whether the connect string has one of its addresses.
     pub(crate) is_listed: bool,
@@ -55,14 +56,25 @@ impl<'a> Roster<'a> {
         let membership = survey.membership();
         let mut roster =
             Roster { membership, rows: Vec::new(), balancer: None, synced_followers: None };
+        let mut unattributed = Vec::new();
         for (index, server) in survey.servers.iter().enumerate() {
-            if has_mixed_replies(server, survey) {
+            // Behind a load balancer, the leader's words and another member's timeout would pass for a second leader.
+            if server.has_failed_write()
+                && survey.may_be_balancer(server)
+                && survey.reference().is_some()
+            {
+                let mut status =
+                    MemberStatus::new(None, Some(server.host.clone()), MemberState::Unchecked);
+                status.problem = state_of(server, survey).1;
+                unattributed.push(Row { status, seen: None, is_listed: true });
+            } else if has_mixed_replies(server) {
                 roster.balancer = Some(server);
             } else if !is_unused_family(server, survey) && !roster.is_false_lead(server, survey) {
                 roster.add(index, server, survey);
             }
         }
         roster.add_missing_members(survey);
+        roster.rows.extend(unattributed);
         if roster.knows_all_members() {
             roster.balancer = None;
         }
@@ -111,7 +123,7 @@ impl<'a> Roster<'a> {
     fn add(&mut self, index: usize, server: &'a Observed, survey: &Survey) {
         let status = status_of(server, self.id_of(server), survey);
         let is_listed = server.source == Source::ConnectString;
-        let row = Row { status, seen: Some((index, server)), is_listed };
+        let mut row = Row { status, seen: Some((index, server)), is_listed };
         if says_nothing(server, survey) {
             return;
         }
@@ -136,6 +148,11 @@ impl<'a> Roster<'a> {
             // replaces it.
             Some(other) if is_direct(&row) && !is_direct(other) && other.commits() => {
                 *other = Row { is_listed: is_listed || other.is_listed, ..row };
+            }
+            // Clients fail at the new address, so another address of the same member must not hide it.
+            Some(other) if is_listed && server.has_failed_write() && other.commits() => {
+                row.status.id = None;
+                self.rows.push(row);
             }
             // The new address is the alias.
             Some(other) if is_direct(other) && !is_direct(&row) => other.is_listed |= is_listed,
@@ -222,8 +239,8 @@ impl<'a> Roster<'a> {
         let voters = self.voters().count();
         // The voters that seem to be up are too few for that commit, so some of the others must be up, too. With
         // groups, a quorum need not be a majority.
-        let is_quorum_missing = !membership.has_groups
-            && voters - count(&[MemberState::Down, MemberState::Frozen]) < membership.majority();
+        let is_quorum_missing =
+            !membership.has_groups && voters - count(&[MemberState::Down]) < membership.majority();
         let lost = self.lost_followers();
         let suspects = count(&[MemberState::Down, MemberState::Unchecked]);
         // The leader lacks as many followers as there are suspects, and all other voters are healthy. So the suspects
@@ -234,7 +251,7 @@ impl<'a> Roster<'a> {
                 MemberState::Down if lost == Some(0) => {
                     (MemberState::Unchecked, "but the leader counts it as a follower")
                 }
-                MemberState::Down | MemberState::Frozen if is_quorum_missing && !is_explained => {
+                MemberState::Down if is_quorum_missing && !is_explained => {
                     (MemberState::Unchecked, "but a majority of the voters commits transactions")
                 }
                 MemberState::Unchecked if is_explained => {
@@ -367,18 +384,9 @@ fn real_host(row: &Row<'_>, membership: Option<&Membership>) -> Option<String> {
 }
 
 /// Whether the four-letter words and the write test at `server` cannot be attributed to one member.
-fn has_mixed_replies(server: &Observed, survey: &Survey) -> bool {
-    match server.write {
-        Some(WriteTest::Committed { session, .. }) => {
-            let stated = server.setting("serverId").filter(|_| server.membership().is_some());
-            stated.is_some_and(|id| !has_opened(id, session))
-        }
-        // The leader's words and a frozen member's timeout would pass for a second leader.
-        Some(WriteTest::Failed(_) | WriteTest::TimedOut) => {
-            survey.may_be_balancer(server) && survey.reference().is_some()
-        }
-        Some(WriteTest::Rejected(_)) | None => false,
-    }
+fn has_mixed_replies(server: &Observed) -> bool {
+    let stated = server.setting("serverId").filter(|_| server.membership().is_some());
+    stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session))
 }
 
 /// Whether this is the IPv6 address of a host that serves on IPv4, or the reverse.
@@ -445,21 +453,19 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
 }
 
 /// Returns the state of `server` as seen from this machine, and its problem. `Roster::reconcile` may correct both.
+///
+/// A timeout or a failed session shows no cause, so it gives `Slow` or `Unchecked`.
 fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>) {
     let wait = exact(survey.probe_timeout);
-    let is_stalled = server.growth(FLUSHES) == Some(0) && server.growth(QUEUED) > Some(0);
-    let has_timed_out = server.write == Some(WriteTest::TimedOut);
-    // A write that timed out is older than the timeout, so whatever the server lacks afterwards is lag.
-    let lag = server
-        .lag
-        .filter(|lag| lag.millis.is_none() || (has_timed_out && lag.transactions != Some(0)));
+    let is_log_idle = server.growth(FLUSHES) == Some(0) && server.growth(QUEUED) > Some(0);
+    let lag = server.lag.filter(|lag| lag.millis.is_none());
     let (state, problem) = match (&server.srvr, &server.write) {
         (WordReply::Refused(why), _) => (MemberState::Down, why.clone()),
         (WordReply::Unreachable(why), _) => (MemberState::Unchecked, why.clone()),
         (WordReply::NoConnection, _) => {
             (MemberState::Unchecked, format!("no connection within {wait}"))
         }
-        (WordReply::Silent, _) => (MemberState::Frozen, format!("no reply within {wait}")),
+        (WordReply::Silent, _) => (MemberState::Slow, format!("no reply within {wait}")),
         (WordReply::TooLong, _) => {
             (MemberState::Unchecked, "its reply is not a ZooKeeper reply".into())
         }
@@ -472,8 +478,8 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
         _ if server.first().mode == Some("read-only") => {
             (MemberState::NotServing, "it has no quorum, and is in read-only mode".into())
         }
-        // A stalled disk or lag can also make the write test time out, so these more precise causes come first.
-        _ if is_stalled => {
+        // Reads and pings are queued for the log, too. Only a commit proves that there was something to write.
+        (_, Some(WriteTest::Committed { .. })) if is_log_idle => {
             let queued = counted(server.growth(QUEUED).unwrap_or_default(), "request");
             (
                 MemberState::DiskStalled,
@@ -485,19 +491,22 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
             let behind = behind.map_or("an epoch".into(), |it| counted(it, "transaction"));
             (MemberState::Lagging, format!("it is {behind} and more than {wait} behind the leader"))
         }
-        (WordReply::HungUp, Some(WriteTest::Failed(_) | WriteTest::TimedOut)) => (
+        (WordReply::HungUp, _) if server.has_failed_write() => (
             MemberState::Unchecked,
             "it closes connections at once, as at maxClientCnxns or maxCnxns, or on a port for TLS"
                 .into(),
         ),
-        (_, Some(WriteTest::Failed(_) | WriteTest::TimedOut)) if server.first().mode.is_none() => {
+        _ if server.has_failed_write() && server.first().mode.is_none() => {
             (MemberState::Unchecked, "its reply is not a ZooKeeper reply".into())
         }
         (_, Some(WriteTest::Failed(why))) => {
-            (MemberState::NotServing, format!("a new session fails: {why}"))
+            (MemberState::Unchecked, format!("it replies to srvr, but a new session fails: {why}"))
         }
         (_, Some(WriteTest::TimedOut)) => {
-            (MemberState::NotServing, format!("it did not commit a transaction within {wait}"))
+            let log = if is_log_idle { ", and its log was not written" } else { "" };
+            let seen =
+                format!("it replies to srvr, but a new session did not commit within {wait}{log}");
+            (MemberState::Slow, seen)
         }
         (_, Some(WriteTest::Committed { .. })) => return (MemberState::Ok, None),
     };

@@ -34,7 +34,7 @@ const MAX_CONFIG_BYTES: usize = 64 << 10;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// How long a zxid must stand still before the numbers of nodes are compared. `srvr` does not read both at once.
 const REST: Duration = Duration::from_millis(100);
-/// How often a server may hang up on a new session before it counts as not serving.
+/// How often a server may hang up on a new session before the write test fails.
 const MAX_HANDSHAKES: usize = 10;
 /// A path whose parent never exists.
 const MISSING: &str = "/zookeeper/config/missing/probe";

@@ -7,8 +7,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::Survey;
-use super::observed::Observed;
-use super::words::WordReply;
+use super::observed::{Observed, Source, WriteTest};
+use super::words::{QUEUED, WordReply};
 use crate::model::{Check, CheckOptions, MemberState, Verdict};
 
 fn recordings() -> &'static Path {
@@ -19,6 +19,102 @@ pub(crate) fn recorded(name: &str) -> Survey {
     let file = fs::read(recordings().join(format!("3.9.5/{name}.json"))).unwrap();
     serde_json::from_value(serde_json::from_slice::<Value>(&file).unwrap()["survey"].take())
         .unwrap()
+}
+
+/// Changes what was observed at a healthy `server`, as the fault `name` would.
+fn inject(server: &mut Observed, name: &str) {
+    let (srvr, write) = match name {
+        "ok" => return,
+        "slow" => (server.srvr.clone(), Some(WriteTest::TimedOut)),
+        "throttled" => {
+            (server.srvr.clone(), Some(WriteTest::Failed("it closed the connection".into())))
+        }
+        "silent" => (WordReply::Silent, None),
+        "off" => (WordReply::NoConnection, None),
+        "stopped" => (WordReply::Refused("connection refused".into()), None),
+        "looking" => (WordReply::Text("not currently serving requests".into()), None),
+        _ => panic!("unknown fault {name}"),
+    };
+    let mut faulty = Observed::new(server.host.clone(), server.source, srvr);
+    faulty.expected_id = server.expected_id;
+    if write.is_some() {
+        // The pings of other clients are queued for the log, which has nothing to write.
+        let (before, _) = server.metrics.take().unwrap();
+        let mut after = before.clone();
+        *after.get_mut(QUEUED).unwrap() += 5;
+        faulty.metrics = Some((before, after));
+        faulty.settings = server.settings.take();
+        faulty.conf_members = server.conf_members.take();
+    }
+    *server = Observed { write, ..faulty };
+}
+
+/// Returns a survey of the members 1 to 3 with these `faults`. Member 3 leads, and all digests are equal.
+pub(crate) fn with_faults(faults: [&str; 3]) -> Survey {
+    let mut survey = recorded("healthy");
+    for (server, fault) in survey.servers.iter_mut().zip(faults) {
+        server.digests = Some([(128, 7)].into());
+        inject(server, fault);
+    }
+    survey
+}
+
+#[test]
+fn a_timeout_or_a_failed_session_is_not_a_diagnosis() {
+    let mut wrong = Vec::new();
+    for (faults, expected) in [
+        (["ok", "ok", "ok"], "healthy: ok ok ok"),
+        (["slow", "ok", "ok"], "degraded: slow ok ok"),
+        (["ok", "ok", "slow"], "degraded: ok ok slow"),
+        (["throttled", "ok", "ok"], "unknown: unchecked ok ok"),
+        (["slow", "slow", "slow"], "unknown: slow slow slow"),
+        (["silent", "silent", "silent"], "unknown: slow slow slow"),
+        (["throttled", "throttled", "throttled"], "unknown: unchecked unchecked unchecked"),
+        (["stopped", "stopped", "slow"], "unknown: down down slow"),
+        (["off", "off", "looking"], "unknown: unchecked unchecked not-serving"),
+        (["stopped", "silent", "looking"], "down: down slow not-serving"),
+        (["looking", "looking", "off"], "down: not-serving not-serving unchecked"),
+    ] {
+        let report = with_faults(faults).judge(&CheckOptions::default());
+        let states: Vec<_> = report.members.iter().map(|it| it.state.to_string()).collect();
+        let found = format!("{}: {}", report.verdict, states.join(" "));
+        if found != expected {
+            wrong.push((faults, found));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_listed_address_whose_sessions_fail_is_shown_although_its_member_works() {
+    let mut wrong = Vec::new();
+    for fault in ["slow", "throttled"] {
+        for (source, position) in
+            [(Source::Membership, 0), (Source::ConnectString, 0), (Source::ConnectString, 3)]
+        {
+            let mut survey = recorded("healthy");
+            let mut alias = survey.servers[0].clone();
+            alias.host = "alias:2181".into();
+            alias.expected_id = None;
+            inject(&mut alias, fault);
+            survey.servers.iter_mut().for_each(|server| server.source = source);
+            survey.servers.insert(position, alias);
+            let report = survey.judge(&CheckOptions::default());
+            let is_shown = report.members.iter().any(|it| it.host() == Some("alias"));
+            if !is_shown || (report.verdict == Verdict::Healthy && report.findings.is_empty()) {
+                wrong.push((fault, source, position));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_voter_that_may_be_off_leaves_none_to_spare_unless_the_leader_counts_it() {
+    let mut survey = with_faults(["off", "ok", "ok"]);
+    assert_eq!(survey.judge(&CheckOptions::default()).spare_voters, None);
+    survey.servers.iter_mut().for_each(|server| server.metrics = None);
+    assert_eq!(survey.judge(&CheckOptions::default()).spare_voters, Some(0));
 }
 
 #[test]

@@ -64,7 +64,7 @@ macro_rules! checks {
 }
 
 checks! {
-    NoQuorum, "no-quorum", Failure, "No server commits a transaction.",
+    NoQuorum, "no-quorum", Failure, "No server serves, and most refuse connections or report that they have no quorum.",
         "start a majority of the voters, with their data directories unchanged; if one does not start, run \"zk doctor --offline zoo.cfg\" there; if a majority is lost for good, see \"Recover a lost quorum\" in the operating guide";
     NotOneEnsemble, "not-one-ensemble", Failure, "The servers belong to different ensembles.",
         "clients see different trees, and a lock can have two holders; list the servers of one ensemble only, and check the server lines of each zoo.cfg";
@@ -76,10 +76,10 @@ checks! {
         "it does not count towards the quorum, so do not stop another member; check its disk, then restart it";
     MemberDown, "member-down", Warning, "A member refuses connections, or the leader has lost it.",
         "start it, or check the network; do not stop another member meanwhile";
-    MemberFrozen, "member-frozen", Warning, "A member does not reply.",
-        "check its machine, its garbage collector and the network; do not stop another member meanwhile";
-    MemberNotServing, "member-not-serving", Warning, "A member runs, but serves no sessions or writes.",
-        "read its log; do not stop another member meanwhile";
+    MemberSlow, "member-slow", Warning, "A member does not reply or commit in time.",
+        "try a longer --probe-timeout; check the network, and the load, disks and garbage collection of the servers; do not stop another member meanwhile";
+    MemberNotServing, "member-not-serving", Warning, "A member runs, but reports that it is not part of a quorum.",
+        "read its log, and keep its data, which the others may lack; do not stop another member meanwhile";
     MemberLagging, "member-lagging", Warning, "A member does not catch up with its leader in time.",
         "its clients read stale data; check its load and its link to the leader";
     NoVote, "no-vote", Warning, "A server serves clients, but is not a member.",

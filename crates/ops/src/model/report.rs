@@ -29,13 +29,13 @@ display_as_in_json!(Verdict, Role, MemberState);
 pub enum Verdict {
     /// Each member has committed a transaction, and none has shown a fault.
     Healthy,
-    /// No fault has shown, but some members could not be queried.
+    /// Some members could not be queried, or none has committed a transaction in time.
     Unknown,
     /// The ensemble works, but a member has a fault.
     Degraded,
     /// The ensemble commits transactions, but a ZooKeeper guarantee is violated.
     Failing,
-    /// No server commits a transaction.
+    /// No server serves, and most refuse connections or report that they have no quorum.
     Down,
 }
 
@@ -69,17 +69,17 @@ pub enum MemberState {
     Ok,
     /// It does not catch up in time.
     Lagging,
-    /// It does not write its log.
+    /// It has committed a transaction, but has not written it to its own log.
     DiskStalled,
-    /// It replies, but commits no transaction.
+    /// It reports that it is not part of a quorum.
     NotServing,
-    /// It does not reply.
-    Frozen,
+    /// It has not replied or committed in time. It may be distant, overloaded or frozen.
+    Slow,
     /// It refuses connections, or the leader has lost it.
     Down,
     /// It belongs to another ensemble.
     Foreign,
-    /// It is unreachable from here, rejects this client, or its reply is not understood.
+    /// It is unreachable from here, refuses this client's sessions, or its reply is not understood.
     Unchecked,
 }
 
@@ -187,7 +187,7 @@ pub struct Report {
     pub summary: String,
     /// How many voters the configuration has.
     pub voters: Option<usize>,
-    /// How many more voters can fail without an outage.
+    /// How many more voters can fail without an outage, counting only those that are `Ok`.
     pub spare_voters: Option<usize>,
     /// The members by id, and then other servers.
     pub members: Vec<MemberStatus>,
@@ -222,6 +222,12 @@ impl Report {
     /// Returns the highest severity of the findings.
     pub fn worst(&self) -> Option<Severity> {
         self.findings.iter().map(|finding| finding.severity).max()
+    }
+
+    /// Whether the verdict is `Unknown`, and a server has not replied or committed in time.
+    pub fn is_slow(&self) -> bool {
+        self.verdict == Verdict::Unknown
+            && self.members.iter().any(|it| it.state == MemberState::Slow)
     }
 
     /// Adds `finding` in its place, unless `options` skip its check or limit its number.

@@ -58,7 +58,7 @@ impl Examination {
             }) {
                 changed.send_replace(());
             }
-            let interval = if report.verdict >= Verdict::Degraded {
+            let interval = if report.verdict >= Verdict::Degraded || report.is_slow() {
                 UNHEALTHY_INTERVAL
             } else {
                 CHECK_INTERVAL

@@ -150,7 +150,7 @@ impl EnsembleHealth {
             }
             (0, _) => (CellState::Down, Some("no server responds".into())),
             (_, 0) => match self.examination.report() {
-                Some(report) if report.verdict >= Verdict::Degraded => {
+                Some(report) if report.verdict >= Verdict::Degraded || report.is_slow() => {
                     (CellState::Degraded, Some(report.summary.clone()))
                 }
                 _ => (CellState::Up, None),

@@ -23,10 +23,10 @@ client connections, watches, average latency. Watches need mntr or --admin-port.
 
 Verdicts, and their exit codes:
   healthy   0  each member has committed a transaction, and none has shown a fault
-  unknown   3  some members are unreachable from here, or reject zk's sessions
+  unknown   3  some members are unreachable or refuse zk's sessions, or none commits in time
   degraded  3  the cell works, but a member has a fault
   failing   1  the cell works, but not correctly: for example, its servers have different trees
-  down      1  no server commits a transaction
+  down      1  no server serves, and most refuse connections or report no quorum
 
 Members are found through /zookeeper/config. Each gets one session and one transaction, which
 changes no node. Without mntr or --admin-port, a stalled disk and different trees can go

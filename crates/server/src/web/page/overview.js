@@ -13,7 +13,7 @@ const SERIES = ["requests/s", "ms per poll", "connections", "nodes"];
 const VERDICTS = ["down", "failing", "degraded", "unknown", "checking", "healthy"];
 const SEVERITIES = ["failure", "warning", "notice"];
 /** The classes that colour a verdict, a severity, or the state of a member. */
-const COLOURS = { healthy: "up", ok: "up", degraded: "degraded", warning: "degraded", lagging: "degraded", unknown: "", unchecked: "", checking: "", notice: "" };
+const COLOURS = { healthy: "up", ok: "up", degraded: "degraded", warning: "degraded", lagging: "degraded", slow: "degraded", unknown: "", unchecked: "", checking: "", notice: "" };
 const colour = (name) => COLOURS[name] ?? "down";
 
 const svg = (tag, attributes, ...children) => {
@@ -45,7 +45,8 @@ const sum = (numbers) => (numbers.some((one) => typeof one === "number") ? numbe
 /** A member by the doctor's report, unless the poll, which is more recent, has failed. */
 const memberRow = (servers) => (member) => {
   const error = servers.find(({ host, address }) => [host, address].includes(member.address))?.error;
-  const state = error && member.state === "ok" ? "down" : member.state;
+  const polled = error === "no reply" ? "slow" : "down";
+  const state = error && member.state === "ok" ? polled : member.state;
   return {
     cells: [
       member.id, make("span", { className: `state ${colour(state)}` }, text(member.address) ?? "unknown"), member.role, state,

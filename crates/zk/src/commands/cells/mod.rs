@@ -8,7 +8,7 @@ use futures::future::join_all;
 use zkcells::internal::CellConfig;
 use zkcells::{Address, Cells, Conn, ConnExt as _, Error, ErrorKind, Session};
 use zkcells_data::inspect::item::Item;
-use zkcells_ops::{CheckOptions, Target, Verdict, status};
+use zkcells_ops::{CheckOptions, Report, Target, Verdict, status};
 
 use crate::context::Context;
 use crate::exit::Stop;
@@ -21,25 +21,25 @@ struct Probe {
     session: Session,
     latency: Duration,
     version: Option<String>,
-    /// The verdict about the cell's ensemble, and its reason.
-    verdict: Option<(Verdict, String)>,
+    report: Option<Report>,
 }
 
 impl Probe {
     fn state(&self) -> String {
-        match &self.verdict {
+        match self.report.as_ref().map(|report| report.verdict) {
             _ if self.session.is_read_only() => "read-only".into(),
-            None | Some((Verdict::Unknown, _)) => "connected".into(),
+            _ if self.report.as_ref().is_some_and(Report::is_slow) => "slow".into(),
+            None | Some(Verdict::Unknown) => "connected".into(),
             // The cell has just responded, so only some of it is down.
-            Some((Verdict::Down, _)) => Verdict::Degraded.to_string(),
-            Some((verdict, _)) => verdict.to_string(),
+            Some(Verdict::Down) => Verdict::Degraded.to_string(),
+            Some(verdict) => verdict.to_string(),
         }
     }
 
     /// Returns what is wrong with the members.
     fn problem(&self) -> Option<&str> {
-        let verdict = self.verdict.as_ref().filter(|_| !self.session.is_read_only());
-        verdict.filter(|(verdict, _)| *verdict >= Verdict::Degraded).map(|(_, why)| why.as_str())
+        let report = self.report.as_ref().filter(|_| !self.session.is_read_only())?;
+        (report.verdict >= Verdict::Degraded || report.is_slow()).then_some(report.summary.as_str())
     }
 }
 
@@ -49,9 +49,10 @@ impl Probe {
 Columns: name, state, `sync` latency, session, session timeout, server version,
 address. If a cell has a problem, the reason follows.
 
-The state is the verdict of zk status: healthy, degraded, failing or down. It is
-connected if the members cannot all be queried, as behind a gateway, and no-root if
-the servers lack the root of the cell.
+The state is the verdict of zk status: healthy, degraded or failing. It is
+connected if the members cannot all be queried, as behind a gateway; slow if they
+reply too late; unreachable if no server opens a session; no-root if the servers
+lack the root of the cell; and unknown after any other error.
 
 All cells are checked concurrently. To wait for servers that are still starting,
 use --timeout 60s.
@@ -145,7 +146,7 @@ async fn add_verdicts(
     let targets: Vec<_> = probes.iter().map(|(cell, _)| Target::new(cell)).collect();
     let reports = status(&targets, options).await;
     for ((_, probe), report) in probes.into_iter().zip(reports) {
-        probe.verdict = Some((report.verdict, report.summary));
+        probe.report = Some(report);
     }
 }
 
@@ -180,11 +181,16 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
         Address::Memory(_) => Some("memory".to_string()),
         _ => session.server_version().await,
     };
-    Ok(Probe { session, latency, version, verdict: None })
+    Ok(Probe { session, latency, version, report: None })
 }
 
 fn failed_state(err: &Error) -> &'static str {
-    if err.kind() == ErrorKind::NoCellRoot { "no-root" } else { "down" }
+    match err.kind() {
+        ErrorKind::NoCellRoot => "no-root",
+        ErrorKind::NotSent => "unreachable",
+        ErrorKind::Timeout => "slow",
+        _ => "unknown",
+    }
 }
 
 /// Returns the text of an error without operation and path.
