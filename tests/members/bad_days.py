@@ -36,7 +36,23 @@ def no_gate_lets_another_tree_replace_confirmed_writes():
     # A tree that cannot be read is no proof either.
     client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
     zk(ensemble.address, "set", "/owner", "newer")
-    assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, code=5)
+    assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, "--strict", code=1)
+    assert "unchecked: trees-differ: /a-private-node" in zk(ensemble.address, "member", "can-stop", 3)
+
+
+@test
+def the_tree_of_a_voter_that_cannot_join_is_unchecked():
+    ensemble = Ensemble(settings=ALL_WORDS)
+    *empty, survivor = ensemble.servers
+    for server in empty:
+        server.start()
+    until("they serve", lambda: all(server.mode() for server in empty))
+    # Its epoch is higher than the leader's.
+    survivor.seed({"/kept": {}})
+    survivor.start()
+    until("it runs", lambda: "not currently serving" in survivor.ask("srvr"))
+    assert "trees-differ" in unchecked(doctor(ensemble.address, "--compare"))
+    assert "its tree was not compared" in zk(ensemble.address, "member", "can-stop", 3, "--strict", code=1)
 
 
 @test

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use zkcells::conn::plumbing::Op;
 use zkcells::{
     Acl, CellName, Cells, Conn, ConnExt as _, MemoryConn, MemoryEnsemble, MetaConn, Mode, Perms,
     Version, tree,
@@ -152,17 +151,37 @@ async fn compared(one: &dyn Conn, other: &dyn Conn) -> Comparison {
 }
 
 #[tokio::test]
-async fn a_node_that_changes_between_two_reads_is_no_difference() {
-    let ensemble = MemoryEnsemble::new();
-    let one = ensemble.connect();
-    one.create("/busy", "", Mode::Persistent).await.unwrap();
-    let other = Spy::meddling(ensemble.connect(), |request, writer| {
-        if !matches!(request.op, Op::Sync) {
-            drop(writer.set("/busy", fastrand::u64(..).to_string(), Version::Any));
+async fn a_busy_node_is_equal_only_if_both_members_show_one_history() {
+    let differs = |how| Comparison::Differs("/busy".parse().unwrap(), how);
+    let unchecked = "/busy is deleted and created too often to be compared";
+    let mut wrong = Vec::new();
+    for (members, expected) in [
+        (["idle", "written"], Comparison::Equal),
+        (["written", "written"], Comparison::Equal),
+        (["written", "lacking"], differs("is missing")),
+        (["lacking", "written"], differs("exists")),
+        (["recreated", "lacking"], Comparison::Partial(unchecked.into())),
+    ] {
+        let ensemble = MemoryEnsemble::new();
+        ensemble.connect().create("/busy", "", Mode::Persistent).await.unwrap();
+        let [one, other] = members.map(|member| {
+            let conn = if member == "lacking" { MemoryConn::new() } else { ensemble.connect() };
+            Spy::meddling(conn, move |_, writer| {
+                if member == "written" {
+                    drop(writer.set("/busy", "", Version::Any));
+                } else if member == "recreated" {
+                    drop(writer.delete("/busy", Version::Any));
+                    drop(writer.create("/busy", "", Mode::Persistent));
+                }
+                None
+            })
+        });
+        let found = compared(&one, &other).await;
+        if found != expected {
+            wrong.push((members, found));
         }
-        None
-    });
-    assert_eq!(compared(&one, &other).await, Comparison::Equal);
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]

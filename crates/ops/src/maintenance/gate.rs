@@ -74,6 +74,7 @@ impl Permit {
 ///   free disk space.
 /// - Before the leader stops, only digests from `hash` replace the comparison of trees. For other
 ///   members, those from `mntr` are enough. If `hash` is allowed, trees are compared until each server shows a digest.
+/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
 /// - Each other voter must be reachable at an address that leads to it alone, so a load balancer is not enough.
@@ -140,6 +141,7 @@ async fn try_to_reserve(
         }
         proof.confirm(&others, target, options).await?;
         check_spare(&proof, id, options)?;
+        proof.record_all_trees(options);
         claim.run = run_of(&proof, id);
         let permit = Permit::new(name, &proof, options)?;
         reservation::grant(&session, &check, &claim).await?;
@@ -482,7 +484,7 @@ mod tests {
     use super::*;
     use crate::members::Survey;
     use crate::members::survey::Surveyed;
-    use crate::members::tests::recorded;
+    use crate::members::tests::{recorded, with_faults};
     use crate::model::{MemberState, Role};
 
     /// Returns the state and the role of each member that may stop, according to a recorded survey.
@@ -518,6 +520,24 @@ mod tests {
         assert_eq!(spare("stalled-leader"), [(MemberState::DiskStalled, Role::Leader)]);
         assert_eq!(spare("stalled-follower"), [(MemberState::DiskStalled, Role::Follower)]);
         assert_eq!(spare("trees-differ"), [(MemberState::Ok, Role::Follower)]);
+    }
+
+    #[test]
+    fn the_tree_of_a_voter_that_does_not_commit_is_unchecked() {
+        let options = GateOptions { is_strict: true, ..GateOptions::default() };
+        let mut wrong = Vec::new();
+        for fault in ["ok", "looking", "slow", "silent", "throttled", "off", "stopped"] {
+            let survey = with_faults([fault, "ok", "ok"]);
+            let mut proof = Proof::of(Surveyed { survey, probers: Vec::new() }, &options).unwrap();
+            proof.record_all_trees(&options);
+            let in_report =
+                proof.report.unchecked().iter().any(|it| it.check == Check::TreesDiffer);
+            let is_refused = Permit::new("1", &proof, &options).is_err();
+            if [in_report, is_refused] != [fault != "ok"; 2] {
+                wrong.push((fault, in_report, is_refused));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]

@@ -291,10 +291,13 @@ impl Proof {
         let trees = self.surveyed.compare_trees(target, &options.checks, &mut pace).await;
         // That may have taken minutes.
         let mut surveyed = Self::survey(target, options).await?;
+        let compared = trees.groups.concat();
         surveyed.survey.trees = Some(trees);
         let proof = Proof::of(surveyed, options)?;
         proof.require_all_voters(evidence)?;
-        match proof.tree_gap().filter(|_| evidence == TreeEvidence::Certain) {
+        // Private or busy nodes are only unchecked, because a refusal would make operators skip the other nodes, too.
+        let lacks_member = proof.indexes.keys().any(|id| !compared.contains(id));
+        match proof.tree_gap().filter(|_| lacks_member && evidence == TreeEvidence::Certain) {
             Some(gap) => Err(proof.uncompared(&format!("{gap}, or allow hash"))),
             None => Ok(proof),
         }
@@ -562,6 +565,13 @@ impl Proof {
         for check in OF_EACH_MEMBER {
             self.record(check, &ids);
         }
+    }
+
+    /// Records whether the tree of each voter was compared, including those on which the quorum does not rely.
+    pub(super) fn record_all_trees(&mut self, options: &GateOptions) {
+        let voters: Vec<_> = self.membership.voters().map(|it| it.id).collect();
+        self.checks.require(&[Check::TreesDiffer], &options.checks);
+        self.record(Check::TreesDiffer, &voters);
     }
 
     /// Completes the proof for the servers in `ids` that seem healthy, and checks that the leader has stayed.

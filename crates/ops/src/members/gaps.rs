@@ -22,6 +22,10 @@ impl Survey {
         if row.status.state == MemberState::Unchecked {
             return Some(row.status.with_problem());
         }
+        // A member that cannot join may be the only one that has the data.
+        if check == Check::TreesDiffer && row.is_member() && !row.commits() {
+            return Some(format!("{}, so its tree was not compared", row.status.with_problem()));
+        }
         let (index, server) = row.seen.filter(|_| row.commits())?;
         let is_alone = server.first().mode == Some("standalone");
         let word = |is_known: bool| (!is_known).then(|| WORD_REFUSED.to_string());

@@ -1,7 +1,7 @@
 //! Compares the trees of the members, node by node, while clients write.
 //!
-//! Two scans of a busy tree always differ. A difference counts only if one member shows the same node before and
-//! after the other member has caught up, and has shown another.
+//! Two scans of a busy tree always differ. So a node that differs is read from both members in turn, each time after a
+//! `sync`. If the members have the same tree, those reads show one history of the node.
 
 use futures::TryStreamExt as _;
 use futures::stream::StreamExt as _;
@@ -15,21 +15,31 @@ use super::roster::Roster;
 use super::survey::Surveyed;
 use crate::model::{CheckOptions, MemberStatus, Role, Target};
 
-/// How often a difference must show. A node that was created and deleted meanwhile looks unchanged.
-const CONFIRMATIONS: usize = 5;
+/// How often a difference must show.
+const CONFIRMATIONS: usize = 3;
+/// How often a node is read before it is left unchecked.
+const MAX_READS: usize = 16;
 
 /// What is compared of a node. The counters of its children are not: members may differ there without harm.
-type Content = Option<(Bytes, [i64; 3], i32)>;
+#[derive(PartialEq)]
+struct Content {
+    data: Bytes,
+    /// Its `czxid` and its owner, which no write changes.
+    identity: (i64, i64),
+    mzxid: i64,
+    version: i32,
+}
 
 fn content(data: Bytes, stat: &Stat) -> Content {
-    Some((data, [stat.czxid, stat.mzxid, stat.ephemeral_owner], stat.version))
+    let identity = (stat.czxid, stat.ephemeral_owner);
+    Content { data, identity, mzxid: stat.mzxid, version: stat.version }
 }
 
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
     Equal,
-    /// All readable nodes are equal, but this subtree could not be read.
+    /// No node differs, but some were not compared, for this reason.
     Partial(String),
     /// The first node that differs, and how it differs on the second member.
     Differs(ZkPath, &'static str),
@@ -62,10 +72,9 @@ impl Surveyed {
                         continue;
                     }
                     Ok(Comparison::Equal) => group.push(id),
-                    Ok(Comparison::Partial(path)) => {
+                    Ok(Comparison::Partial(why)) => {
                         group.push(id);
-                        result.gap =
-                            Some(format!("{path}: permission denied; add credentials with --auth"));
+                        result.gap.get_or_insert(why);
                     }
                     Err(err) => result.gap = Some(format!("{status} could not be compared: {err}")),
                 }
@@ -112,48 +121,68 @@ pub(crate) async fn compare(
         let pair = match pair {
             Ok(pair) => pair,
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                result = Comparison::Partial(err.path().into());
+                let why = format!("{}: permission denied; add credentials with --auth", err.path());
+                result = Comparison::Partial(why);
                 continue;
             }
             Err(err) => return Err(err),
         };
-        let of = |entry: Option<Entry>| entry.and_then(|it| content(it.data, &it.stat));
-        if of(pair.source) != of(pair.target)
-            && let Some(how) = confirm(one, other, &pair.path).await?
-        {
-            return Ok(Comparison::Differs(pair.path, how));
+        let of = |entry: Option<Entry>| entry.map(|it| content(it.data, &it.stat));
+        if of(pair.source) != of(pair.target) {
+            match compare_node(one, other, &pair.path).await? {
+                Comparison::Equal => {}
+                partial @ Comparison::Partial(_) => result = partial,
+                differs @ Comparison::Differs(..) => return Ok(differs),
+            }
         }
     }
     Ok(result)
 }
 
-/// Returns how `path` differs on `other`; `None` if the members agree, or if the node keeps changing.
-async fn confirm(
+/// Compares the node `path`, which clients may keep writing.
+async fn compare_node(
     one: &dyn Conn,
     other: &dyn Conn,
     path: &ZkPath,
-) -> Result<Option<&'static str>, Error> {
-    let expected = read(one, path).await?;
-    let mut found = read(other, path).await?;
-    for _ in 0..CONFIRMATIONS {
-        if found == expected {
-            return Ok(None);
+) -> Result<Comparison, Error> {
+    let mut reads: Vec<Option<Content>> = Vec::new();
+    let mut differences = 0;
+    for turn in 0..MAX_READS {
+        let reads_one = turn % 2 == 0;
+        let conn = if reads_one { one } else { other };
+        // Most nodes have settled since the scan, and equal reads need no `sync`.
+        if turn >= 2 {
+            conn.sync("/").await?;
         }
-        other.sync("/").await?;
-        found = read(other, path).await?;
-        one.sync("/").await?;
-        if read(one, path).await? != expected {
-            return Ok(None);
+        reads.push(read(conn, path).await?);
+        if matches!(&reads[..], [.., previous, last] if previous == last) {
+            return Ok(Comparison::Equal);
+        }
+        // If one member has had the node throughout, the other must have shown a write between the two.
+        let [.., _, Some(before), between, Some(after)] = &reads[..] else { continue };
+        let how = match between {
+            _ if before.identity != after.identity => continue,
+            None if reads_one => "is missing",
+            None => "exists",
+            // A write replaces the data and the version, so no older difference is left.
+            Some(it)
+                if it.identity == after.identity
+                    && before.mzxid < it.mzxid
+                    && it.mzxid < after.mzxid =>
+            {
+                return Ok(Comparison::Equal);
+            }
+            Some(it) if it.data != after.data => "has other data",
+            Some(_) => "has another version or owner",
+        };
+        differences += 1;
+        if differences == CONFIRMATIONS {
+            return Ok(Comparison::Differs(path.clone(), how));
         }
     }
-    Ok(match (expected, found) {
-        (Some(_), None) => Some("is missing"),
-        (None, Some(_)) => Some("exists"),
-        (Some(one), Some(other)) if one.0 != other.0 => Some("has other data"),
-        (one, other) => (one != other).then_some("has another version or owner"),
-    })
+    Ok(Comparison::Partial(format!("{path} is deleted and created too often to be compared")))
 }
 
-async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Content, Error> {
-    Ok(if_exists(conn.get(path).await)?.and_then(|node| content(node.data, &node.stat)))
+async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Content>, Error> {
+    Ok(if_exists(conn.get(path).await)?.map(|node| content(node.data, &node.stat)))
 }
