@@ -145,6 +145,19 @@ def the_leader_stops_only_after_the_checks_that_are_possible():
     proxy.close()
     assert "its election port refuses" in can_stop(code=5)
     assert ["peer-port", 2] in found(doctor(ensemble.address))
+    # A listener with a full backlog drops packets, as a firewall does.
+    port = ("127.0.0.1", proxy.port)
+    with socket.create_server(port, backlog=0), socket.create_connection(port, timeout=10):
+        assert "its election port cannot be reached" in can_stop(code=5)
+
+
+@test
+def a_wildcard_in_the_dynamic_configuration_closes_the_gate():
+    ensemble = Ensemble(settings={**RECONFIG, **ALL_WORDS})
+    ensemble.configure(lambda it: it.line().replace("server.1=127.0.0.1", "server.1=0.0.0.0")).start()
+    assert ["addresses-differ", 1] in found(doctor(ensemble.address))
+    for server in ensemble.servers:
+        assert "0.0.0.0 for member 1" in zk(ensemble.address, "member", "can-stop", server.id, code=5)
 
 
 @test

@@ -8,7 +8,8 @@ use tokio::time::{Instant, sleep};
 use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, ZkPath};
 
-use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};
+use super::proof::{GateOptions, MemberError, Proof, TreeEvidence, refusal};
+use crate::members::judge::wildcard_address;
 use crate::members::observed::Observed;
 use crate::members::survey::survey;
 use crate::members::words::WordReply;
@@ -68,7 +69,7 @@ impl Permit {
 ///
 /// - A reservation never expires. A status report shows its holder, and warns after an hour.
 /// - A member that is already down may be stopped. After frequent elections, the gate refuses. With `leaderServes=no`,
-///   only the leader may stop.
+///   only the leader may stop. No member may stop while the dynamic configuration has a host such as `0.0.0.0`.
 /// - Before the leader stops, the gate checks the other voters' ports and addresses, and refuses if one of their
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
@@ -246,6 +247,11 @@ pub(super) fn check_spare(
     id: u64,
     options: &GateOptions,
 ) -> Result<(), MemberError> {
+    if options.checks.wants(Check::AddressesDiffer)
+        && let Some(finding) = wildcard_address(&proof.membership)
+    {
+        return Err(refusal(&finding));
+    }
     let mut problems = Vec::new();
     // While the files of the members differ, any of them may lead next.
     let mut memberships = proof.memberships();
@@ -538,6 +544,18 @@ mod tests {
             }
         }
         assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
+    fn a_wildcard_host_closes_the_gate_only_in_a_dynamic_configuration() {
+        let rows = [("0.0.0.0", 1), ("[::]", 1), ("0.0.0.0", 0), ("127.0.0.1", 1)];
+        let approved = rows.map(|(host, version)| {
+            let text = serde_json::to_string(&recorded("healthy")).unwrap();
+            let text = text.replace("server.1=127.0.0.1", &format!("server.1={host}"));
+            let text = text.replace("version=0", &format!("version={version}"));
+            spare_in(serde_json::from_str(&text).unwrap()).len()
+        });
+        assert_eq!(approved, [0, 0, 3, 3]);
     }
 
     #[test]

@@ -613,7 +613,7 @@ impl Proof {
 }
 
 /// Returns the refusal for `finding`, which the operator can skip.
-fn refusal(Finding { check, evidence, advice, .. }: &Finding) -> MemberError {
+pub(super) fn refusal(Finding { check, evidence, advice, .. }: &Finding) -> MemberError {
     MemberError::Unsafe(format!(
         "{check}: {evidence}; {advice}; or accept that with --skip {check}"
     ))

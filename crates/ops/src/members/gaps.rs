@@ -116,10 +116,9 @@ impl Survey {
         let why = match ports.map(|ports| &ports.election) {
             None => return Some("only zk doctor and zk member probe these ports".into()),
             Some(PortState::Open) => return None,
-            Some(PortState::Refused) if self.has_open_election_port() => return None,
-            Some(PortState::Refused) => "all election ports refuse connections from this machine",
-            Some(PortState::Silent) => "it does not reply to this machine",
-            Some(PortState::Unreachable(why)) => why,
+            Some(PortState::Unreachable(why)) => why.as_str(),
+            Some(_) if self.has_open_election_port() => return None,
+            Some(_) => "no election port accepts connections from this machine",
         };
         Some(format!("the election port of {} cannot be probed: {why}", row.status))
     }
@@ -129,7 +128,7 @@ impl Survey {
         self.peer_ports.values().any(|ports| ports.quorum == Some(PortState::Refused))
     }
 
-    /// Whether this machine may connect to election ports at all, so that a refusal means something.
+    /// Whether this machine may connect to election ports at all, so that a closed one means something.
     pub(crate) fn has_open_election_port(&self) -> bool {
         self.peer_ports.values().any(|ports| ports.election == PortState::Open)
     }

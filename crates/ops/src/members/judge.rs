@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use zkcells_wire::membership::Membership;
 use zkcells_wire::parse_version;
 use zkcells_wire::rules::has_create2_in_multi;
 
@@ -344,6 +345,7 @@ impl Judge<'_> {
             .iter()
             .filter_map(|it| address_conflict(&self.roster, it.id, |_| true));
         findings.extend(conflicts.map(|evidence| Finding::new(Check::AddressesDiffer, evidence)));
+        findings.extend(wildcard_address(membership));
         let voters = membership.voters().count();
         if voters % 2 == 0 && voters > 0 && !membership.has_groups {
             let evidence = format!("{voters} voters tolerate no more failures than {}", voters - 1);
@@ -392,7 +394,10 @@ impl Judge<'_> {
                 Some((PortState::Refused, _)) if self.survey.has_open_election_port() => Some(
                     "its election port refuses connections, although another voter's port accepts them",
                 ),
-                Some((_, Some(PortState::Silent | PortState::Unreachable(_)))) => {
+                Some((PortState::Filtered, _)) if self.survey.has_open_election_port() => Some(
+                    "its election port cannot be reached, unlike its client port and another voter's election port",
+                ),
+                Some((_, Some(PortState::Filtered | PortState::Unreachable(_)))) => {
                     Some("its quorum port is filtered, unlike its election port")
                 }
                 Some((_, Some(PortState::Open))) if self.survey.has_refusing_quorum_port() => Some(
@@ -756,6 +761,17 @@ impl Judge<'_> {
         };
         report.summary = problem.into();
     }
+}
+
+/// Returns a finding if a dynamic configuration has a host such as `0.0.0.0`, which each member takes for itself.
+///
+/// Static configurations are not shared, so there a member may have such a host in its own line.
+pub(crate) fn wildcard_address(membership: &Membership) -> Option<Finding> {
+    let is_shared = membership.version != 0 && membership.members.len() > 1;
+    let it = membership.members.iter().find(|it| is_shared && it.has_wildcard_host())?;
+    let evidence = format!("the dynamic configuration has {} for member {}", it.host, it.id);
+    let advice = "other machines cannot reach it there after a restart or an election; set its host name with reconfig";
+    Some(Finding::new(Check::AddressesDiffer, evidence).of(Some(it.id)).with_advice(advice))
 }
 
 /// Describes how the addresses for the member `id` differ among the members for which `counts` is true, if they do.

@@ -41,7 +41,8 @@ pub struct Survey {
 pub(crate) enum PortState {
     Open,
     Refused,
-    Silent,
+    /// The attempt has timed out, or a firewall or a router has rejected it.
+    Filtered,
     /// It could not be tried, for this reason.
     Unreachable(String),
 }

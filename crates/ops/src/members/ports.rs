@@ -1,6 +1,6 @@
 //! Tries the ports that voters need for the next election. A running ensemble does not use them.
 
-use std::io;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -43,9 +43,14 @@ async fn try_ports(line: &Member, server: &Observed, wait: Duration) -> (u64, Pe
         }
         match timeout(wait, TcpStream::connect(&addresses[..])).await {
             Ok(Ok(_)) => PortState::Open,
-            Ok(Err(err)) if err.kind() == io::ErrorKind::ConnectionRefused => PortState::Refused,
-            Ok(Err(err)) => PortState::Unreachable(err.kind().to_string()),
-            Err(_) => PortState::Silent,
+            Ok(Err(err)) => match err.kind() {
+                ErrorKind::ConnectionRefused => PortState::Refused,
+                ErrorKind::HostUnreachable | ErrorKind::PermissionDenied | ErrorKind::TimedOut => {
+                    PortState::Filtered
+                }
+                kind => PortState::Unreachable(kind.to_string()),
+            },
+            Err(_) => PortState::Filtered,
         }
     };
     let election = try_port(line.election_port).await;

@@ -7,9 +7,9 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::Survey;
-use super::observed::{Observed, Source, WriteTest};
+use super::observed::{Observed, PeerPorts, PortState, Source, WriteTest};
 use super::words::{QUEUED, WordReply};
-use crate::model::{Check, CheckOptions, MemberState, Verdict};
+use crate::model::{Check, CheckOptions, CheckResult, MemberState, Verdict};
 
 fn recordings() -> &'static Path {
     Path::new(concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/surveys"))
@@ -115,6 +115,29 @@ fn a_voter_that_may_be_off_leaves_none_to_spare_unless_the_leader_counts_it() {
     assert_eq!(survey.judge(&CheckOptions::default()).spare_voters, None);
     survey.servers.iter_mut().for_each(|server| server.metrics = None);
     assert_eq!(survey.judge(&CheckOptions::default()).spare_voters, Some(0));
+}
+
+#[test]
+fn a_closed_election_port_is_a_finding_if_another_one_is_open() {
+    use PortState::{Filtered, Open, Refused, Unreachable};
+    let rows = [
+        [Open, Open, Open],
+        [Filtered, Open, Open],
+        [Refused, Open, Open],
+        [Filtered, Filtered, Refused],
+        [Unreachable("no address".into()), Open, Open],
+    ];
+    let results = rows.map(|ports| {
+        let mut survey = recorded("healthy");
+        let ports = ports.map(|election| PeerPorts { election, quorum: None });
+        survey.peer_ports = (1..).zip(ports).collect();
+        match survey.judge(&CheckOptions::default()).result(Check::PeerPort).unwrap() {
+            CheckResult::Passed => "passed",
+            CheckResult::Failed => "failed",
+            CheckResult::Unchecked(_) => "unchecked",
+        }
+    });
+    assert_eq!(results, ["passed", "failed", "failed", "unchecked", "unchecked"]);
 }
 
 #[test]
