@@ -175,7 +175,7 @@ def wait_names_the_member_to_start_when_no_quorum_returns():
     leader.kill()
     waiting = background(*command(ensemble.address, "--timeout", "120s", "member", "wait", 3))
     start = time.monotonic()
-    assert "start it again now" in waiting.stdout.readline() and time.monotonic() - start < 20
+    assert "start it again now" in waiting.stdout.readline() and 15 < time.monotonic() - start < 40
     assert "no gate is needed" in zk(ensemble.address, "member", "can-stop", 1, code=5)
     leader.start()
     assert waiting.wait(120) == 0, waiting.stdout.read()

@@ -30,7 +30,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
         restart, restarted = restarter(ensemble)
         assert "--yes" in zk(ensemble.address, "member", "restart", "--", *restart, code=1) and not restarted
         output = zk(ensemble.address, "member", "restart", "--yes", "--", *restart)
-        assert "disk-stalled" not in output
+        assert "disk-stalled" not in output and "start it again" not in output, output
         assert sorted(restarted) == [1, 2, 3, 4] and restarted[-1] == leader.id, restarted
         assert ensemble.epoch() == epoch + 1
         load.check()
@@ -78,11 +78,11 @@ def the_gate_refuses_a_second_member():
     one, other, third, _ = ensemble.followers()
     one.kill()
     assert f"member {one.id}" in zk(ensemble.address, "member", "can-stop", other.id, code=5)
-    zk(ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
+    assert "a majority is in sync now" in zk(ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
     other.kill()
     zk(ensemble.address, "member", "release", other.id)
     assert "only 2 would be certain to remain" in zk(ensemble.address, "member", "can-stop", third.id, "--allow-degraded", code=5)
-    zk(ensemble.address, "member", "can-stop", one.id)
+    assert "its tree was not compared" in zk(ensemble.address, "member", "can-stop", one.id)
     zk(ensemble.address, "--timeout", "1s", "member", "wait", one.id, code=5)
     one.start()
     zk(ensemble.address, "member", "wait", one.id)
@@ -132,7 +132,7 @@ def a_stalled_disk_closes_the_gate():
         assert f"member {stalled.id}" in zk(ensemble.address, "member", "can-stop", other.id, code=5)
         stalled.mend_disk()
         zk(ensemble.address, "member", "wait", stalled.id)
-    zk(ensemble.address, "member", "can-stop", other.id, "--strict")
+    assert "the others are in sync now" in zk(ensemble.address, "member", "can-stop", other.id, "--strict")
 
 
 @test

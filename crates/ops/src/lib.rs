@@ -1,4 +1,4 @@
-//! Examines ZooKeeper ensembles, and restarts their members safely. The guide is
+//! Examines ZooKeeper ensembles, and restarts their members one at a time. The guide is
 //! `etc/docs/operating.md`.
 //!
 //! | question | function |

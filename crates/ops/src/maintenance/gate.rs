@@ -14,11 +14,14 @@ use crate::members::observed::Observed;
 use crate::members::survey::survey;
 use crate::members::words::WordReply;
 use crate::model::text::exact;
-use crate::model::{Check, CheckResult, MemberState, MemberStatus, Target, Unchecked};
+use crate::model::{Check, MemberState, MemberStatus, Target, Unchecked};
 use crate::reservation::{self, Reservation, ReservationData, Run};
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a wait accepts that no server commits. A normal election is shorter, even after the usual `syncLimit`.
+const ELECTION_TIME: Duration = Duration::from_secs(15);
 
 /// A server counts its sessions from the time at which it joined its leader, in milliseconds and shifted by 16 bits.
 /// So if two session ids are nearer than this, it has not left the quorum between them, unless its machine has rebooted.
@@ -27,7 +30,7 @@ const SAME_TERM: u64 = 1 << 24;
 /// How much the clocks of this machine and of the leader may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// The approval of a gate.
+/// The approval of a gate. It says what is in sync now, and cannot promise that the next election succeeds.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Permit {
@@ -35,6 +38,8 @@ pub struct Permit {
     pub id: u64,
     /// The member, as it was just seen.
     pub member: MemberStatus,
+    /// Whether some other voter is not known to be in sync.
+    pub is_degraded: bool,
     /// What could not be checked.
     pub unchecked: Vec<Unchecked>,
     /// What else the operator should know.
@@ -51,6 +56,7 @@ impl Permit {
         Ok(Permit {
             id,
             member: member.clone(),
+            is_degraded: other_voters(proof, id).iter().any(|it| proof.problem(*it).is_some()),
             unchecked: proof.unchecked(options)?,
             notes: Vec::new(),
             may_lead: proof.may_lead(id),
@@ -298,7 +304,7 @@ pub(super) fn check_spare(
 /// Waits up to `wait` until `member` is caught up and voting, and then clears its reservation.
 ///
 /// If the member is reserved, it must also have restarted since. Otherwise a slow stop could come after the next approval.
-/// If the ensemble has no quorum, [`on_message`](GateOptions::on_message) gets the remedy at once.
+/// If no server commits for 15 s, [`on_message`](GateOptions::on_message) gets the remedy.
 /// [`can_stop`] has an example.
 ///
 /// If the evidence of a restart conflicts, the reservation stays.
@@ -339,7 +345,9 @@ pub async fn wait_for(
 struct Seen {
     /// The addresses that have refused connections, so that any server there is a new process.
     refusing: BTreeSet<SocketAddr>,
-    has_lacked_quorum: bool,
+    /// Since when no server has committed.
+    outage_start: Option<Instant>,
+    has_reported_outage: bool,
     has_lacked_metrics: bool,
 }
 
@@ -353,20 +361,16 @@ async fn try_to_readmit(
     let refusing =
         surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
     seen.refusing.extend(refusing.filter_map(|it| it.address));
-    let report = surveyed.survey.judge(&options.checks);
-    if report.result(Check::NoQuorum) == Some(CheckResult::Failed) {
-        // One address may be the stopped member's own.
-        let problem = match report.members.len() {
-            1 => {
-                "no server at this address commits (list all members to learn whether the others have a quorum)"
-            }
-            _ => "the ensemble has no quorum",
-        };
+    if surveyed.survey.reference().is_some() {
+        seen.outage_start = None;
+    } else if seen.outage_start.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
         let remedy = format!(
-            "{problem}; if member {name} is stopped, start it again now, with its data and its old \
-             settings, because the others may be unable to elect a leader without it"
+            "no server in the connect string has committed a test transaction for {}; if member {name} is stopped, \
+             start it again now, with its data and its old settings, because the others may be unable to elect a \
+             leader without it",
+            exact(ELECTION_TIME)
         );
-        if !std::mem::replace(&mut seen.has_lacked_quorum, true) {
+        if !std::mem::replace(&mut seen.has_reported_outage, true) {
             (options.on_message)(&remedy);
         }
         return Err(MemberError::Unsafe(remedy));

@@ -58,7 +58,7 @@ const ALLOW_MNTR: &str = "pass --admin-port, or add mntr to 4lw.commands.whiteli
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
-    /// It is not safe now, and nothing was changed. The text explains why. A later attempt may succeed.
+    /// The gate refuses for now, and nothing was changed. The text explains why. A later attempt may succeed.
     #[error("{0}")]
     Unsafe(String),
     /// The member has not rejoined in time. The text has the last reason.

@@ -190,7 +190,7 @@ pub(super) async fn run(context: &mut Context, command: MemberCommand) -> Result
         Ok(()) => return Ok(()),
         Err(Halt::Other(stop)) => return Err(stop),
         Err(Halt::Member(MemberError::Failed(err))) => return Err(err.into()),
-        Err(Halt::Member(MemberError::Unsafe(why))) => (NOT_ACQUIRED, format!("not safe: {why}")),
+        Err(Halt::Member(MemberError::Unsafe(why))) => (NOT_ACQUIRED, format!("refused: {why}")),
         Err(Halt::Member(MemberError::NotReady(why))) => (NOT_ACQUIRED, why),
         Err(Halt::Member(err)) => (FAILED, err.to_string()),
     };
@@ -208,7 +208,9 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
             let (target, options) = gate.open(context.named("member can-stop"))?;
             let permit = can_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
             print_new_notes(&permit, &mut Vec::new());
-            Ok(print_step(context, "reserved", &permit, "may stop, and is reserved")?)
+            let synced = if permit.is_degraded { "a majority is" } else { "the others are" };
+            let text = format!("is reserved; {synced} in sync now");
+            Ok(print_step(context, "reserved", &permit, &text)?)
         }
         MemberCommand::Wait { member, gate } => {
             let (target, options) = gate.open(context.named("member wait"))?;

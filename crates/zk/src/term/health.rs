@@ -10,19 +10,19 @@ use super::names::display_name;
 use super::output::{Colour, Output, print_message};
 use crate::exit::Stop;
 
-/// Prints the line with the verdict.
+/// Prints the line with the verdict. Failures replace `healthy`, which is only about the members.
 pub(crate) fn print_verdict(out: &mut Output, report: &Report) -> Result<(), Stop> {
-    let colour = match report.verdict {
-        Verdict::Healthy => Colour::Green,
-        Verdict::Unknown | Verdict::Degraded => Colour::Yellow,
-        Verdict::Failing | Verdict::Down => Colour::Red,
+    let verdict = report.verdict.to_string();
+    let (colour, verdict) = match report.verdict {
+        Verdict::Healthy if report.worst() == Some(Severity::Failure) => {
+            (Colour::Red, "failures found, although the members work".to_string())
+        }
+        Verdict::Healthy => (Colour::Green, verdict),
+        Verdict::Unknown | Verdict::Degraded => (Colour::Yellow, verdict),
+        Verdict::Failing | Verdict::Down => (Colour::Red, verdict),
     };
-    out.line(format!(
-        "{}: {}: {}",
-        printable(&report.cell),
-        out.paint(colour, report.verdict),
-        printable(&report.summary)
-    ))
+    let verdict = out.paint(colour, verdict);
+    out.line(format!("{}: {verdict}: {}", printable(&report.cell), printable(&report.summary)))
 }
 
 /// Prints each finding. Consecutive findings share their advice.
