@@ -187,10 +187,10 @@ impl Judge<'_> {
             let is_waiting = |it: &Row<'_>| it.status.state == MemberState::NotServing;
             let advice = if row.seen.is_none() {
                 "; list an address for each member"
-            } else if !self.commits() && roster.rows.iter().any(is_waiting) {
-                "; if those servers are off, see \"Recover a lost quorum\" in the operating guide"
             } else if row.status.state == MemberState::Slow {
                 "; try a longer --probe-timeout"
+            } else if !self.commits() && roster.rows.iter().any(is_waiting) {
+                "; if those servers are off, see \"Recover a lost quorum\" in the operating guide"
             } else {
                 ""
             };
@@ -251,7 +251,7 @@ impl Judge<'_> {
         });
         let check = match status.state {
             MemberState::Ok | MemberState::Foreign | MemberState::Unchecked => return None,
-            MemberState::Lagging | MemberState::Slow
+            MemberState::Lagging
                 if still_leads && self.roster.leader().is_some_and(|it| it.status != *status) =>
             {
                 let evidence = format!(
