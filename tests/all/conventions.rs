@@ -100,6 +100,13 @@ impl Fleet {
         outcome(script.env("ZK_JOURNAL", "off").output().unwrap()).1
     }
 
+    /// Runs `words`, and describes the outcome unless it has the exit code `code` and `message` on stderr.
+    fn mismatch(&self, words: &str, code: i32, message: &str) -> Option<String> {
+        let outcome = self.run(words);
+        let is_expected = outcome.0 == Some(code) && outcome.2.contains(message);
+        (!is_expected).then(|| format!("{words}: {outcome:?}"))
+    }
+
     fn last_change(&self) -> u64 {
         serde_json::from_str::<Value>(&self.run("undo --list --json").1).unwrap()[0]["change"]
             .as_u64()
@@ -139,16 +146,86 @@ async fn reads_have_the_same_exit_codes_and_print_an_array_with_each() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recipes_print_an_array_and_explain_that_they_take_no_wildcards() {
+async fn recipes_print_an_array() {
     let fleet = Fleet::start().await;
     for subcommand in RECIPES {
         let (code, stdout, stderr) = fleet.run(&format!("--json {subcommand} /zk/nyc/app/recipe"));
         assert!(code == Some(0) && is_json_array(&stdout), "{subcommand}: {stdout}{stderr}");
     }
-    for subcommand in ["barrier set", "barrier wait", "queue put", "queue ls", "elock", "wait"] {
-        let (code, _, stderr) = fleet.run(&format!("{subcommand} /zk/*/app/recipe"));
-        assert!(code == Some(1) && stderr.contains("wildcards"), "{subcommand}: {stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wildcard_where_one_node_is_expected_is_a_usage_error() {
+    let fleet = Fleet::start().await;
+    assert_eq!(fleet.run("backup /zk/nyc/app -o app.zst").0, Some(0));
+    let before = fleet.state();
+    let mut wrong = Vec::new();
+    // No line keeps running if it accepts the wildcard. That is why some name a missing parent or program.
+    let lines = [
+        "wait --gone --timeout 0s @",
+        "lock @ -- true",
+        "elect @ -- true",
+        "elock @/none/x",
+        "qlock @/none/x",
+        "barrier set @",
+        "barrier unset @",
+        "barrier wait --timeout 0s @",
+        "queue put @ item",
+        "queue put --curator @ /zk/nyc/app/queue item",
+        "queue ls @",
+        "queue requeue --all @",
+        "queue work @ -- ./none",
+        "create @",
+        "create -s @/x",
+        "create -e @/none/x",
+        "multi script",
+        "mv /zk/nyc/app/name @",
+        "diff @ /zk/sjc/app",
+        "diff /zk/sjc/app @",
+        "sync @ /zk/sjc/app/copy",
+        "restore app.zst --only @",
+        "restore app.zst @ --data-dir data",
+        "restore . @ --deleted",
+        "unzip app.zip @",
+        "dns lookup @",
+        "dns register @ 10.0.0.1 -- true",
+        "pdns --zone example=@",
+        "cells add new 127.0.0.1:1 --root @",
+    ];
+    for pattern in ["/zk/nyc/app/c*", "/zk/nyc/a?p/{config,name}"] {
+        std::fs::write(fleet.workdir.dir.join("script"), format!("create {pattern}")).unwrap();
+        for line in lines {
+            wrong.extend(fleet.mismatch(&line.replace('@', pattern), 2, "wildcards"));
+        }
     }
+    wrong.extend(fleet.mismatch("wait --gone /zk/*/app", 2, "wildcards"));
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert_eq!(fleet.state(), before);
+    // The control.
+    assert_eq!(fleet.run("--literal create /zk/nyc/app/c*").0, Some(0));
+    assert_eq!(fleet.run("wait /zk/nyc/app/c[*]").0, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_to_a_pattern_without_a_match_creates_no_node() {
+    let fleet = Fleet::start().await;
+    assert_eq!(fleet.run("backup /zk/sjc/app/config -o config.zst").0, Some(0));
+    let before = fleet.state();
+    let mut wrong = Vec::new();
+    for line in [
+        "touch @",
+        "create -p @/x",
+        "set -c @ data",
+        "dns set @ 10.0.0.1",
+        "cp /zk/sjc/app/config @",
+        "sync /zk/sjc/app/config @",
+        "restore config.zst @",
+    ] {
+        let words = line.replace('@', "/zk/nyc/app/none*") + " --yes";
+        wrong.extend(fleet.mismatch(&words, 1, "nothing matches"));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert_eq!(fleet.state(), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

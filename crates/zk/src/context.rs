@@ -216,15 +216,7 @@ impl Context {
 
     /// Prints an error of the subcommand without counting it.
     pub(super) fn print(&self, err: Error) {
-        let has_wildcard = |cell: &str| cell.contains(['*', '?', '[', '{']);
-        let is_about_pattern = err.kind() == ErrorKind::UnknownCell
-            && err.path().split('/').nth(2).is_some_and(has_wildcard);
-        let err = if is_about_pattern {
-            err.with_detail("wildcards are not expanded in this argument; name one cell")
-        } else {
-            self.note_missing(&err);
-            err
-        };
+        self.note_missing(&err);
         print_error(&err.with_op(self.subcommand));
     }
 

@@ -34,7 +34,8 @@ pub(crate) enum Stop {
 
 impl From<Error> for Stop {
     fn from(err: Error) -> Self {
-        Stop::Failed(err)
+        // Patterns come only from the command line.
+        if err.kind() == ErrorKind::BadPattern { Stop::Usage(err) } else { Stop::Failed(err) }
     }
 }
 

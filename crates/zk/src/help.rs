@@ -44,7 +44,8 @@ not expand them. A change to several cells shows a plan and asks first; only
 Vitess's unzip does not. Scripts pass --yes, or else get the exit code 1.
 
 Printed names can be passed back to zk: special characters are escaped, such as
-[*] for a star. With --literal or --json, names are plain text.
+[*] for a star. With --literal or --json, names are plain text. A wildcard is
+never taken as part of a name: where one node is expected, it is a usage error.
 
 A cell is a named ZooKeeper ensemble. Cells are listed in $ZK_CLIENT_CONFIG, or
 in zk_client.json in /etc/zookeeper and ~/.config/zookeeper. With --server, no

@@ -1,6 +1,6 @@
 //! Expands the PATH of a write, whose nodes need not exist yet.
 
-use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath, wildcard};
+use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath, wildcard};
 
 pub(crate) use zkcells_change::rollout::cell_name as cell_of;
 
@@ -9,8 +9,7 @@ use crate::input::target;
 use crate::term::names::cell_depth;
 
 fn has_wildcard(name: &str) -> bool {
-    !name.is_empty()
-        && target::pattern(&format!("/{name}")).is_ok_and(|pattern| !pattern.is_literal())
+    target::literal(&format!("/{name}")).is_err_and(|err| err.kind() == ErrorKind::BadPattern)
 }
 
 /// Whether `text` names its cell by a wildcard. With `--server`, that may be a cell behind a gateway.
@@ -60,9 +59,6 @@ pub(crate) async fn nodes_of(
 }
 
 /// Expands `text` up to its last wildcard, and appends the rest to each match. Returns `None` for a plain path.
-///
-/// Names such as `[::1]:2181` look like patterns. So below the cell, as in a shell, a pattern without a match is a
-/// plain path. So is one that spells an existing node.
 pub(crate) async fn expand(
     context: &Context,
     conn: &dyn Conn,
@@ -77,24 +73,22 @@ pub(crate) async fn expand(
     };
     let (head, rest) = names.split_at(end + 1);
     let head = head.join("/");
-    let spans_cells = has_cell_wildcard(text);
-    if !spans_cells && conn.exists(target::literal(&head)?).await?.is_some() {
-        return Ok(None);
-    }
-    context.expect_cells(&[target::pattern(&head)?]);
+    let pattern = target::pattern(&head)?;
+    let rest = target::literal(&format!("/{}", rest.join("/")));
+    let rest = rest.map_err(|err| err.at(text.escape_debug().to_string()))?;
+    context.expect_cells(std::slice::from_ref(&pattern));
     let mut matches = Matches { paths: Vec::new(), failures: Vec::new(), is_pattern: true };
-    if spans_cells && head == "/zk/*" && !context.is_single_ensemble {
+    if head == "/zk/*" && !context.is_single_ensemble {
         // This saves a round trip, and includes the cells that have never been written.
         matches.paths = context.cells.listed().iter().map(Cells::path_of).collect();
     } else {
-        let found = wildcard::resolve(conn, target::pattern(&head)?).await?;
+        let found = wildcard::resolve(conn, pattern).await?;
         matches.paths = found.found;
         matches.failures = found.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
     }
     if matches.paths.is_empty() && matches.failures.is_empty() {
-        return if spans_cells { Err(nothing_matches(text)) } else { Ok(None) };
+        return Err(nothing_matches(text));
     }
-    let rest = target::literal(&format!("/{}", rest.join("/")))?;
     for path in &mut matches.paths {
         *path = rest.components().fold(path.clone(), |path, name| path.child(name));
     }

@@ -30,7 +30,7 @@ use crate::input::endpoint::Endpoint;
 use crate::input::location::Location;
 use crate::input::new_file::{self, Readers, file_error};
 use crate::input::read_ahead::ReadAhead;
-use crate::input::side::{Side, is_pattern, node_path};
+use crate::input::side::{Side, is_pattern, node_path, unexpanded};
 use crate::input::target;
 use crate::options::SideOptions;
 use crate::sys::directory::{IGNORES_CASE, folded};
@@ -117,7 +117,7 @@ impl CpArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop> {
-    let to = match Endpoint::new(&args.destination)? {
+    let to = match Endpoint::new(&unexpanded(&args.destination))? {
         Endpoint::File(file) if file.as_os_str() == files::STDOUT => Endpoint::Stream,
         to => to,
     };

@@ -39,7 +39,8 @@ pub(crate) struct CreateArgs {
 
 pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), Stop> {
     let CreateArgs { parents, ephemeral, node, plan } = args;
-    let path = node.path()?;
+    // Sequential and ephemeral nodes take no wildcards.
+    let only_path = (ephemeral || node.sequential).then(|| node.path()).transpose()?;
     let mut options = node.options()?;
     if ephemeral {
         options.mode = if node.sequential { Mode::EphemeralSequential } else { Mode::Ephemeral };
@@ -49,48 +50,43 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
         _ => node.data.read(context.max_node_size()).await?,
     };
     let conn = context.conn.clone();
-    let matches = targets::expand(context, &*conn, &node.path, LastName::IsNew).await?;
-    let explain = |err| explain(err, &path, &options);
     let parents = Parents::created_if(parents);
-    if matches.is_some() && (ephemeral || node.sequential) {
-        let err = Error::new("", &path, ErrorKind::BadArguments);
-        return Err(Stop::Usage(
-            err.with_detail("sequential and ephemeral nodes take no wildcards; name one node"),
-        ));
-    }
-    if ephemeral {
-        return hold(context, &path, data, &options, parents).await;
-    }
-    let is_pattern = matches.is_some();
+    let matches = match &only_path {
+        Some(path) if ephemeral => return hold(context, path, data, &options, parents).await,
+        Some(path) => Matches::of(path.clone()),
+        None => targets::nodes_of(context, &*conn, &node.path, LastName::IsNew).await?,
+    };
+    let is_pattern = matches.is_pattern;
     let mut planner = Planner::new(conn, &plan, &node.path);
-    let paths = planner.paths_of(matches.unwrap_or_else(|| Matches::of(path.clone())));
+    let paths = planner.paths_of(matches);
+    let error = |path: &ZkPath, kind| explain(Error::new("", path, kind), path, &options);
     let create = |path: &ZkPath| Edit::create(path.clone(), data.clone(), options.clone());
     while planner.is_open() {
-        if node.sequential {
-            // The new node has no name yet, so its parent is read.
+        if let Some(path) = &only_path {
+            // A sequential node has no name yet, so its parent is read.
             let mut parent_of = |_, parent: &ZkPath, found| match (found, parents) {
                 // Plans leave out the root of a cell.
                 _ if parent.components().count() <= cell_depth() => Ok(None),
                 (Found::Missing, Parents::Created) => {
                     Edit::create_parent(parent.clone(), &options.acl).map(Some)
                 }
-                (Found::Missing, _) => Err(explain(Error::new("", &path, ErrorKind::NoNode))),
+                (Found::Missing, _) => Err(error(path, ErrorKind::NoNode)),
                 _ => Ok(None),
             };
             planner.add_nodes(path.parent().as_slice(), parents, &mut parent_of).await;
             if !planner.has_failures() {
-                planner.add(&path, Ok(vec![create(&path)]));
+                planner.add(path, Ok(vec![create(path)]));
             }
         } else {
             let mut edit_of = |_, path: &ZkPath, found| match found {
                 Found::Missing => Ok(Some(create(path))),
-                _ => Err(explain(Error::new("", path, ErrorKind::NodeExists))),
+                _ => Err(error(path, ErrorKind::NodeExists)),
             };
             planner.add_nodes(&paths, parents, &mut edit_of).await;
         }
-        planner.execute(context).await.map_err(|stop| match stop {
-            Stop::Failed(err) if node.sequential => Stop::Failed(explain(err)),
-            stop => stop,
+        planner.execute(context).await.map_err(|stop| match (stop, &only_path) {
+            (Stop::Failed(err), Some(path)) => Stop::Failed(explain(err, path, &options)),
+            (stop, _) => stop,
         })?;
     }
     match planner.applied().and_then(|plan| plan.edits().last()).transpose()? {

@@ -150,7 +150,8 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
         DnsCommand::Set { path, entries, plan } => set(context, &path, entries, &plan).await,
         DnsCommand::Rm { nodes, plan } => remove(context, &nodes, &plan).await,
         DnsCommand::Lookup { path } => {
-            let targets = naming::lookup(&*context.conn, &path).await?;
+            let path = target::literal(&path)?;
+            let targets = naming::lookup(&*context.conn, path.as_str()).await?;
             let mut rows = Vec::new();
             for target in targets {
                 context.out.item(|| {

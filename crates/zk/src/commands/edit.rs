@@ -68,7 +68,10 @@ pub(crate) struct EditArgs {
 
 pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
-    let matches = targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await?;
+    let matches = match targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await {
+        Err(err) if args.force && err.kind() == ErrorKind::NoNode => return Ok(()),
+        matches => matches?,
+    };
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
     let node = match &matches.paths[..] {
         [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),

@@ -26,7 +26,7 @@ use crate::exit::Stop;
 use crate::input::location::{
     Check, FilterArgs, Location, file_name, not_a_node, place_of, places_of,
 };
-use crate::input::side::{Side, is_pattern};
+use crate::input::side::{Side, is_pattern, unexpanded};
 use crate::input::{address, target};
 use crate::options::SideOptions;
 use crate::term::describe::{printable, time};
@@ -202,7 +202,7 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
         return args.mirrors.run(context, &args.source, &args.target, &args.sides).await;
     }
     check_target(&args.target)?;
-    let target = Side::open_tree(context, &args.target, &args.sides.target())?;
+    let target = Side::open_tree(context, &unexpanded(&args.target), &args.sides.target())?;
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
     if (args.prune || args.allow_empty) && source.as_directory().is_none() {
         let why = "--prune and --allow-empty need a source such as dir:conf";
@@ -296,7 +296,7 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
     let target = match &args.target {
         Some(path) => {
             check_target(path)?;
-            Location::open(context, path)?
+            Location::open(context, &unexpanded(path))?
         }
         None => {
             check_saved_paths(context, &source)?;

@@ -37,6 +37,7 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
     for text in &args.paths {
         match targets::nodes_of(context, &*conn, text, LastName::MayMatch).await {
             Ok(matches) => paths.extend(planner.paths_of(matches)),
+            Err(err) if err.kind() == ErrorKind::BadPattern => return Err(err.into()),
             Err(err) => planner.fail(err),
         }
     }

@@ -85,5 +85,9 @@ pub(crate) fn with_timeout<'a, T: Send + 'a>(
 #[cfg(feature = "servers")]
 pub(crate) fn parse_zone(text: &str) -> Result<(String, String), String> {
     let (domain, path) = text.split_once('=').ok_or("expected DOMAIN=PATH")?;
+    // `Zone` expands only this star.
+    let escaped = path.strip_prefix("/zk/*").map(|rest| format!("/zk/[*]{rest}"));
+    let path = super::target::literal(escaped.as_deref().unwrap_or(path))
+        .map_err(|_| "expected a path without wildcards, except for /zk/* at its start")?;
     Ok((domain.to_string(), path.to_string()))
 }

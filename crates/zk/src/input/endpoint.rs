@@ -24,7 +24,7 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    /// Parses a command-line argument. Wildcards are not expanded, and servers are left to the caller.
+    /// Parses a command-line argument. Wildcards are refused, and servers are left to the caller.
     pub(crate) fn new(text: &str) -> Result<Endpoint, Error> {
         if let Some((_, path)) = address::split(text)? {
             return Ok(Endpoint::Node(target::literal(path)?));

@@ -233,15 +233,14 @@ impl Location {
     /// Excludes the relative `paths` below each root.
     pub(crate) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
         for path in paths {
-            let is_plain = target::pattern(target::trimmed(&format!("/{path}")))
-                .is_ok_and(|it| it.is_literal());
-            if path.is_empty() || path.starts_with('/') || !is_plain {
+            let is_relative = !path.is_empty() && !path.starts_with('/');
+            let Some(path) = target::literal(&format!("/{path}")).ok().filter(|_| is_relative)
+            else {
                 let err = Error::new("", &**path, ErrorKind::BadArguments);
                 return Err(Stop::Usage(err.with_detail(
                     "--exclude takes a relative path without wildcards, such as locks/old",
                 )));
-            }
-            let path = target::literal(&format!("/{path}"))?;
+            };
             let below =
                 |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
             self.scope.excluded.extend(self.scope.roots.iter().map(below));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use zkcells::internal::tree::{Scope, Subtree};
-use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
 
 use super::location::Location;
 use super::{address, target};
@@ -95,4 +95,13 @@ pub(crate) fn is_pattern(text: &str) -> bool {
     node_path(text).is_some_and(|path| {
         target::pattern(target::trimmed(path)).is_ok_and(|pattern| !pattern.is_literal())
     })
+}
+
+/// Escapes the wildcards of a target, so that its servers can be opened before the caller expands `text` on them.
+pub(crate) fn unexpanded(text: &str) -> String {
+    let path = address::path(text);
+    match text.strip_suffix(path) {
+        Some(servers) if is_pattern(text) => format!("{servers}{}", wildcard::escape(path)),
+        _ => text.into(),
+    }
 }

@@ -44,20 +44,18 @@ pub(crate) fn depth(text: &str) -> usize {
     text.split('/').filter(|component| !component.is_empty()).count()
 }
 
-/// Returns the path that `text` names, for subcommands without wildcards. The node need not exist.
+/// Returns the one path that `text` names. The node need not exist.
 ///
-/// Escapes are accepted as `zk` prints them. All other characters stand for themselves.
+/// Every argument that takes no pattern goes through here. Escapes are accepted as `zk` prints them. A wildcard is
+/// the error `BadPattern`, because it would otherwise become part of a name.
 pub(crate) fn literal(text: &str) -> Result<ZkPath, Error> {
     let text = trimmed(text);
-    let unescaped = if names::are_literal() || escapes_a_letter(text) {
-        None
-    } else {
-        Pattern::new(text).ok().and_then(|pattern| pattern.literal_path())
+    let as_typed = ZkPath::new(text).map_err(|err| err.at(text.escape_debug().to_string()))?;
+    let Some(unescaped) = pattern(text)?.literal_path() else {
+        let why = "wildcards are not allowed here; name one node, or use --literal if * ? [ { are part of its name";
+        return Err(Error::new("", text, ErrorKind::BadPattern).with_detail(why));
     };
-    match unescaped {
-        Some(path) => Ok(path),
-        None => ZkPath::new(text).map_err(|err| err.at(text.escape_debug().to_string())),
-    }
+    Ok(if escapes_a_letter(text) { as_typed } else { unescaped })
 }
 
 /// Whether `text` has a backslash before a letter, as in `DOMAIN\user`. `zk` prints no such escape.
@@ -207,10 +205,25 @@ mod tests {
     }
 
     #[test]
-    fn literal_accepts_names_as_they_are_and_as_they_are_printed() {
-        let names = ["a*", "a?b", "[::1]:2181", "{id}", r"DOMAIN\user", "it's a", "a", "[a]"];
+    fn literal_accepts_wildcard_characters_only_as_they_are_printed() {
+        let names = [
+            "a*",
+            "a?b",
+            "[::1]:2181",
+            "{id}",
+            r"A\b*",
+            "*[",
+            r"DOMAIN\user",
+            "it's a",
+            "a",
+            "[a]",
+        ];
         for node in names.map(|name| format!("/zk/nyc/{name}")) {
-            assert_eq!(literal(&node).unwrap(), *node);
+            if node.contains(['*', '?', '[', '{']) {
+                assert_eq!(literal(&node).unwrap_err().kind(), ErrorKind::BadPattern);
+            } else {
+                assert_eq!(literal(&node).unwrap(), *node);
+            }
             assert_eq!(literal(&names::display_name(&node)).unwrap(), *node);
         }
         assert_eq!(literal(r"/zk/nyc/a\*/").unwrap(), "/zk/nyc/a*");

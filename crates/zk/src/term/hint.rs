@@ -2,7 +2,7 @@
 
 use zkcells::Error;
 use zkcells::ErrorKind::{
-    AuthFailed, BadArguments, Config, InvalidAcl, NoAuth, NoCellRoot, NotSent, TooLarge,
+    AuthFailed, BadArguments, Config, InvalidAcl, NoAuth, NoCellRoot, NoNode, NotSent, TooLarge,
     Unsupported,
 };
 
@@ -26,6 +26,7 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         InvalidAcl if mentions("has no ACLs") => "see --no-acl",
         NoAuth if mentions("exclude this node") => "see --exclude",
         NoCellRoot => "use zk touch, or zk cells add for a new cell",
+        NoNode if mentions("nothing matches") && detail.contains(['[', '{']) => "see --literal",
         NotSent if mentions("allow_read_only") => "see --allow-read-only",
         TooLarge if mentions("max_request") => "see --max-request",
         Unsupported if mentions("sequence counters") => "see --no-counters of zk sync",

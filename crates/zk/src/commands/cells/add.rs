@@ -15,6 +15,7 @@ use zkcells_data::inspect::item::Item;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::new_file::file_error;
+use crate::input::target;
 use crate::term::output::print_message;
 
 /// The arguments of `zk cells add`.
@@ -50,7 +51,7 @@ pub(super) struct AddArgs {
 pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop> {
     let hosts: Hosts = args.servers.parse().map_err(Stop::Usage)?;
     let name = CellName::new(&args.name).map_err(Stop::Usage)?;
-    let given_root = args.root.map(ZkPath::new).transpose().map_err(Stop::Usage)?;
+    let given_root = args.root.as_deref().map(target::literal).transpose().map_err(Stop::Usage)?;
     let top = Cells::path_of(&name);
     let configuration = match args.file {
         Some(file) => Cells::builder().config_file(file),
