@@ -18,6 +18,7 @@ use crate::wildcard::Pattern;
 pub struct ViewOptions {
     pub(crate) depth: Option<usize>,
     pub(crate) pattern: Option<Pattern>,
+    pub(crate) has_descendants: bool,
     pub(crate) max_nodes: usize,
     pub(crate) max_bytes: usize,
     pub(crate) reread_every: Option<Duration>,
@@ -28,6 +29,7 @@ impl Default for ViewOptions {
         ViewOptions {
             depth: None,
             pattern: None,
+            has_descendants: false,
             max_nodes: 1_000_000,
             max_bytes: 512 << 20,
             reread_every: None,
@@ -47,6 +49,14 @@ impl ViewOptions {
     #[must_use]
     pub fn with_pattern(mut self, pattern: Pattern) -> Self {
         self.pattern = Some(pattern);
+        self
+    }
+
+    /// Also keeps the descendants of the nodes that match the pattern.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_descendants(mut self) -> Self {
+        self.has_descendants = true;
         self
     }
 

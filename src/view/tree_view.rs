@@ -279,6 +279,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_view_can_follow_the_descendants_of_its_matches() {
+        let conn = Arc::new(MemoryConn::new());
+        make(&conn, &["/a/b/c/d", "/a/x/c"]).await;
+        let pattern = Pattern::new("/a/b*").unwrap();
+        let options = ViewOptions::default().with_pattern(pattern).with_descendants();
+        assert_eq!(paths(&conn, options.clone()).await, ["/a/b", "/a/b/c", "/a/b/c/d"]);
+        let view = TreeView::new(conn.clone(), "/a", options).unwrap();
+        view.ready().await.unwrap();
+        let mut changes = view.changes();
+        make(&conn, &["/a/x/new", "/a/b2/c/new"]).await;
+        while changes.next().await.unwrap().path().as_str() != "/a/b2/c/new" {}
+        assert!(view.get("/a/x/new").is_none());
+    }
+
+    #[tokio::test]
     async fn a_view_that_grows_too_large_ends_with_an_error() {
         let conn = Arc::new(MemoryConn::new());
         make(&conn, &["/a/1", "/a/2"]).await;

@@ -11,8 +11,8 @@
 //! | `\*`, `[*]` | the character `*` |
 //! | `{a,b*}` | a name that matches `a` or `b*` |
 //!
-//! Wildcards do not match a `/`. [`resolve`] returns the matching nodes. In `/zk/*/app`, the star
-//! stands for all known cells. [`escape`] returns the pattern that matches only a given path.
+//! Wildcards do not match a `/`, and `**` is an error. [`resolve`] returns the matching nodes. In `/zk/*/app`,
+//! the star stands for all known cells. [`escape`] returns the pattern that matches only a given path.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -91,11 +91,13 @@ impl Pattern {
 
     /// Whether `path` matches.
     pub fn matches(&self, path: &ZkPath) -> bool {
+        self.matches_at_or_above(path) && path.components().count() == self.components.len()
+    }
+
+    /// Whether `path` or one of its ancestors matches.
+    pub(crate) fn matches_at_or_above(&self, path: &ZkPath) -> bool {
         let mut names = path.components();
-        self.components
-            .iter()
-            .all(|component| names.next().is_some_and(|name| component.matches(name)))
-            && names.next().is_none()
+        self.components.iter().all(|one| names.next().is_some_and(|name| one.matches(name)))
     }
 
     /// Whether nodes below `path` can match.
@@ -399,8 +401,6 @@ mod tests {
             ("/a*b*c*d*e*/f", "/axbxcxdxexxx/fff", false),
             ("/a?b", "/a/b", false),
             ("/a*b", "/a/b", false),
-            ("/**/b", "/x/y/b", false),
-            ("/**/b", "/x/b", true),
             ("/", "/", true),
             ("/*", "/", false),
         ] {
@@ -411,7 +411,7 @@ mod tests {
                 "{pattern} on {path}"
             );
         }
-        for malformed in ["/a[/b]", "/a\\/b", "/{a/b,c}"] {
+        for malformed in ["/a[/b]", "/a\\/b", "/{a/b,c}", "/**/b"] {
             let err = Pattern::new(malformed).unwrap_err();
             assert_eq!(err.kind(), ErrorKind::BadPattern, "{malformed}");
         }
@@ -501,6 +501,8 @@ mod tests {
         pub(super) fn matches(pattern: &[char], name: &[char]) -> Option<bool> {
             let Some((first, rest)) = pattern.split_first() else { return Some(name.is_empty()) };
             match first {
+                // Unlike in Go.
+                '*' if rest.first() == Some(&'*') => None,
                 '*' => {
                     let ends = (0..=name.len()).map(|skip| matches(rest, &name[skip..]));
                     ends.reduce(|one, other| Some(one? | other?)).unwrap_or(Some(false))
@@ -567,6 +569,7 @@ mod tests {
             other in r"([ab]|\*|\?|\[\^?[ab,}]\]|\\[,{}]){0,3}",
             name in r"[ab,{}]{1,3}",
         ) {
+            prop_assume!(!one.contains("**") && !other.contains("**"));
             // The prefix avoids empty names.
             let braces = component(&format!("a{{{one},{other}}}")).unwrap();
             let name = format!("a{name}");

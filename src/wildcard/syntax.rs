@@ -96,6 +96,9 @@ fn braces(rest: &mut Peekable<Chars<'_>>) -> Result<Vec<Alternative>, String> {
 /// Parses a character, an escape or a wildcard that starts with `c`.
 fn character(c: char, rest: &mut Peekable<Chars<'_>>) -> Result<Alternative, String> {
     Ok(match c {
+        '*' if rest.peek() == Some(&'*') => {
+            return Err("** is not supported, because a wildcard matches within one name; write * for each level".into());
+        }
         '*' | '?' => Alternative::wildcard(c),
         '[' => class(rest)?,
         '\\' => Alternative::literal(escaped(rest)?),
@@ -159,6 +162,8 @@ mod tests {
     #[test]
     fn errors_explain_what_is_malformed() {
         for (text, why) in [
+            ("**", "** is not"),
+            ("{a,b**}", "** is not"),
             ("[", "[ has no ]"),
             ("[^", "[ has no ]"),
             ("[a", "[ has no ]"),

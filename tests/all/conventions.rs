@@ -310,3 +310,28 @@ async fn colour_needs_a_terminal_without_no_color() {
     // The control.
     assert!(colours.is_match(&fleet.on_terminal("grep x /zk/*/app", "")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_double_star_is_an_error_that_names_the_recursive_flag() {
+    let fleet = Fleet::start().await;
+    let mut wrong = Vec::new();
+    // These report each bad path, and continue with the others.
+    for subcommand in READS.iter().chain(&["rm"]) {
+        wrong.extend(fleet.mismatch(&format!("{subcommand} /zk/*/app/**"), 1, "use -r"));
+    }
+    for line in ["watch @ -- ./none", "diff @", "touch @", "set @ x", "sync /zk/nyc/app @"] {
+        wrong.extend(fleet.mismatch(&line.replace('@', "/zk/*/app/**"), 2, "use -r"));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_watch_runs_no_command_if_a_descendant_is_unreadable() {
+    let fleet = Fleet::start().await;
+    // The control: the code 127 shows that zk has tried to run the command.
+    let watch = "watch -r /zk/nyc/app -- ./none";
+    assert_eq!(fleet.run(watch).0, Some(127));
+    let hide = "acl set world:anyone:a /zk/nyc/app/config --yes --no-undo";
+    assert_eq!(fleet.run(hide).0, Some(0));
+    assert_eq!(fleet.mismatch(watch, 1, "/zk/nyc/app/config: permission denied"), None);
+}

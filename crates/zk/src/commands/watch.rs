@@ -50,6 +50,7 @@ may not read, it fails instead of running the command on an incomplete list.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'
+  zk watch -r /zk/nyc/app
   zk watch /zk/local/app/config -- systemctl reload app")]
 pub(crate) struct WatchArgs {
     /// Run the command when nothing has changed for this long, or after 10 times as long if changes
@@ -59,6 +60,9 @@ pub(crate) struct WatchArgs {
         value_parser = humantime::parse_duration
     )]
     debounce: Duration,
+    /// Also watch all descendants
+    #[arg(short, visible_short_alias = 'R', long)]
+    recursive: bool,
     /// Print the data of each node below its line
     #[arg(long, conflicts_with = "command")]
     data: bool,
@@ -73,11 +77,19 @@ pub(crate) struct WatchArgs {
 pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), Stop> {
     let mut changes = Vec::new();
     for text in &args.paths {
-        let pattern = target::pattern(target::trimmed(text)).map_err(Stop::Usage)?;
+        let mut pattern = target::pattern(target::trimmed(text)).map_err(Stop::Usage)?;
+        let mut options = ViewOptions::default();
+        if args.recursive {
+            options = options.with_descendants();
+            // The list of cells is on no server, so each cell is watched.
+            if !context.is_single_ensemble && pattern.matches(&ZkPath::root().child("zk")) {
+                pattern = "/zk/*".parse()?;
+            }
+        }
         let mut subtrees = HashMap::new();
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
-        let each = view::watch(context.conn.clone(), pattern, ViewOptions::default())?.changes();
+        let each = view::watch(context.conn.clone(), pattern, options)?.changes();
         let each = if is_one_cell { until_rejected(each).boxed() } else { each.boxed() };
         changes.push(each.filter_map(move |change| ready(line(&mut subtrees, change))).boxed());
     }

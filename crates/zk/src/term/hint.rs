@@ -2,8 +2,8 @@
 
 use zkcells::Error;
 use zkcells::ErrorKind::{
-    AuthFailed, BadArguments, Config, InvalidAcl, NoAuth, NoCellRoot, NoNode, NotSent, TooLarge,
-    Unsupported,
+    AuthFailed, BadArguments, BadPattern, Config, InvalidAcl, NoAuth, NoCellRoot, NoNode, NotSent,
+    TooLarge, Unsupported,
 };
 
 /// Returns a hint for the kind of `err`, unless `err` already names a flag.
@@ -17,6 +17,9 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         AuthFailed if mentions("tls") => "see the --tls options in zk --help",
         BadArguments if matches!(err.op(), "lock" | "elect") && mentions("layout") => "see --names",
         BadArguments if mentions("one of its permits") => "see --permits",
+        BadPattern if mentions("**") => {
+            "for all descendants, use -r, as in zk ls -r or zk watch -r"
+        }
         Config if mentions("configure a cell") => {
             "zk cells add NAME HOST:PORT, or zk --server HOST:PORT"
         }

@@ -113,8 +113,6 @@ impl Fleet {
 fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
     let why = if !has_cell_wildcard(&args.source) {
         "name two trees, or one pattern for several cells, such as '/zk/*/app/config'"
-    } else if args.source.contains("**") {
-        "** matches only one name; use -r for all descendants"
     } else if args.filter.has_aspects()
         || args.sides.source().is_set()
         || args.sides.target().is_set()
@@ -131,6 +129,7 @@ fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
 pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), Stop> {
     check_arguments(args)?;
     let text = &args.source;
+    let pattern = target::pattern(target::trimmed(text))?;
     let is_recursive = args.filter.recursive.is_given;
     let nodes = PathArgs { force: false, paths: vec![text.clone()] };
     let (targets, failures) = target::resolve_all(context, &nodes).await;
@@ -145,7 +144,6 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     } else {
         fleet.read_nodes(context, &targets).await?;
     }
-    let pattern = target::pattern(target::trimmed(text))?;
     // With --server, as for a gateway, only the matches show which cells there are.
     let mut cells: Vec<String> = if context.is_single_ensemble {
         targets.iter().map(|it| cell_of(it.path.as_str()).to_owned()).collect()
