@@ -335,3 +335,36 @@ async fn a_recursive_watch_runs_no_command_if_a_descendant_is_unreadable() {
     assert_eq!(fleet.run(hide).0, Some(0));
     assert_eq!(fleet.mismatch(watch, 1, "/zk/nyc/app/config: permission denied"), None);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_of_zkcli_are_aliases() {
+    let fleet = Fleet::start().await;
+    for (alias, ours) in [("get", "cat"), ("getAcl", "acl get"), ("deleteall -n", "rm -rn")] {
+        // The value of an option is no subcommand.
+        for options in ["--json", "--config get"] {
+            let dir = &fleet.workdir.dir;
+            std::fs::copy(dir.join("cells.json"), dir.join("get")).unwrap();
+            let run = |words: &str| fleet.run(&format!("{options} {words} /zk/nyc/app/config"));
+            let expected = run(ours);
+            assert_eq!(expected.0, Some(0), "{expected:?}");
+            assert_eq!(run(alias), expected, "{options} {alias}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_likely_mistake_is_explained() {
+    let fleet = Fleet::start().await;
+    let mut wrong = Vec::new();
+    for (words, code, message) in [
+        ("rollback", 2, "use 'zk undo'"),
+        ("cells list", 2, "use 'zk cells'"),
+        ("find /zk -name x", 2, "use 'zk find --name'"),
+        ("acl set /zk/nyc/app world:anyone:r", 2, "the ACL comes first"),
+        ("--server ann:pw@host ls /", 1, "see --auth"),
+        ("ls zk://ann:pw@host/", 2, "see --auth"),
+    ] {
+        wrong.extend(fleet.mismatch(words, code, message));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

@@ -13,7 +13,7 @@ use super::context::RunMode;
 use super::help;
 use super::input::address;
 use super::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
-use super::term::output::OutputFormat;
+use super::term::output::{OutputFormat, with_causes};
 
 /// The flags of Vitess's `zk` that have other names here.
 const VITESS_FLAGS: [(&str, &str); 8] = [
@@ -27,25 +27,29 @@ const VITESS_FLAGS: [(&str, &str); 8] = [
     ("-lock-wait-timeout", "--timeout"),
 ];
 
+/// The commands of zkCli that work here, too, and the words that replace them.
+const ALIASES: [(&str, &str); 3] = [("deleteall", "rm -r"), ("get", "cat"), ("getAcl", "acl get")];
+
 /// Hints for users who type a zkCli or shell command.
-const FOREIGN_COMMANDS: [(&str, &str); 11] = [
+const FOREIGN_COMMANDS: [(&str, &str); 9] = [
     ("addauth", "--auth"),
     ("delete", "rm"),
-    ("deleteall", "rm -r"),
     ("delquota", "quota remove"),
-    ("get", "cat"),
-    ("getacl", "acl get"),
     ("listquota", "quota get"),
     ("mkdir", "touch -p"),
     ("rmr", "rm -r"),
-    ("setacl", "acl set"),
+    ("rollback", "undo"),
+    ("setacl", "acl set ACL PATH"),
     ("setquota", "quota set"),
 ];
 
-/// Hints for users who type a flag of zkCli: the subcommand, the flag, and the equivalent.
-const FOREIGN_FLAGS: [(&str, &str, &str); 6] = [
+/// Hints for users who type another tool's flag or word: the subcommand, that word, and the equivalent.
+const FOREIGN_FLAGS: [(&str, &str, &str); 9] = [
     ("cat", "-s", "stat"),
     ("cat", "-w", "wait --change"),
+    ("cells", "list", "cells"),
+    ("cells", "ls", "cells"),
+    ("find", "-n", "find --name"),
     ("ls", "-s", "stat"),
     ("ls", "-w", "wait --children"),
     ("set", "-v", "set --version"),
@@ -130,6 +134,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         }
     }
     let command = ignore_empty_variables(Args::command()).mut_subcommands(without_short_verbose);
+    expand_alias(&command, &mut words);
     let usage = format!("{} [OPTIONS] <COMMAND>", program());
     let command = address::accept_in_paths(command).override_usage(usage);
     let matches = match command.try_get_matches_from(&words) {
@@ -138,7 +143,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         matches => matches.map_err(|err| suggest(err, &words))?,
     };
     let path_servers = address::servers_of_paths(&matches).map_err(|err| {
-        clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{err}\n"))
+        clap::Error::raw(clap::error::ErrorKind::InvalidValue, with_causes(&err) + "\n")
     })?;
     let mut args = Args::from_arg_matches(&matches)?;
     args.options.path_servers = path_servers;
@@ -156,6 +161,24 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         server.validate().map_err(|why| conflict(&why))?;
     }
     Ok(args)
+}
+
+/// Replaces the subcommand in `words` if it is one of `ALIASES`. An alias of clap can only stand for one word.
+fn expand_alias(command: &Command, words: &mut Vec<OsString>) {
+    let takes_value = |long: &str| {
+        command
+            .get_arguments()
+            .any(|it| it.get_long() == Some(long) && it.get_action().takes_values())
+    };
+    let word = |index: usize| words.get(index).and_then(|it| it.to_str()).unwrap_or_default();
+    let mut index = 1;
+    while word(index).starts_with('-') {
+        index += if word(index).strip_prefix("--").is_some_and(takes_value) { 2 } else { 1 };
+    }
+    let alias = ALIASES.into_iter().find(|(alias, _)| alias.eq_ignore_ascii_case(word(index)));
+    if let Some((_, ours)) = alias {
+        words.splice(index..=index, ours.split(' ').map(OsString::from));
+    }
 }
 
 /// Replaces the global `-v` by a long option in the subcommands of `WITHOUT_SHORT_VERBOSE`.
@@ -195,7 +218,7 @@ fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
         foreign.map(|(_, ours)| format!("use '{zk} {ours}'"))
     };
     let foreign_flag = FOREIGN_FLAGS.iter().find(|(subcommand, flag, _)| {
-        *flag == typed_flag && usage.contains(&format!("{zk} {subcommand} "))
+        (*flag == typed_flag || *flag == typed) && usage.contains(&format!("{zk} {subcommand} "))
     });
     let flag_tip = foreign_flag.map(|(.., ours)| format!("use '{zk} {ours}'"));
     if let Some(tip) = tip.filter(|_| is_top_level).or(flag_tip) {

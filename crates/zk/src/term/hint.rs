@@ -20,6 +20,7 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         BadPattern if mentions("**") => {
             "for all descendants, use -r, as in zk ls -r or zk watch -r"
         }
+        Config if mentions("credentials (see") => "see --auth",
         Config if mentions("configure a cell") => {
             "zk cells add NAME HOST:PORT, or zk --server HOST:PORT"
         }

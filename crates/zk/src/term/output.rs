@@ -277,13 +277,13 @@ pub(crate) fn print_error(err: &Error) {
 
 /// Like [`print_error`], for an error with text from the command line in place of a path.
 pub(crate) fn print_error_as_typed(err: &Error) {
-    let hint = hint(err).map(|hint| format!(" ({hint})")).unwrap_or_default();
-    log::print(Level::ERROR, &(with_causes(err) + &hint));
+    log::print(Level::ERROR, &with_causes(err));
 }
 
-/// Returns the text of an error and of its causes.
+/// Returns the text of an error and of its causes, with a hint at the flag that helps.
 pub(crate) fn with_causes(err: &Error) -> String {
-    format!("{err:?}")
+    let hint = hint(err).map(|hint| format!(" ({hint})")).unwrap_or_default();
+    format!("{err:?}{hint}")
 }
 
 /// Prints a line on stderr.
