@@ -319,23 +319,33 @@ impl CellsBuilder {
         Ok((entries, files))
     }
 
-    /// Returns the file to which the new `cell` belongs: the file that is named, or else the user's own.
+    fn named_file(&self) -> Option<PathBuf> {
+        let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
+        self.explicit_file().or(variable.map(PathBuf::from))
+    }
+
+    /// Returns the file that is named, or else the user's own.
+    ///
+    /// # Errors
+    ///
+    /// `Config` if the user has no home directory.
+    #[doc(hidden)]
+    pub fn file_to_edit(&self) -> Result<PathBuf> {
+        self.named_file().or_else(|| self.environment.user_file()).ok_or_else(|| {
+            let why = format!("this user has no home directory; name a file in {FILE_VARIABLE}");
+            config_error("", why)
+        })
+    }
+
+    /// Returns the file to which the new `cell` belongs.
     ///
     /// # Errors
     ///
     /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
     #[doc(hidden)]
     pub fn file_for_new(&self, cell: &CellName) -> Result<PathBuf> {
-        let variable = self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty());
-        let named = self.explicit_file().or(variable.map(PathBuf::from));
-        let system_file = named.is_none().then_some(&self.environment.default_file);
-        let no_home = || {
-            config_error(
-                "",
-                format!("this user has no home directory; name a file in {FILE_VARIABLE}"),
-            )
-        };
-        let target = named.or_else(|| self.environment.user_file()).ok_or_else(no_home)?;
+        let system_file = self.named_file().is_none().then_some(&self.environment.default_file);
+        let target = self.file_to_edit()?;
         for file in system_file.into_iter().chain([&target]).filter(|file| file.exists()) {
             if file.metadata().is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES)
                 && std::fs::read(file).is_ok_and(|text| text.trim_ascii().is_empty())

@@ -228,6 +228,27 @@ async fn a_first_cell_is_added_to_an_empty_file_and_needs_no_local_cell() {
     assert!(work.run(&["cells"]).2.contains("the local cell is nyc"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_same_nodes_get_a_second_cell_only_after_the_first_is_removed() {
+    let server = Server::memory().with_tree(r#"{"/app": ""}"#).unwrap();
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let work = Workdir::new("{}");
+    for (line, expected, message) in [
+        ("cells add nyc @/app", 0, "added"),
+        ("cells add twin @/app", 1, "the cell nyc has these nodes"),
+        ("cells add twin @ --root /app", 1, "the cell nyc has these nodes"),
+        ("cells add all @", 0, "added"),
+        ("cells rm nyc", 0, "removed"),
+        ("cells remove nyc", 1, "no cell"),
+        ("cells add twin @/app", 0, "added"),
+        ("stat /zk/all/app", 0, ""),
+    ] {
+        let line = line.replace('@', &server.connect_string());
+        let (code, _, stderr) = work.run(&line.split(' ').collect::<Vec<_>>());
+        assert!(code == Some(expected) && stderr.contains(message), "{line}: {stderr}");
+    }
+}
+
 /// Returns the paths in each multi-read that `proxy` has seen.
 fn multi_reads(proxy: &FaultProxy) -> Vec<Vec<String>> {
     let mut log = proxy.log();

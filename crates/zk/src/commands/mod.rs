@@ -71,7 +71,7 @@ use super::term::output::OutputFormat;
 /// The subcommands. Their doc comments are the summaries in `zk --help`.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Subcommand {
-    /// Show all cells with their state and address, or add a cell
+    /// Show all cells with their state, or add or remove a cell
     Cells(cells::CellsArgs),
     /// Show the members of each cell, and whether the cell is healthy
     Status(status::StatusArgs),
@@ -265,7 +265,7 @@ impl Subcommand {
     pub(super) fn needs_no_cells(&self) -> bool {
         let trees = match self {
             Self::Log(_) => return true,
-            Self::Cells(args) => return args.is_add(),
+            Self::Cells(args) => return args.edits_file(),
             #[cfg(feature = "servers")]
             Self::Top(args) => return args.gateway_url().is_some(),
             Self::Undo(args) => return args.list,
@@ -283,7 +283,7 @@ impl Subcommand {
     /// Whether the subcommand may create nodes in a `multi`, which only a tunnel makes safe for all server versions.
     pub(super) fn needs_tunnel(&self) -> bool {
         match self {
-            Self::Cells(args) => args.is_add(),
+            Self::Cells(args) => args.edits_file(),
             Self::Status(_) | Self::Whoami(_) => false,
             #[cfg(feature = "servers")]
             Self::Top(_) | Self::Load(_) | Self::Pdns(_) => false,

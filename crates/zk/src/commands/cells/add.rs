@@ -2,13 +2,14 @@
 
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use serde_json::{Map, Value, json};
 use zkcells::internal::{TopLevel, if_exists};
 use zkcells::{
-    CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath, tree,
+    Address, CellName, Cells, CellsBuilder, Conn, ConnExt as _, Error, ErrorKind, Hosts, ZkPath,
+    tree,
 };
 use zkcells_data::inspect::item::Item;
 
@@ -40,23 +41,20 @@ pub(super) struct AddArgs {
     /// The node on the servers that /zk/NAME stands for
     #[arg(long, value_name = "PATH")]
     root: Option<String>,
-    /// The file of `--config`.
-    #[arg(skip)]
-    pub(super) file: Option<PathBuf>,
     /// The keys of the entry that come from global options.
     #[arg(skip)]
     pub(super) settings: Map<String, Value>,
 }
 
-pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop> {
+pub(super) async fn run(
+    context: &mut Context,
+    configuration: CellsBuilder,
+    args: AddArgs,
+) -> Result<(), Stop> {
     let hosts: Hosts = args.servers.parse().map_err(Stop::Usage)?;
     let name = CellName::new(&args.name).map_err(Stop::Usage)?;
     let given_root = args.root.as_deref().map(target::literal).transpose().map_err(Stop::Usage)?;
     let top = Cells::path_of(&name);
-    let configuration = match args.file {
-        Some(file) => Cells::builder().config_file(file),
-        None => Cells::builder(),
-    };
     let file = configuration.file_for_new(&name)?;
 
     let conn = context.connect_ensemble(&hosts.to_string())?;
@@ -74,6 +72,11 @@ pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop
     let line = format!("\"{name}\": {}", json!(entry));
     let alone = Cells::builder().config_json(format!("{{{line}}}")).build();
     let cell = alone.map_err(|err| err.at(name.as_str()))?.cell(&name)?;
+    if let Some(other) = cell_at(&configuration, &hosts, &root) {
+        let why =
+            format!("the cell {other} has these nodes already; use it, or choose another --root");
+        return Err(Error::new("", name.as_str(), ErrorKind::Config).with_detail(why).into());
+    }
     // Any other missing root may be a typo.
     let is_named_after_cell = root == top && !matches!(top_level, TopLevel::NoChroot);
     if is_named_after_cell || cell.explain_missing_root(&top_level).is_none() {
@@ -86,7 +89,14 @@ pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop
         );
         return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why).into());
     }
-    add_entry(&configuration, &name, &file, &line)?;
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory).map_err(|err| file_error(directory, err))?;
+    }
+    while_locked(&file, || {
+        // The file may have changed while the servers were asked.
+        configuration.file_for_new(&name)?;
+        append(&file, &line).map_err(|err| file_error(&file, err))
+    })?;
 
     print_message(format!(
         "added to {}: {top} is the node {} on its servers",
@@ -106,6 +116,19 @@ pub(super) async fn run(context: &mut Context, args: AddArgs) -> Result<(), Stop
     context.out.item(|| {
         let item = Item::default().with("name", name.as_str());
         item.with("file", file.to_string_lossy()).with("entry", json!(entry))
+    })
+}
+
+/// Returns the configured cell that has `root` on one of `hosts`. With two such cells, a wildcard would write twice.
+fn cell_at(configuration: &CellsBuilder, hosts: &Hosts, root: &ZkPath) -> Option<CellName> {
+    // Before the first cell is added, there is no configuration.
+    let cells = configuration.clone().build().ok()?;
+    cells.known().into_iter().find(|name| {
+        let Ok(cell) = cells.cell(name) else { return false };
+        let Address::Zk(known) = &cell.address else { return false };
+        let mount = cell.mount();
+        known.hosts().iter().any(|host| hosts.hosts().contains(host))
+            && known.on_servers(mount.to()) == hosts.on_servers(root)
     })
 }
 
@@ -139,28 +162,20 @@ async fn find_root(
     Ok(ZkPath::root())
 }
 
-/// Adds `line` to `file`, while a lock file keeps other runs from doing the same.
-fn add_entry(
-    configuration: &CellsBuilder,
-    name: &CellName,
+/// Runs `edit`, while a lock file keeps other runs from editing `file`.
+pub(super) fn while_locked(
     file: &Path,
-    line: &str,
+    edit: impl FnOnce() -> Result<(), Error>,
 ) -> Result<(), Error> {
-    if let Some(directory) = file.parent() {
-        fs::create_dir_all(directory).map_err(|err| file_error(directory, err))?;
-    }
     let mut lock = file.to_path_buf();
     lock.as_mut_os_string().push(".lock");
     File::create_new(&lock).map_err(|err| match err.kind() {
         io::ErrorKind::AlreadyExists => file_error(&lock, err).with_detail(
-            "another zk is adding a cell; try again, or delete this file if no zk is running",
+            "another zk is editing the cells; try again, or delete this file if no zk is running",
         ),
         _ => file_error(file, err),
     })?;
-    // The file may have changed while the servers were asked.
-    let checked = configuration.file_for_new(name);
-    let added = checked.and_then(|_| append(file, line).map_err(|err| file_error(file, err)));
-    added.and(fs::remove_file(&lock).map_err(|err| file_error(&lock, err)))
+    edit().and(fs::remove_file(&lock).map_err(|err| file_error(&lock, err)))
 }
 
 /// Writes `line` before the closing brace of `file`. The other entries keep their layout, and the file its owner.

@@ -1,7 +1,9 @@
 //! `zk cells`: shows the configured cells and their state.
 
 mod add;
+mod rm;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -68,31 +70,46 @@ pub(crate) struct CellsArgs {
     probe: ProbeArgs,
     #[command(subcommand)]
     command: Option<CellsCommand>,
+    /// The file of `--config`.
+    #[arg(skip)]
+    file: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum CellsCommand {
     /// Inspect an ensemble, and add it to your configuration file
     Add(add::AddArgs),
+    /// Remove a cell from your configuration file
+    #[command(alias = "remove")]
+    Rm(rm::RmArgs),
 }
 
 impl CellsArgs {
-    pub(crate) fn is_add(&self) -> bool {
+    pub(crate) fn edits_file(&self) -> bool {
         self.command.is_some()
     }
 
-    /// Keeps the global options that `zk cells add` writes into the file.
+    /// Keeps the global options that name the file, or that `zk cells add` writes into it.
     pub(crate) fn take_options(&mut self, options: &CommonOptions) {
+        self.file = options.config.clone();
         if let Some(CellsCommand::Add(args)) = &mut self.command {
-            args.file = options.config.clone();
             args.settings = options.cell_settings();
         }
     }
 }
 
 pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), Stop> {
-    if let Some(CellsCommand::Add(args)) = args.command {
-        return add::run(context.named("cells add"), args).await;
+    if let Some(command) = args.command {
+        let configuration = match args.file {
+            Some(file) => Cells::builder().config_file(file),
+            None => Cells::builder(),
+        };
+        return match command {
+            CellsCommand::Add(args) => {
+                add::run(context.named("cells add"), configuration, args).await
+            }
+            CellsCommand::Rm(args) => rm::run(context.named("cells rm"), configuration, args),
+        };
     }
     zkcells_os::process::raise_max_open_files();
     let cells = context.cells.clone();
