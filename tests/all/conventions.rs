@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use zkcells_data::decode::{Compression, MAX_UNPACKED};
 use zkcells_server::Server;
 
 use crate::support::command::{Outcome, Workdir, outcome};
@@ -44,15 +45,15 @@ const CHANGES: [&str; 14] = [
     "mv /zk/nyc/app/copy /zk/sjc/app/touched /zk/nyc/app/config/",
 ];
 
-/// The subcommands of recipes that take one path and exit, each of which works after the previous ones.
+/// The subcommands of recipes that take one path, `@`, and exit, each of which works after the previous ones.
 const RECIPES: [&str; 7] = [
-    "barrier set",
-    "barrier unset",
-    "barrier wait",
-    "queue put",
-    "queue put --lines",
-    "queue ls",
-    "queue requeue --all",
+    "barrier set @",
+    "barrier unset @",
+    "barrier wait @",
+    "queue put @ item",
+    "queue put --lines @",
+    "queue ls @",
+    "queue requeue --all @",
 ];
 
 /// Two cells with the node `/app/config`. In the file `dead.json`, a third cell fails at once, for lack of its root.
@@ -149,7 +150,8 @@ async fn reads_have_the_same_exit_codes_and_print_an_array_with_each() {
 async fn recipes_print_an_array() {
     let fleet = Fleet::start().await;
     for subcommand in RECIPES {
-        let (code, stdout, stderr) = fleet.run(&format!("--json {subcommand} /zk/nyc/app/recipe"));
+        let words = subcommand.replace('@', "--json /zk/nyc/app/recipe");
+        let (code, stdout, stderr) = fleet.run(&words);
         assert!(code == Some(0) && is_json_array(&stdout), "{subcommand}: {stdout}{stderr}");
     }
 }
@@ -357,12 +359,32 @@ async fn a_likely_mistake_is_explained() {
     let fleet = Fleet::start().await;
     let mut wrong = Vec::new();
     for (words, code, message) in [
+        ("watch --debounce 500000000000y /zk/nyc/app -- true", 2, "at most 1d"),
         ("rollback", 2, "use 'zk undo'"),
         ("cells list", 2, "use 'zk cells'"),
         ("find /zk -name x", 2, "use 'zk find --name'"),
         ("acl set /zk/nyc/app world:anyone:r", 2, "the ACL comes first"),
         ("--server ann:pw@host ls /", 1, "see --auth"),
         ("ls zk://ann:pw@host/", 2, "see --auth"),
+    ] {
+        wrong.extend(fleet.mismatch(words, code, message));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_data_is_no_silent_success() {
+    let fleet = Fleet::start().await;
+    let frame = Compression::Zstd.pack(&vec![b'a'; MAX_UNPACKED / 32]).unwrap();
+    std::fs::write(fleet.workdir.dir.join("large"), frame.repeat(33)).unwrap();
+    assert_eq!(fleet.run("create /zk/sjc/app/config/large --file large").0, Some(0));
+    let mut wrong = Vec::new();
+    for (words, code, message) in [
+        ("grep needle /zk/nyc/app", 5, ""),
+        ("grep needle /zk/sjc/app", 3, "not searched"),
+        ("find --data needle /zk/sjc/app", 3, "not searched"),
+        ("zip /zk/sjc/app/* app.zip", 0, "/zk/sjc/app/name itself is not saved"),
+        ("queue put /zk/nyc/app/queue", 1, "standard input is empty"),
     ] {
         wrong.extend(fleet.mismatch(words, code, message));
     }

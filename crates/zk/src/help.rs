@@ -62,7 +62,7 @@ Exit codes:
      trees differ; or a check has a warning; or a finished change needs attention
   4  a lock, leadership or node was lost
   5  a lock, leadership or node was not acquired within --timeout; or a member
-     cannot be spared
+     cannot be spared; or zk grep found nothing
   6  zk lock --once-per skipped its command";
 
 /// Whether `err` is a help text.

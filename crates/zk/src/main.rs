@@ -15,6 +15,7 @@
 //! | 3 | also: compared trees differ, or a check has a warning |
 //! | 4 | a lock, leadership or node was lost |
 //! | 5 | a lock, leadership or node was not acquired in time, or a member cannot be spared |
+//! | 5 | also: `zk grep` found nothing |
 //! | 6 | `zk lock --once-per` skipped its command |
 //! | 126, 127 | the command of `zk lock` or `zk elect` cannot be run, or was not found |
 //! | 129, 130, 143 | stopped by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |

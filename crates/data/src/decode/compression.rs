@@ -33,18 +33,28 @@ impl Compression {
     /// Returns `None` if `data` is not compressed, is damaged, ends with other bytes, or contains
     /// more than [`MAX_UNPACKED`] bytes.
     pub fn unpack(mut data: &[u8]) -> Option<(Self, Vec<u8>)> {
-        let unpacked = match data {
-            [0x1f, 0x8b, ..] => (Self::Gzip, read_bounded(MultiGzDecoder::new(&mut data))?),
+        let (format, content) = Self::unpack_start(&mut data)?;
+        (data.is_empty() && content.len() <= MAX_UNPACKED).then_some((format, content))
+    }
+
+    /// Whether `data` is compressed, and contains more than [`MAX_UNPACKED`] bytes.
+    pub fn is_too_large(mut data: &[u8]) -> bool {
+        Self::unpack_start(&mut data).is_some_and(|(_, content)| content.len() > MAX_UNPACKED)
+    }
+
+    /// Unpacks at most one byte more than `MAX_UNPACKED`, and leaves the unread bytes in `data`.
+    fn unpack_start(data: &mut &[u8]) -> Option<(Self, Vec<u8>)> {
+        Some(match *data {
+            [0x1f, 0x8b, ..] => (Self::Gzip, read_bounded(MultiGzDecoder::new(data))?),
             [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => {
-                (Self::Zlib, read_bounded(ZlibDecoder::new(&mut data))?)
+                (Self::Zlib, read_bounded(ZlibDecoder::new(data))?)
             }
             #[cfg(feature = "zstd")]
             [0x28, 0xb5, 0x2f, 0xfd, ..] => {
-                (Self::Zstd, read_bounded(zstd::Decoder::with_buffer(&mut data).ok()?)?)
+                (Self::Zstd, read_bounded(zstd::Decoder::with_buffer(data).ok()?)?)
             }
             _ => return None,
-        };
-        data.is_empty().then_some(unpacked)
+        })
     }
 
     /// Compresses `content` at the default level of the format.
@@ -77,9 +87,9 @@ impl Compression {
     }
 }
 
-/// Reads `decoder` to its end. Returns `None` on an error, or above `MAX_UNPACKED` bytes.
+/// Reads `decoder` to its end, or until it exceeds `MAX_UNPACKED` bytes. Returns `None` on an error.
 fn read_bounded(decoder: impl Read) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     decoder.take(MAX_UNPACKED as u64 + 1).read_to_end(&mut content).ok()?;
-    (content.len() <= MAX_UNPACKED).then_some(content)
+    Some(content)
 }

@@ -3,17 +3,16 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use similar::TextDiff;
 use tokio::process::Command;
 use zkcells::internal::tree::{Entry, get_all};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
 use zkcells_change::fields::{MissingFields, edits_between, patch};
+use zkcells_change::plans::{Secrets, differences};
 use zkcells_change::rollout::Edit;
-use zkcells_data::decode::{self, Compression, MAX_UNPACKED};
+use zkcells_data::decode::{Compression, MAX_UNPACKED};
 use zkcells_os::files;
 
 use crate::change::targets::{self, LastName, Matches};
@@ -228,7 +227,12 @@ impl Draft {
         matches: Matches,
         args: &EditArgs,
     ) -> Result<bool, Stop> {
-        let Some(data) = self.edited(args.json_check).await? else { return Ok(true) };
+        let Some(data) = self.edited(args.json_check).await? else {
+            print_message(
+                "edit: the file is unchanged; if your editor is still open, it needs an option such as --wait",
+            );
+            return Ok(true);
+        };
         let edits = edits_between(&self.node.data, &data);
         let is_pattern = matches.is_pattern;
         let conflict = Mutex::new(None);
@@ -236,7 +240,7 @@ impl Draft {
         let compute = |node: &Entry| match &edits {
             _ if node.data == self.node.data => Ok(data.clone()),
             _ if !is_pattern => {
-                *conflict.lock() = Some(Node { data: node.data.clone(), stat: node.stat });
+                *conflict.lock() = Some(node.clone());
                 Err(ErrorKind::BadVersion.into())
             }
             Some(edits) => {
@@ -250,20 +254,19 @@ impl Draft {
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
         match conflict.into_inner() {
-            Some(current) => Err(self.report_conflict(&current).into()),
+            Some(current) => {
+                Err(self.report_conflict(&current, args.plan.confirm.shown.secrets()).into())
+            }
             // A saved plan has the edits.
             None => Ok(saved? || args.plan.save.is_some()),
         }
     }
 
     /// Shows another client's change, and returns the error for it.
-    fn report_conflict(&mut self, current: &Node) -> Error {
-        let [old, new] = [&self.node, current].map(|node| decode::text(&self.path, &node.data));
-        let [from, to] = [&self.node, current].map(|node| format!("version {}", node.stat.version));
-        let diff = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
-        let diff = diff.unified_diff().missing_newline_hint(false).header(&from, &to).to_string();
-        // If stderr is closed, the change cannot be shown.
-        let _ = io::stderr().write_all(diff.as_bytes());
+    fn report_conflict(&mut self, current: &Entry, secrets: Secrets) -> Error {
+        for line in differences(&self.path, &self.node.data, &current.data, secrets) {
+            print_message(format_args!("edit: version {}: {line}", current.stat.version));
+        }
         self.node.stat = current.stat;
         let why = "another client has changed the data, so nothing was written";
         Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why)

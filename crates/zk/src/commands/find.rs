@@ -7,13 +7,12 @@ use regex::bytes::RegexBuilder;
 use zkcells::Stat;
 use zkcells::internal::wall_clock;
 use zkcells::wildcard::Pattern;
-use zkcells_data::decode::Decoded;
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
-use crate::input::search::{SubtreeSearch, Visit, Wanted, compile_regex, usage_error};
+use crate::input::search::{SubtreeSearch, Visit, Wanted, compile_regex, searchable, usage_error};
 use crate::input::target;
 use crate::term::describe::{coloured, long_line};
 use crate::term::names::display_name;
@@ -83,9 +82,7 @@ pub(super) async fn run(context: &mut Context, args: FindArgs) -> Result<(), Sto
             && depth >= args.min_depth
             && args.accepts(&entry.stat, now)
             && name.as_ref().is_none_or(|name| name.matches_name(0, path.name()))
-            && regex
-                .as_ref()
-                .is_none_or(|it| it.is_match(&Decoded::new(&path, &entry.data).content))
+            && regex.as_ref().is_none_or(|it| it.is_match(&searchable(context, &entry).content))
         {
             let out = &mut context.out;
             out.item(|| Item::new(&path).with("stat", entry.stat))?;

@@ -8,9 +8,9 @@ use zkcells_data::decode::{Decoded, escaped};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
-use crate::exit::Stop;
+use crate::exit::{NOT_ACQUIRED, Stop};
 use crate::input::args::{AlwaysRecursive, PathArgs};
-use crate::input::search::{SubtreeSearch, Visit, Wanted, compile_regex};
+use crate::input::search::{SubtreeSearch, Visit, Wanted, compile_regex, searchable};
 use crate::term::names::display_name;
 use crate::term::output::{Colour, Output};
 
@@ -23,8 +23,8 @@ const CONTEXT_CHARS: usize = 60;
 All descendants are searched. Data is decoded as in `zk cat --decode`, but JSON is
 not indented. On a terminal, long lines are trimmed to the text around each match.
 
-The exit code is 0 even if nothing matches. Unreadable subtrees are reported on
-stderr, and the exit code is 3.
+Exit codes: 0 something matches; 5 nothing matches; 3 some nodes could not be
+searched, and are named on stderr; 1 an error.
 
 Examples:
   zk grep -F db1.example.com /zk
@@ -60,46 +60,54 @@ pub(super) async fn run(context: &mut Context, args: GrepArgs) -> Result<(), Sto
     let conn = context.conn.clone();
     let mut search =
         SubtreeSearch::start(context, &*conn, &args.nodes, args.max_depth, Wanted::Data).await;
+    let mut has_match = false;
     while let Some(Visit { path, entry, .. }) = search.next(context).await? {
         let Some(entry) = entry else { continue };
         let decoded = if args.raw {
             Decoded { formats: Vec::new(), content: Cow::Borrowed(&entry.data) }
         } else {
-            Decoded::new(&path, &entry.data)
+            searchable(context, &entry)
         };
-        show(&mut context.out, &args, &regex, &path, &decoded)?;
+        has_match |= show(&mut context.out, &args, &regex, &path, &decoded)?;
+    }
+    // Unlike in grep(1), the code is not 1, because a script must not take an outage for "no match".
+    if !has_match && context.exit_code() == 0 {
+        context.exit_with(NOT_ACQUIRED);
     }
     Ok(())
 }
 
-/// Prints the matches of one node.
+/// Prints the matches of one node, and returns whether it has any.
 fn show(
     out: &mut Output,
     args: &GrepArgs,
     regex: &Regex,
     path: &ZkPath,
     decoded: &Decoded<'_>,
-) -> Result<(), Stop> {
+) -> Result<bool, Stop> {
     let name = |out: &Output| out.paint(Colour::Magenta, display_name(path));
     let Some(text) = decoded.as_str() else {
-        if regex.is_match(&decoded.content) {
+        let has_match = regex.is_match(&decoded.content);
+        if has_match {
             out.item(|| Item::new(path).with("binary", true))?;
             out.line(name(out) + if args.paths_only { "" } else { ": binary data matches" })?;
         }
-        return Ok(());
+        return Ok(has_match);
     };
+    let mut has_match = false;
     for (line, number) in text.lines().zip(1..).filter(|(line, _)| regex.is_match(line.as_bytes()))
     {
         if args.paths_only {
             out.item(|| Item::new(path))?;
-            return out.line(name(out));
+            return out.line(name(out)).map(|()| true);
         }
+        has_match = true;
         out.item(|| Item::new(path).with("line", number).with("text", line))?;
         let line =
             if out.is_terminal() { highlight_matches(out, regex, line) } else { escaped(line) };
         out.line(format_args!("{}:{line}", name(out)))?;
     }
-    Ok(())
+    Ok(has_match)
 }
 
 /// Colours the matches in `line`, and shortens the text between them.

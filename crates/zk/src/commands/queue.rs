@@ -263,7 +263,13 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
     }
     let mut items: Vec<_> = args.items.drain(..).map(OsString::into_encoded_bytes).collect();
     if items.is_empty() {
-        items.push(Endpoint::Stream.read(max_bytes).await?.into());
+        let data = Endpoint::Stream.read(max_bytes).await?;
+        // The producer in a pipeline has probably failed.
+        if data.is_empty() {
+            let why = "standard input is empty; for an empty item, pass '' as an argument";
+            return Err(Error::new("", &path, ErrorKind::BadData).with_detail(why).into());
+        }
+        items.push(data.into());
     }
     args.store(&queue, items).await?;
     context.out.item(|| Item::new(&path))

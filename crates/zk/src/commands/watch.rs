@@ -57,7 +57,7 @@ pub(crate) struct WatchArgs {
     /// do not stop
     #[arg(
         long, value_name = "DURATION", default_value = "100ms", requires = "command",
-        value_parser = humantime::parse_duration
+        value_parser = parse_debounce
     )]
     debounce: Duration,
     /// Also watch all descendants
@@ -72,6 +72,11 @@ pub(crate) struct WatchArgs {
     /// The command to run after changes
     #[arg(last = true)]
     command: Vec<OsString>,
+}
+
+fn parse_debounce(text: &str) -> Result<Duration, &'static str> {
+    let debounce = humantime::parse_duration(text).ok().filter(|it| it.as_secs() <= 24 * 3600);
+    debounce.ok_or("expected a duration of at most 1d, such as 5s")
 }
 
 pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), Stop> {

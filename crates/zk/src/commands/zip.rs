@@ -21,6 +21,8 @@ use crate::input::args::{AlwaysRecursive, PathArgs};
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
 use crate::input::{address, target};
+use crate::term::names::display_name;
+use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
 /// The Unix file modes for open and protected nodes.
@@ -96,7 +98,15 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     let mut archive = ZipWriter::new(BufWriter::new(&output.file));
     while let Some(entry) = entries.next().await {
         match entry {
-            Ok(entry) if entry.stat.is_ephemeral() || roots.contains(&entry.path) => {}
+            Ok(entry) if entry.stat.is_ephemeral() => {}
+            Ok(entry) if roots.contains(&entry.path) => {
+                if !entry.data.is_empty() {
+                    let path = display_name(&entry.path);
+                    print_message(format!(
+                        "warning: the data of {path} itself is not saved; zk backup saves it"
+                    ));
+                }
+            }
             Ok(entry) => {
                 let options = FullFileOptions::default()
                     .last_modified_time(modified(&entry).unwrap_or_default());

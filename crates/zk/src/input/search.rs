@@ -7,6 +7,7 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use regex::bytes::{Regex, RegexBuilder};
 use zkcells::internal::tree::{Entries, Entry, ScanOptions, concat, scan};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells_data::decode::{Compression, Decoded, MAX_UNPACKED};
 
 use super::args::PathArgs;
 use super::target;
@@ -110,6 +111,16 @@ impl<'a> SubtreeSearch<'a> {
 pub(crate) fn report_partial(context: &mut Context, err: Error) {
     context.print(err);
     context.count_unavailable();
+}
+
+/// Decodes the data of `entry` for a search. If it is too large for that, the result becomes partial.
+pub(crate) fn searchable<'a>(context: &mut Context, entry: &'a Entry) -> Decoded<'a> {
+    let decoded = Decoded::new(&entry.path, &entry.data);
+    if decoded.formats.is_empty() && Compression::is_too_large(&entry.data) {
+        let why = format!("it unpacks to over {} MiB, so it was not searched", MAX_UNPACKED >> 20);
+        report_partial(context, Error::new("", &entry.path, ErrorKind::TooLarge).with_detail(why));
+    }
+    decoded
 }
 
 /// Returns the usage error for the invalid argument `text`.
