@@ -472,6 +472,12 @@ mod tests {
             }
         }
 
+        /// Makes the link look so fast that only the budget holds bulk reads back.
+        fn with_fast_link(mut self) -> Rig {
+            self.reads.round_trip.replied(usize::MAX / 2, self.now.minus(FAR), self.now);
+            self
+        }
+
         /// Sends the requests that have room, and returns the number of calls in each.
         fn send(&mut self) -> Vec<usize> {
             let mut lengths = Vec::new();
@@ -483,7 +489,8 @@ mod tests {
                 lengths.push(request.len());
                 for (index, (seq, bytes)) in request.into_iter().enumerate() {
                     let mut job = self.calls.take_unsent(seq).unwrap();
-                    job.state.load = Load { requests: usize::from(index == 0), bytes, data: 0 };
+                    let data = self.reads.expected_data(&job, self.now);
+                    job.state.load = Load { requests: usize::from(index == 0), bytes, data };
                     self.calls.sent(seq, job);
                 }
             }
@@ -517,7 +524,7 @@ mod tests {
             (single(GET), 1000, 100, 5..=5),
             (bulk(GET), 320, 1_000_000, 10..=10),
         ] {
-            let mut rig = Rig::new(FAR);
+            let mut rig = Rig::new(FAR).with_fast_link();
             rig.push(request.clone(), count);
             let trips = (0..).take_while(|_| rig.round_trip(size) > 0).count();
             assert!(rig.calls.unsent().is_empty(), "{request}");
@@ -542,7 +549,7 @@ mod tests {
     #[test]
     fn sizes_are_void_after_a_larger_reply_or_a_few_round_trips() {
         for (event, expected) in [("nothing", 468), ("growth", 32), ("time", 32)] {
-            let mut rig = Rig::new(FAR);
+            let mut rig = Rig::new(FAR).with_fast_link();
             rig.push(bulk(GET), 501);
             rig.round_trip(0);
             let (_, mut job) = rig.calls.pop_unsent().unwrap();
@@ -557,6 +564,19 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_link_holds_back_only_large_bulk_reads() {
+        for (request, size, expected) in [
+            (bulk(GET), 100, [2, 498]),
+            (bulk(GET), 1_000_000, [2, 2]),
+            (single(GET), 1_000_000, [32, 32]),
+        ] {
+            let mut rig = Rig::new(FAR);
+            rig.push(request, 500);
+            assert_eq!([rig.round_trip(size), rig.round_trip(size)], expected);
+        }
+    }
+
+    #[test]
     fn reads_that_never_get_a_size_do_not_count_as_filling_the_link() {
         let mut rig = Rig::new(FAR);
         let (job, _caller) = Job::new(bulk(GET), None);
@@ -567,7 +587,7 @@ mod tests {
 
     #[test]
     fn a_single_read_gets_the_first_room_that_bulk_reads_free() {
-        let mut rig = Rig::new(FAR);
+        let mut rig = Rig::new(FAR).with_fast_link();
         rig.push(bulk(GET), 100);
         rig.send();
         rig.push(std::thread::spawn(|| single(GET)).join().unwrap(), 1);
