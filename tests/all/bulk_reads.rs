@@ -193,6 +193,21 @@ async fn large_data_is_not_read_for_a_stat_or_merged_with_a_small_node() {
     assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
 }
 
+#[tokio::test]
+async fn distant_stats_keep_their_order_and_read_no_data_even_if_one_is_throttled() {
+    let (server, proxy, mut paths) = serve(100, 2).await;
+    paths.insert(50, ZkPath::new("/d/missing").unwrap());
+    let reads = || paths.iter().cloned().map(Read::Exists);
+    let direct = server.ensemble().connect();
+    let expected = format!("{:?}", direct.read_many(reads()).await);
+    let conn = distant(&proxy).await;
+    conn.get("/d").await.unwrap();
+    assert_eq!(format!("{:?}", conn.read_many(reads()).await), expected);
+    server.throttle_request(Some(OpCode::Exists), "/d/0070").unwrap();
+    assert_eq!(format!("{:?}", conn.read_many(reads()).await), expected);
+    assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
+}
+
 /// Each call takes one second here, so the time is the number of calls that wait for each other.
 #[tokio::test(start_paused = true)]
 async fn a_scan_takes_few_rounds_whatever_its_shape_and_its_number_of_cells() {

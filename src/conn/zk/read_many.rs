@@ -40,6 +40,9 @@ pub(super) fn read_many(
         || (request.is_bulk && count_gets(&reads) > MAX_UNSCHEDULED_GETS);
     let timeout = request.deadline().remaining();
     let mut call = ReadMany {
+        batches_stats: request.is_bulk
+            && request.node_size.is_none()
+            && reads.len() >= MIN_BATCHED_STATS,
         results: vec![Err(request.error(ErrorKind::Unexpected)); reads.len()],
         unsent: reads.into_iter().enumerate().collect(),
         singles: VecDeque::new(),
@@ -58,6 +61,7 @@ pub(super) fn read_many(
             }
             if reply.as_ref().is_err_and(|err| err.kind() == SPLIT) {
                 request.node_size = None;
+                call.batches_stats = false;
             }
             call.accept(part, reply);
             call.fill(&request);
@@ -85,6 +89,8 @@ impl Part {
 struct ReadMany {
     queue: CallQueue,
     limits: Arc<ReadLimits>,
+    /// Whether stats are queued in batches even where the driver must send them as single requests.
+    batches_stats: bool,
     unsent: VecDeque<IndexedRead>,
     /// Unsent reads that must not be in a batch.
     singles: VecDeque<IndexedRead>,
@@ -139,11 +145,17 @@ impl ReadMany {
         }
         let mut count = 0;
         let mut max_count = usize::MAX;
+        let mut max_stats = lengths.sized.min(self.limits.nodes_per_request());
         let mut bytes = 0;
         for (_, read) in &self.unsent {
             max_count = max_count.min(lengths.with(read, template.node_size));
             bytes += read.path().as_str().len() + READ_OVERHEAD;
-            if count > 0 && (count >= max_count || bytes > self.limits.request_bytes()) {
+            if !self.batches_stats || !is_exists(read) {
+                max_stats = 0;
+            }
+            if count > 0
+                && (count >= max_count.max(max_stats) || bytes > self.limits.request_bytes())
+            {
                 break;
             }
             count += 1;

@@ -12,7 +12,7 @@ use super::null_data;
 use super::watchers::{OneShotWatcher, ServerWatch, TreeWatcher};
 use crate::model::{
     Children, Error, ErrorKind, Identity, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
-    Request, Result, Version, ZkPath,
+    Request, Result, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff::Backoff;
 
@@ -120,6 +120,29 @@ impl ClientHandle {
             zk::Error::UnexpectedErrorCode(-14) => Error::from(ErrorKind::Contended)
                 .with_detail("another reconfiguration is in progress"),
             err => error(err),
+        })
+    }
+
+    /// Sends one `exists` for each path of `request`, before it returns.
+    pub(crate) fn send_stats(
+        &self,
+        request: &Request,
+    ) -> BoxFuture<'static, Vec<Result<Option<Stat>>>> {
+        let mut pending = Vec::new();
+        for path in request.paths() {
+            pending.push(self.client.check_stat(path.as_str()));
+        }
+        Box::pin(async move {
+            let mut stats = Vec::with_capacity(pending.len());
+            // Only the last reply may wake this future, or it could overtake a watch event between the replies.
+            while let Some(reply) = pending.pop() {
+                stats.push(match reply.await {
+                    Ok(stat) => Ok(stat.as_ref().map(convert::stat)),
+                    Err(err) => Err(convert::for_read(error(err))),
+                });
+            }
+            stats.reverse();
+            stats
         })
     }
 

@@ -26,7 +26,7 @@
 //!
 //! | the client crate | workaround | where |
 //! |---|---|---|
-//! | has an unbounded queue without deadlines | it gets at most 256 calls at once, and only while it is connected | `Driver::send` |
+//! | has an unbounded queue without deadlines | it gets a bounded number of calls at once, and only while it is connected | `Driver::send` |
 //! | loses the connection if a request exceeds 1 MiB | the request fails with `TooLarge` before it is sent | `ZkConn::enqueue` |
 //! | sends no ping while one is outstanding, so a session can expire during a large reply; hides the replies to pings | the driver sends its own requests | `Driver::keep_alive` |
 //! | waits on a silent connection for 2/5 of the session timeout | the driver leaves a frozen server after about 3 s, and a dead connection in time for a second attempt | `driver::state::silence` |

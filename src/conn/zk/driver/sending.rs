@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 
 use super::state::calls::SendTurn;
 use super::state::ephemerals::EphemeralRoom;
@@ -12,12 +12,12 @@ use super::{Driver, Signal, callback};
 use crate::conn::engine::unsent::Line;
 use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::read_limits::{Load, ReplySize};
+use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
 use crate::conn::zk::read_many::SPLIT;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId};
 use crate::model::{
-    ErrorKind, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, SizeEstimate, WatchKind,
-    ZkPath, largest_request,
+    ErrorKind, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, SizeEstimate, Stat,
+    WatchKind, ZkPath, largest_request,
 };
 
 impl Driver {
@@ -74,11 +74,8 @@ impl Driver {
     fn request_sizes(&mut self, client: &ClientHandle, now: Moment) {
         for line in [Line::Read, Line::Bulk] {
             while let Some((seq, read)) = self.reads.request_size(&mut self.calls, line, now) {
-                let stats = join_all(read.paths().into_iter().map(|path| {
-                    let exists = read.subrequest(Op::Exists(LeaveWatch::No), path.clone());
-                    client.send(Arc::new(exists), false, |result| result.map(|it| it.reply))
-                }));
-                let on_replies = move |stats: Vec<Result<Reply>>| {
+                let stats = client.send_stats(&read);
+                let on_replies = move |stats: Vec<Result<Option<Stat>>>| {
                     callback(move |driver| {
                         let bytes = driver.reads.size_replied(&read, line, &stats);
                         driver.on_size(seq, SizeEstimate { bytes, at: now }, &stats);
@@ -93,11 +90,11 @@ impl Driver {
     }
 
     /// Gives the call `seq` the `size` that its `stats` show.
-    fn on_size(&mut self, seq: u64, size: SizeEstimate, stats: &[Result<Reply>]) {
+    fn on_size(&mut self, seq: u64, size: SizeEstimate, stats: &[Result<Option<Stat>>]) {
         self.own_requests.replied();
         self.silence.replied();
         for stat in stats.iter().flatten() {
-            self.learn_from(stat, size.at);
+            self.learn_from(&Reply::Exists(*stat, None), size.at);
         }
         if let Some(known) = self.calls.size_mut(seq)
             && *known == ReplySize::Requested(size.at)
@@ -125,7 +122,9 @@ impl Driver {
             return None;
         }
         let is_spent = job.request.allowance.as_ref().is_some_and(|it| it.is_spent());
-        if is_spent || self.reads.must_split(&job, now) {
+        // One throttled `exists` repeats its whole batch, which an overloaded server might never complete.
+        let is_sent_singly = self.reads.sends_stats_singly(&job) && !self.calls.is_cautious(now);
+        if is_spent || (!is_sent_singly && self.reads.must_split(&job, now)) {
             // Its reads are queued again, so this is no failure.
             job.meter = None;
             job.respond(Err(if is_spent { ErrorKind::TooLarge } else { SPLIT }.into()));
@@ -152,7 +151,16 @@ impl Driver {
         self.timer.schedule(request.deadline());
         let on_reply = move |result| Signal::Replied { seq, sent: now, result };
         job.sending(self.sessions.id());
-        let reply = client.send(request.clone(), job.state.watched, on_reply);
+        let reply = if self.reads.sends_stats_singly(&job) {
+            job.state.load.requests = nodes_in(&request);
+            let batch = request.clone();
+            let stats = client.send_stats(&request);
+            stats
+                .map(move |stats| on_reply(reads::join_stats(&batch, stats).map(ServerReply::from)))
+                .boxed()
+        } else {
+            client.send(request.clone(), job.state.watched, on_reply)
+        };
         // The reply may be ready at once, so the call must be in flight before its task starts.
         self.calls.sent(seq, job);
         self.await_reply(reply, now);

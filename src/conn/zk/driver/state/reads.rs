@@ -9,6 +9,7 @@
 //! saves, so nodes are presumed to be small while the latest ones were. No read waits for others to be called.
 //!
 //! A multi-read lists children without a stat, so a merged `children` also reads the node. Both see the same moment.
+//! It has no `exists` either. Unless their nodes are presumed to be small, a batch of stats is sent as single requests.
 //!
 //! **Fairness.** Single and bulk reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so bulk reads request only as much data as it has lately carried in a second.
@@ -113,7 +114,15 @@ impl Reads {
     pub(crate) fn replied(&mut self, reply: &Reply, sent: Moment, now: Moment) {
         let Some((nodes, bytes)) = measure(reply) else { return };
         // A stat shows the size of data that was not transferred.
-        let received = if matches!(reply, Reply::Exists(..) | Reply::Acl(..)) { 0 } else { bytes };
+        let received = match reply {
+            Reply::Exists(..) | Reply::Acl(..) => 0,
+            Reply::Many(results)
+                if results.iter().any(|it| matches!(it, Ok(ReadReply::Exists(_)))) =>
+            {
+                0
+            }
+            _ => bytes,
+        };
         self.round_trip.replied(received, sent, now);
         self.excess_bytes =
             (self.excess_bytes + bytes).saturating_sub(nodes * LARGE_NODE_BYTES).min(MAX_EXCESS);
@@ -229,6 +238,7 @@ impl Reads {
         let bytes = match self.size(job, now) {
             ReplySize::Requested(_) => return None,
             ReplySize::Known(size) => self.with_margin(size, nodes_in(&job.request), line),
+            ReplySize::Unknown if self.sends_stats_singly(job) => 0,
             ReplySize::Unknown => self.limits.nodes_of(&job.request) * self.limits.node_bytes(),
         };
         let merged = self.mergeable(calls, seq, line, now)?;
@@ -294,6 +304,15 @@ impl Reads {
             && reads.iter().any(|read| reads.len() > self.lengths.with(read, None))
     }
 
+    /// Whether `job` is a batch of stats that needs one `exists` for each, because a multi-read could return large data.
+    pub(crate) fn sends_stats_singly(&self, job: &Job) -> bool {
+        let Op::ReadMany(reads) = &job.request.op else { return false };
+        job.request.is_bulk
+            && job.state.size == ReplySize::Unknown
+            && reads.len() > self.lengths.presumed_small
+            && reads.iter().all(|read| matches!(read, Read::Exists(_)))
+    }
+
     // --- sizes --------------------------------------------------------------------------------
 
     /// Returns the next waiting call of `line` whose stats must be requested, and counts those requests as in flight.
@@ -341,7 +360,7 @@ impl Reads {
         &mut self,
         request: &Request,
         line: Line,
-        replies: &[Result<Reply>],
+        replies: &[Result<Option<Stat>>],
     ) -> usize {
         self.size_requests[line as usize] -= nodes_in(request);
         let size_by = |index: usize, stat: &Stat| match &request.op {
@@ -352,7 +371,7 @@ impl Reads {
             _ => stat.data_bytes(),
         };
         let sizes = replies.iter().enumerate().map(|(index, reply)| match reply {
-            Ok(Reply::Exists(stat, _)) => stat.as_ref().map_or(0, |stat| size_by(index, stat)),
+            Ok(stat) => stat.as_ref().map_or(0, |stat| size_by(index, stat)),
             // If a server denies `exists`, it denies the read, too.
             Err(err) if err.kind() == ErrorKind::NoAuth => 0,
             _ => self.limits.node_bytes(),
@@ -399,6 +418,19 @@ pub(crate) fn unmerge(
         (Some(Err(err)), _) | (_, Some(Some(Err(err)))) => Err(err),
         _ => Err(request.error(ErrorKind::Unexpected)),
     }
+}
+
+/// Returns the reply to `batch` from its `stats`. As in a multi-read, only a denial concerns a single node.
+pub(crate) fn join_stats(batch: &Request, stats: Vec<Result<Option<Stat>>>) -> Result<Reply> {
+    let mut results = Vec::with_capacity(stats.len());
+    for (path, stat) in batch.paths().into_iter().zip(stats) {
+        results.push(match stat {
+            Ok(stat) => Ok(ReadReply::Exists(stat)),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Err(err.with_op("exists").at(path)),
+            Err(err) => return Err(err),
+        });
+    }
+    Ok(Reply::Many(results))
 }
 
 /// The nodes that `reply` shows, and the bytes that a multi-read transfers for them; `None` unless it is from a read.
@@ -506,7 +538,8 @@ mod tests {
                 }
             }
             for (line, (seq, request)) in requested {
-                let bytes = self.reads.size_replied(&request, line, &[Ok(stat(size))]);
+                let stat = Stat { data_length: size, ..Stat::default() };
+                let bytes = self.reads.size_replied(&request, line, &[Ok(Some(stat))]);
                 *self.calls.size_mut(seq).unwrap() =
                     ReplySize::Known(SizeEstimate { bytes, at: self.now });
             }
@@ -542,7 +575,9 @@ mod tests {
             rig.push(single(GET), 100);
             assert_eq!(rig.send(), expected);
             let stats = bulk(Op::ReadMany(vec![Read::Exists(ZkPath::root()); 16]));
-            assert_eq!(rig.reads.must_split(&Job::new(stats, None).0, rig.now), expected[0] == 1);
+            let (stats, _caller) = Job::new(stats, None);
+            assert_eq!(rig.reads.must_split(&stats, rig.now), expected[0] == 1);
+            assert_eq!(rig.reads.sends_stats_singly(&stats), expected[0] == 1);
         }
     }
 
