@@ -562,9 +562,15 @@ async fn read_acls<'a>(
     unread: Vec<&'a mut ScanItem>,
     room: &mut usize,
 ) -> Vec<Chosen<'a>> {
-    let replies: Vec<_> = unread.iter().map(|work| conn.call(bulk(Op::Acl, &work.path))).collect();
+    let mut pending: Vec<_> =
+        unread.iter().map(|work| conn.call(bulk(Op::Acl, &work.path))).collect();
+    // Replies arrive in order, so waiting for the last one first saves a wakeup for each node.
+    if let Some(last) = pending.pop() {
+        let reply = last.await;
+        pending.push(Pending::ready(reply));
+    }
     let mut chosen = Vec::new();
-    for (work, reply) in unread.into_iter().zip(replies) {
+    for (work, reply) in unread.into_iter().zip(pending) {
         match reply.await {
             Ok(Reply::Acl(acl, stat)) => {
                 *room = room.saturating_sub(stat.data_bytes());

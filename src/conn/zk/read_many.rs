@@ -18,7 +18,9 @@ pub(super) const SPLIT: ErrorKind = ErrorKind::Cancelled;
 /// The most reads of one call without a result: enough for one round trip of stats and one of data.
 const WINDOW: usize = 2000;
 /// The same while nodes of unknown size are batched. Few of them are in flight, so more would only wait.
-const UNSIZED_WINDOW: usize = 128;
+const UNSIZED_WINDOW: usize = 512;
+/// The caller is woken once for this many reads, because waking another thread costs more than a reply.
+const READS_PER_WAKEUP: usize = 128;
 /// With fewer reads in a call, batches of `exists` save too little to risk downloading large data.
 const MIN_BATCHED_STATS: usize = 64;
 /// A scan that reads the data of more nodes could fill a slow link, so it is bulk even if it fits the bound.
@@ -54,16 +56,21 @@ pub(super) fn read_many(
     // Requests must be queued before this function returns.
     call.fill(&request);
     Pending::new(async move {
-        while let Some((part, reply)) = call.sent.pop_front() {
-            let reply = reply.await;
+        while let Some((parts, last)) = call.next_group() {
+            let reply = (&mut *last).await;
             if request.has_timeout_per_reply && !reply.as_ref().is_err_and(Error::is_unavailable) {
                 request = request.with_timeout(timeout);
             }
-            if reply.as_ref().is_err_and(|err| err.kind() == SPLIT) {
-                request.node_size = None;
-                call.batches_stats = false;
+            *last = Pending::ready(reply);
+            for _ in 0..parts {
+                let Some((part, reply)) = call.sent.pop_front() else { break };
+                let reply = reply.await;
+                if reply.as_ref().is_err_and(|err| err.kind() == SPLIT) {
+                    request.node_size = None;
+                    call.batches_stats = false;
+                }
+                call.accept(part, reply);
             }
-            call.accept(part, reply);
             call.fill(&request);
         }
         Ok(Reply::Many(call.results))
@@ -125,6 +132,17 @@ impl ReadMany {
             self.sent_reads += part.reads();
             self.sent.push_back((part, self.queue.push(request)));
         }
+    }
+
+    /// Returns how many parts are accepted together next, and the reply to the last of them.
+    fn next_group(&mut self) -> Option<(usize, &mut Pending<Reply>)> {
+        let mut reads = 0;
+        let full = self.sent.iter().position(|(part, _)| {
+            reads += part.reads();
+            reads >= READS_PER_WAKEUP
+        });
+        let last = full.or(self.sent.len().checked_sub(1))?;
+        self.sent.get_mut(last).map(|(_, reply)| (last + 1, reply))
     }
 
     fn lengths(&self, template: &Request) -> BatchLengths {
@@ -255,6 +273,10 @@ mod tests {
             let Ok(Command::Call(mut first)) = commands.try_recv() else { panic!("no call") };
             limits.set_batch_lengths(BatchLengths::ALONE);
             first.respond(Err(kind.into()));
+            for _ in 0..READS_PER_WAKEUP / 15 {
+                let Ok(Command::Call(mut later)) = commands.try_recv() else { panic!("no call") };
+                later.respond(Ok(Reply::Many(Vec::new())));
+            }
             assert!((&mut call).now_or_never().is_none());
             let mut queued = Vec::new();
             while let Ok(Command::Call(job)) = commands.try_recv() {

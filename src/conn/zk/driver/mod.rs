@@ -169,9 +169,9 @@ impl Driver {
             if self.may_end() {
                 return;
             }
-            // While reads wait for a near server, its next reply comes soon. Waking up for each new call before that
+            // While a near server is saturated, its next reply comes soon. Waking up for each new call before that
             // would cost more than the calls themselves.
-            let defers_commands = has_recent_reply && self.is_waiting_for_room();
+            let defers_commands = has_recent_reply && self.reads.is_saturated(&self.calls);
             if defers_commands {
                 self.timer.schedule(Moment::after(MAX_COMMAND_DELAY));
             }

@@ -103,13 +103,6 @@ impl Driver {
         }
     }
 
-    /// Whether single reads wait for the replies of a near server.
-    pub(super) fn is_waiting_for_room(&self) -> bool {
-        self.reads.is_near()
-            && self.calls.load(Line::Read).requests > 0
-            && self.calls.unsent().first_in(Line::Read).is_some()
-    }
-
     /// Removes the unsent call `seq`. Returns it if it still needs the server.
     fn take_unsent(&mut self, seq: u64, now: Moment) -> Option<Job> {
         let mut job = self.calls.take_unsent(seq)?;

@@ -99,8 +99,20 @@ impl Reads {
         &self.limits
     }
 
-    pub(crate) fn is_near(&self) -> bool {
+    fn is_near(&self) -> bool {
         self.round_trip.is_near()
+    }
+
+    fn budget(&self) -> usize {
+        self.limits.nodes().saturating_mul(self.limits.node_bytes())
+    }
+
+    /// Whether a further single read would wait for the replies of a near server to earlier ones.
+    pub(crate) fn is_saturated(&self, calls: &Calls) -> bool {
+        let load = calls.load(Line::Read);
+        self.is_near()
+            && load.requests > 0
+            && (load.bytes >= self.budget() || calls.unsent().first_in(Line::Read).is_some())
     }
 
     // --- learning -----------------------------------------------------------------------------
@@ -183,10 +195,13 @@ impl Reads {
         let mut lines = [Line::Read, Line::Bulk];
         lines.sort_by_key(|line| (calls.load(*line).bytes, calls.unsent().first_in(*line)));
         let used: usize = lines.iter().map(|line| calls.load(*line).bytes).sum();
-        let budget = self.limits.nodes().saturating_mul(self.limits.node_bytes());
-        let mut room = if used == 0 { usize::MAX } else { budget.saturating_sub(used) };
+        let mut room = if used == 0 { usize::MAX } else { self.budget().saturating_sub(used) };
         let mut chosen = None;
         for line in lines {
+            // Every single read needs room, so merging them now would be wasted work.
+            if room == 0 && line == Line::Read {
+                continue;
+            }
             let Some(request) = self.first_request(calls, line, now) else { continue };
             // The whole request waits, even if some of its reads would fit. The reply to a smaller request would free
             // room only for another small one.
