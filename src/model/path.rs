@@ -122,11 +122,8 @@ impl ZkPath {
     }
 
     fn concat(&self, relative: &str) -> String {
-        if self.0.ends_with('/') {
-            format!("{}{relative}", self.0)
-        } else {
-            format!("{}/{relative}", self.0)
-        }
+        let separator = if self.0.ends_with('/') { "" } else { "/" };
+        [self.as_str(), separator, relative].concat()
     }
 
     /// Whether this is `ancestor` or lies below it: `/a/b` is in `/a`, `/ab` is not.
@@ -327,7 +324,7 @@ impl Rebase {
             (true, true) => ZkPath::root(),
             (true, false) => ZkPath(rest.into()),
             (false, true) => self.to.clone(),
-            (false, false) => ZkPath(format!("{}{rest}", self.to.0).into()),
+            (false, false) => ZkPath([self.to.as_str(), rest].concat().into()),
         })
     }
 }

@@ -338,7 +338,8 @@ impl Scan<'_> {
                 }
                 _ => {
                     self.queue.push_front(work);
-                    self.run_round().await;
+                    // Unboxed, this large future would be moved for each node.
+                    Box::pin(self.run_round()).await;
                 }
             }
         }
@@ -393,12 +394,15 @@ impl Scan<'_> {
         {
             match work.state {
                 ItemState::Names(ref mut names) => {
-                    let Some(name) = names.next() else { continue };
-                    let path = work.path.child(&name);
-                    if !self.options.excludes(&path) {
-                        front.push(ScanItem::unread(path, work.depth + 1));
+                    for name in names.by_ref().take(self.window - front.len() - listed) {
+                        let path = work.path.child(&name);
+                        if !self.options.excludes(&path) {
+                            front.push(ScanItem::unread(path, work.depth + 1));
+                        }
                     }
-                    self.queue.push_front(work);
+                    if !names.as_slice().is_empty() {
+                        self.queue.push_front(work);
+                    }
                 }
                 ItemState::Unlisted(entry, at) => {
                     lists += 1;

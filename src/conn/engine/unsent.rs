@@ -172,8 +172,14 @@ impl<S> UnsentCalls<S> {
     pub(crate) fn first_in(&self, line: Line) -> Option<u64> {
         self.lines[line as usize].iter().copied().find(|&position| {
             line != Line::Bulk
+                || self.is_front(position)
                 || self.get(position).is_some_and(|call| !self.is_blocked(call, position))
         })
+    }
+
+    /// Whether no call is before `position`.
+    fn is_front(&self, position: u64) -> bool {
+        self.calls.first_key_value().is_none_or(|(first, _)| *first >= position)
     }
 
     /// Whether `call` must wait for a call that its caller has before `position`.
@@ -196,7 +202,7 @@ impl<S> UnsentCalls<S> {
             let Some(release) = self.get(position) else { return false };
             if !release.request.op.is_write() {
                 // It lists the nodes of a closed cell, whose watches and leases end with it.
-                return self.calls.range(..position).next().is_none();
+                return self.is_front(position);
             }
             self.writes.first() == Some(&position)
         });
@@ -221,7 +227,7 @@ impl<S> UnsentCalls<S> {
 
     /// Like `starting_at`, but ends before a call that would overtake another call of its caller.
     pub(crate) fn run_at(&self, position: u64) -> impl Iterator<Item = (u64, &Job<S>)> {
-        let is_front = self.calls.range(..position).next().is_none();
+        let is_front = self.is_front(position);
         self.starting_at(position)
             .take_while(move |(_, call)| is_front || !self.is_blocked(call, position))
     }

@@ -5,15 +5,13 @@ use std::sync::Arc;
 use super::{CellRoute, MetaConn, cell_list, is_cell_root, sequential_root};
 use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
-use crate::model::{
-    Error, ErrorKind, MultiOp, Op, Read, ReadReply, Rebase, Reply, Request, Result,
-};
+use crate::model::{Error, ErrorKind, MultiOp, Op, Read, ReadReply, Reply, Request, Result};
 
-/// The reads for one cell, with their indexes in the reply and the mappings of their paths.
+/// The reads for one cell, with their indexes in the reply and the routes of their paths.
 struct CellReads {
     route: Arc<CellRoute>,
     reads: Vec<Read>,
-    origins: Vec<(usize, Rebase)>,
+    origins: Vec<(usize, Arc<CellRoute>)>,
 }
 
 impl MetaConn {
@@ -26,13 +24,10 @@ impl MetaConn {
         let reads = std::mem::take(reads);
         let mut replies: Vec<Result<ReadReply>> = Vec::with_capacity(reads.len());
         let mut parts: Vec<CellReads> = Vec::new();
+        let unexpected = request.error(ErrorKind::Unexpected);
         for (index, read) in reads.into_iter().enumerate() {
-            match self.assign(&mut parts, index, &read) {
-                Ok(()) => {
-                    replies.push(Err(Error::new(read.name(), read.path(), ErrorKind::Unexpected)))
-                }
-                Err(response) => replies.push(response),
-            }
+            let reply = self.assign(&mut parts, index, &read).err();
+            replies.push(reply.unwrap_or_else(|| Err(unexpected.clone())));
         }
         let responses: Vec<_> = parts
             .into_iter()
@@ -54,9 +49,9 @@ impl MetaConn {
                         part.reads.iter().map(|read| Err(of(read))).collect()
                     }
                 };
-                for ((index, back), reply) in part.origins.into_iter().zip(found) {
+                for ((index, route), reply) in part.origins.into_iter().zip(found) {
                     if let Some(place) = replies.get_mut(index) {
-                        *place = reply.map_err(|err| rebase_error(err, &back));
+                        *place = reply.map_err(|err| rebase_error(err, &route.rebase.inverse()));
                     }
                 }
             }
@@ -75,11 +70,15 @@ impl MetaConn {
         if cell_list::is_cell_list(read.path()) {
             return Err(self.read_cell_list(read));
         }
-        let route = self.route(read.path()).map_err(|err| Err(err.with_op(read.name())))?;
+        // Most batches stay in one cell, and a lookup takes the lock of the pool.
+        let route = match parts.last() {
+            Some(part) if read.path().is_in(part.route.rebase.from()) => part.route.clone(),
+            _ => self.route(read.path()).map_err(|err| Err(err.with_op(read.name())))?,
+        };
         let Some(path) = route.rebase.apply(read.path()) else {
             return Err(Err(Error::new(read.name(), read.path(), ErrorKind::BadPath)));
         };
-        let place = (index, route.rebase.inverse());
+        let place = (index, route.clone());
         match parts.iter_mut().find(|part| part.route.cell == route.cell) {
             Some(part) => {
                 part.reads.push(read.with_path(path));
