@@ -266,6 +266,9 @@ pub trait ConnExt: Conn {
     /// multi-reads within [a bound](crate::SessionOptions::with_max_read_bytes), about 1,000 small nodes per round trip,
     /// and all within one deadline. If there are more than 32 reads, later calls can overtake them.
     ///
+    /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or
+    /// set a [longer timeout](crate::ScopedConn::with_timeout).
+    ///
     /// # Errors
     ///
     /// Errors of single reads are in the list. An unreachable cell fails only its own reads.

@@ -193,6 +193,16 @@ async fn large_data_is_not_read_for_a_stat_or_merged_with_a_small_node() {
     assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
 }
 
+/// On a slow link, the nodes of one reply would all miss the deadline.
+#[tokio::test]
+async fn large_nodes_of_a_short_read_many_do_not_share_a_reply() {
+    let (_server, proxy, paths) = serve(0, 15).await;
+    let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT);
+    let found = conn.read_many(paths.into_iter().map(Read::Get)).await.unwrap();
+    assert!(found.iter().all(Result::is_ok));
+    assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
+}
+
 #[tokio::test]
 async fn distant_stats_keep_their_order_and_read_no_data_even_if_one_is_throttled() {
     let (server, proxy, mut paths) = serve(100, 2).await;

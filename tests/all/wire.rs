@@ -97,7 +97,10 @@ async fn use_everything(recorded: &str) {
     let reads = paths.iter().flat_map(|path| {
         [Read::Get(path.clone()), Read::Children(path.clone()), Read::Exists(path.clone())]
     });
-    conn.read_many(reads.collect::<Vec<_>>()).await.unwrap();
+    // A call with few gets is batched on any connection.
+    for reads in reads.collect::<Vec<_>>().chunks(6) {
+        conn.read_many(reads.to_vec()).await.unwrap();
+    }
     let steps = Multi::new()
         .check(at("p"), Version::Exact(1))
         .create(at("m"), "x", Mode::Persistent)

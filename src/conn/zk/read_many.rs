@@ -148,7 +148,13 @@ impl ReadMany {
     fn lengths(&self, template: &Request) -> BatchLengths {
         let mut lengths = self.limits.batch_lengths();
         if !template.is_bulk {
-            lengths.unknown = self.limits.nodes_per_request();
+            // A reply arrives whole, so large nodes on a slow link would all miss a fixed deadline together.
+            let gets = self.unsent.iter().filter(|(_, read)| matches!(read, Read::Get(_))).count();
+            lengths.unknown = if gets > MAX_UNSCHEDULED_GETS && !template.has_timeout_per_reply {
+                lengths.presumed_small
+            } else {
+                self.limits.nodes_per_request()
+            };
             lengths.sized = lengths.unknown;
         }
         if self.results.len() < MIN_BATCHED_STATS {

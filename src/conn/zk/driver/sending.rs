@@ -284,6 +284,7 @@ impl Driver {
             return job.refuse();
         }
         self.report.retried(&job.request);
+        job.state.first_lost.get_or_insert_with(Moment::now);
         self.calls.put_back(seq, job);
     }
 
@@ -323,6 +324,9 @@ impl Driver {
             self.calls.time_out_pending(Moment::now(), || no_reply(self.dials.hosts()))
         {
             self.timer.schedule(next);
+        }
+        if self.calls.first_in_flight().is_some_and(|job| job.request.deadline().is_past()) {
+            self.reads.timed_out();
         }
     }
 

@@ -218,9 +218,6 @@ impl Calls {
     pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Job> {
         self.zxids = Arc::default();
         self.loads = Default::default();
-        for job in self.in_flight.values_mut() {
-            job.state.first_lost.get_or_insert_with(Moment::now);
-        }
         std::mem::take(&mut self.in_flight)
     }
 
@@ -444,6 +441,7 @@ mod tests {
         calls.unsent.state_mut(1).unwrap().idle_timeout = Some(Duration::from_secs(60));
         send(&mut calls, Moment::now());
         let mut lost = calls.disconnected().remove(&1).unwrap();
+        lost.state.first_lost = Some(Moment::now());
         for (seconds, is_overdue) in [(30, false), (300, true)] {
             let now = Moment::after(Duration::from_secs(seconds));
             calls.progressed(now);

@@ -48,8 +48,8 @@ const BULK_MARGIN_DIVISOR: usize = 128;
 const SINGLE_MARGIN_DIVISOR: usize = 8;
 /// Nodes are presumed to be small below this excess; see `Reads::excess_bytes`.
 const SMALL_EXCESS: usize = 8 * LARGE_NODE_BYTES;
-/// After a very large node, and on a new connection, that takes 32 empty nodes.
-const MAX_EXCESS: usize = SMALL_EXCESS + 32 * LARGE_NODE_BYTES;
+/// On a new connection, and after a timeout, that takes 32 empty nodes.
+const INITIAL_EXCESS: usize = SMALL_EXCESS + 32 * LARGE_NODE_BYTES;
 
 /// How a server gets multi-reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +66,8 @@ pub(crate) struct Reads {
     multi_reads: MultiReads,
     round_trip: RoundTrip,
     /// By how much the latest nodes have exceeded `LARGE_NODE_BYTES` each.
+    ///
+    /// Later nodes must make up for all of it, or a run of small nodes would cause the next large ones to be merged.
     excess_bytes: usize,
     /// What `limits` has published.
     lengths: BatchLengths,
@@ -87,7 +89,7 @@ impl Reads {
             limits,
             multi_reads,
             round_trip: RoundTrip::default(),
-            excess_bytes: MAX_EXCESS,
+            excess_bytes: INITIAL_EXCESS,
             lengths: BatchLengths::ALONE,
             sizes_since: now,
             size_requests: [0; Line::COUNT],
@@ -136,9 +138,19 @@ impl Reads {
             _ => bytes,
         };
         self.round_trip.replied(received, sent, now);
-        self.excess_bytes =
-            (self.excess_bytes + bytes).saturating_sub(nodes * LARGE_NODE_BYTES).min(MAX_EXCESS);
+        self.excess_bytes = (self.excess_bytes + bytes)
+            .saturating_sub(nodes * LARGE_NODE_BYTES)
+            .min(self.budget().max(INITIAL_EXCESS));
+        self.publish_lengths();
+    }
 
+    /// Notes that the next reply is overdue. It may be large, so a caller that tries again must get smaller batches.
+    pub(crate) fn timed_out(&mut self) {
+        self.excess_bytes = self.excess_bytes.max(INITIAL_EXCESS);
+        self.publish_lengths();
+    }
+
+    fn publish_lengths(&mut self) {
         let per_request = self.limits.nodes_per_request();
         let sized = match self.multi_reads {
             MultiReads::Avoided => 1,
@@ -594,6 +606,26 @@ mod tests {
             assert_eq!(rig.reads.must_split(&stats, rig.now), expected[0] == 1);
             assert_eq!(rig.reads.sends_stats_singly(&stats), expected[0] == 1);
         }
+    }
+
+    #[test]
+    fn small_nodes_must_make_up_for_a_large_node_or_a_timeout() {
+        let small_nodes_needed = |event: fn(&mut Rig)| {
+            let mut rig = Rig::new(NEAR);
+            event(&mut rig);
+            let mut count = 0;
+            while rig.reads.limits.batch_lengths().presumed_small == 1 {
+                rig.reads.replied(&stat(0), rig.now, rig.now);
+                count += 1;
+            }
+            count
+        };
+        assert_eq!(small_nodes_needed(|_| {}), 0);
+        assert_eq!(small_nodes_needed(|rig| rig.reads.timed_out()), 32);
+        assert_eq!(
+            small_nodes_needed(|rig| rig.reads.replied(&stat(1 << 20), rig.now, rig.now)),
+            255
+        );
     }
 
     #[test]
