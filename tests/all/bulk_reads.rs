@@ -218,6 +218,18 @@ async fn distant_stats_keep_their_order_and_read_no_data_even_if_one_is_throttle
     assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
 }
 
+#[tokio::test]
+async fn a_repeated_node_is_read_once_so_that_one_write_cannot_break_the_bound() {
+    let (_server, proxy, paths) = serve(2, 0).await;
+    let conn = distant(&proxy).await;
+    let reads = || paths.iter().cloned().map(Read::Get);
+    let once = conn.read_many(reads()).await.unwrap();
+    proxy.clear_log();
+    let repeated = conn.read_many(reads().cycle().take(1000)).await.unwrap();
+    assert!(repeated.iter().flatten().eq(once.iter().flatten().cycle().take(1000)));
+    assert_eq!([OpCode::MultiRead, OpCode::GetData].map(|op| requests(&proxy, op)), [0, 2]);
+}
+
 /// Each call takes one second here, so the time is the number of calls that wait for each other.
 #[tokio::test(start_paused = true)]
 async fn a_scan_takes_few_rounds_whatever_its_shape_and_its_number_of_cells() {

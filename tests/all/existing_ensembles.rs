@@ -262,7 +262,8 @@ async fn a_multi_read_asks_for_the_data_of_at_most_64_nodes() {
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
     for read in [Read::Get, Read::Exists] {
-        conn.read_many(vec![read(ZkPath::new("/kafka").unwrap()); 1000]).await.unwrap();
+        let paths = (0..1000).map(|n| ZkPath::new(format!("/kafka/{n}")).unwrap());
+        conn.read_many(paths.map(read)).await.unwrap();
     }
     assert!(matches!(multi_reads(&proxy).iter().map(Vec::len).max(), Some(2..=64)));
 }

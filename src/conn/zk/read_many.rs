@@ -4,7 +4,7 @@
 //! its reads, in the `BatchLengths` that suit the connection. The driver can merge single reads later, but a batch costs
 //! far less CPU time.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::queue::CallQueue;
@@ -53,6 +53,7 @@ pub(super) fn read_many(
         queue,
         limits,
     };
+    let repeats = if request.is_bulk { call.take_repeats() } else { Vec::new() };
     // Requests must be queued before this function returns.
     call.fill(&request);
     Pending::new(async move {
@@ -72,6 +73,11 @@ pub(super) fn read_many(
                 call.accept(part, reply);
             }
             call.fill(&request);
+        }
+        for (index, first) in repeats {
+            if let Some(result) = call.results.get(first).cloned() {
+                call.store(index, result);
+            }
         }
         Ok(Reply::Many(call.results))
     })
@@ -108,6 +114,22 @@ struct ReadMany {
 }
 
 impl ReadMany {
+    /// Removes repeated reads, and returns the index of each with the index of the first equal read.
+    ///
+    /// Bulk reads have little room to grow, and one write would enlarge the replies to all repetitions.
+    fn take_repeats(&mut self) -> Vec<(usize, usize)> {
+        let mut firsts = HashMap::with_capacity(self.unsent.len());
+        let mut repeats = Vec::new();
+        self.unsent.retain(|(index, read)| {
+            let first = *firsts.entry(read.clone()).or_insert(*index);
+            if first != *index {
+                repeats.push((*index, first));
+            }
+            first == *index
+        });
+        repeats
+    }
+
     /// Queues requests until the window is full.
     fn fill(&mut self, template: &Request) {
         let lengths = self.lengths(template);

@@ -87,10 +87,13 @@ pub async fn read_many_can_exceed_the_size_of_one_request(b: Bench) {
     let name = "n".repeat(2000);
     b.make(&format!("/{name}"), "x").await;
     let path = b.path(&format!("/{name}"));
-    let found = b.ok(b.conn.read_many(vec![Read::Get(path); 700]).await);
+    let missing = (1..700).map(|n| Read::Get(b.path(&format!("/{name}{n}"))));
+    let reads: Vec<_> = missing.chain([Read::Get(path)]).collect();
+    let found = b.ok(b.conn.read_many(reads).await);
     assert_eq!(found.len(), 700, "{b}");
-    for found in found {
-        assert!(matches!(b.ok(found), ReadReply::Node(node) if node.data == "x"), "{b}");
+    assert!(matches!(found.last(), Some(Ok(ReadReply::Node(node))) if node.data == "x"), "{b}");
+    for found in found.into_iter().take(699) {
+        assert!(found.is_err_and(|err| err.kind() == ErrorKind::NoNode), "{b}");
     }
 }
 
