@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use futures::stream::{self, BoxStream, Fuse, Stream, StreamExt as _};
 
-/// How many bytes a stream may yield before its turn.
+/// How many bytes a stream may yield before its turn. If fewer streams run than are allowed, they share the rest.
 const MAX_READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// A stream, with the items that it has yielded before its turn.
@@ -16,8 +16,13 @@ struct Started<S: Stream> {
 }
 
 impl<S: Stream + Unpin> Started<S> {
-    fn read_ahead(&mut self, cx: &mut Context<'_>, heap_size: fn(&S::Item) -> usize) {
-        while self.bytes < MAX_READ_AHEAD_BYTES
+    fn read_ahead(
+        &mut self,
+        cx: &mut Context<'_>,
+        max_bytes: usize,
+        heap_size: fn(&S::Item) -> usize,
+    ) {
+        while self.bytes < max_bytes
             && let Poll::Ready(Some(item)) = self.stream.poll_next_unpin(cx)
         {
             self.bytes += size_of::<S::Item>() + heap_size(&item);
@@ -64,8 +69,9 @@ where
                     index += 1;
                 }
                 Poll::Pending => {
+                    let max_bytes = concurrency * MAX_READ_AHEAD_BYTES / started.len();
                     for later in started.iter_mut().skip(1) {
-                        later.read_ahead(cx, heap_size);
+                        later.read_ahead(cx, max_bytes, heap_size);
                     }
                     return Poll::Pending;
                 }
@@ -85,11 +91,13 @@ mod tests {
 
     #[test]
     fn later_streams_read_ahead_only_within_their_bounds() {
-        let read = AtomicUsize::new(0);
-        let endless = || stream::repeat_with(|| read.fetch_add(1, Ordering::Relaxed)).boxed();
-        let streams = [stream::pending().boxed(), endless(), endless(), endless()];
-        let mut items = concat(streams.into_iter(), 3, |_| MAX_READ_AHEAD_BYTES / 4);
-        assert!(items.next().now_or_never().is_none());
-        assert_eq!(read.load(Ordering::Relaxed), 2 * 4);
+        for (concurrency, expected) in [(3, 2 * 4), (40, 3 * 40)] {
+            let read = AtomicUsize::new(0);
+            let endless = || stream::repeat_with(|| read.fetch_add(1, Ordering::Relaxed)).boxed();
+            let streams = [stream::pending().boxed(), endless(), endless(), endless()];
+            let mut items = concat(streams.into_iter(), concurrency, |_| MAX_READ_AHEAD_BYTES / 4);
+            assert!(items.next().now_or_never().is_none());
+            assert_eq!(read.load(Ordering::Relaxed), expected);
+        }
     }
 }

@@ -179,8 +179,8 @@ impl ScanOptions {
 /// at most 8,000 nodes. Their data is limited to 4 MiB: within one node with ACLs, and otherwise by
 /// the sizes of earlier nodes. If later ones are larger, no read is sent after 8 MiB have arrived.
 ///
-/// Up to 64 cells are read in parallel, with 32,000 nodes per level together. A cell pauses when it is 1 MiB ahead of
-/// its turn.
+/// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
+/// they read before their turn.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
