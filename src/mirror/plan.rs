@@ -2,21 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::future::try_join;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
 use super::acl;
 use super::claim::{Claim, Trees};
 use super::inbox::{Inbox, with_ancestors};
 use crate::conn::ConnExt as _;
 use crate::model::{
-    Acl, CreateOptions, ErrorKind, MultiOp, Result, Stat, Version, ZkPath, if_exists,
+    Acl, CreateOptions, ErrorKind, MultiOp, Read, ReadReply, Result, Stat, Version, ZkPath,
+    if_exists,
 };
 use crate::tree::cut::Value;
+use crate::tree::read::{Window, read_batch};
 use crate::tree::scan::Entry;
 use crate::tree::walk;
 
-/// How many requests for single nodes are in flight on the target.
-pub(super) const MAX_IN_FLIGHT: usize = 256;
+/// How many ACLs of the copy are requested at once. This only keeps the queue short; the connection schedules them.
+const MAX_QUEUED_ACLS: usize = 2000;
 
 /// The writes of one round. Each comes with the path in the source that is skipped if the write is rejected.
 #[derive(Default)]
@@ -82,11 +85,18 @@ impl Planner<'_> {
     pub(super) async fn plan(&self, nodes: &BTreeMap<ZkPath, Value>) -> Result<Plan> {
         let mut plan = Plan::default();
         let mut reads = Vec::new();
+        let mut compared = Vec::new();
         for (path, value) in nodes {
             if has_deleted_ancestor(nodes, path) {
                 // Without a cut, a node may have been read after its ancestor was created again.
                 plan.postponed.extend(persistent(value).map(|_| path.clone()));
             } else if let Some(copy) = self.trees.to_copy.apply(path) {
+                // A node that was set since the last round is written without a comparison. Another one may only have
+                // a new child or a repeated event.
+                if let Some(source) = persistent(value).filter(|it| it.stat.mzxid <= self.position)
+                {
+                    compared.push((copy.clone(), source));
+                }
                 reads.push(async move {
                     match self.read_copy(&copy, value).await {
                         Err(err) if err.kind() != ErrorKind::NoAuth => Err(err),
@@ -95,8 +105,9 @@ impl Planner<'_> {
                 });
             }
         }
-        let pairs: Vec<_> =
-            stream::iter(reads).buffered(MAX_IN_FLIGHT).boxed().try_collect().await?;
+        let pairs = stream::iter(reads).buffered(MAX_QUEUED_ACLS).boxed().try_collect::<Vec<_>>();
+        let (mut differences, pairs) =
+            try_join(self.compare_data(&compared).boxed(), pairs.boxed()).await?;
 
         let was_skipped = self.inbox.skipped.lock();
         let is_retried =
@@ -104,7 +115,15 @@ impl Planner<'_> {
         plan.retried = was_skipped.iter().filter(is_retried).cloned().collect();
         // The nodes that the copy is known to have after the plan. Parents come first in `pairs`.
         let mut present = BTreeSet::new();
-        for (path, source, copy, old) in pairs {
+        for (path, source, copy, mut old) in pairs {
+            if let Ok(Some(node)) = &mut old {
+                match differences.remove(&copy) {
+                    Some(Ok(differs)) => node.needs_data = differs,
+                    Some(Err(err)) if err.kind() == ErrorKind::NoAuth => old = Err(err),
+                    Some(Err(err)) => return Err(err),
+                    None => {}
+                }
+            }
             let stays_skipped = |it| was_skipped.contains(&it) && !plan.retried.contains(&it);
             if plan.is_skipped(path) || with_ancestors(path).any(stays_skipped) {
                 continue;
@@ -142,14 +161,39 @@ impl Planner<'_> {
         Ok(plan)
     }
 
+    /// Returns for each path of the copy in `nodes` whether its data differs from its source.
+    async fn compare_data(
+        &self,
+        nodes: &[(ZkPath, &Entry)],
+    ) -> Result<BTreeMap<ZkPath, Result<bool>>> {
+        let mut batches = Vec::new();
+        for batch in nodes.chunks(Window::DATA.reads) {
+            batches.push(async move {
+                let reads = batch.iter().map(|(copy, _)| Read::Get(copy.clone())).collect();
+                // Unlike a `BatchReader`, this does not queue the few reads of a usual round behind a comparison.
+                (batch, read_batch(&self.trees.target, reads).await)
+            });
+        }
+        let mut batches = stream::iter(batches).buffer_unordered(Window::DATA.batches).boxed();
+        let mut differences = BTreeMap::new();
+        while let Some((batch, replies)) = batches.next().await {
+            for ((copy, source), reply) in batch.iter().zip(replies?) {
+                let differs = match reply {
+                    // Each further batch would cost another timeout.
+                    Err(err) if err.is_unavailable() => return Err(err),
+                    reply => reply
+                        .map(|it| !matches!(it, ReadReply::Node(old) if old.data == source.data)),
+                };
+                differences.insert(copy.clone(), differs);
+            }
+        }
+        Ok(differences)
+    }
+
     /// Reads what is needed to give the node `copy` the source's `value`. Fails with `NoAuth` if either is unreadable.
     async fn read_copy(&self, copy: &ZkPath, value: &Value) -> Result<Option<CopiedNode>> {
         value.as_ref().map_err(Clone::clone)?;
         let target = &self.trees.target;
-        // A node that was set since the last round is written without a comparison. Another one may only have a new
-        // child or a repeated event. Its data is requested together with the ACL, which saves a round trip.
-        let may_be_equal = persistent(value).is_some_and(|it| it.stat.mzxid <= self.position);
-        let old_data = may_be_equal.then(|| target.get(copy));
         let found = if_exists(target.acl(copy).await)?;
         if *copy == self.trees.paths.copy
             && found.as_ref().is_none_or(|(_, stat)| stat.czxid != self.claim.czxid)
@@ -157,12 +201,9 @@ impl Planner<'_> {
             return Err(self.trees.error(ErrorKind::NoNode, "another client has deleted the copy"));
         }
         let Some((acl, stat)) = found else { return Ok(None) };
-        let mut node = CopiedNode { acl, stat, needs_data: false, descendants: Vec::new() };
-        match (persistent(value), old_data) {
-            (Some(source), Some(old)) => node.needs_data = old.await?.data != source.data,
-            (Some(_), None) => node.needs_data = true,
-            (None, _) if stat.num_children > 0 => node.descendants = walk(target, copy).await?,
-            (None, _) => {}
+        let mut node = CopiedNode { acl, stat, needs_data: true, descendants: Vec::new() };
+        if persistent(value).is_none() && stat.num_children > 0 {
+            node.descendants = walk(target, copy).await?;
         }
         Ok(Some(node))
     }

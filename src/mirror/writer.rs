@@ -5,10 +5,13 @@ use std::mem::take;
 
 use super::claim::{Claim, Trees};
 use super::nodes::Record;
-use super::plan::{AclChange, MAX_IN_FLIGHT, Plan};
+use super::plan::{AclChange, Plan};
 use crate::conn::ConnExt as _;
 use crate::model::{Error, ErrorKind, Multi, MultiOp, Result, Version, ZkPath};
 use crate::recipes::common::Json as _;
+
+/// How many ACLs are set at once.
+const MAX_IN_FLIGHT: usize = 256;
 
 /// The only writer of a copy.
 pub(super) struct Writer<'a> {
