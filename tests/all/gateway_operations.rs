@@ -235,6 +235,49 @@ async fn a_changed_cell_disconnects_only_its_own_clients() {
 }
 
 #[tokio::test]
+async fn a_harmless_reload_disconnects_nobody_and_takes_effect() {
+    let (server, old, _direct) = cell().await;
+    let new = server.address().to_string();
+    let file = std::env::temp_dir().join(zkcells_testkit::cells::fresh_root());
+    let write = |nyc: &Value| std::fs::write(&file, json!({ "nyc": nyc }).to_string()).unwrap();
+    let mut nyc = whole(&old.addr());
+    write(&nyc);
+    let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
+    let running = Running::start(options).await;
+    let mut disconnected = Vec::new();
+    for (key, value) in [
+        ("session_timeout", json!("25s")),
+        ("acl", json!("creator")),
+        ("allow_read_only", json!(true)),
+        ("follow_members", json!(true)),
+        ("addrs", json!(format!("{},{new}", old.addr()))),
+        ("addrs", json!(new)),
+    ] {
+        running.until_isro("rw").await;
+        let mut clients = Vec::new();
+        for (port, root) in running.ports() {
+            let path = format!("{root}/a");
+            let mut client = RawClient::connect(port).await;
+            client.call(get(&path)).await.unwrap();
+            clients.push((client, path));
+        }
+        nyc[key] = value;
+        write(&nyc);
+        running.gateway.reload().unwrap();
+        for (mut client, path) in clients {
+            client.send(&[get(&path)]).await;
+            if !matches!(client.reply().await, Some(Ok(_))) {
+                disconnected.push((key, path));
+            }
+        }
+    }
+    std::fs::remove_file(&file).unwrap();
+    assert!(disconnected.is_empty(), "{disconnected:?}");
+    old.refuse();
+    RawClient::connect(&running.cell_port).await.call(get("/a")).await.unwrap();
+}
+
+#[tokio::test]
 async fn sigterm_leaves_sessions_open_for_the_next_gateway() {
     let (_server, proxy, direct) = cell().await;
     let start = async || {

@@ -272,7 +272,8 @@ impl Gateway {
     }
 
     /// Reloads the configuration, the certificates and the files of the HTTP login, and reopens the audit log.
-    /// Clients of cells that have changed must reconnect. New cell ports are opened, and none is closed.
+    /// Clients stay connected, unless their cell is removed, gets other `tls` settings, or keeps none of its hosts.
+    /// New cell ports are opened, and none is closed.
     ///
     /// # Errors
     ///

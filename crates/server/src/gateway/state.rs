@@ -144,20 +144,25 @@ impl Core {
         self.cells.lock().0.clone()
     }
 
-    /// Switches to another configuration. Clients of cells that have changed are disconnected.
+    /// Switches to another configuration. Clients are disconnected if their cell cannot keep its links.
     pub(super) fn replace_cells(&self, cells: Cells) -> Result<(), Error> {
         let mut current = self.cells.lock();
         let mut started = Vec::new();
+        let mut kept = Vec::new();
         // The web UI alone needs no links.
         let known = if self.options.has_zookeeper_ports { cells.known() } else { Vec::new() };
         for name in &known {
             let config = cells.cell(name)?;
-            if current
-                .1
-                .get(name.as_str())
-                .is_none_or(|cell| !cell.upstream().config.has_settings_of(&config))
-            {
+            if current.1.get(name.as_str()).is_some_and(|cell| cell.can_adopt(&config)) {
+                kept.push(config);
+            } else {
                 started.push((name.to_string(), RunningCell::start(config, &self.settings)?));
+            }
+        }
+        // Nothing can fail from here on.
+        for config in kept {
+            if let Some(cell) = current.1.get_mut(config.name.as_str()) {
+                cell.adopt(config);
             }
         }
         let has_other_names = current.0.known() != known;

@@ -109,6 +109,7 @@ pub(crate) enum RootState {
 
 /// The ensemble that serves a cell.
 pub(crate) struct Upstream {
+    /// The configuration at the start. A reload may have replaced its hosts in `dialer`, and its `acl` in `root_acl`.
     pub(crate) config: CellConfig,
     /// The cell at `/zk/<cell>`.
     pub(crate) in_tree: Arc<Mount>,
@@ -117,7 +118,8 @@ pub(crate) struct Upstream {
     pub(crate) shared: SharedLink,
     /// What the paths of the cell mean at this gateway. A zxid from another gateway counts only if that has the same.
     pub(crate) meaning: String,
-    pub(crate) dialer: LinkDialer,
+    dialer: Mutex<Arc<LinkDialer>>,
+    root_acl: Mutex<Option<Vec<Acl>>>,
     pub(crate) settings: Arc<GatewaySettings>,
     /// The chroot of the address; empty if there is none.
     chroot: String,
@@ -200,11 +202,25 @@ impl Upstream {
             }),
             settings: settings.clone(),
             chroot,
-            dialer,
+            dialer: Mutex::new(Arc::new(dialer)),
+            root_acl: Mutex::new(config.acl.clone()),
             config,
         });
         all.push(Arc::downgrade(&upstream));
         Ok(upstream)
+    }
+
+    /// Uses `config` from now on, which must describe the same tree. Open links stay as they are.
+    pub(super) fn reconfigure(&self, config: &CellConfig) {
+        self.root_acl.lock().clone_from(&config.acl);
+        if let Address::Zk(hosts) = &config.address {
+            let servers = Servers::new(hosts, config.tls.clone());
+            *self.dialer.lock() = Arc::new(LinkDialer::Servers(servers));
+        }
+    }
+
+    pub(super) fn dialer(&self) -> Arc<LinkDialer> {
+        self.dialer.lock().clone()
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -285,7 +301,7 @@ impl Upstream {
         request: &ConnectRequest,
         deadline: Moment,
     ) -> Result<ServerLink, Refusal> {
-        self.dialer.open(request, deadline, |why| self.warn(why)).await
+        self.dialer().open(request, deadline, |why| self.warn(why)).await
     }
 
     /// Sends `requests` on the shared link, and repeats them while they are throttled. Fails if that link is down.
@@ -339,7 +355,7 @@ impl Upstream {
         let mount = self.config.mount();
         let create = |name| {
             path = format!("{path}/{name}");
-            let acl = self.config.acl.clone().unwrap_or_else(Acl::open);
+            let acl = self.root_acl.lock().clone().unwrap_or_else(Acl::open);
             let acl = Some(acl.into_iter().map(Into::into).collect());
             Request::Create { path: path.clone(), data: Some(Bytes::new()), acl, flags: 0 }
         };
@@ -352,7 +368,8 @@ impl Upstream {
             let creates = self.root_creates();
             let Some(path) = creates.last().and_then(Request::path) else { return Ok(()) };
             // The shared link has no identity but the certificate that all clients share.
-            let needs_identity = self.config.acl.iter().flatten().any(|it| it.scheme == "auth");
+            let needs_identity =
+                self.root_acl.lock().iter().flatten().any(|it| it.scheme == "auth");
             if self.is_enforcing() || needs_identity {
                 return Ok(());
             }

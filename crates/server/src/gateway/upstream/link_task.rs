@@ -36,11 +36,10 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};
 
 use super::cell::{RootState, Upstream, top_level_of};
-use super::link::{LinkDialer, MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
+use super::link::{MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use crate::gateway::cache::position::Tag;
 use crate::gateway::cache::shared_link::Continuity;
 use crate::listener::log::OutageLog;
-use crate::members;
 
 /// How often a cell that enforces authentication is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -89,22 +88,7 @@ enum Connected {
 }
 
 /// Runs for as long as `upstream` serves its cell.
-pub(crate) async fn run(upstream: &Upstream) {
-    match &upstream.dialer {
-        LinkDialer::Memory(server) => tokio::select! {
-            () = keep_connected(upstream) => {}
-            () = server.expire_sessions() => {}
-        },
-        LinkDialer::Servers(servers) => tokio::select! {
-            () = keep_connected(upstream) => {}
-            () = members::follow(&upstream.config, servers) => {}
-        },
-        #[cfg(test)]
-        LinkDialer::Simulated(..) => keep_connected(upstream).await,
-    }
-}
-
-async fn keep_connected(upstream: &Upstream) {
+pub(super) async fn keep_connected(upstream: &Upstream) {
     let shared = &upstream.shared;
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
     let mut outage = OutageLog::new(upstream.name());
@@ -185,7 +169,7 @@ async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infa
             }
             if is_tick {
                 if shared.silence(now) >= max_silence {
-                    upstream.dialer.demote(server);
+                    upstream.dialer().demote(server);
                     return Poll::Ready(Err(io::Error::other("the server has stopped replying")));
                 }
                 shared.on_tick(ticks.period(), now);
@@ -207,7 +191,7 @@ async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infa
 async fn until_frozen(upstream: &Upstream, server: Option<SocketAddr>) {
     let Some(server) = server else { return std::future::pending().await };
     let is_silent = || upstream.shared.silence(Moment::now()) > SUSPICIOUS_SILENCE;
-    while !(is_silent() && upstream.dialer.has_better_than(server).await && is_silent()) {
+    while !(is_silent() && upstream.dialer().has_better_than(server).await && is_silent()) {
         sleep(SUSPICIOUS_SILENCE / 4).await;
     }
 }
@@ -232,7 +216,7 @@ async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connecte
     }
     let server = link.server;
     let failed = |why: &'static str| {
-        upstream.dialer.demote(server);
+        upstream.dialer().demote(server);
         Refusal::new(why)
     };
     match timeout(deadline.remaining(), link.call(&Request::Sync { path: "/".into() })).await {
@@ -370,7 +354,7 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
 async fn stays_up(upstream: &Upstream) -> bool {
     for _ in 0..PROBES {
         sleep(PROBE_INTERVAL).await;
-        if !upstream.dialer.is_serving(PROBE_INTERVAL * 2).await {
+        if !upstream.dialer().is_serving(PROBE_INTERVAL * 2).await {
             return false;
         }
     }

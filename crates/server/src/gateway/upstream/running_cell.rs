@@ -1,18 +1,23 @@
-//! `RunningCell`: a configured cell, with the task that keeps it connected.
+//! `RunningCell`: a configured cell, with the tasks that keep it connected.
 
 use std::sync::Arc;
 
 use tokio::task::AbortHandle;
 use zkcells::internal::CellConfig;
-use zkcells::{Error, Moment};
+use zkcells::{Address, Error, Moment};
 
-use super::cell::{GatewaySettings, Upstream};
+use super::cell::{GatewaySettings, Upstream, root_of};
+use super::link::LinkDialer;
 use super::link_task;
+use crate::members;
 
 /// A configured cell. Dropping it disconnects the cell's clients.
 pub(crate) struct RunningCell {
     upstream: Arc<Upstream>,
-    task: AbortHandle,
+    /// The configuration as of the last reload.
+    config: CellConfig,
+    link_task: AbortHandle,
+    dialer_task: AbortHandle,
 }
 
 impl RunningCell {
@@ -21,10 +26,37 @@ impl RunningCell {
         config: CellConfig,
         settings: &Arc<GatewaySettings>,
     ) -> Result<RunningCell, Error> {
-        let upstream = Upstream::new(config, settings)?;
+        let upstream = Upstream::new(config.clone(), settings)?;
         let linked = upstream.clone();
-        let task = settings.spawn(async move { link_task::run(&linked).await });
-        Ok(RunningCell { upstream, task })
+        let link_task = settings.spawn(async move { link_task::keep_connected(&linked).await });
+        let dialer_task = settings.spawn(maintain(upstream.dialer(), config.clone()));
+        Ok(RunningCell { upstream, config, link_task, dialer_task })
+    }
+
+    /// Whether the open links also suit `new`: they lead to the same tree, with the same TLS settings.
+    pub(crate) fn can_adopt(&self, new: &CellConfig) -> bool {
+        let old = &self.config;
+        let is_same_ensemble = match (&old.address, &new.address) {
+            (Address::Zk(old), Address::Zk(new)) => {
+                old.hosts().iter().any(|host| new.hosts().contains(host))
+            }
+            // A server in memory gets its limit when it starts.
+            _ => old.address == new.address && old.max_request == new.max_request,
+        };
+        let has_same_root = root_of(old) == root_of(new) && old.mount().to() == new.mount().to();
+        is_same_ensemble && has_same_root && old.tls == new.tls
+    }
+
+    /// Switches to `config`, which has passed [`can_adopt`](Self::can_adopt). No client is disconnected.
+    pub(crate) fn adopt(&mut self, config: CellConfig) {
+        if self.config.has_settings_of(&config) {
+            return;
+        }
+        let upstream = &self.upstream;
+        upstream.reconfigure(&config);
+        self.dialer_task.abort();
+        self.dialer_task = upstream.settings.spawn(maintain(upstream.dialer(), config.clone()));
+        self.config = config;
     }
 
     pub(crate) fn upstream(&self) -> Arc<Upstream> {
@@ -32,9 +64,20 @@ impl RunningCell {
     }
 }
 
+/// Follows the members of an ensemble, or expires the sessions of a cell in memory.
+async fn maintain(dialer: Arc<LinkDialer>, config: CellConfig) {
+    match &*dialer {
+        LinkDialer::Servers(servers) => members::follow(&config, servers).await,
+        LinkDialer::Memory(server) => server.expire_sessions().await,
+        #[cfg(test)]
+        LinkDialer::Simulated(..) => {}
+    }
+}
+
 impl Drop for RunningCell {
     fn drop(&mut self) {
-        self.task.abort();
+        self.link_task.abort();
+        self.dialer_task.abort();
         self.upstream.shared.retire(Moment::now());
     }
 }
