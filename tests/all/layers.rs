@@ -67,6 +67,7 @@ const SERVER_LAYERS: &[&str] = &[
     "gateway::cache::shared_link",
     "gateway::upstream",
     "gateway::upstream::cell",
+    "gateway::upstream::sync_link",
     "gateway::upstream::link_task",
     "gateway::upstream::running_cell",
     "gateway::check",

@@ -144,6 +144,12 @@ async fn small_server(connections: usize) -> Server {
     server.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap()
 }
 
+/// Waits for the shared link and the sync link of a gateway without clients, and returns their sessions.
+async fn own_sessions(proxy: &FaultProxy) -> Vec<i64> {
+    until("both links", || async { proxy.sessions().len() == 2 }).await;
+    proxy.sessions()
+}
+
 /// Opens dedicated sessions until the cell is full. Returns their clients.
 async fn fill(running: &Running) -> Vec<RawClient> {
     let mut clients = Vec::new();
@@ -159,15 +165,16 @@ async fn fill(running: &Running) -> Vec<RawClient> {
 
 #[tokio::test]
 async fn a_full_server_fails_new_dedicated_sessions_and_is_named_by_the_check() {
-    let server = small_server(4).await;
-    let options = gateway_to(whole(&server.address().to_string()));
-    let running = Running::start(options.clone()).await;
+    let server = small_server(5).await;
+    let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    own_sessions(&proxy).await;
     let _clients = soon("three clients", fill(&running)).await;
     let mut client = RawClient::connect_with_timeout(&running.read_port, LIMIT / 5).await;
     let [shared, _, dedicated] =
         client.pipeline([get("/zk/nyc"), add_auth("ann:secret"), get("/zk/nyc")]).await;
     assert_eq!((shared.is_ok(), dedicated), (true, Err(ErrorCode::CONNECTION_LOSS)));
-    let problems = options.check().await;
+    let problems = gateway_to(whole(&server.address().to_string())).check().await;
     assert!(problems[0].to_string().contains("maxClientCnxns"), "{problems:?}");
     assert_eq!(problems[0].kind(), ErrorKind::NotSent);
 }
@@ -186,22 +193,25 @@ async fn the_log_names_the_limit_of_a_full_server() {
 
 #[tokio::test]
 async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full() {
-    let server = small_server(4).await;
+    let server = small_server(5).await;
     let address = server.address().to_string();
     let proxy = FaultProxy::start(&address).await.unwrap();
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-    let shared = *proxy.sessions().last().unwrap();
+    let own = own_sessions(&proxy).await;
     let _clients = soon("three clients", fill(&running)).await;
     let mut fresh = RawClient::connect(&running.read_port).await.session;
     fresh.session_id = 0;
-    // Another process takes the place of the shared link.
+    // Other processes take the places of the gateway's own links.
     proxy.refuse();
-    assert!(server.expire(shared));
-    let _other = RawClient::resume(&address, &fresh).await.unwrap();
+    assert!(own.into_iter().all(|session| server.expire(session)));
+    let _first = RawClient::resume(&address, &fresh).await.unwrap();
+    let _second = RawClient::resume(&address, &fresh).await.unwrap();
     running.until_isro("ro").await;
     proxy.accept();
     running.until_isro("rw").await;
     assert!(running.metric("zkcells_gateway_client_links").await < 3);
+    // This works even if no connection is left for the sync link.
+    RawClient::connect(&running.read_port).await.call(sync("/zk/nyc")).await.unwrap();
 }
 
 mod real_time {
@@ -216,7 +226,7 @@ mod real_time {
             direct.create(name, "", Mode::Persistent).await.unwrap();
         }
         let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
-        let opened = proxy.sessions();
+        let opened = own_sessions(&proxy).await;
         let list = Request::GetChildren { path: "/zk/nyc/a".into(), watch: false };
         let many = Request::MultiRead { ops: zkcells_wire::MultiRequest(vec![list; 4]) };
         let [large, next] =

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::task::Waker;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -143,6 +143,8 @@ struct Requests {
     output: BytesMut,
     in_flight: VecDeque<(i32, SharedPurpose)>,
     last_xid: i32,
+    /// The client of each `sync` that the sync link has not taken yet.
+    syncs: Vec<i64>,
     /// Rule 5: events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
     /// Since when the server has sent nothing although a reply is due.
@@ -154,6 +156,12 @@ impl Requests {
         let xid = next_xid(&mut self.last_xid, request.op());
         raw::put_request(&mut self.output, xid, request);
         self.in_flight.push_back((xid, purpose));
+    }
+
+    fn ping_if_idle(&mut self) {
+        if self.in_flight.is_empty() {
+            self.send(&Request::Ping {}, SharedPurpose::Nobody);
+        }
     }
 
     fn remove_watches(&mut self, path: &str) {
@@ -510,6 +518,8 @@ impl SharedLink {
     }
 
     /// Sends a client's request, which has server-side paths. The reply will come as mail.
+    ///
+    /// A `sync` takes the sync link, so its reply is in order only with the replies to other `sync` requests.
     pub(crate) fn forward(&self, peer: &Peer, request: &Request) -> Result<(), NotSent> {
         let mut state = self.state.lock();
         if peer.has_mail() {
@@ -518,7 +528,13 @@ impl SharedLink {
         if self.status().phase != Phase::Up {
             return Err(NotSent::Down);
         }
-        state.requests.send(request, SharedPurpose::Client(peer.key));
+        if matches!(request, Request::Sync { .. }) {
+            state.requests.syncs.push(peer.key);
+            // The reply brings the zxid up to date, and its absence reveals a frozen server.
+            state.requests.ping_if_idle();
+        } else {
+            state.requests.send(request, SharedPurpose::Client(peer.key));
+        }
         self.waker.wake();
         Ok(())
     }
@@ -673,9 +689,23 @@ impl SharedLink {
 
     /// Makes sure that the server has to reply.
     pub(crate) fn ping(&self) {
-        let requests = &mut self.state.lock().requests;
-        if requests.in_flight.is_empty() {
-            requests.send(&Request::Ping {}, SharedPurpose::Nobody);
+        self.state.lock().requests.ping_if_idle();
+    }
+
+    /// Takes the client of each new `sync`. `waker` is woken when there are more.
+    pub(crate) fn poll_syncs(&self, waker: &Waker) -> Poll<Vec<i64>> {
+        self.waker.register(waker);
+        let clients = std::mem::take(&mut self.state.lock().requests.syncs);
+        if clients.is_empty() { Poll::Pending } else { Poll::Ready(clients) }
+    }
+
+    /// Posts `reply` to `clients`, as if it were the link's last reply. The link must have caught up if it is a success.
+    pub(crate) fn finish_syncs(&self, clients: &[i64], reply: &RawReply) {
+        let state = self.state.lock();
+        let number = state.replies;
+        for key in clients {
+            let reply = RawReply { zxid: state.zxid, ..reply.clone() };
+            state.cache.post(*key, |_| Mail::Reply(SharedReply { reply, number }));
         }
     }
 
@@ -692,8 +722,8 @@ impl SharedLink {
         }
         let requests = &mut state.requests;
         // Rule 5: staged events wait for a reply, so an idle link must cause one.
-        if requests.in_flight.is_empty() && !requests.staged.is_empty() {
-            requests.send(&Request::Ping {}, SharedPurpose::Nobody);
+        if !requests.staged.is_empty() {
+            requests.ping_if_idle();
         }
         if !requests.in_flight.is_empty() {
             requests.asked.get_or_insert(now);

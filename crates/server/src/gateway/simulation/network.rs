@@ -23,6 +23,9 @@ pub(super) type Port = Option<usize>;
 /// The pause before TCP repeats a connection request that got no reply.
 const SYN_RETRY: Duration = Duration::from_secs(1);
 
+/// The opcode and the body of a `sync` for `/`.
+const SYNC: &[u8] = b"\0\0\0\x09\0\0\0\x01/";
+
 /// One direction between two hosts.
 #[derive(Clone, Default)]
 pub(super) struct Path {
@@ -33,6 +36,8 @@ pub(super) struct Path {
     pub(super) cuts: u32,
     /// The number of faults that drop only new connections, as a full firewall table does.
     pub(super) blocks: u32,
+    /// Until then, a `sync` holds up its connection, as on a follower whose leader pauses.
+    pub(super) leader_resumes: Option<Instant>,
     /// The bytes that have been sent.
     pub(super) carried: usize,
 }
@@ -173,6 +178,11 @@ impl Endpoint {
         let path = state.paths.get_mut(&pipe.ends).unwrap();
         path.carried += bytes.len();
         let transfer = bytes.len().checked_div(path.rate).unwrap_or_default();
+        if let Some(resumes) = path.leader_resumes
+            && bytes.windows(SYNC.len()).any(|it| it == SYNC)
+        {
+            pipe.last_arrival = pipe.last_arrival.max(resumes);
+        }
         let start = pipe.last_arrival.max(Instant::now() + path.latency);
         pipe.last_arrival = start + Duration::from_millis(transfer as u64);
         pipe.chunks.push_back((pipe.last_arrival, bytes));

@@ -222,6 +222,11 @@ fn block(cell: usize) -> Fault {
     Fault::Block { from: gateway_host(0), to: cell }
 }
 
+fn pause_leader(fleet: &Fleet, duration: Duration) {
+    let resumes = Some(Instant::now() + duration);
+    fleet.network.change((gateway_host(0), NYC), |path| path.leader_resumes = resumes);
+}
+
 /// Sets the data of `/a` in `cell` to `1`, without a gateway.
 async fn change_a(fleet: &Fleet, cell: usize) {
     let cell = &fleet.cells[cell];
@@ -244,9 +249,9 @@ fn requests(fleet: &Fleet) -> u64 {
     fleet.cells[NYC].served().status(0).received
 }
 
-/// Returns how many connections the servers of `nyc` have, apart from the shared links.
+/// Returns how many connections the servers of `nyc` have, apart from the shared links and the sync links.
 fn dedicated_sessions(fleet: &Fleet) -> usize {
-    fleet.cells[NYC].served().status(0).connections.len() - fleet.gateway_count()
+    fleet.cells[NYC].served().status(0).connections.len() - 2 * fleet.gateway_count()
 }
 
 mod rules {
@@ -261,6 +266,37 @@ mod rules {
             begin(fleet, stall(NYC), SECOND).await;
             let replies = client.pipeline(&[get("/zk/nyc/a"), get("/zk/sjc/a")]).await;
             assert_eq!(replies.into_iter().map(data).collect::<Vec<_>>(), ["1", "0"]);
+        });
+    }
+
+    #[test]
+    fn syncs_and_reads_keep_their_order() {
+        scenario(async |fleet| {
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(sync("/zk/nyc")).await.unwrap();
+            pause_leader(fleet, SECOND);
+            let requests = [sync("/zk/nyc"), sync("/zk/nyc/b"), get("/zk/nyc/a"), sync("/zk/nyc")];
+            let mut replies = client.pipeline(&requests).await;
+            assert_eq!(data(replies.remove(2)), "0");
+            let paths = ["/zk/nyc", "/zk/nyc/b", "/zk/nyc"];
+            assert_eq!(replies, paths.map(|path| Ok(Response::Sync { path: path.into() })));
+        });
+    }
+
+    #[test]
+    fn a_sync_waits_until_the_shared_link_has_caught_up() {
+        scenario(async |fleet| {
+            let large = many_nodes(fleet, 1, 500_000).await;
+            let mut client = Raw::connect(fleet, 0).await;
+            client.call(watch("/zk/nyc/a")).await.unwrap();
+            // The event comes behind a reply that takes a second.
+            fleet.network.change((NYC, gateway_host(0)), |path| path.rate = 500);
+            let mut other = Raw::connect(fleet, 0).await;
+            other.send(&[get(&large[0])]).await;
+            sleep(ROUND_TRIP * 5).await;
+            change_a(fleet, NYC).await;
+            client.call(sync("/zk/nyc")).await.unwrap();
+            assert_eq!(client.events, [changed("/zk/nyc/a")]);
         });
     }
 
@@ -397,6 +433,56 @@ mod outages {
             begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 10).await;
             client.send(&[get("/zk/sjc/a")]).await;
             assert!(client.frame().await.is_none());
+        });
+    }
+
+    #[test]
+    fn a_pause_of_the_leader_delays_only_the_client_that_syncs() {
+        let mut failures = Vec::new();
+        // Each row has the client's earlier requests, and the request that needs the leader.
+        for (earlier, request) in [
+            (vec![], get("/zk/nyc/a")),
+            (vec![get("/zk/nyc/a")], sync("/zk/nyc")),
+            (vec![get("/zk/nyc/a")], sync("/")),
+        ] {
+            scenario(async |fleet| {
+                let mut reader = Raw::connect(fleet, 0).await;
+                let mut syncing = Raw::connect(fleet, 0).await;
+                reader.call(watch("/zk/nyc/a")).await.unwrap();
+                syncing.call_all(&earlier).await;
+                let end = Instant::now() + T / 2;
+                pause_leader(fleet, T / 2);
+                let control = async {
+                    let reply = syncing.call(request.clone()).await;
+                    reply.is_ok() && Instant::now() >= end
+                };
+                let reading = async {
+                    let uncached = Request::GetAcl { path: "/zk/nyc/b".into() };
+                    let mut longest = Duration::ZERO;
+                    while Instant::now() < end {
+                        let start = Instant::now();
+                        reader.call_all(&[get("/zk/nyc/a"), uncached.clone()]).await;
+                        longest = longest.max(start.elapsed());
+                    }
+                    longest
+                };
+                let (has_waited, longest) = tokio::join!(control, reading);
+                if !has_waited || longest > ROUND_TRIP * 3 {
+                    failures.push((request.clone(), has_waited, longest));
+                }
+            });
+        }
+        assert!(failures.is_empty(), "{failures:?}");
+    }
+
+    #[test]
+    fn a_client_whose_sync_gets_no_reply_is_disconnected_within_its_timeout() {
+        scenario(async |fleet| {
+            let hurried = ConnectRequest { timeout: 6000, ..new_session() };
+            let mut client = Raw::handshake(fleet, 0, &hurried).await;
+            pause_leader(fleet, T);
+            client.send(&[get("/zk/nyc/a")]).await;
+            assert!(client.time_to_disconnect().await.is_some_and(|time| time < SECOND * 5));
         });
     }
 
@@ -816,7 +902,7 @@ mod reads {
                 let start = Instant::now();
                 client.call_all(&reads).await;
                 assert!(start.elapsed() < ROUND_TRIP * 6, "{:?}", start.elapsed());
-                assert!(requests(fleet) - before < 505);
+                assert!(requests(fleet) - before < 510);
                 // The idle client gives its session back.
                 assert_eq!(client.time_to_disconnect().await, None);
                 assert_eq!(dedicated_sessions(fleet), 0);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use zkcells::Moment;
 use zkcells::internal::servers::{ProbedEnsemble, ServerStream, Servers};
+use zkcells::{DEFAULT_TIMEOUT, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
     ConnectRequest, ConnectResponse, Hidden, Request, WatchEvent, parse_version, raw,
@@ -178,6 +178,20 @@ impl LinkDialer {
                     .map_err(|err| Refusal::new(err.to_string()))
             }
         }
+    }
+
+    /// Sends `request` to `server` alone, if a recent survey lists it.
+    pub(super) async fn open_at(
+        &self,
+        server: Option<SocketAddr>,
+        request: &ConnectRequest,
+    ) -> Option<ServerLink> {
+        let LinkDialer::Servers(all) = self else { return None };
+        let survey = all.survey(Moment::now().minus(DEFAULT_TIMEOUT), PROBE_TIMEOUT).await;
+        let found = survey.servers.iter().find(|it| Some(it.address()) == server)?;
+        let opening = async { ServerLink::open(found.connect().await?, request).await };
+        let link = timeout(DEFAULT_TIMEOUT, opening).await.ok()?.ok()?;
+        Some(ServerLink { server, has_who_am_i: false, ..link })
     }
 
     /// Makes new links prefer other servers to `server`, which has not completed a request.

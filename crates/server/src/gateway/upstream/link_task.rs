@@ -37,6 +37,7 @@ use zkcells_wire::{ConnectResponse, ErrorCode, OpCode, Request, Response};
 
 use super::cell::{RootState, Upstream, top_level_of};
 use super::link::{MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
+use super::sync_link;
 use crate::gateway::cache::position::Tag;
 use crate::gateway::cache::shared_link::Continuity;
 use crate::listener::log::OutageLog;
@@ -139,6 +140,7 @@ async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
         biased;
         Err(err) = exchange(upstream, &mut link) => err,
         () = until_frozen(upstream, server) => io::Error::other("its server does not respond, but another one does"),
+        never = sync_link::run(upstream, server) => match never {},
     };
     upstream.shared.on_broken(Moment::now());
     err

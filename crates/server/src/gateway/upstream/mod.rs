@@ -5,8 +5,10 @@
 //! | `running_cell` | When do the links of a cell start and end? |
 //! | `cell`, `link` | How is a connection to that ensemble opened? |
 //! | `link_task` | How does the shared link survive a break? |
+//! | `sync_link` | How does a `sync` avoid holding up other readers? |
 
 pub(crate) mod cell;
 pub(crate) mod link;
 mod link_task;
 pub(crate) mod running_cell;
+mod sync_link;

@@ -32,7 +32,7 @@ const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one I
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The read port shows all cells to any ZooKeeper client: /zk/nyc/…, /zk/sjc/… Its clients share a
-cache and one session per cell, and cannot write. A cell port shows one cell as /, and behaves like
+cache and two sessions per cell, and cannot write. A cell port shows one cell as /, and behaves like
 its servers: use it for writes and locks. Give the cell a gateway_port in the configuration, or add
 --port CELL=PORT. Each of its clients needs a connection to the cell, so raise maxClientCnxns.
 With --server, there is no read port, and the default port is a cell port.

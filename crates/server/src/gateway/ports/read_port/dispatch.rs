@@ -88,6 +88,8 @@ pub(super) struct Dispatcher {
     rejections: Rejections,
     /// When a throttled `sync` may be sent again.
     throttled_until: Option<Moment>,
+    /// Since when the client has waited for a reply of the sync link.
+    syncing_since: Option<Moment>,
     /// Whether the client has used a cell that this gateway does not know.
     has_missed_a_cell: bool,
     /// The unknown cells whose watches were not restored. If a reload adds one, a read could overtake its event.
@@ -205,6 +207,18 @@ impl Dispatcher {
             patience = patience.min(cx.client.core.settings.max_silence());
         }
         cx.clock.has_reached(since.plus(patience))
+    }
+
+    /// Rule 7: disconnects the client if its `sync` takes as long as a client waits for a silent server.
+    ///
+    /// The cell counts as up meanwhile, but another gateway may have a server that reaches the leader.
+    pub(super) fn limit_sync(&mut self, cx: &mut Context) {
+        if self.queue.is_syncing() {
+            let since = *self.syncing_since.get_or_insert(cx.clock.now);
+            if cx.clock.has_reached(since.plus(cx.client.timeout * 2 / 3)) {
+                cx.clock.leave_within(Duration::ZERO);
+            }
+        }
     }
 
     /// Rule 7: fails the first step, because its cell is unavailable, and makes the client reconnect.
@@ -592,7 +606,10 @@ impl Dispatcher {
         let forwarded = self.queue.forwarded();
         let sizes_in_flight: usize =
             self.queue.iter().take(forwarded).map(QueuedRequest::unknown_sizes).sum();
-        if forwarded >= MAX_FORWARDED
+        // Rule 2: a `sync` takes another link than a read.
+        let changes_links = forwarded > 0 && step.is_sync() != self.queue.is_syncing();
+        if changes_links
+            || forwarded >= MAX_FORWARDED
             || (sizes_in_flight > 0 && sizes_in_flight + sizes > MAX_UNKNOWN_SIZES)
         {
             return Ok(Next::Wait);
@@ -646,6 +663,7 @@ impl Dispatcher {
         cx: &mut Context,
         shared: &SharedReply,
     ) -> Result<(), Stop> {
+        self.syncing_since = None;
         if self.queue.in_flight == InFlight::CatchUp {
             self.on_caught_up(cx, shared);
             return Ok(());
@@ -678,6 +696,7 @@ impl Dispatcher {
     /// Notes that the steps in flight on the shared link of the route `index` get no reply. They start again.
     pub(super) fn on_link_down(&mut self, index: usize) {
         if index == self.current {
+            self.syncing_since = None;
             self.queue.in_flight = InFlight::Nothing;
         }
     }

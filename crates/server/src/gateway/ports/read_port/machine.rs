@@ -92,6 +92,7 @@ impl Machine {
         self.take_mail()?;
         self.drop_silent_links()?;
         while self.step()? {}
+        self.dispatcher.limit_sync(&mut self.cx);
         self.reply_to_pings();
         self.tend_routes();
         let watches = self.dispatcher.own_watches(&self.cx).paths;

@@ -172,6 +172,12 @@ impl Queue {
         }
     }
 
+    /// Whether the steps in flight wait for the sync link.
+    pub(super) fn is_syncing(&self) -> bool {
+        self.in_flight == InFlight::CatchUp
+            || (self.forwarded() > 0 && self.first().is_some_and(QueuedRequest::is_sync))
+    }
+
     /// Returns the step that starts next. There is none while the first one waits for something else than its reply.
     pub(super) fn next(&self) -> Option<&QueuedRequest> {
         let is_blocked = matches!(self.in_flight, InFlight::CatchUp | InFlight::Fetch);

@@ -1,0 +1,113 @@
+//! The sync link: a second session beside the shared link, which sends the `sync` requests of all its clients.
+//!
+//! A `sync` waits for the leader, and holds up all later requests of its session. On the shared link, a pause of the
+//! leader would therefore stop all reads, although a follower still serves them.
+//!
+//! The reply to a `sync` has a zxid that covers all earlier writes. So the clients get their replies once the shared
+//! link has seen that zxid, too. Only if it lags, or while there is no sync link, does it send a `sync` of its own.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use zkcells::internal::Backoff;
+use zkcells::{DEFAULT_TIMEOUT, Moment};
+use zkcells_wire::raw::RawReply;
+use zkcells_wire::{ErrorCode, Request};
+
+use super::cell::Upstream;
+use super::link::{ServerLink, handshake};
+use crate::gateway::cache::position::ClientPosition;
+use crate::gateway::cache::shared_link::SharedLink;
+
+/// Serves the `sync` requests of the shared link to `server`, in the task of that link.
+pub(super) async fn run(upstream: &Upstream, server: Option<SocketAddr>) -> Infallible {
+    let shared = &upstream.shared;
+    loop {
+        let mut opening = pin!(open(upstream, server));
+        let link = loop {
+            tokio::select! {
+                biased;
+                link = &mut opening => break link,
+                clients = next_clients(shared) => sync_on_shared_link(shared, &clients).await,
+            }
+        };
+        serve(shared, link).await;
+    }
+}
+
+/// Opens a sync link, if possible to `server`, because the shared link cannot lag behind its own server.
+async fn open(upstream: &Upstream, server: Option<SocketAddr>) -> ServerLink {
+    let request = handshake(upstream.settings.max_timeout, None);
+    let mut pauses = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+    loop {
+        let opened = match upstream.dialer().open_at(server, &request).await {
+            Some(link) => Some(link),
+            None => upstream.dial(&request, Moment::after(DEFAULT_TIMEOUT)).await.ok(),
+        };
+        if let Some(link) = opened.filter(|link| !link.timeout().is_zero()) {
+            return link;
+        }
+        sleep(pauses.next_delay()).await;
+    }
+}
+
+/// Waits for clients that have sent a `sync`. One `sync` that starts afterwards serves them all.
+async fn next_clients(shared: &SharedLink) -> Vec<i64> {
+    poll_fn(|cx| shared.poll_syncs(cx.waker())).await
+}
+
+/// Uses `link` until it fails.
+async fn serve(shared: &SharedLink, mut link: ServerLink) {
+    let ping_interval = link.timeout() / 3;
+    loop {
+        let Ok(clients) = timeout(ping_interval, next_clients(shared)).await else {
+            if call(&mut link, &Request::Ping {}).await.is_none() {
+                return;
+            }
+            continue;
+        };
+        let Some(reply) = call(&mut link, &Request::Sync { path: "/".into() }).await else {
+            return sync_on_shared_link(shared, &clients).await;
+        };
+        if reply.code != ErrorCode::OK || reaches(shared, reply.zxid).await {
+            shared.finish_syncs(&clients, &reply);
+        } else {
+            sync_on_shared_link(shared, &clients).await;
+        }
+    }
+}
+
+/// Returns the reply to `request`; `None` if the link fails.
+async fn call(link: &mut ServerLink, request: &Request) -> Option<RawReply> {
+    // By default, these are the five ticks after which a follower gives up its leader (`syncLimit`).
+    let limit = link.timeout() / 4;
+    timeout(limit, link.call(request)).await.ok()?.ok()
+}
+
+/// Whether the shared link has seen `zxid`, after at most one round trip.
+async fn reaches(shared: &SharedLink, zxid: i64) -> bool {
+    // If the servers are read ports of other gateways, each session has its own zxids.
+    if zxid <= 0 || ClientPosition::is_header(zxid) {
+        return false;
+    }
+    if shared.zxid() < zxid {
+        call_shared(shared, Request::Exists { path: "/".into(), watch: false }).await;
+    }
+    shared.zxid() >= zxid
+}
+
+async fn sync_on_shared_link(shared: &SharedLink, clients: &[i64]) {
+    // If the shared link breaks, its clients send their requests again.
+    if let Some(reply) = call_shared(shared, Request::Sync { path: "/".into() }).await {
+        shared.finish_syncs(clients, &reply);
+    }
+}
+
+async fn call_shared(shared: &SharedLink, request: Request) -> Option<RawReply> {
+    let pending = shared.submit(&[request])?.pop()?;
+    Some(pending.await.ok()?.reply)
+}
