@@ -192,8 +192,8 @@ async fn the_log_names_the_limit_of_a_full_server() {
 }
 
 #[tokio::test]
-async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full() {
-    let server = small_server(5).await;
+async fn the_shared_link_takes_the_connection_of_a_reader_if_the_server_is_full() {
+    let server = small_server(6).await;
     let address = server.address().to_string();
     let proxy = FaultProxy::start(&address).await.unwrap();
     let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
@@ -201,6 +201,7 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     let _clients = soon("three clients", fill(&running)).await;
     let mut fresh = RawClient::connect(&running.read_port).await.session;
     fresh.session_id = 0;
+    let mut writer = RawClient::resume(&running.cell_port, &fresh).await.unwrap();
     // Other processes take the places of the gateway's own links.
     proxy.refuse();
     assert!(own.into_iter().all(|session| server.expire(session)));
@@ -209,9 +210,57 @@ async fn the_shared_link_takes_the_connection_of_a_client_if_the_server_is_full(
     running.until_isro("ro").await;
     proxy.accept();
     running.until_isro("rw").await;
-    assert!(running.metric("zkcells_gateway_client_links").await < 3);
+    assert!(running.metric("zkcells_gateway_client_links").await < 4);
+    writer.call(get("/")).await.unwrap();
     // This works even if no connection is left for the sync link.
     RawClient::connect(&running.read_port).await.call(sync("/zk/nyc")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_resuming_session_takes_the_connection_of_a_reader() {
+    // Both cells are on one server, where each has two links of its own. The readers use `nyc`.
+    for cell in ["nyc", "sjc"] {
+        let server = small_server(7).await;
+        let address = server.address().to_string();
+        let mut holder = RawClient::connect(&address).await;
+        holder.call(ephemeral("/lock")).await.unwrap();
+        let proxy = FaultProxy::start(&address).await.unwrap();
+        let config = json!({ "nyc": whole(&proxy.addr()), "sjc": whole(&proxy.addr()) });
+        let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+        let mut running = Running::start(Gateway::builder(cells).with_tick(LIMIT / 10)).await;
+        let name = CellName::new(cell).unwrap();
+        let port = running.gateway.bind_cell(&name, "127.0.0.1:0").await.unwrap().to_string();
+        until("all links", || async { proxy.sessions().len() == 4 }).await;
+        let session = holder.session.clone();
+        drop(holder);
+        let _readers = soon("three clients", fill(&running)).await;
+        // The control: a new session finds the server full.
+        let fresh = zkcells_wire::ConnectRequest { session_id: 0, ..session.clone() };
+        assert_eq!(RawClient::handshake(&port, &fresh).await.err(), Some(Refusal::Closed));
+        let mut holder = RawClient::resume(&port, &session).await.unwrap();
+        holder.call(get("/lock")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn readers_leave_a_part_of_each_limit_to_the_cell_ports() {
+    let mut limits = Limits::default();
+    limits.connections = 10;
+    let options = gateway_to(json!("memory:"));
+    for options in [options.clone().with_limits(limits), options.with_max_per_address(10)] {
+        let running = Running::start(options).await;
+        let mut fresh = RawClient::connect(&running.read_port).await.session;
+        fresh.session_id = 0;
+        let mut readers = Vec::new();
+        while readers.len() < 9 {
+            readers.push(RawClient::resume(&running.read_port, &fresh).await.unwrap());
+        }
+        assert_eq!(
+            RawClient::handshake(&running.read_port, &fresh).await.err(),
+            Some(Refusal::Closed)
+        );
+        RawClient::resume(&running.cell_port, &fresh).await.unwrap();
+    }
 }
 
 mod real_time {

@@ -94,7 +94,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets the connection limits.
+    /// Sets the connection limits. The read port leaves the last tenth of the connections to the cell ports.
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
@@ -107,7 +107,8 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets how many connections one IP address may have, over all ports; by default 20,000.
+    /// Sets how many connections one IP address may have, over all ports; by default 20,000. The read port leaves the
+    /// last tenth to the cell ports.
     ///
     /// Behind a load balancer, all clients have its address unless it sends the
     /// [PROXY protocol](Self::with_proxy_protocol_from).

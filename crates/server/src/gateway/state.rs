@@ -109,6 +109,7 @@ impl Core {
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),
             files: Arc::new(Semaphore::new(files - http_files)),
+            max_files: files - http_files,
             dedicated: AtomicUsize::new(0),
             warnings: Warnings::default(),
         });

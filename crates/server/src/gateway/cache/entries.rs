@@ -165,6 +165,7 @@ struct Subscriber {
     peer: Arc<Peer>,
     /// The index of the cell among the client's routes.
     route: usize,
+    /// Whether it is a reader with a dedicated session. Clients of a cell port are never displaced.
     has_own_link: bool,
 }
 
@@ -621,13 +622,13 @@ impl LinkCache {
         self.subscribers.values().for_each(|subscriber| subscriber.peer.cut());
     }
 
-    /// Disconnects the newest client that has its own link.
-    pub(crate) fn cut_one_link(&self) {
+    /// Disconnects the newest reader that has its own link. Returns whether there was one.
+    pub(crate) fn cut_one_link(&self) -> bool {
         let mut linked =
             self.subscribers.values().filter(|it| it.has_own_link && !it.peer.is_cut());
-        if let Some(newest) = linked.next_back() {
-            newest.peer.cut();
-        }
+        let Some(newest) = linked.next_back() else { return false };
+        newest.peer.cut();
+        true
     }
 }
 

@@ -17,6 +17,7 @@ use crate::four_letter_words::{Health, ServerConfig};
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::observe::top::Usage;
 use crate::gateway::state::{CellPort, Core, PortKind};
+use crate::gateway::upstream::cell::Priority;
 use crate::listener::proxy_protocol;
 use crate::listener::stream::{ClientStream, Service};
 use crate::socket::Socket;
@@ -31,29 +32,35 @@ struct Admission {
     /// The client's address, once the connection counts against its limit.
     address: Option<IpAddr>,
     key: i64,
+    priority: Priority,
     _file: OwnedSemaphorePermit,
 }
 
 impl Admission {
     /// Counts a connection against the total limits. The error names the limit that was reached.
-    fn new(core: &Arc<Core>) -> Result<Admission, String> {
-        let file = core.settings.files.clone().try_acquire_owned();
-        let _file = file.map_err(|_| "too many open files; raise the limit (ulimit -n)")?;
-        let options = &core.options;
+    fn new(core: &Arc<Core>, port: &PortKind) -> Result<Admission, String> {
+        let priority = match port {
+            PortKind::Read => Priority::Reader,
+            PortKind::Cell(_) => Priority::Writer,
+        };
+        let file = core.settings.take_file(priority);
+        let _file = file.ok_or("too many open files; raise the limit (ulimit -n)")?;
+        let limit = core.options.limits.connections;
         let mut clients = core.clients.lock();
-        if clients.open >= options.limits.connections {
+        if clients.open >= limit - priority.reserve(limit) {
             return Err(format!("{} connections are open; raise --max-connections", clients.open));
         }
         clients.open += 1;
         clients.last_key += 1;
-        Ok(Admission { core: core.clone(), address: None, key: clients.last_key, _file })
+        Ok(Admission { core: core.clone(), address: None, key: clients.last_key, priority, _file })
     }
 
     /// Counts the connection against the limit of `address`.
     fn count_for(&mut self, address: IpAddr) -> Result<(), String> {
         let mut clients = self.core.clients.lock();
         let count = clients.by_address.entry(address).or_default();
-        if *count >= self.core.options.max_per_address {
+        let limit = self.core.options.max_per_address;
+        if *count >= limit - self.priority.reserve(limit) {
             return Err(format!("{address} has {count} connections; raise --max-per-address"));
         }
         *count += 1;
@@ -82,7 +89,7 @@ impl Drop for Admission {
 pub(crate) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKind) {
     loop {
         let (stream, address) = socket::accept(&listener).await;
-        let mut admission = match Admission::new(&core) {
+        let mut admission = match Admission::new(&core, &port) {
             Ok(admission) => admission,
             Err(why) => {
                 core.refuse(address, why);

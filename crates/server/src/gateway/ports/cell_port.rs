@@ -26,12 +26,18 @@ use crate::gateway::cache::peer::{Peer, SessionKind};
 use crate::gateway::cache::position::ClientPosition;
 use crate::gateway::observe::auditor::{Auditor, Receipt};
 use crate::gateway::state::Core;
-use crate::gateway::upstream::cell::Upstream;
+use crate::gateway::upstream::cell::{LinkPermit, Priority, Upstream};
+use crate::gateway::upstream::link::{Obstacle, Refusal, ServerLink};
 use crate::listener::stream::{ClientStream, has_left};
 use crate::socket::Socket;
 
 /// How long the servers may take for a handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a resuming session tries again after it has displaced a reader, and how long a server gets each time to
+/// notice the closed connection.
+const RESUME_RETRIES: usize = 4;
+const RESUME_PAUSE: Duration = Duration::from_millis(250);
 
 /// What to do with a reply.
 enum PortPurpose {
@@ -102,18 +108,15 @@ pub(super) async fn serve(
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Moment::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root()).await;
-    // After a pause of this process, the client may use another gateway, and must keep its session there.
-    if has_left(&socket) {
-        return;
-    }
-    let (link, permit) = match Box::pin(upstream.open(&request, deadline)).await {
-        Ok(opened) => opened,
+    let opening = Box::pin(open_link(&upstream, &mut socket, &request, deadline));
+    let (link, permit) = match opening.await {
+        Ok(Some(opened)) => opened,
+        Ok(None) => return,
         Err(refusal) => {
             let reason = format!("no connection to {}: {}", upstream.name(), refusal.why);
             return core.refuse(peer.address, reason);
         }
     };
-    upstream.shared.detach(peer.key);
     let mut client = ClientEnd::new(socket, Meter::new(&core, &peer, Some(upstream.name())));
     let mut greeting = BytesMut::new();
     raw::put_frame(&mut greeting, |to| to.put_slice(&link.greeting));
@@ -146,6 +149,37 @@ pub(super) async fn serve(
     if !connection.peer.is_cut() {
         connection.close().await;
     }
+}
+
+/// Opens the link for the handshake `request`. Returns `None` if the client has left.
+///
+/// If the servers are full, a resuming session takes the connection of a reader.
+async fn open_link(
+    upstream: &Upstream,
+    socket: &mut Socket<ClientStream>,
+    request: &ConnectRequest,
+    deadline: Moment,
+) -> Result<Option<(ServerLink, LinkPermit)>, Refusal> {
+    let priority =
+        if request.session_id == 0 { Priority::Writer } else { Priority::ResumingWriter };
+    let mut retries = 0;
+    // After a pause, the client may use another gateway, and must keep its session there.
+    while !has_left(socket) {
+        let refusal = match upstream.open(request, priority, deadline).await {
+            Ok(opened) => return Ok(Some(opened)),
+            Err(refusal) => refusal,
+        };
+        if priority == Priority::Writer || retries == RESUME_RETRIES {
+            return Err(refusal);
+        }
+        let has_displaced = refusal.obstacle == Obstacle::Full && upstream.displace_reader();
+        if !has_displaced && retries == 0 {
+            return Err(refusal);
+        }
+        retries += 1;
+        tokio::time::sleep(RESUME_PAUSE).await;
+    }
+    Ok(None)
 }
 
 impl CellPortConnection {

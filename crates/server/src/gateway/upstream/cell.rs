@@ -30,6 +30,27 @@ use crate::served::Served;
 /// How long health checks pass, and handshakes are accepted, after a shared link has broken.
 const FAILOVER_TIME: Duration = Duration::from_secs(2);
 
+/// How long readers open no link after one of them was displaced, so that they do not take its connection again.
+const READER_PAUSE: Duration = Duration::from_secs(2);
+
+/// Who asks for a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// A client of the read port. Its session never expires.
+    Reader,
+    /// A client of a cell port.
+    Writer,
+    /// A client of a cell port that loses its locks unless it can resume its session in time.
+    ResumingWriter,
+}
+
+impl Priority {
+    /// Returns how much of a `limit` of the gateway such a client must leave to others.
+    pub(crate) fn reserve(self, limit: usize) -> usize {
+        if self == Priority::Reader { limit / 10 } else { 0 }
+    }
+}
+
 /// The settings and resources that all cells of a gateway share.
 pub(crate) struct GatewaySettings {
     pub(crate) cache: CacheOptions,
@@ -41,6 +62,8 @@ pub(crate) struct GatewaySettings {
     pub(crate) upstreams: Mutex<Vec<Weak<Upstream>>>,
     /// The file descriptors for clients and their links. The rest is kept for the shared links.
     pub(crate) files: Arc<Semaphore>,
+    /// The number of permits that `files` has in all.
+    pub(crate) max_files: usize,
     /// The number of links that belong to one client.
     pub(crate) dedicated: AtomicUsize,
     pub(crate) warnings: Warnings,
@@ -57,6 +80,14 @@ impl GatewaySettings {
             return process.spawn(task);
         }
         tokio::spawn(task).abort_handle()
+    }
+
+    /// Takes a file descriptor, if one is left for such a client.
+    pub(crate) fn take_file(&self, priority: Priority) -> Option<OwnedSemaphorePermit> {
+        if self.files.available_permits() <= priority.reserve(self.max_files) {
+            return None;
+        }
+        self.files.clone().try_acquire_owned().ok()
     }
 
     /// Returns how long a shared link may be idle before it is pinged: half a tick.
@@ -125,6 +156,7 @@ pub(crate) struct Upstream {
     chroot: String,
     /// Why the last attempt to connect the shared link has failed.
     obstacle: Mutex<Option<Obstacle>>,
+    readers_paused_until: Mutex<Option<Moment>>,
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
     has_root: OnceCell<()>,
@@ -193,6 +225,7 @@ impl Upstream {
                 Moment::now(),
             ),
             obstacle: Mutex::default(),
+            readers_paused_until: Mutex::default(),
             subjects: Mutex::default(),
             has_root: OnceCell::new(),
             root_state: Mutex::new(if config.may_lack_root() {
@@ -274,20 +307,42 @@ impl Upstream {
         self.subjects.lock().as_ref().is_none_or(|own| own.iter().any(|subject| subject == id))
     }
 
+    /// Disconnects a reader that has its own link to the servers of this cell. Returns whether there was one.
+    pub(crate) fn displace_reader(&self) -> bool {
+        let hosts = self.dialer().hosts();
+        let mut cells: Vec<_> =
+            self.settings.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
+        // Cells on one ensemble share its limit.
+        cells.retain(|cell| cell.dialer().hosts().iter().any(|host| hosts.contains(host)));
+        let has_displaced =
+            cells.iter().any(|cell| cell.shared.with_cache(|cache| cache.cut_one_link()));
+        if has_displaced {
+            for cell in cells {
+                *cell.readers_paused_until.lock() = Some(Moment::after(READER_PAUSE));
+            }
+        }
+        has_displaced
+    }
+
     /// Opens a link for one client.
     pub(crate) async fn open(
         &self,
         request: &ConnectRequest,
+        priority: Priority,
         deadline: Moment,
     ) -> Result<(ServerLink, LinkPermit), Refusal> {
         let full = |why: &str| Refusal { why: why.into(), obstacle: Obstacle::Full };
         if self.root_state() == RootState::Missing {
             return Err(Refusal::new(ErrorKind::NoCellRoot.to_string()));
         }
-        if *self.obstacle.lock() == Some(Obstacle::Full) {
+        if priority != Priority::ResumingWriter && *self.obstacle.lock() == Some(Obstacle::Full) {
             return Err(full("the shared link goes first"));
         }
-        let Ok(_file) = self.settings.files.clone().try_acquire_owned() else {
+        let paused_until = *self.readers_paused_until.lock();
+        if priority == Priority::Reader && paused_until.is_some_and(|end| !end.is_past()) {
+            return Err(Refusal::new("a resuming session goes first"));
+        }
+        let Some(_file) = self.settings.take_file(priority) else {
             self.warn("too many open files for another link; raise the limit (ulimit -n)");
             return Err(full("too many open files"));
         };

@@ -194,6 +194,12 @@ impl LinkDialer {
         Some(ServerLink { server, has_who_am_i: false, ..link })
     }
 
+    /// Returns the hosts that a dial would try now.
+    pub(super) fn hosts(&self) -> Vec<String> {
+        let LinkDialer::Servers(all) = self else { return Vec::new() };
+        all.hosts()
+    }
+
     /// Makes new links prefer other servers to `server`, which has not completed a request.
     pub(crate) fn demote(&self, server: Option<SocketAddr>) {
         if let (LinkDialer::Servers(all), Some(server)) = (self, server) {

@@ -125,7 +125,7 @@ pub(super) async fn keep_connected(upstream: &Upstream) {
                 let since = shared.status().down_since().unwrap_or_else(Moment::now);
                 outage.unreachable(since, refusal.why);
                 if refusal.obstacle == Obstacle::Full {
-                    shared.with_cache(|cache| cache.cut_one_link());
+                    upstream.displace_reader();
                 }
             }
         }

@@ -21,6 +21,7 @@ use crate::gateway::cache::peer::Peer;
 use crate::gateway::ports::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
 use crate::gateway::ports::meter::Meter;
 use crate::gateway::state::Core;
+use crate::gateway::upstream::cell::Priority;
 use crate::gateway::upstream::link::Obstacle;
 use crate::listener::stream::ClientStream;
 use crate::socket::Socket;
@@ -254,7 +255,7 @@ impl Connection {
 async fn dial(Dial { route, upstream, handshake, deadline }: Dial) -> Option<NewLink> {
     let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
     loop {
-        match upstream.open(&handshake, deadline).await {
+        match upstream.open(&handshake, Priority::Reader, deadline).await {
             Ok((link, permit)) => {
                 let greeting = link.session()?;
                 return Some((route, LinkEnd::new(link, permit), greeting));
