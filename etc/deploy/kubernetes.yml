@@ -1,9 +1,11 @@
-# Three gateways, for Kubernetes 1.30 or later. etc/docs/compatibility.md says how this file was checked.
+# Three gateways per cell, for Kubernetes 1.30 or later. etc/docs/compatibility.md says how this file was checked.
 # Set the image and the cells, and then run:
 #
 #   kubectl create secret tls zkcells-tls --cert gateway.pem --key gateway.key
 #   kubectl create secret generic zkcells-login --from-file passwords
-#   kubectl apply -f etc/deploy/kubernetes.yml
+#   for cell in nyc sjc; do sed "s/mycell/$cell/" etc/deploy/kubernetes.yml | kubectl apply -f -; done
+#
+# A pod has only one readiness probe, so each cell port has its own pods and service. All pods serve the read port.
 
 apiVersion: v1
 kind: ConfigMap
@@ -25,7 +27,7 @@ data:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: zkcells
+  name: zkcells-mycell
 spec:
   replicas: 3
   # The clients of one gateway settle before the next gateway stops.
@@ -38,10 +40,12 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: zkcells
+      app.kubernetes.io/instance: mycell
   template:
     metadata:
       labels:
         app.kubernetes.io/name: zkcells
+        app.kubernetes.io/instance: mycell
     spec:
       automountServiceAccountToken: false
       # A service called `zk` would otherwise add variables that start with ZK_.
@@ -61,6 +65,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/name: zkcells
+                  app.kubernetes.io/instance: mycell
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -68,6 +73,7 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: zkcells
+              app.kubernetes.io/instance: mycell
       containers:
         - name: gateway
           image: zkcells:0.1.0
@@ -94,13 +100,15 @@ spec:
                   fieldPath: metadata.namespace
           ports:
             - { name: read, containerPort: 2181 }
+            # The gateway_port of each cell, under the name of the cell.
             - { name: nyc, containerPort: 2182 }
             - { name: sjc, containerPort: 2183 }
             - { name: https, containerPort: 8443 }
             - { name: metrics, containerPort: 9090 }
           readinessProbe:
-            httpGet: { path: /readyz, port: metrics, scheme: HTTPS }
-            periodSeconds: 5
+            httpGet: { path: "/readyz?cell=mycell", port: metrics, scheme: HTTPS }
+            # Clients must reach another gateway within their session timeout.
+            periodSeconds: 1
             timeoutSeconds: 3
           # Not /readyz: a restart does not help when the cells are down, and it empties the cache.
           livenessProbe:
@@ -141,21 +149,31 @@ metadata:
 spec:
   selector:
     app.kubernetes.io/name: zkcells
-  # The read port, and the gateway_port of each cell, for writes and locks.
   ports:
     - { name: read, port: 2181, targetPort: read }
-    - { name: nyc, port: 2182, targetPort: nyc }
-    - { name: sjc, port: 2183, targetPort: sjc }
     - { name: https, port: 443, targetPort: https }
+---
+# The cell port, for writes and locks.
+apiVersion: v1
+kind: Service
+metadata:
+  name: zkcells-mycell
+spec:
+  selector:
+    app.kubernetes.io/name: zkcells
+    app.kubernetes.io/instance: mycell
+  ports:
+    - { name: cell, port: 2181, targetPort: mycell }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: zkcells
+  name: zkcells-mycell
 spec:
   maxUnavailable: 1
-  # Otherwise an outage of all cells would block the draining of nodes.
+  # Otherwise an outage of the cell would block the draining of nodes.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: zkcells
+      app.kubernetes.io/instance: mycell

@@ -157,6 +157,30 @@ async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {
     assert_eq!(refusal, Some(Refusal::Closed));
 }
 
+#[tokio::test]
+async fn readiness_is_per_cell() {
+    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "127.0.0.1:1");
+    let options = Gateway::builder(cells.local_cell("nyc").build().unwrap());
+    let running = Running::start(options.with_tick(LIMIT / 10)).await;
+    let mut wrong = Vec::new();
+    for (query, status) in [
+        ("", "200"),
+        ("?cell=nyc", "200"),
+        ("?cell=local", "200"),
+        ("?cell=sjc", "503"),
+        ("?cell=unknown", "503"),
+        ("?cell=", "503"),
+        ("?cells=sjc", "400"),
+        ("?cell=sjc&cell=nyc", "400"),
+    ] {
+        let reply = fetch(&running.http, &format!("/readyz{query}")).await;
+        if reply.split(' ').nth(1) != Some(status) {
+            wrong.push((query, reply));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
 /// Kazoo 2.11 would stay suspended forever, because servers close the connection of a client that is ahead of them.
 #[tokio::test]
 async fn a_session_of_the_read_port_expires_on_a_cell_port() {

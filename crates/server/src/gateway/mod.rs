@@ -81,6 +81,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 ///   clients may not create it. That `acl` never applies to nodes that clients create. A reload can correct a wrong
 ///   `root` only if the gateway reports it as missing, and has never found it.
 /// - A gateway with a client certificate expands `auth` ACL entries to the client's `digest` and SASL identities.
+/// - `/readyz?cell=nyc` fails unless `nyc` is up. Use it for the cell port of `nyc`.
 /// - If no cell is up, `/readyz` fails. `isro` then replies `ro` if a cell is read-only or has a stale cache, and only
 ///   clients that allow read-only mode can connect. Otherwise `isro` replies `null`, and nobody can connect. `srvr` and
 ///   `mntr` report the same states, and `conf` lists the cell ports.

@@ -15,9 +15,15 @@ use crate::top::{TopOrder, TopReport};
 use crate::web::site::Host;
 
 impl Host for Core {
-    fn readiness(&self) -> Result<(), &'static str> {
+    fn readiness(&self, cell: Option<&str>) -> Result<(), &'static str> {
+        if self.is_draining() {
+            return Err("shutting down");
+        }
+        if let Some(cell) = cell {
+            let is_up = self.upstream(cell).is_some_and(|it| it.is_healthy(Moment::now()));
+            return if is_up { Ok(()) } else { Err("the cell is down, or is not served here") };
+        }
         match self.port_health(&self.first_port()) {
-            _ if self.is_draining() => Err("shutting down"),
             _ if !self.options.has_zookeeper_ports => Ok(()),
             Health::Serving => Ok(()),
             // Clients that do not allow read-only mode are refused.

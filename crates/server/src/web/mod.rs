@@ -235,8 +235,18 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-async fn readiness(State(app): State<AppState>) -> (StatusCode, String) {
-    match app.site.host.readiness() {
+/// The query parameters of `GET /readyz`. A misspelled one must not turn the check of a cell into a weaker check.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReadinessQuery {
+    cell: Option<String>,
+}
+
+async fn readiness(
+    State(app): State<AppState>,
+    extract::Params(query): extract::Params<ReadinessQuery>,
+) -> (StatusCode, String) {
+    match app.site.host.readiness(query.cell.as_deref()) {
         Ok(()) => (StatusCode::OK, "ok\n".into()),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }

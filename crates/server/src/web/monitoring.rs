@@ -18,7 +18,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
     probes().route("/metrics", get(metrics_of)).with_state(AppState::new(site, metrics))
 }
 
-/// Returns the health checks. Their responses reveal nothing, so every HTTP port serves them to everyone.
+/// Returns the health checks. They reveal only whether a cell is up, so every HTTP port serves them to everyone.
 pub(super) fn probes() -> Router<AppState> {
     Router::new().route("/healthz", get(async || "ok\n")).route("/readyz", get(readiness))
 }

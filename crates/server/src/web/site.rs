@@ -52,8 +52,8 @@ pub(crate) struct WebOptions {
 
 /// The process in which the site runs. This is all that the site knows of a gateway.
 pub(crate) trait Host: Send + Sync {
-    /// Fails with the reason if a load balancer should send no clients here.
-    fn readiness(&self) -> Result<(), &'static str>;
+    /// Fails with the reason if a load balancer should send no clients here, or no clients of `cell`.
+    fn readiness(&self, cell: Option<&str>) -> Result<(), &'static str>;
 
     /// Returns the metrics of the host. The caches of the site hold `web_cache_bytes`.
     fn metrics(&self, web_cache_bytes: u64) -> Page;
