@@ -72,7 +72,7 @@ pub(crate) struct GatewayArgs {
     #[arg(long, help_heading = CACHE_HEADING, value_name = "DURATION", default_value = "10m")]
     #[arg(value_parser = humantime::parse_duration)]
     max_stale: Duration,
-    /// The maximum time until a changed ACL applies to cached reads
+    /// The maximum time until a changed ACL applies to cached reads, while the cell is reachable
     #[arg(long, help_heading = CACHE_HEADING, value_name = "DURATION", default_value = "5s")]
     #[arg(value_parser = humantime::parse_duration)]
     acl_bound: Duration,
