@@ -239,6 +239,20 @@ async fn a_refused_write_has_its_status_and_is_not_in_the_journal() {
 }
 
 #[tokio::test]
+async fn a_subtree_is_not_read_beyond_its_expected_size() {
+    let ui = Ui::start().await;
+    for path in ["/zk/nyc/app/y", "/zk/nyc/app/z"] {
+        ui.admin.create(path, "", Mode::Persistent).await.unwrap();
+    }
+    ui.admin.set_acl("/zk/nyc/app/z", vec![Acl::world(Perms::WRITE)], Version::Any).await.unwrap();
+    // Only a request that reads the last node is forbidden.
+    for (nodes, expected) in [(2, 409), (4, 403)] {
+        let line = format!("DELETE /v1/zk/nyc/app?nodes={nodes}&force_top=true");
+        assert_eq!(ui.send(&line, "").await.0, expected);
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_written_if_the_journal_fails() {
     let ui = Ui::start().await;
     std::fs::write(ui.dir.path().join("journal"), "not a directory").unwrap();

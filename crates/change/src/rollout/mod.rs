@@ -73,7 +73,8 @@ pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::plan::{acl_key, conflicting_parent, key_of, new_parent};
 pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
-    add_acls_to_sets, missing_ancestors, plan_create, plan_removal, read_with_acl,
+    add_acls_to_sets, missing_ancestors, plan_create, plan_removal, plan_removal_of_at_most,
+    read_with_acl,
 };
 use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};

@@ -104,9 +104,26 @@ pub async fn read_with_acl(conn: &dyn Conn, path: &ZkPath) -> Result<Entry> {
 ///
 /// It only reads.
 pub async fn plan_removal(conn: &dyn Conn, path: &ZkPath) -> Result<Plan> {
-    let mut entries = tree::scan(conn, path, ScanOptions::default().including_acls());
+    plan_removal_of_at_most(conn, path, usize::MAX).await
+}
+
+/// Like [`plan_removal`], but stops reading and fails with `NotEmpty` if the subtree has more than `max_nodes`.
+pub async fn plan_removal_of_at_most(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    max_nodes: usize,
+) -> Result<Plan> {
+    let mut options = ScanOptions::default().including_acls();
+    options.max_round = Some(max_nodes);
+    let mut entries = tree::scan(conn, path, options);
     let mut removal = Removal::default();
+    let mut nodes = 0;
     while let Some(entry) = entries.next().await {
+        if nodes == max_nodes && entry.is_ok() {
+            let why = format!("it has more than {max_nodes} nodes now; nothing was deleted");
+            return Err(Error::new(OPERATION, path, ErrorKind::NotEmpty).with_detail(why));
+        }
+        nodes += 1;
         removal.add(entry?);
     }
     Ok(removal.finish())

@@ -2,17 +2,19 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::{Reply, Request};
-use zkcells::internal::Rebase;
 use zkcells::internal::tree::TreePin;
+use zkcells::internal::{Backoff, Rebase};
 use zkcells::{Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Stat, Version, ZkPath};
 use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::{
-    CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal, read_with_acl,
+    CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal_of_at_most,
+    read_with_acl,
 };
 use zkcells_change::trees::{lasting_identity, place_of};
 use zkcells_wire::OpCode;
@@ -98,11 +100,13 @@ impl Job {
         // An edit depends on the version that was read, even if the request accepts any.
         let Expected { czxid, nodes, .. } = self.expected;
         if self.expected.version() == Version::Any && czxid.is_none() && nodes.is_none() {
+            let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
             for _ in 0..MAX_JOURNALED_WRITES {
                 match self.attempt().await {
                     Err(err) if err.kind() == ErrorKind::BadVersion && !err.may_have_applied() => {}
                     result => return result,
                 }
+                tokio::time::sleep(backoff.next_delay()).await;
             }
         }
         self.attempt().await
@@ -144,8 +148,7 @@ impl Job {
                 plan.push(Edit::Set { before, data: data.clone() });
             }
             Write::Delete if expected.is_subtree() => {
-                plan = plan_removal(conn, path).await?;
-                expected.check_count(path, plan.len())?;
+                plan = plan_removal_of_at_most(conn, path, expected.nodes.unwrap_or(1)).await?;
             }
             Write::Delete => plan.push(Edit::Delete(read_with_acl(conn, path).await?)),
         }

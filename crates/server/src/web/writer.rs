@@ -49,7 +49,7 @@ impl Expected {
     }
 
     /// Fails if the subtree `top` has too many `nodes`.
-    pub(super) fn check_count(&self, top: &ZkPath, nodes: usize) -> Result<(), Error> {
+    fn check_count(&self, top: &ZkPath, nodes: usize) -> Result<(), Error> {
         let Some(max_nodes) = self.nodes.filter(|max| nodes > *max) else { return Ok(()) };
         let why = format!("it has {nodes} nodes now, not {max_nodes}; nothing was deleted");
         Err(Error::new("delete", top, ErrorKind::NotEmpty).with_detail(why))
