@@ -132,7 +132,7 @@ fn overwritten_nodes(edit: &Edit) -> usize {
         Edit::Set { before, data } => usize::from(!null::is_same(&before.data, data)),
         Edit::SetAcl { .. } => usize::from(!edit.is_later_acl()),
         Edit::Delete(_) | Edit::Blind(MultiOp::Set { .. } | MultiOp::Delete { .. }) => 1,
-        Edit::DeleteAll { nodes, .. } => nodes.unwrap_or(1),
+        Edit::DeleteAll { nodes, .. } => *nodes,
         _ => 0,
     }
 }

@@ -190,14 +190,8 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         Edit::Delete(node) if node.stat.is_ephemeral() => {
             vec![Line::new("ephemeral: its owner is still running".into(), ())]
         }
-        Edit::DeleteAll { nodes: Some(nodes), .. } => {
-            vec![Line::new(
-                format!("with all its descendants (now {})", nodes.saturating_sub(1)),
-                (),
-            )]
-        }
-        Edit::DeleteAll { nodes: None, .. } => {
-            vec![Line::new("with all its descendants".into(), ())]
+        Edit::DeleteAll { .. } => {
+            vec![Line::new(format!("with all its descendants (now {})", edit.descendants()), ())]
         }
         Edit::Blind(MultiOp::Create { path, data, .. } | MultiOp::Set { path, data, .. }) => {
             vec![value_line(path, data, secrets)]

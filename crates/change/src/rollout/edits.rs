@@ -128,6 +128,8 @@ pub struct Edits {
     last_page: Vec<Edit>,
     last_page_bytes: usize,
     counts: BTreeMap<&'static str, usize>,
+    /// How many nodes are deleted without an edit of their own.
+    descendants: usize,
     /// The nodes that sequential creates have made, by position.
     names: HashMap<usize, ZkPath>,
     /// Why a page is missing.
@@ -153,6 +155,7 @@ impl Edits {
 
     fn push_to_last_page(&mut self, edit: Edit) {
         *self.counts.entry(edit.name()).or_default() += 1;
+        self.descendants += edit.descendants();
         self.last_page_bytes += edit.size();
         self.last_page.push(edit);
     }
@@ -178,6 +181,7 @@ impl Edits {
         self.last_page = other.last_page;
         self.last_page_bytes = other.last_page_bytes;
         self.failure = self.failure.take().or(other.failure);
+        self.descendants += other.descendants;
         for (name, count) in other.counts {
             *self.counts.entry(name).or_default() += count;
         }
@@ -196,6 +200,13 @@ impl Edits {
     /// Returns the number of edits of each [name](Edit::name).
     pub fn counts(&self) -> &BTreeMap<&'static str, usize> {
         &self.counts
+    }
+
+    /// Like [`counts`](Self::counts), but the delete of a subtree counts as all its nodes.
+    pub fn node_counts(&self) -> BTreeMap<&'static str, usize> {
+        let mut counts = self.counts.clone();
+        counts.entry("delete").and_modify(|count| *count += self.descendants);
+        counts
     }
 
     /// Whether the edits are too many for one page.

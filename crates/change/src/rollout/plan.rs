@@ -59,8 +59,8 @@ pub enum Edit {
     DeleteAll {
         /// The top of the subtree.
         path: ZkPath,
-        /// The number of its nodes, if they were counted.
-        nodes: Option<usize>,
+        /// The number of its nodes when the plan was made.
+        nodes: usize,
     },
 }
 
@@ -86,6 +86,11 @@ impl Edit {
             Edit::RaiseCounter { .. } => "counter",
             Edit::RaiseVersion(_) => "version",
         }
+    }
+
+    /// Returns how many nodes the edit changes besides its own.
+    pub(crate) fn descendants(&self) -> usize {
+        if let Edit::DeleteAll { nodes, .. } = self { nodes.saturating_sub(1) } else { 0 }
     }
 
     /// Returns the approximate number of bytes that the edit holds.

@@ -27,7 +27,7 @@ pub(super) enum StoredEdit {
     BlindSet { path: String, data: StoredData, version: Option<i32> },
     BlindDelete { path: String, version: Option<i32> },
     Check { path: String, version: Option<i32> },
-    DeleteAll { path: String, nodes: Option<usize> },
+    DeleteAll { path: String, nodes: usize },
 }
 
 /// Base64, or `None` for null data.

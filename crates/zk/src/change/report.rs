@@ -52,10 +52,10 @@ impl View {
             && (!self.is_for_quotas || edit.path().name() == LIMITS_NODE)
     }
 
-    /// Returns the number of shown edits of each name.
+    /// Returns the number of nodes for each name of the shown edits.
     pub(super) fn counts(&self, cell: &CellPlan) -> BTreeMap<&'static str, usize> {
         if self.hidden.is_empty() && !self.is_for_quotas {
-            return cell.edits.counts().clone();
+            return cell.edits.node_counts();
         }
         let mut counts = BTreeMap::new();
         // The executor reports a plan that cannot be read.

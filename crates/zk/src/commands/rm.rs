@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
 use zkcells::internal::tree;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Version, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 
@@ -141,23 +141,15 @@ impl Removal<'_> {
         Ok(if self.is_busy { blind } else { Edit::Delete(node) })
     }
 
-    /// Returns the edit that deletes whatever is there. The nodes are counted only for a prompt.
+    /// Returns the edit that deletes whatever is there.
     async fn plan_without_undo(&self, path: &ZkPath) -> Result<Edit, Error> {
-        let confirm = self.args.plan.confirm;
-        let nodes = if confirm.yes && !confirm.dry_run {
-            let stat = self.conn.exists(path).await;
-            stat.and_then(|stat| {
-                stat.map(|_| None).ok_or_else(|| Error::new("", path, ErrorKind::NoNode))
-            })
-        } else {
-            tree::walk_partial(self.conn, path).await.and_then(|mut walked| {
-                walked.failed.retain(|it| it.error.kind() != ErrorKind::NoAuth);
-                walked.complete().map(|below| Some(below.len() + 1))
-            })
-        };
+        let nodes = tree::walk_partial(self.conn, path).await.and_then(|mut walked| {
+            walked.failed.retain(|it| it.error.kind() != ErrorKind::NoAuth);
+            walked.complete().map(|below| below.len() + 1)
+        });
         // A node that may not be listed is deleted only if it has no children.
-        let nodes = nodes
-            .or_else(|err| if err.kind() == ErrorKind::NoAuth { Ok(Some(1)) } else { Err(err) })?;
+        let nodes =
+            nodes.or_else(|err| if err.kind() == ErrorKind::NoAuth { Ok(1) } else { Err(err) })?;
         Ok(Edit::DeleteAll { path: path.clone(), nodes })
     }
 }
