@@ -534,6 +534,16 @@ fn entries(value: &str) -> Option<Vec<(String, &str)>> {
     members.into_iter().map(|member| Some((member.key?, part(value, member.value)))).collect()
 }
 
+/// Returns the elements of `value` if it is a JSON array, or else its lines, or else its parts between commas.
+pub(crate) fn list_items(value: &str) -> Vec<&str> {
+    if value.starts_with('[') && is_json(value.as_bytes()) {
+        let elements = members(value, &whole_value(value));
+        return elements.into_iter().map(|element| part(value, element.value)).collect();
+    }
+    let separator = if value.trim_end().contains('\n') { '\n' } else { ',' };
+    value.split(separator).collect()
+}
+
 /// Returns the edits that turn `old` into `new`, if both are JSON objects or both are `KEY=VALUE` lines.
 ///
 /// Arrays are replaced whole. Returns `None` if a repeated key changes, if more than 1,000 fields change, if their
@@ -660,12 +670,13 @@ pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
     patch(&ZkPath::root(), current, &pending, MissingFields::ALLOWED).ok()
 }
 
+fn comments(data: &[u8]) -> impl Iterator<Item = &str> {
+    let lines = str::from_utf8(data).unwrap_or_default().lines();
+    lines.map(str::trim).filter(|line| line.starts_with('#'))
+}
+
 /// Whether `new` lacks one of the comment lines of `old`, or changes their order. [`merge`] cannot revert that.
 pub(crate) fn drops_comments(old: &[u8], new: &[u8]) -> bool {
-    fn comments(data: &[u8]) -> impl Iterator<Item = &str> {
-        let lines = str::from_utf8(data).unwrap_or_default().lines();
-        lines.map(str::trim).filter(|line| line.starts_with('#'))
-    }
     let mut remaining = comments(new);
     !comments(old).all(|comment| remaining.any(|it| it == comment))
 }
@@ -673,10 +684,17 @@ pub(crate) fn drops_comments(old: &[u8], new: &[u8]) -> bool {
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
 /// The fields of nested objects are listed in their place. An array is one value. A repeated name gets a number, as in
-/// `host (2)`. Returns `None` for other data, if the names would take more than 16 MiB, or if a top-level key has an
-/// unpaired surrogate.
+/// `host (2)`, and all comment lines are the field `(comments)`. Returns `None` for other data, if the names would take
+/// more than 16 MiB, or if a top-level key has an unpaired surrogate.
 pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
-    let Ok(text) = json_text(data) else { return line_fields(data).map(with_repeats_numbered) };
+    let Ok(text) = json_text(data) else {
+        let mut fields = with_repeats_numbered(line_fields(data)?);
+        let lines: Vec<_> = comments(data).collect();
+        if !lines.is_empty() {
+            fields.push(("(comments)".into(), lines.join("\n")));
+        }
+        return Some(fields);
+    };
     let mut fields = Vec::new();
     let mut budget = MAX_NAME_BYTES;
     add_fields(&FieldName::default(), entries(&text)?, &mut fields, &mut budget)?;
@@ -795,9 +813,12 @@ impl FieldValues {
 /// Returns the fields of the node `path` as [`fields_of`] does, or else its decoded data as the field [`WHOLE_DATA`].
 pub fn fields_or_data(path: &ZkPath, data: &[u8]) -> Vec<(String, String)> {
     let decoded = Decoded::new(path, data);
-    fields_of(&decoded.content).unwrap_or_else(|| {
-        vec![(WHOLE_DATA.into(), decoded.as_str().map_or_else(|| decoded.text(), String::from))]
-    })
+    fields_of(&decoded.content).unwrap_or_else(|| vec![(WHOLE_DATA.into(), whole_text(&decoded))])
+}
+
+/// Returns the content of `decoded`, with escapes if it is binary. Its hex dump would have only the start.
+pub(crate) fn whole_text(decoded: &Decoded<'_>) -> String {
+    decoded.as_str().map_or_else(|| decoded.content.escape_ascii().to_string(), String::from)
 }
 
 /// Compares the fields of one node in several cells, which are given by name. Fields keep their order.

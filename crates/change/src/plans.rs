@@ -1,29 +1,34 @@
 //! Describes the plan of a rollout as text. Equal changes in different cells are one group.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 
 use similar::{DiffTag, TextDiff};
-use zkcells::{Acl, MultiOp, Result, ZkPath};
+use zkcells::{Acl, Cells, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
-use crate::fields::{FieldValues, compare, fields_of};
+use crate::fields::{FieldValues, compare, fields_of, list_items, whole_text};
+use crate::openness::reveals;
 use crate::rollout::{Edit, Page, Plan, key_of};
 
-/// The most lines that describe one change.
+/// The most lines that describe one change in a short plan.
 const MAX_LINES: usize = 20;
-/// The most characters of one value.
+/// The most characters of a shortened value.
 const MAX_VALUE_CHARS: usize = 100;
 /// How many characters of a long value are shown before its first difference.
 const CONTEXT_CHARS: usize = 20;
+/// Stands for data whose ACL is private or unknown.
+const PRIVATE_DATA: &str = "*** (it may be private; --show-secrets prints it)";
 /// Values are masked if they, their field or their path have one of these words.
 const SECRET_WORDS: [&str; 5] = ["password", "passwd", "secret", "token", "credential"];
 
 /// Whether values that may be secrets are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Secrets {
+    /// All data prints as `***`, including the names of its fields.
+    AllMasked,
     /// They print as `***`.
     Masked,
     /// They print like other values.
@@ -31,34 +36,96 @@ pub enum Secrets {
 }
 
 impl Secrets {
+    /// Returns the rule for data under `acl`. An empty ACL is unknown, so it counts as private.
+    #[must_use]
+    pub fn under(self, acl: &[Acl]) -> Secrets {
+        if self == Secrets::Masked && is_private(acl) { Secrets::AllMasked } else { self }
+    }
+
     /// Whether `value` is masked, judging by the words in the value, in its `field` and in its node's `path`.
     pub fn hides(self, path: &str, field: &str, value: &str) -> bool {
         let has_secret_word = |text: &str| {
             let text = text.to_lowercase();
             SECRET_WORDS.iter().any(|word| text.contains(word))
         };
-        self == Secrets::Masked && [path, field, value].into_iter().any(has_secret_word)
+        match self {
+            Secrets::AllMasked => true,
+            Secrets::Masked => [path, field, value].into_iter().any(has_secret_word),
+            Secrets::Shown => false,
+        }
     }
 
     /// Returns the entries of `acl`. Password hashes are secrets.
     pub fn acl_entries(self, acl: &[Acl]) -> Vec<String> {
         let entry = |entry: &Acl| match entry.id.split_once(':') {
-            Some((user, _)) if entry.scheme == "digest" && self == Secrets::Masked => {
+            Some((user, _)) if entry.scheme == "digest" && self != Secrets::Shown => {
                 format!("digest:{user}:***:{}", entry.perms.to_string().replace('-', ""))
             }
             _ => entry.notation(),
         };
         acl.iter().map(|it| decode::escaped(&entry(it))).collect()
     }
+}
 
-    /// Returns `value` in one line, or `***`. It is shown beside `other`, which may be empty.
-    fn value_text(self, path: &ZkPath, field: &str, value: &str, other: &str) -> String {
-        if self.hides(path.as_str(), field, value) && !value.is_empty() {
-            "***".into()
-        } else {
-            one_line_beside(value, other)
+fn is_private(acl: &[Acl]) -> bool {
+    reveals(&Acl::open(), acl)
+}
+
+/// Decides which edits of a plan have private data: data that not every client may read, before or after the plan.
+#[derive(Debug)]
+pub struct Masking {
+    secrets: Secrets,
+    /// They have the default ACLs of new nodes.
+    cells: Cells,
+    /// The keys of the nodes that get or lose a private ACL.
+    private_nodes: HashSet<u64>,
+}
+
+impl Masking {
+    /// Returns the masking for `plan`, or for a part of it. For errors, see [`Edits`](crate::rollout::Edits).
+    pub fn new(plan: &Plan, cells: &Cells, secrets: Secrets) -> Result<Masking> {
+        let mut private_nodes = HashSet::new();
+        for cell in plan.cells().iter().filter(|cell| cell.edits.counts().contains_key("acl")) {
+            for edit in cell.edits.without_creates() {
+                if let Edit::SetAcl { before, acl } = edit?
+                    && (is_private(&before.acl) || is_private(&acl))
+                {
+                    private_nodes.insert(key_of(&before.path));
+                }
+            }
+        }
+        Ok(Masking { secrets, cells: cells.clone(), private_nodes })
+    }
+
+    /// Returns the rule for the data of `edit`.
+    pub fn of(&self, edit: &Edit) -> Secrets {
+        match edit {
+            _ if self.secrets == Secrets::Shown => Secrets::Shown,
+            _ if self.private_nodes.contains(&key_of(edit.path())) => Secrets::AllMasked,
+            Edit::Set { before, .. } => self.secrets.under(&before.acl),
+            Edit::Create(node) => self.of_new(&node.path, &node.acl),
+            Edit::Blind(MultiOp::Create { path, options, .. }) => self.of_new(path, &options.acl),
+            // A blind set does not know its ACL, and the other edits show no data.
+            _ => Secrets::AllMasked,
         }
     }
+
+    fn of_new(&self, path: &ZkPath, acl: &[Acl]) -> Secrets {
+        if !acl.is_empty() {
+            return self.secrets.under(acl);
+        }
+        let cell = Cells::cell_of(path).and_then(|name| self.cells.cell(&name));
+        cell.ok().and_then(|cell| cell.acl).map_or(self.secrets, |acl| self.secrets.under(&acl))
+    }
+}
+
+/// How much of a plan is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Length {
+    /// Long values, long changes and deleted subtrees are shortened. Each says how much is hidden.
+    Short,
+    /// Nothing is shortened.
+    Full,
 }
 
 /// The same change to the same node in one or more cells.
@@ -70,6 +137,8 @@ pub struct Group {
     pub path: String,
     /// The cells, in the order of the plan.
     pub cells: Vec<String>,
+    /// The number of nodes in all these cells, including the descendants that have no group of their own.
+    pub nodes: usize,
     /// What changes, such as `pool: 10 -> 20`. The lines have no control characters.
     pub details: Vec<String>,
 }
@@ -80,60 +149,143 @@ pub fn below_cell<'a>(path: &'a ZkPath, cell: &str) -> &'a str {
     below.filter(|_| !cell.is_empty()).unwrap_or(path.as_str())
 }
 
-/// Returns the groups of the edits of `plan` that `is_shown` accepts, in parts. The groups of one node are next to each other.
+/// Returns the groups of the edits of `plan` that `is_shown` accepts, in parts. Deletes come first, and the groups of one
+/// node are next to each other.
 ///
 /// Each part has one [page](Page) of each cell, so a large plan may repeat a group. For errors, see
 /// [`Edits`](crate::rollout::Edits).
 pub fn groups<'a>(
     plan: &'a Plan,
     is_shown: &'a dyn Fn(&Edit) -> bool,
-    secrets: Secrets,
-) -> impl Iterator<Item = Result<Vec<Group>>> {
-    let mut cells: Vec<_> = plan.cells().iter().map(|it| (&it.cell, it.edits.pages())).collect();
-    std::iter::from_fn(move || {
-        let pages = cells.iter_mut().filter_map(|(cell, pages)| Some((*cell, pages.next()?)));
-        let mut pages = pages.peekable();
-        pages.peek()?;
-        Some(groups_of(pages, is_shown, secrets))
-    })
+    masking: &'a Masking,
+    length: Length,
+) -> Result<impl Iterator<Item = Result<Vec<Group>>>> {
+    let subtrees = match length {
+        Length::Short => deleted_subtrees(plan, is_shown)?,
+        Length::Full => HashMap::new(),
+    };
+    let is_atomic = plan.is_atomic();
+    let grouping = Grouping { is_shown, masking, length, subtrees, is_atomic };
+    let mut rounds = VecDeque::new();
+    for round in [Round::Deletes, Round::Others] {
+        let mut cells = Vec::new();
+        for cell in plan.cells() {
+            if round == Round::Others || cell.edits.counts().contains_key("delete") {
+                cells.push((&cell.cell, cell.edits.pages()));
+            }
+        }
+        rounds.push_back((round, cells));
+    }
+    Ok(std::iter::from_fn(move || {
+        loop {
+            let (round, cells) = rounds.front_mut()?;
+            let pages = cells.iter_mut().filter_map(|(cell, pages)| Some((*cell, pages.next()?)));
+            let mut pages = pages.peekable();
+            if pages.peek().is_some() {
+                return Some(grouping.groups_of(pages, *round));
+            }
+            drop(pages);
+            rounds.pop_front();
+        }
+    }))
 }
 
-fn groups_of<'a>(
-    pages: impl Iterator<Item = (&'a String, Result<Page>)>,
-    is_shown: &dyn Fn(&Edit) -> bool,
-    secrets: Secrets,
-) -> Result<Vec<Group>> {
-    let mut nodes: Vec<Vec<(Vec<Line>, Group)>> = Vec::new();
-    let mut positions = HashMap::new();
-    for (cell, page) in pages {
-        for edit in page?.edits.iter().filter(|edit| is_shown(edit)) {
-            let path = below_cell(edit.path(), cell);
-            let key = (edit.name(), edit.is_later_acl(), path.to_owned());
-            let position = *positions.entry(key).or_insert(nodes.len());
-            if position == nodes.len() {
-                nodes.push(Vec::new());
-            }
-            let Some(groups) = nodes.get_mut(position) else { continue };
-            let lines = lines(edit, secrets);
-            match groups
-                .iter_mut()
-                .find(|(known, group)| *known == lines && group.cells.last() != Some(cell))
-            {
-                Some((_, group)) => group.cells.push(cell.clone()),
-                None => {
-                    let cells = vec![cell.clone()];
-                    let group = Group {
-                        action: edit.name(),
-                        path: path.into(),
-                        cells,
-                        details: shown(&lines),
-                    };
-                    groups.push((lines, group));
+/// Returns the number of deleted descendants of each deleted node that has any, by the key of its path.
+fn deleted_subtrees(plan: &Plan, is_shown: &dyn Fn(&Edit) -> bool) -> Result<HashMap<u64, usize>> {
+    let mut subtrees = HashMap::new();
+    // Children are deleted before their parents, so these counts are complete when a parent comes up.
+    let mut below: HashMap<u64, usize> = HashMap::new();
+    for edit in plan.cells().iter().flat_map(|cell| cell.edits.without_creates()) {
+        let edit = edit?;
+        if !matches!(edit, Edit::Delete(_)) || !is_shown(&edit) {
+            continue;
+        }
+        let key = key_of(edit.path());
+        let descendants = below.remove(&key).unwrap_or(0);
+        if descendants > 0 {
+            subtrees.insert(key, descendants);
+        }
+        if let Some(parent) = edit.path().parent() {
+            *below.entry(key_of(parent)).or_default() += descendants + 1;
+        }
+    }
+    Ok(subtrees)
+}
+
+/// One of the two passes over a plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    Deletes,
+    Others,
+}
+
+/// The rules by which [`groups`] lists one plan.
+struct Grouping<'a> {
+    is_shown: &'a dyn Fn(&Edit) -> bool,
+    masking: &'a Masking,
+    length: Length,
+    /// The [`deleted_subtrees`] that are listed by their top nodes.
+    subtrees: HashMap<u64, usize>,
+    is_atomic: bool,
+}
+
+impl Grouping<'_> {
+    /// Returns the round that lists `edit`, if it is listed.
+    fn round_of(&self, edit: &Edit) -> Option<Round> {
+        let is_deleted = |parent: ZkPath| self.subtrees.contains_key(&key_of(parent));
+        match edit {
+            _ if !(self.is_shown)(edit) => None,
+            Edit::Delete(node) if node.path.parent().is_some_and(is_deleted) => None,
+            // A transaction may write such a node several times, so the order matters.
+            Edit::Blind(_) if self.is_atomic => Some(Round::Others),
+            _ if edit.name() == "delete" => Some(Round::Deletes),
+            _ => Some(Round::Others),
+        }
+    }
+
+    fn groups_of<'p>(
+        &self,
+        pages: impl Iterator<Item = (&'p String, Result<Page>)>,
+        round: Round,
+    ) -> Result<Vec<Group>> {
+        let mut nodes: Vec<Vec<(Vec<Line>, Group)>> = Vec::new();
+        let mut positions = HashMap::new();
+        for (cell, page) in pages {
+            for edit in page?.edits.iter().filter(|edit| self.round_of(edit) == Some(round)) {
+                let path = below_cell(edit.path(), cell);
+                let key = (edit.name(), edit.is_later_acl(), path.to_owned());
+                let position = *positions.entry(key).or_insert(nodes.len());
+                if position == nodes.len() {
+                    nodes.push(Vec::new());
+                }
+                let Some(groups) = nodes.get_mut(position) else { continue };
+                let (descendants, lines) = match (edit, self.subtrees.get(&key_of(edit.path()))) {
+                    (Edit::Delete(_), Some(count)) => (*count, vec![descendants_line(*count)]),
+                    _ => (edit.descendants(), lines(edit, self.masking.of(edit), self.length)),
+                };
+                match groups
+                    .iter_mut()
+                    .find(|(known, group)| *known == lines && group.cells.last() != Some(cell))
+                {
+                    Some((_, group)) => {
+                        group.cells.push(cell.clone());
+                        group.nodes += descendants + 1;
+                    }
+                    None => {
+                        let group = Group {
+                            action: edit.name(),
+                            path: path.into(),
+                            cells: vec![cell.clone()],
+                            nodes: descendants + 1,
+                            details: shown(&lines, self.length),
+                        };
+                        groups.push((lines, group));
+                    }
                 }
             }
         }
+        Ok(nodes.into_iter().flatten().map(|(_, group)| group).collect())
     }
-    Ok(nodes.into_iter().flatten().map(|(_, group)| group).collect())
 }
 
 /// A line of the description of an edit.
@@ -150,25 +302,31 @@ impl Line {
     }
 }
 
-/// Returns the lines that show what `edit` changes in its node.
+/// Returns all lines that show what `edit` changes in its node. Take `secrets` from [`Masking::of`].
 pub fn details(edit: &Edit, secrets: Secrets) -> Vec<String> {
-    shown(&lines(edit, secrets))
+    shown(&lines(edit, secrets, Length::Full), Length::Full)
 }
 
-fn shown(lines: &[Line]) -> Vec<String> {
-    let more = lines.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
-    let texts = lines.iter().take(MAX_LINES).map(|line| line.text.clone());
-    texts.chain(more.map(|more| format!("and {more} more lines"))).collect()
+fn shown(lines: &[Line], length: Length) -> Vec<String> {
+    let limit = if length == Length::Short { MAX_LINES } else { usize::MAX };
+    let more = lines.len().checked_sub(limit).filter(|more| *more > 0);
+    let texts = lines.iter().take(limit).map(|line| line.text.clone());
+    texts.chain(more.map(|more| format!("and {more} more lines; --dry-run shows all"))).collect()
 }
 
-fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
+fn descendants_line(count: usize) -> Line {
+    Line::new(format!("with all its descendants (now {count})"), ())
+}
+
+fn lines(edit: &Edit, secrets: Secrets, length: Length) -> Vec<Line> {
+    let printer = DataPrinter { path: edit.path(), secrets, length };
     let acl_text = |acl: &[Acl]| secrets.acl_entries(acl).join(",");
     let is_quota = edit.path().name() == LIMITS_NODE;
     match edit {
         Edit::Create(node) if is_quota => limit_changes(b"", &node.data),
         Edit::Set { before, data } if is_quota => limit_changes(&before.data, data),
         Edit::Delete(node) if is_quota => limit_changes(&node.data, b""),
-        Edit::Set { before, data } => data_changes(&before.path, &before.data, data, secrets),
+        Edit::Set { before, data } => printer.changes(&before.data, data),
         Edit::SetAcl { before, acl } => {
             vec![Line::new(
                 format!("{} -> {}", acl_text(&before.acl), acl_text(acl)),
@@ -178,7 +336,7 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         Edit::Create(node) => {
             let mut lines = Vec::new();
             if !node.data.is_empty() {
-                lines.push(value_line(&node.path, &node.data, secrets));
+                lines = printer.new_data(&node.data);
             }
             if !node.acl.is_empty() && node.acl != Acl::open() {
                 lines.push(Line::new(format!("ACL {}", acl_text(&node.acl)), &node.acl));
@@ -190,11 +348,9 @@ fn lines(edit: &Edit, secrets: Secrets) -> Vec<Line> {
         Edit::Delete(node) if node.stat.is_ephemeral() => {
             vec![Line::new("ephemeral: its owner is still running".into(), ())]
         }
-        Edit::DeleteAll { .. } => {
-            vec![Line::new(format!("with all its descendants (now {})", edit.descendants()), ())]
-        }
-        Edit::Blind(MultiOp::Create { path, data, .. } | MultiOp::Set { path, data, .. }) => {
-            vec![value_line(path, data, secrets)]
+        Edit::DeleteAll { .. } => vec![descendants_line(edit.descendants())],
+        Edit::Blind(MultiOp::Create { data, .. } | MultiOp::Set { data, .. }) => {
+            printer.new_data(data)
         }
         Edit::Delete(_) | Edit::Blind(_) => Vec::new(),
     }
@@ -217,58 +373,120 @@ fn limit_changes(old: &[u8], new: &[u8]) -> Vec<Line> {
     limits.into_iter().filter_map(line).collect()
 }
 
-fn value_line(path: &ZkPath, data: &[u8], secrets: Secrets) -> Line {
-    let decoded = Decoded::new(path, data);
-    let text = decoded.as_str().map_or_else(|| decoded.line(MAX_VALUE_CHARS), String::from);
-    Line::new(secrets.value_text(path, "", text.trim_end(), ""), data)
-}
-
 /// Returns all lines that show how the data `old` of the node `path` differs from `new`.
 pub fn differences(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<String> {
-    data_changes(path, old, new, secrets).into_iter().map(|line| line.text).collect()
+    let printer = DataPrinter { path, secrets, length: Length::Full };
+    shown(&printer.changes(old, new), Length::Full)
 }
 
-fn data_changes(path: &ZkPath, old: &[u8], new: &[u8], secrets: Secrets) -> Vec<Line> {
-    let mut lines = Vec::new();
-    if let (Some(old), Some(new)) = (fields_of(old), fields_of(new)) {
-        for field in compare(&[("old".into(), old), ("new".into(), new)]) {
-            let text = |value: &Option<String>, other: &Option<String>| {
-                let other = other.as_deref().unwrap_or_default();
-                let text = |value| secrets.value_text(path, &field.name, value, other);
-                value.as_deref().map_or("(none)".into(), text)
+/// Turns the data of the node `path` into lines.
+struct DataPrinter<'a> {
+    path: &'a ZkPath,
+    secrets: Secrets,
+    length: Length,
+}
+
+impl DataPrinter<'_> {
+    fn hides(&self, field: &str, value: &str) -> bool {
+        self.secrets.hides(self.path.as_str(), field, value) && !value.is_empty()
+    }
+
+    /// Returns `value` in one line, or `***`. It is shown beside `other`, which may be empty.
+    fn text(&self, field: &str, value: &str, other: &str) -> String {
+        if self.hides(field, value) { "***".into() } else { self.unmasked(value, other) }
+    }
+
+    fn unmasked(&self, value: &str, other: &str) -> String {
+        match self.length {
+            Length::Short => one_line_beside(value, other),
+            Length::Full => escaped(value),
+        }
+    }
+
+    fn new_data(&self, data: &[u8]) -> Vec<Line> {
+        if self.secrets == Secrets::AllMasked {
+            return vec![Line::new(PRIVATE_DATA.into(), data)];
+        }
+        let text = whole_text(&Decoded::new(self.path, data));
+        let text = text.trim_end();
+        if self.length == Length::Full && text.contains('\n') && !self.hides("", text) {
+            return text.split('\n').map(|line| Line::new(decode::escaped(line), ())).collect();
+        }
+        vec![Line::new(self.text("", text, ""), data)]
+    }
+
+    fn changes(&self, old: &[u8], new: &[u8]) -> Vec<Line> {
+        if old == new {
+            return vec![Line::new("the same data".into(), ())];
+        }
+        if self.secrets == Secrets::AllMasked {
+            return vec![Line::new(PRIVATE_DATA.into(), (old, new))];
+        }
+        let mut lines = Vec::new();
+        if let (Some(old), Some(new)) = (fields_of(old), fields_of(new)) {
+            for field in compare(&[("old".into(), old), ("new".into(), new)]) {
+                if let [(old, _), (new, _)] = &field.values[..] {
+                    lines.extend(self.value_change(&field.name, old.as_deref(), new.as_deref()));
+                }
+            }
+        } else {
+            let [old, new] = [old, new].map(|data| {
+                let decoded = Decoded::new(self.path, data);
+                if decoded.as_str().is_some() { decoded.text() } else { whole_text(&decoded) }
+            });
+            let old_lines: Vec<_> = old.split_inclusive('\n').collect();
+            let new_lines: Vec<_> = new.split_inclusive('\n').collect();
+            lines = if old_lines.len() <= 1 && new_lines.len() <= 1 && old != new {
+                self.value_change("", Some(old.as_str()), Some(new.as_str()))
+            } else {
+                self.list_changes("", &old_lines, &new_lines)
             };
-            if let [(old, _), (new, _)] = &field.values[..] {
-                let line =
-                    format!("{}: {} -> {}", one_line(&field.name), text(old, new), text(new, old));
-                lines.push(Line::new(line, (&field.name, old, new)));
+        }
+        if lines.is_empty() {
+            lines.push(Line::new("only the layout changes".into(), ()));
+        }
+        lines
+    }
+
+    /// Returns `field: old -> new`, or the items that a long list loses and gains. Without a `field`, it is all data.
+    fn value_change(&self, field: &str, old: Option<&str>, new: Option<&str>) -> Vec<Line> {
+        let label = if field.is_empty() { String::new() } else { self.unmasked(field, "") + ": " };
+        // An item of a secret would lack the word by which it is masked.
+        if let (Some(old), Some(new)) = (old, new)
+            && old.len().max(new.len()) > MAX_VALUE_CHARS
+            && !self.hides(field, old)
+            && !self.hides(field, new)
+        {
+            let lines = self.list_changes(&label, &list_items(old), &list_items(new));
+            if !lines.is_empty() {
+                return lines;
             }
         }
-    } else {
-        let [old, new] = [old, new].map(|data| Decoded::new(path, data).text());
-        let text = |value: &str, other: &str| secrets.value_text(path, "", value, other);
-        if old.lines().count() <= 1 && new.lines().count() <= 1 && old != new {
-            let line = format!("{} -> {}", text(&old, &new), text(&new, &old));
-            return vec![Line::new(line, (&old, &new))];
-        }
-        let diff = TextDiff::configure().timeout(Duration::from_millis(200)).diff_lines(&old, &new);
+        let text = |value: Option<&str>, other: Option<&str>| match value {
+            Some(value) => self.text(field, value, other.unwrap_or_default()),
+            None => "(none)".into(),
+        };
+        let line = format!("{label}{} -> {}", text(old, new), text(new, old));
+        vec![Line::new(line, (field, old, new))]
+    }
+
+    /// Returns a line that begins with `label` for each item that is removed or added.
+    fn list_changes(&self, label: &str, old: &[&str], new: &[&str]) -> Vec<Line> {
+        let mut lines = Vec::new();
+        let diff = TextDiff::configure().timeout(Duration::from_millis(200)).diff_slices(old, new);
         for op in diff.ops().iter().filter(|op| op.tag() != DiffTag::Equal) {
-            let removed = diff.old_slices().get(op.old_range()).unwrap_or_default();
-            let added = diff.new_slices().get(op.new_range()).unwrap_or_default();
+            let removed = old.get(op.old_range()).unwrap_or_default();
+            let added = new.get(op.new_range()).unwrap_or_default();
             for (sign, side, other_side) in [('-', removed, added), ('+', added, removed)] {
-                for (index, line) in side.iter().enumerate() {
+                for (index, item) in side.iter().enumerate() {
                     let other = other_side.get(index).map_or("", |it| it.trim_end());
-                    lines.push(Line::new(format!("{sign} {}", text(line.trim_end(), other)), line));
+                    let text = self.text("", item.trim_end(), other);
+                    lines.push(Line::new(format!("{label}{sign} {text}"), item));
                 }
             }
         }
+        lines
     }
-    if lines.is_empty() {
-        lines.push(Line::new(
-            if old == new { "the same data" } else { "only the layout changes" }.into(),
-            (),
-        ));
-    }
-    lines
 }
 
 /// Returns the value of `field` at `index` as [`one_line`] does, or `None` if the field is missing there.
@@ -283,24 +501,26 @@ pub fn one_line_of(field: &FieldValues, index: usize) -> Option<String> {
 
 /// Like [`one_line`], but skips the start of `text` if its first difference from `other` would be cut off.
 fn one_line_beside(text: &str, other: &str) -> String {
-    let common = text.chars().zip(other.chars()).take_while(|(one, other)| one == other).count();
-    let is_cut = text.chars().nth(MAX_VALUE_CHARS).is_some();
-    if !is_cut || common + CONTEXT_CHARS <= MAX_VALUE_CHARS {
-        return one_line(text);
+    let total = text.chars().count();
+    if total <= MAX_VALUE_CHARS {
+        return escaped(text);
     }
-    let rest: String = text.chars().skip(common - CONTEXT_CHARS).collect();
-    format!("…{}", one_line(&rest))
+    let common = text.chars().zip(other.chars()).take_while(|(one, other)| one == other).count();
+    let start = if common + CONTEXT_CHARS <= MAX_VALUE_CHARS { 0 } else { common - CONTEXT_CHARS };
+    let count = MAX_VALUE_CHARS.min(total - start);
+    let part: String = text.chars().skip(start).take(count).collect();
+    let before = if start > 0 { "…" } else { "" };
+    let after = if start + count < total { "…" } else { "" };
+    format!("{before}{}{after} ({} of {total} characters hidden)", escaped(&part), total - count)
 }
 
-/// Returns the start of `text` without control characters.
+/// Returns the start of `text` without control characters, and says how much is hidden.
 pub fn one_line(text: &str) -> String {
-    let start: String = text.chars().take(MAX_VALUE_CHARS).collect();
-    let end = if start.len() < text.len() { "…" } else { "" };
-    if text.is_empty() {
-        "(empty)".into()
-    } else {
-        decode::escaped(&start).replace('\n', "\\n") + end
-    }
+    one_line_beside(text, "")
+}
+
+fn escaped(text: &str) -> String {
+    if text.is_empty() { "(empty)".into() } else { decode::escaped(text).replace('\n', "\\n") }
 }
 
 #[cfg(test)]
@@ -344,9 +564,12 @@ mod tests {
         for form in ["VALUE", "a=1\nb=VALUE", "a: 1\nb: VALUE"] {
             let [old, new] =
                 ["one", "two"].map(|end| form.replace("VALUE", &(start.clone() + end)));
-            let lines = differences(&path, old.as_bytes(), new.as_bytes(), Secrets::Shown);
-            let text = lines.join("\n");
-            assert!(text.contains("éone") && text.ends_with("étwo"), "{text}");
+            let printer =
+                DataPrinter { path: &path, secrets: Secrets::Shown, length: Length::Short };
+            let lines = printer.changes(old.as_bytes(), new.as_bytes());
+            let text = shown(&lines, Length::Short).join("\n");
+            assert!(text.contains("éone") && text.contains("étwo"), "{text}");
+            assert!(text.ends_with("characters hidden)"), "{text}");
         }
     }
 
@@ -358,7 +581,10 @@ mod tests {
             set("/zk/c/token", "1", "3"),
         ];
         let plan = Plan::from_iter(edits);
-        let groups = groups(&plan, &|_| true, Secrets::Masked).next().unwrap().unwrap();
+        let cells = Cells::builder().config_json(r#"{"a": "db1"}"#).build().unwrap();
+        let masking = Masking::new(&plan, &cells, Secrets::Masked).unwrap();
+        let groups =
+            groups(&plan, &|_| true, &masking, Length::Short).unwrap().next().unwrap().unwrap();
         assert_eq!(
             groups.iter().map(|group| group.cells.join(",")).collect::<Vec<_>>(),
             ["a,c", "b"]

@@ -17,7 +17,7 @@ const MAX_COMMAND_BYTES: usize = 100_000;
 const REPLACES_DATA: &str =
     "This replaces all of the node's data, so each cell loses whatever differs there.";
 const REPLACES_VALUE: &str = "This replaces a whole array or object, so each cell loses its own entries in it. \
-                              The plan may not show all of them, so compare the cells first.";
+                              Add --dry-run to see them.";
 const KEEPS_LAYOUT: &str = "This changes only fields. It leaves out your changes to their order, to layout and to comments.";
 
 /// The body of the request.

@@ -279,7 +279,7 @@ impl<'a> Planner<'a> {
         let mut ahead = ReadAhead::new(conn.clone(), paths.to_vec());
         // A small change reads its ACLs with its data, so that `finish_draft` needs no round trip.
         let is_small = paths.len() <= NODES_PER_ROUND_TRIP;
-        let acls = read_acls(&*conn, if is_small && self.needs_acls() { paths } else { &[] });
+        let acls = read_acls(&*conn, if is_small { paths } else { &[] });
         let first = join3(ahead.next(), missing_ancestors(&*conn, may_be_new), acls);
         let (mut read, missing, acls) = self.while_pinning(paths, first).await;
         let mut acls = acls.into_iter();
@@ -357,18 +357,11 @@ impl<'a> Planner<'a> {
         plan.cells().iter().any(|cell| !view.counts(cell).is_empty())
     }
 
-    /// Whether the plan may be applied, so that its rollback needs the ACLs of the nodes that it sets.
-    fn needs_acls(&self) -> bool {
-        !self.args.confirm.dry_run || self.args.save.is_some()
-    }
-
-    /// Returns the draft with the ACLs that its rollback needs, and what its failures leave out.
+    /// Returns the draft with the ACLs that its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
         let mut draft = std::mem::take(&mut self.draft);
         let left_out = draft.check_failures(context, self.args)?;
-        if self.needs_acls() {
-            add_acls_to_sets(&*self.conn, &mut draft.plan).await?;
-        }
+        add_acls_to_sets(&*self.conn, &mut draft.plan).await?;
         Ok((draft, left_out))
     }
 

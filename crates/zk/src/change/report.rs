@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use zkcells::{Error, ZkPath};
 use zkcells_change::journal::Schedule;
-use zkcells_change::plans::{self, Group, Secrets};
+use zkcells_change::plans::{self, Group, Length, Masking};
 use zkcells_change::rollout::{
     CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, RolloutOptions,
 };
@@ -111,19 +111,20 @@ fn name(group: &Group, max_cells: usize) -> String {
     }
 }
 
-/// Prints the edits of `plan`. Above a prompt the list is short, and goes to the terminal in any case.
+/// Prints the edits of `plan`. Only above a prompt is anything shortened, and the list then goes to the terminal in any case.
 pub(super) fn print_plan(
     context: &mut Context,
     plan: &Plan,
     view: &View,
     is_prompt: bool,
-    secrets: Secrets,
+    masking: &Masking,
 ) -> Result<(), Stop> {
     let out = &mut context.out;
     if (out.is_json() || out.is_null_terminated()) && !is_prompt {
         for edit in plan.edits() {
             let Some(edit) = Some(edit?).filter(|edit| view.shows(edit)) else { continue };
-            let details = || Some(plans::details(&edit, secrets)).filter(|lines| !lines.is_empty());
+            let details =
+                || Some(plans::details(&edit, masking.of(&edit))).filter(|lines| !lines.is_empty());
             out.item(|| item(edit.path(), edit.name()).with("details", details()))?;
             // With -0, the reader needs each path by itself.
             out.line(display_name(edit.path()))?;
@@ -132,11 +133,11 @@ pub(super) fn print_plan(
     }
     let max_groups = if is_prompt { MAX_GROUPS } else { usize::MAX };
     let max_cells = if is_prompt { MAX_NAMED_CELLS } else { usize::MAX };
+    let length = if is_prompt { Length::Short } else { Length::Full };
     let is_shown = |edit: &Edit| view.shows(edit);
     let mut shown_groups = 0;
-    let mut unshown_edits: usize =
-        plan.cells().iter().flat_map(|cell| view.counts(cell).into_values()).sum();
-    for groups in plans::groups(plan, &is_shown, secrets) {
+    let mut unshown = total(plan.cells().iter().map(|cell| view.counts(cell)));
+    for groups in plans::groups(plan, &is_shown, masking, length)? {
         let mut lines = Vec::new();
         for group in groups?.iter().take(max_groups - shown_groups) {
             let colour = match group.action {
@@ -148,10 +149,11 @@ pub(super) fn print_plan(
             lines.push(format!("{action}{}", name(group, max_cells)));
             lines.extend(group.details.iter().map(|line| format!("          {line}")));
             shown_groups += 1;
-            unshown_edits = unshown_edits.saturating_sub(group.cells.len());
+            unshown.entry(group.action).and_modify(|it| *it = it.saturating_sub(group.nodes));
         }
-        let is_cut = shown_groups == max_groups && unshown_edits > 0;
-        lines.extend(is_cut.then(|| format!("and {unshown_edits} more; --dry-run lists all")));
+        let rest = counted_kinds(&unshown).join(", ");
+        let is_cut = shown_groups == max_groups && !rest.is_empty();
+        lines.extend(is_cut.then(|| format!("not shown: {rest}; --dry-run shows all")));
         if is_prompt && !out.shows_headers() {
             lines.iter().for_each(print_message);
         } else {
@@ -164,8 +166,19 @@ pub(super) fn print_plan(
     out.flush()
 }
 
-/// Returns the number of edits of each kind, the number of cells if there are several, and the notes.
-pub(crate) fn summary(plan: &Plan, view: &View) -> String {
+/// Adds up the counts of several `cells`.
+fn total(
+    cells: impl Iterator<Item = BTreeMap<&'static str, usize>>,
+) -> BTreeMap<&'static str, usize> {
+    let mut total: BTreeMap<&'static str, usize> = BTreeMap::new();
+    for (name, count) in cells.flatten() {
+        *total.entry(name).or_default() += count;
+    }
+    total
+}
+
+/// Returns a text such as `2 deleted` for each of `counts` that is not 0.
+fn counted_kinds(counts: &BTreeMap<&'static str, usize>) -> Vec<String> {
     let kinds = [
         ("create", "created"),
         ("set", "set"),
@@ -175,11 +188,16 @@ pub(crate) fn summary(plan: &Plan, view: &View) -> String {
         ("delete", "deleted"),
         ("check", "checked"),
     ];
+    let count = |name: &'static str| counts.get(name).copied().unwrap_or(0);
+    let kinds = kinds.into_iter().filter(|&(name, _)| count(name) > 0);
+    kinds.map(|(name, word)| format!("{} {word}", count(name))).collect()
+}
+
+/// Returns the number of nodes for each kind of edit, the number of cells if there are several, and the notes.
+pub(crate) fn summary(plan: &Plan, view: &View) -> String {
     let cells = plan.cells().iter().map(|cell| view.counts(cell));
     let cells: Vec<_> = cells.filter(|counts| !counts.is_empty()).collect();
-    let count = |name| cells.iter().filter_map(|counts| counts.get(name)).sum::<usize>();
-    let counts = kinds.iter().filter(|(name, _)| count(name) > 0);
-    let counts: Vec<_> = counts.map(|(name, word)| format!("{} {word}", count(name))).collect();
+    let counts = counted_kinds(&total(cells.iter().cloned()));
     let edits = match cells.len() {
         0 if plan.is_empty() => "no changes".into(),
         0 if view.is_for_quotas => "no changes to limits".into(),

@@ -8,6 +8,7 @@ use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::damage::{Cases, Damage};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
 use zkcells_change::journal::{Change, Journal, Listed};
+use zkcells_change::plans::Masking;
 use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport};
 
 use super::report::{self, View};
@@ -78,7 +79,7 @@ pub(crate) async fn approve(
         report::describe(&header.schedule, rollout.plan()).iter().for_each(print_message);
     }
     let confirm_args = ConfirmArgs { dry_run: is_only_shown, ..args.confirm };
-    confirm(context, rollout.plan(), &view, confirm_args).await?;
+    confirm(context, rollout.plan(), rollout.plan(), &view, confirm_args).await?;
     if let Some(file) = &args.save {
         save(assessed.change(), file)?;
     }
@@ -146,9 +147,12 @@ fn mention_interrupted_change() {
 }
 
 /// Shows `plan` and asks, according to `args`. Fails unless the user agrees, or there is nothing to agree to.
+///
+/// `plan` is what is left to do of the `whole` plan, whose earlier edits may have made nodes private.
 pub(crate) async fn confirm(
     context: &mut Context,
     plan: &Plan,
+    whole: &Plan,
     view: &View,
     args: ConfirmArgs,
 ) -> Result<(), Stop> {
@@ -159,7 +163,8 @@ pub(crate) async fn confirm(
         return Ok(());
     }
     let asks = !args.dry_run && !plan.is_empty();
-    report::print_plan(context, plan, view, asks && prompt::is_possible(), args.shown.secrets())?;
+    let masking = Masking::new(whole, &context.cells, args.shown.secrets())?;
+    report::print_plan(context, plan, view, asks && prompt::is_possible(), &masking)?;
     print_message(format!("plan: {}", report::summary(plan, view)));
     if asks {
         prompt::confirm_plan("apply this plan?").await?;

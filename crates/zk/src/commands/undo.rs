@@ -501,7 +501,7 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
     ));
     let view = View { is_for_quotas: execution.change.header.is_for_quotas, ..View::default() };
     if !pending.is_empty() {
-        terminal::confirm(context, &pending, &view, args).await?;
+        terminal::confirm(context, &pending, rollout.plan(), &view, args).await?;
     } else if !args.yes && !args.dry_run {
         // A check that fails would roll the change back.
         prompt::confirm_plan("finish this change?").await?;

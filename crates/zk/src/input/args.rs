@@ -28,7 +28,7 @@ pub(crate) struct AlwaysRecursive {
 /// The option of the subcommands that print values which the user has not asked for by name.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct SecretArgs {
-    /// Print values that look like secrets, instead of ***
+    /// Print values that look like secrets or have a private ACL, instead of ***
     #[arg(long)]
     show_secrets: bool,
 }

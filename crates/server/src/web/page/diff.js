@@ -74,7 +74,7 @@ export const diff = (before, after) => {
 const marked = ({ text, other }) => {
   const [start, end] = other === undefined ? [0, 0] : commonEnds(text, other);
   const cut = (part) => visibleText(part.length > MAX_LINE_LENGTH
-    ? `${part.slice(0, MAX_LINE_LENGTH / 2)} … ${part.slice(-MAX_LINE_LENGTH / 2)}` : part);
+    ? `${part.slice(0, MAX_LINE_LENGTH / 2)} … (${counted(part.length - MAX_LINE_LENGTH, "character")} hidden) … ${part.slice(-MAX_LINE_LENGTH / 2)}` : part);
   if (start + end === 0) return cut(text);
   return [cut(text.slice(0, start)), make("mark", {}, cut(text.slice(start, text.length - end))), cut(text.slice(text.length - end))];
 };
