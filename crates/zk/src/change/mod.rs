@@ -60,7 +60,7 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "SIZES", value_delimiter = ',', help_heading = HEADING)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     waves: Vec<u32>,
-    /// Begin with these cells
+    /// Begin with these cells. On a terminal, zk asks between waves unless --yes is given
     #[arg(long, value_name = "CELLS", value_delimiter = ',', help_heading = HEADING)]
     first: Vec<String>,
     /// Wait this long after each wave, before its check

@@ -38,6 +38,8 @@ pub(crate) struct View {
     pub(crate) notes: Vec<String>,
     /// Whether the change has needed no confirmation. With nothing else to report, it then succeeds silently.
     pub(crate) is_small: bool,
+    /// Whether `--yes` was given, so that a rollout does not ask between its waves.
+    pub(crate) is_unattended: bool,
     /// Whether it is an undo, whose cells are shown as rolled back.
     pub(crate) is_undo: bool,
     /// Whether the edits are for quotas, of which only the limits are shown.

@@ -1,4 +1,4 @@
-//! What `zk` does during a rollout: it shows progress, pauses, and runs the user's check.
+//! What `zk` does during a rollout: it shows progress, pauses, runs the user's check, and asks between waves.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -11,12 +11,14 @@ use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 
 use super::identity::first_paths;
+use super::report::View;
 use super::targets::cell_of;
 use crate::sys::command::{self, KillGroupOnDrop};
 use crate::term::describe::counted;
 use crate::term::observed::{count_children, observed};
 use crate::term::output::print_message;
 use crate::term::progress::{self, Progress};
+use crate::term::prompt;
 
 /// A change while it is written. If it is dropped before the end, as after a signal, it prints how to continue.
 pub(super) struct Running<'a> {
@@ -30,6 +32,7 @@ impl Running<'_> {
     pub(super) async fn run(
         execution: &mut Execution,
         conn: &Arc<dyn Conn>,
+        view: &View,
     ) -> (RolloutReport, usize) {
         let progress = Progress::new("writes");
         progress
@@ -41,7 +44,9 @@ impl Running<'_> {
             reply => progress.add_total(count_children(reply)),
         };
         let conn = observed(conn.clone(), progress.clone(), count);
-        let checker = Checker { schedule: execution.change.header.schedule.clone() };
+        let schedule = execution.change.header.schedule.clone();
+        let asks = !schedule.waves.is_empty() && !view.is_unattended && prompt::is_possible();
+        let checker = Checker { schedule, asks };
         let mut running = Running { execution, progress, is_finished: false };
         let report = running.execution.run(&conn, &checker).await;
         running.is_finished = true;
@@ -72,9 +77,22 @@ impl Drop for Running<'_> {
 /// Follows the schedule after each wave.
 struct Checker {
     schedule: Schedule,
+    /// Whether the user must approve each wave after the first.
+    asks: bool,
 }
 
 impl Checker {
+    async fn after_wave(&self, wave: &[CellPlan], left: usize) -> Result<(), Error> {
+        self.pause_and_check(wave, left).await?;
+        if self.asks
+            && left > 0
+            && !prompt::ask("answering no rolls the change back; continue?").await
+        {
+            return Err(Error::from(ErrorKind::Cancelled).with_detail("the next wave was declined"));
+        }
+        Ok(())
+    }
+
     async fn pause_and_check(&self, wave: &[CellPlan], left: usize) -> Result<(), Error> {
         let Schedule { waves, pause, command, .. } = &self.schedule;
         let mut cells = Vec::new();
@@ -135,6 +153,6 @@ impl Checker {
 
 impl Supervisor for Checker {
     fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<(), Error>> {
-        self.pause_and_check(wave, left).boxed()
+        self.after_wave(wave, left).boxed()
     }
 }

@@ -65,6 +65,7 @@ pub(crate) async fn approve(
     warn_about(&assessed.damage);
     context.count_success();
     let is_only_shown = args.confirm.dry_run || args.save.is_some();
+    view.is_unattended = args.confirm.yes;
     view.is_for_quotas = assessed.change().header.is_for_quotas;
     view.is_small = !assessed.needs_confirmation && !is_only_shown;
     if view.is_small {
@@ -196,7 +197,8 @@ pub(crate) async fn write(
     mut execution: Execution,
     view: &View,
 ) -> Result<Executed, Stop> {
-    let (RolloutReport { failure, cells, .. }, writes) = Running::run(&mut execution, conn).await;
+    let (RolloutReport { failure, cells, .. }, writes) =
+        Running::run(&mut execution, conn, view).await;
     let Execution { change: Change { rollout, .. }, number, can_be_undone, .. } = execution;
     let is_undo = view.is_undo;
     let Some(failure) = failure else {

@@ -499,7 +499,11 @@ async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(),
         total.saturating_sub(pending.cells().len()),
         counted(total, "cell")
     ));
-    let view = View { is_for_quotas: execution.change.header.is_for_quotas, ..View::default() };
+    let view = View {
+        is_for_quotas: execution.change.header.is_for_quotas,
+        is_unattended: args.yes,
+        ..View::default()
+    };
     if !pending.is_empty() {
         terminal::confirm(context, &pending, rollout.plan(), &view, args).await?;
     } else if !args.yes && !args.dry_run {
