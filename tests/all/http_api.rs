@@ -284,6 +284,17 @@ async fn drift_compares_by_hash_what_has_too_long_field_names() {
 }
 
 #[tokio::test]
+async fn drift_leaves_out_the_ignored_fields() {
+    let fleet = Fleet::new().await;
+    let target = "/v1/drift?pattern=/zk/*/app/config&ignore=";
+    for (ignore, has_drift) in [("", true), ("site", true), ("site,(data)", false)] {
+        let events = fleet.get(&format!("{target}{ignore}")).await.text().await;
+        assert_eq!(events.contains(r#""drifted":1"#), has_drift, "{ignore}: {events}");
+    }
+    assert_eq!(fleet.get(&format!("{target}a..b")).await.status, 400);
+}
+
+#[tokio::test]
 async fn drift_masks_secrets() {
     let fleet = Fleet::new().await;
     fleet.admin.set("/old", r#"{"password": "hunter2"}"#, Version::Any).await.unwrap();

@@ -33,24 +33,26 @@ const rowsOf = async (page, label) => {
 };
 
 module.exports = {
-  async drift_ignores_own_values_and_includes_descendants(browser) {
+  async drift_ignores_only_named_fields_and_includes_descendants(browser) {
     const { url } = await fleet(12, (cell) => ({
       "/app/config": { site: cell, pool: 10 },
       "/app/flags/beta": { on: ["c07", "c09"].includes(cell) },
       ...(cell !== "c03" && { "/app/limits/rate": { max: 5 } }),
     }));
     const page = await open(browser, `${url}#/zk/*/app/*`);
+    await page.shows("5 paths compared in 12 cells, 3 with drift");
+    await page.getByLabel("Ignore fields").pressSequentially("site\n");
     await page.shows("5 paths compared in 12 cells, 2 with drift");
     assert.deepEqual(await rowsOf(page, "Groups of equal cells"),
       ["c03 outlier /app/limits is missing", "c07 c09 outlier /app/flags/beta: on is true", "9 cells no drift"]);
-    assert.deepEqual(await rowsOf(page, "Compared paths"), ['/app/config no drift site: "c00", "c01", "c02", …', "/app/flags drift below", "/app/flags/beta drift",
+    assert.deepEqual(await rowsOf(page, "Compared paths"), ["/app/config no drift", "/app/flags drift below", "/app/flags/beta drift",
       "/app/limits drift", "/app/limits/rate no drift where it exists"]);
     await inspect(page, "drift-12");
     await page.getByLabel("Include descendants").click();
     await page.shows("3 paths compared in 12 cells, 1 with drift");
     await page.enter("/zk/*/app/config");
-    await page.shows("9 more values");
-    assert.equal(await page.view.locator(".badge.degraded").count(), 0);
+    await page.shows("7 more values");
+    assert.equal(await page.view.locator(".badge.degraded").count(), 5);
     await inspect(page, "compare-12");
     await page.enter("/zk/*/typo/*");
     await page.shows("nothing to compare");
@@ -65,12 +67,12 @@ module.exports = {
     // Only for the printed ratio: the first checks of the cells would compete with the command.
     await sleep(3000);
     const start = performance.now();
-    const { stderr } = spawnSync("zk", ["--config", file, "diff", "-r", "/zk/*/app"], { encoding: "utf8" });
+    const { stderr } = spawnSync("zk", ["--config", file, "diff", "-r", "/zk/*/app", "--ignore", "site"], { encoding: "utf8" });
     const command = performance.now() - start;
     assert.match(stderr, /200 paths compared, 1 with drift/);
     const shown = await page.evaluate(async () => {
       const begun = performance.now();
-      location.hash = "/zk/*/app?descendants=true";
+      location.hash = "/zk/*/app?descendants=true&ignore=site";
       while (!document.querySelector(".summary")?.textContent.includes("in 100 cells")) await new Promise(requestAnimationFrame);
       await new Promise(requestAnimationFrame);
       return performance.now() - begun;

@@ -6,12 +6,14 @@ use bytes::Bytes;
 use zkcells::internal::tree::Entry;
 use zkcells::{Error, ErrorKind, Result, ZkPath};
 
-use crate::fields::{self, FieldValues};
+use crate::fields::{self, FieldName, FieldValues};
 use crate::plans::{Secrets, below_cell};
 use crate::rollout::cell_name;
 
 /// The name of the field that is reported if a node is JSON in only some cells.
 const FORMAT: &str = "(format)";
+/// The name of the field that is reported if the bytes of a node differ, but no other field does.
+const LAYOUT: &str = "(layout)";
 
 /// Which nodes a [`Comparison`] gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,9 +162,12 @@ impl ComparedNode<'_> {
     }
 
     /// Compares the fields that `split` finds in each copy, as [`fields::fields_or_data`] does, and masks their `secrets`.
+    ///
+    /// The `ignored` fields are left out. Without any, different bytes always result in a field with drift.
     pub fn fields(
         &self,
         mut split: impl FnMut(&ZkPath, &[u8]) -> Vec<(String, String)>,
+        ignored: &[FieldName],
         secrets: Secrets,
     ) -> Vec<FieldValues> {
         let of_copy = |copy: &CellNode| {
@@ -171,16 +176,36 @@ impl ComparedNode<'_> {
             (copy.cell.clone(), split(&path.unwrap_or_else(|_| ZkPath::root()), &copy.data))
         };
         let mut fields = fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>());
+        // These fields describe the data without showing it, so they are not masked.
+        let mut derived = None;
+        if !self.has_equal_data() {
+            derived = self.formats().filter(FieldValues::is_drift);
+            if derived.is_none() && !fields.iter().any(FieldValues::is_drift) {
+                derived = self.layouts();
+            }
+        }
+        let is_compared = |field: &FieldValues| !ignored.iter().any(|it| it.contains(&field.name));
+        fields.retain(is_compared);
         for FieldValues { name, values } in &mut fields {
             let values = values.iter_mut().flat_map(|(value, _)| value);
             values
                 .filter(|value| secrets.hides(self.below, name, value))
                 .for_each(|value| *value = "***".into());
+            if secrets == Secrets::AllMasked {
+                *name = "***".into();
+            }
         }
-        if !self.has_equal_data() {
-            fields.extend(self.formats().filter(|formats| formats.values.len() > 1));
-        }
+        fields.extend(derived.filter(is_compared));
         fields
+    }
+
+    /// Returns which copies have the same bytes.
+    fn layouts(&self) -> Option<FieldValues> {
+        let of_copy = |copy: &CellNode| {
+            let first = self.copies.iter().find(|other| other.data == copy.data).unwrap_or(copy);
+            (copy.cell.clone(), vec![(LAYOUT.into(), format!("as in {}", first.cell))])
+        };
+        fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>()).pop()
     }
 
     /// Returns which copies are JSON. Returns `None` unless all are text, because unpacking data is costly.
@@ -210,13 +235,12 @@ mod tests {
             comparison.add(&Entry::new(path, Bytes::from(*data), Stat::default())).unwrap();
         }
         let node = comparison.nodes(&[]).next().unwrap();
-        let fields = node.fields(fields::fields_or_data, Secrets::Shown);
+        let fields = node.fields(fields::fields_or_data, &[], Secrets::Shown);
         fields.into_iter().filter(FieldValues::is_drift).collect()
     }
 
     #[test]
-    fn a_missing_field_is_drift_even_if_each_cell_has_its_own_value() {
-        assert_eq!(drift(&[r#"{"site":1}"#, r#"{"site":2}"#, r#"{"site":3}"#]), []);
+    fn a_missing_field_comes_before_equally_common_values() {
         let fields = drift(&[r#"{"site":1}"#, r#"{"site":2}"#, "{}"]);
         assert_eq!(fields[0].values[0], (None, vec!["c2".into()]));
     }
@@ -227,10 +251,10 @@ mod tests {
     }
 
     #[test]
-    fn equal_fields_in_another_format_are_drift_but_another_layout_is_not() {
+    fn equal_fields_in_another_format_or_layout_are_drift() {
         assert_eq!(drift(&[r#"{"a":1,"b":2}"#, "a=1\nb=2"])[0].name, "(format)");
         let own_ids = [r#"{"id":1,"a":1}"#, r#"{"id":2,"a":1}"#, "id=3\na=1"];
-        assert_eq!(drift(&own_ids)[0].name, "(format)");
-        assert_eq!(drift(&[r#"{"a":1,"b":2}"#, r#"{"b": 2, "a": 1}"#]), []);
+        assert_eq!(drift(&own_ids)[1].name, "(format)");
+        assert_eq!(drift(&[r#"{"a":1,"b":2}"#, r#"{"b": 2, "a": 1}"#])[0].name, "(layout)");
     }
 }

@@ -75,6 +75,12 @@ impl FieldName {
         Some(self.child(key))
     }
 
+    /// Whether `name`, as [`fields_of`] returns it, is this field or is inside it. A dot in a key counts as nesting.
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        let prefix = |name: &FieldName| name.keys.join(".") + ".";
+        name.parse::<FieldName>().is_ok_and(|name| prefix(&name).starts_with(&prefix(self)))
+    }
+
     /// Returns the name as a JSON Pointer.
     pub fn pointer(&self) -> String {
         let escaped = self.keys.iter().map(|key| key.replace('~', "~0").replace('/', "~1"));
@@ -801,12 +807,9 @@ impl FieldValues {
         self.values.first().is_some_and(|(_, cells)| cells.len() * 2 > total)
     }
 
-    /// Whether the field differs. If each of three or more cells has its own value, that is assumed to be intentional.
-    /// A missing field is not such a value.
+    /// Whether the field differs between cells.
     pub fn is_drift(&self) -> bool {
-        let are_all_own =
-            self.values.iter().all(|(value, cells)| value.is_some() && cells.len() == 1);
-        self.values.len() == 2 || (self.values.len() > 2 && !are_all_own)
+        self.values.len() > 1
     }
 }
 
@@ -816,7 +819,7 @@ pub fn fields_or_data(path: &ZkPath, data: &[u8]) -> Vec<(String, String)> {
     fields_of(&decoded.content).unwrap_or_else(|| vec![(WHOLE_DATA.into(), whole_text(&decoded))])
 }
 
-/// Returns the content of `decoded`, with escapes if it is binary. Its hex dump would have only the start.
+/// Returns the content of `decoded`, with escapes if it is binary. Unlike a hex dump, it is never cut.
 pub(crate) fn whole_text(decoded: &Decoded<'_>) -> String {
     decoded.as_str().map_or_else(|| decoded.content.escape_ascii().to_string(), String::from)
 }

@@ -1,5 +1,5 @@
 //! `GET /v1/drift`: compares the nodes that match a pattern in all cells, by the rule of `zk diff PATTERN`.
-//! Nodes that are too costly to split into fields are compared by hash, and then any difference is drift.
+//! Nodes that are too costly to split into fields are compared by hash, so none of their fields can be ignored.
 //!
 //! It sends the events of a [search](super::searches), and ends with the event `drift`. If some cells are slow, an
 //! earlier `drift` event compares the others.
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::response::Response;
 use axum::response::sse::Event;
 use futures::future::ready;
@@ -21,13 +22,13 @@ use tokio::time::timeout;
 use zkcells::internal::tree::{ScanOptions, scan_all};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
-use zkcells_change::fields::{FieldValues, WHOLE_DATA, fields_of, is_json};
+use zkcells_change::fields::{FieldName, FieldValues, WHOLE_DATA, fields_of, is_json};
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 
 use super::extract::{Params, Source};
 use super::searches::{CellSearch, events_of_cells, respond_in_slot};
 use super::sources::HttpClient;
-use super::{AppState, MAX_PATHS, Reply, hex};
+use super::{AppState, MAX_PATHS, Reply, failure, hex};
 
 /// The most bytes of paths and distinct data in one comparison.
 const MAX_BYTES: usize = 32 << 20;
@@ -37,10 +38,10 @@ const MAX_SPLIT_BYTES: usize = 1 << 16;
 const MAX_FIELD_BYTES: usize = 32 << 20;
 /// The most field names times cells of one node. The comparison has an entry for each pair.
 const MAX_FIELD_PAIRS: usize = 500_000;
-/// The most fields with drift in one event, and the most other fields.
+/// The most fields in one event.
 const MAX_FIELDS: usize = 2000;
-/// How many values are sent for a field in which each cell has its own.
-const MAX_EXAMPLES: usize = 3;
+/// The most ignored fields. Each is compared with every field of every node.
+const MAX_IGNORED: usize = 100;
 /// If no further cell is done for this long, the cells that are done are compared.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The name of the field that says which cells have a node.
@@ -53,6 +54,9 @@ pub(super) struct DriftQuery {
     pattern: String,
     #[serde(default)]
     descendants: bool,
+    /// The fields to leave out, separated by commas.
+    #[serde(default)]
+    ignore: String,
 }
 
 /// What the scans of all cells have read.
@@ -61,6 +65,7 @@ struct Collected {
     comparison: Comparison,
     /// The cells that were read to the end.
     cells: Vec<String>,
+    ignored: Vec<FieldName>,
 }
 
 pub(super) async fn compare(
@@ -69,10 +74,12 @@ pub(super) async fn compare(
     source: Source,
     Params(query): Params<DriftQuery>,
 ) -> Reply<Response> {
+    let ignored = parse_ignored(&query.ignore)
+        .map_err(|why| failure(StatusCode::BAD_REQUEST, format!("ignore: {why}")))?;
     let slot = app.searches.reserve(client)?;
     let extent = if query.descendants { Extent::Subtrees } else { Extent::Matches };
     let comparison = Comparison::new(extent, MAX_BYTES);
-    let collected = Arc::new(Mutex::new(Collected { comparison, cells: Vec::new() }));
+    let collected = Arc::new(Mutex::new(Collected { comparison, cells: Vec::new(), ignored }));
     let (progress, progressed) = watch::channel(());
     let shared = collected.clone();
     let scans = events_of_cells(&app, source, &query.pattern, move |search| {
@@ -98,6 +105,14 @@ pub(super) async fn compare(
     let events = events.filter_map(ready);
     let all = stream::select_with_strategy(scans, events, |(): &mut ()| stream::PollNext::Left);
     Ok(respond_in_slot(slot, all))
+}
+
+fn parse_ignored(list: &str) -> Result<Vec<FieldName>, String> {
+    let names: Vec<_> = list.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+    if names.len() > MAX_IGNORED {
+        return Err(format!("expected at most {MAX_IGNORED} fields"));
+    }
+    names.into_iter().map(str::parse::<FieldName>).collect()
 }
 
 /// Waits until a cell is done and no other one follows soon. Returns `None` once all are done.
@@ -155,16 +170,14 @@ async fn event(collected: Arc<Mutex<Collected>>) -> Option<Event> {
 }
 
 /// Returns the data of a `drift` event. Nodes with drift come first, so that the limits spare them.
-fn report(Collected { mut comparison, mut cells }: Collected) -> Value {
+fn report(Collected { mut comparison, mut cells, ignored }: Collected) -> Value {
     cells.sort();
     comparison.retain_cells(&cells);
     let mut drifted = Listing::default();
     let mut others = Listing::default();
     for node in comparison.nodes(&cells) {
-        let mut fields = differences(&node);
-        fields.sort_by_key(|field| !is_drift(field));
-        let has_drift = fields.first().is_some_and(is_drift);
-        let listing = if has_drift { &mut drifted } else { &mut others };
+        let fields = differences(&node, &ignored);
+        let listing = if fields.is_empty() { &mut others } else { &mut drifted };
         listing.add(node.below, &fields);
     }
     let is_complete = !drifted.is_cut;
@@ -203,7 +216,7 @@ impl Listing {
 }
 
 /// Returns the fields of `node` that have several values. If it is missing somewhere, the first one says where.
-fn differences(node: &ComparedNode) -> Vec<FieldValues> {
+fn differences(node: &ComparedNode, ignored: &[FieldName]) -> Vec<FieldValues> {
     let mut all = Vec::new();
     if !node.missing.is_empty() {
         let present = (Some("exists".into()), node.cells().map(String::from).collect::<Vec<_>>());
@@ -212,13 +225,16 @@ fn differences(node: &ComparedNode) -> Vec<FieldValues> {
         all.push(FieldValues { name: PRESENCE.into(), values });
     }
     if !node.has_equal_data() {
-        all.extend(compare_fields(node).into_iter().filter(|field| field.values.len() > 1));
+        let mut fields = compare_fields(node, ignored);
+        // Outliers come first.
+        fields.sort_by_key(|field| !field.has_majority());
+        all.extend(fields.into_iter().filter(FieldValues::is_drift));
     }
     all
 }
 
 /// Compares the fields of `node`, or its hashes if it has too many fields.
-fn compare_fields(node: &ComparedNode) -> Vec<FieldValues> {
+fn compare_fields(node: &ComparedNode, ignored: &[FieldName]) -> Vec<FieldValues> {
     let mut names = HashSet::new();
     let mut bytes = 0;
     let mut is_too_large = false;
@@ -230,8 +246,12 @@ fn compare_fields(node: &ComparedNode) -> Vec<FieldValues> {
             bytes > MAX_FIELD_BYTES || names.len() * node.cells().len() > MAX_FIELD_PAIRS;
         if is_too_large { Vec::new() } else { fields }
     };
-    let fields = node.fields(split_within_limits, Secrets::Masked);
-    if is_too_large { node.fields(|_, data| hashed(data), Secrets::Masked) } else { fields }
+    let fields = node.fields(split_within_limits, ignored, Secrets::Masked);
+    if is_too_large {
+        node.fields(|_, data| hashed(data), ignored, Secrets::Masked)
+    } else {
+        fields
+    }
 }
 
 /// Returns the fields of `data`. Anything but short text is hashed, because unpacking it could hold up the gateway.
@@ -254,22 +274,14 @@ fn hashed(data: &[u8]) -> Vec<(String, String)> {
     vec![(HASH.into(), format!("{} bytes, SHA-256 {}", data.len(), hex(hash.as_ref())))]
 }
 
-/// Whether a field with several values is drift. Hashes always are, because a cell's own value would hide an outlier.
-fn is_drift(field: &FieldValues) -> bool {
-    field.name == HASH || field.is_drift()
-}
-
 fn field(field: &FieldValues) -> Value {
-    let limit = if is_drift(field) { usize::MAX } else { MAX_EXAMPLES };
     let has_majority = field.has_majority();
-    let values = field.values.iter().take(limit).enumerate().map(|(index, (_, cells))| {
+    let values = field.values.iter().enumerate().map(|(index, (_, cells))| {
         let value = one_line_of(field, index);
         json!({ "value": value, "cells": cells, "outlier": index > 0 && has_majority })
     });
     json!({
         "name": one_line(&field.name),
-        "drift": is_drift(field),
-        "distinct": field.values.len(),
         "values": values.collect::<Vec<_>>(),
     })
 }

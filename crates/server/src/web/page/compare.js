@@ -2,10 +2,10 @@
 
 import { isTransient } from "./api.js";
 import { diff, diffElement } from "./diff.js";
-import { age, badge, counted, faint, input, link, make, size, update, warning } from "./dom.js";
+import { age, badge, counted, faint, input, labelled, link, make, size, update, warning } from "./dom.js";
 import { driftReport, fieldTable, loadDrift } from "./drift.js";
 import { RECHECK, Refresher, follow, isDown, loadCells } from "./fleet.js";
-import { TOP, address, addressOfNode, belowCell, cellOf, literal, setParameters } from "./paths.js";
+import { TOP, address, addressOfNode, belowCell, cellOf, currentRoute, literal, setParameters } from "./paths.js";
 
 /** With more cells than this, cells with equal data share a column by default. */
 const MAX_COLUMNS = 8;
@@ -66,13 +66,20 @@ const sideBySide = (results, below, isGrouped, drift) => {
 
 const option = (text, properties) => make("label", { className: "option" }, input({ type: "checkbox", ...properties }), text);
 
-/** The choice between comparing only the matching nodes and comparing their subtrees. */
-const descendantsOption = (pattern, checked) => option("Include descendants", {
-  checked,
-  onchange: () => location.replace(address(pattern, { descendants: String(!checked) })),
-});
+/** Opens this view again, with other parameters. */
+const reopen = (changes) => {
+  const { pattern, parameters } = currentRoute();
+  location.replace(address(pattern, { ...parameters, ...changes }));
+};
 
-const driftView = (pattern, descendants, signal) => {
+/** The choices of what is compared: the matching nodes or their subtrees, and which fields. */
+const choices = ({ descendants, ignore }, ...others) => make("div", { className: "choices" },
+  option("Include descendants", { checked: descendants, onchange: () => reopen({ descendants: String(!descendants) }) }),
+  others,
+  labelled("Ignore fields", input({ value: ignore, title: "Such as site,db.host", onchange: ({ target }) => reopen({ ignore: target.value }) })));
+
+const driftView = (query, signal) => {
+  const { pattern, descendants } = query;
   const content = make("div", {}, faint("Comparing"));
   const names = belowCell(pattern).split("/");
   const firstWildcard = names.findIndex((name) => literal(name) === null);
@@ -86,7 +93,7 @@ const driftView = (pattern, descendants, signal) => {
     isRefused = false;
     update(content, driftReport(result, top, descendants));
   };
-  const load = (changed, aborted) => loadDrift({ pattern, descendants }, aborted, show).catch((error) => {
+  const load = (changed, aborted) => loadDrift(query, aborted, show).catch((error) => {
     if (!aborted.aborted && (!isTransient(error) || !shown)) {
       isRefused = true;
       update(content, warning(error.message));
@@ -104,10 +111,10 @@ const driftView = (pattern, descendants, signal) => {
     down = cells().filter(isDown).join();
     if (down !== before && !isRefused) update(content, driftReport(shown, top, descendants));
   };
-  return { element: make("div", {}, descendantsOption(pattern, descendants), content), cells, onStatus, status: () => isRefused && "not live" };
+  return { element: make("div", {}, choices(query), content), cells, onStatus, status: () => isRefused && "not live" };
 };
 
-const sideBySideView = ({ pattern, parameters }, below, signal) => {
+const sideBySideView = ({ pattern, parameters }, query, below, signal) => {
   const results = new Map();
   const content = make("div", {});
   let group = parameters.group;
@@ -128,7 +135,7 @@ const sideBySideView = ({ pattern, parameters }, below, signal) => {
   const compareFields = async (aborted) => {
     const current = hashes();
     if ((compared.isFinal && compared.hashes === current) || variants(nodesOf(results)).length < 2) return;
-    await loadDrift({ pattern }, aborted, ({ nodes }) => {
+    await loadDrift(query, aborted, ({ nodes }) => {
       compared = { hashes: current, drift: nodes[0], isFinal: false };
       draw();
     });
@@ -146,12 +153,13 @@ const sideBySideView = ({ pattern, parameters }, below, signal) => {
   const refresher = new Refresher({ load, cells, idle: 2, rechecks: true });
   signal.addEventListener("abort", () => refresher.stop());
   follow({ pattern });
-  const element = make("div", {}, make("div", { className: "choices" }, descendantsOption(pattern, false), grouping), content);
+  const element = make("div", {}, choices(query, grouping), content);
   return { element, cells, status: () => results.size === 0 && content.hasChildNodes() && "not live" };
 };
 
 export const compareView = (route, signal) => {
   const below = literal(belowCell(route.pattern));
   const descendants = (route.parameters.descendants ?? String(below === null)) === "true";
-  return below === null || descendants ? driftView(route.pattern, descendants, signal) : sideBySideView(route, below, signal);
+  const query = { pattern: route.pattern, descendants, ignore: route.parameters.ignore ?? "" };
+  return below === null || descendants ? driftView(query, signal) : sideBySideView(route, query, below, signal);
 };

@@ -55,15 +55,10 @@ const cellList = (cells, path) => {
 
 const hasMajority = ({ values }) => values.some(({ outlier }) => outlier);
 
-/** Whether a field has drift only because some cells lack it, while three or more others each have their own value. */
-const isOnlyMissing = ({ values }) => values.length > 3 && values.some(({ value }) => value === null)
-  && values.every(({ value, cells }) => value === null || cells.length === 1);
-
 /** The rows of one field: its outliers from the rarest value on, and then the value of most cells. */
 const fieldRows = (path, field) => {
   const values = hasMajority(field) ? field.values.toReversed() : field.values.slice(0, MAX_VALUES);
-  const verdict = ({ outlier, value }) => {
-    if (!field.drift || (!hasMajority(field) && isOnlyMissing(field) && value !== null)) return badge("own value", "");
+  const verdict = ({ outlier }) => {
     if (outlier) return badge("outlier", "degraded");
     return hasMajority(field) ? badge("majority", "") : badge("no majority", "degraded");
   };
@@ -73,11 +68,11 @@ const fieldRows = (path, field) => {
     verdict(one),
     cellList(one.cells, path),
   ]);
-  if (values.length < field.distinct) rows.push(["", "…", "", counted(field.distinct - values.length, "more value")]);
+  if (values.length < field.values.length) rows.push(["", "…", "", counted(field.values.length - values.length, "more value")]);
   return rows;
 };
 
-/** The table of the fields of one node that differ, with drift first. */
+/** The table of the fields of one node that differ. */
 export const fieldTable = ({ path, fields }) => fields.length > 0 && table("Fields that differ", ["Field", "Value", "Verdict", "Cells"],
   fields.flatMap((field) => fieldRows(path, field)).map((cells) => ({ cells })));
 
@@ -85,7 +80,7 @@ export const fieldTable = ({ path, fields }) => fields.length > 0 && table("Fiel
 const groupsOf = (cells, drifts) => {
   const deviations = new Map(cells.map((cell) => [cell, []]));
   drifts.forEach(({ path, field }, number) => field.values.forEach(({ cells: holders, value, outlier }, index) => {
-    if (hasMajority(field) ? !outlier : isOnlyMissing(field) && value !== null) return;
+    if (hasMajority(field) && !outlier) return;
     for (const cell of holders) deviations.get(cell)?.push({ key: `${number}.${index}`, path, name: field.name, value, outlier });
   }));
   const groups = Map.groupBy(cells, (cell) => deviations.get(cell).map(({ key }) => key).join());
@@ -133,30 +128,25 @@ const cellTable = (result, drifts, top) => {
   ].filter(Boolean));
 };
 
-/** Names a field in which each cell has its own value, with examples, so that the user can judge whether that is intended. */
-const ownValues = ({ name, values, distinct }) =>
-  `${name}: ${values.map(({ value }) => value).join(", ")}${values.length < distinct ? ", …" : ""}`;
-
 const pathTable = (result, hasDescendants) => {
   const { cells, nodes, absent, errors } = result;
-  const hasDrift = ({ fields }) => fields.some(({ drift }) => drift);
+  const hasDrift = ({ fields }) => fields.length > 0;
   const drifted = nodes.filter(hasDrift);
   const lacked = drifted.filter(({ fields }) => fields[0].name === "(node)");
   const row = (node) => {
-    const own = node.fields.filter(({ drift }) => !drift).map(ownValues);
     let verdict = noDrift(result, hasDescendants && absent.length === 0 && errors.length === 0 && !cells.some(isDown));
     if (lacked.some(({ path }) => isIn(node.path, path))) verdict = badge("no drift where it exists", "");
     if (drifted.some(({ path }) => isIn(path, node.path))) verdict = badge(hasDrift(node) ? "drift" : "drift below", "degraded");
-    return { cells: [pathLink(node.path), verdict, make("code", {}, visible(own.join("; "), 200))] };
+    return { cells: [pathLink(node.path), verdict] };
   };
   const sorted = nodes.toSorted((one, other) => (one.path < other.path ? -1 : 1));
-  return table("Compared paths", ["Path", "Verdict", "Fields in which each cell has its own value"], sorted.map(row));
+  return table("Compared paths", ["Path", "Verdict"], sorted.map(row));
 };
 
 /** Shows a result of `loadDrift`. The names of cells link to their node `top`. */
 export const driftReport = (result, top, hasDescendants) => {
   const { cells, paths, drifted, complete, nodes, errors } = result;
-  const drifts = nodes.flatMap(({ path, fields }) => fields.filter(({ drift }) => drift).map((field) => ({ path, field })));
+  const drifts = nodes.flatMap(({ path, fields }) => fields.map((field) => ({ path, field })));
   drifts.sort((one, other) => hasMajority(other.field) - hasMajority(one.field));
   const rows = drifts.flatMap(({ path, field }) => fieldRows(path, field).map((row, index) => ({ cells: [index === 0 ? pathLink(path) : "", ...row] })));
   const messages = new Set(errors.filter(({ cell }) => !isDown(cell)).map(({ error }) => error));

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
 use zkcells::internal::tree::{self, Entry, ScanOptions, Source as _};
-use zkcells::{Error, ErrorKind};
-use zkcells_change::drift::{Comparison, Extent};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind};
+use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
-use zkcells_change::plans::{one_line, one_line_of};
+use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use zkcells_data::inspect::item::Item;
 
 use super::DiffArgs;
@@ -32,6 +33,8 @@ const MAX_VALUES: usize = 3;
 const MAX_CONCURRENT_TREES: usize = 256;
 /// How many of them may share a session, in which their requests wait for each other.
 const MAX_TREES_OF_SESSION: usize = 8;
+/// How many ACLs are read at the same time, unless one node is in more cells than that.
+const MAX_CONCURRENT_ACLS: usize = 2048;
 /// The most bytes of paths and distinct data that are compared.
 const MAX_BYTES: usize = 1 << 30;
 
@@ -109,6 +112,17 @@ impl Fleet {
     }
 }
 
+/// Returns the rule for the data of `node`, which is private if it is private in any cell.
+async fn secrets_of(conn: &dyn Conn, node: &ComparedNode<'_>, secrets: Secrets) -> Secrets {
+    if secrets == Secrets::Shown {
+        return secrets;
+    }
+    let reads: Vec<_> =
+        node.cells().map(|cell| conn.acl(format!("/zk/{cell}{}", node.below))).collect();
+    let acls = join_all(reads).await.into_iter().map(|read| read.map(|(acl, _)| acl));
+    acls.fold(secrets, |secrets, acl| secrets.under(&acl.unwrap_or_default()))
+}
+
 /// Fails if an argument would have no effect with one pattern.
 fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
     let why = if !has_cell_wildcard(&args.source) {
@@ -155,22 +169,32 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     let paths = fleet.comparison.path_count();
     let is_one_node = paths == 1;
     let mut drifted = 0;
+    let mut nodes = Vec::new();
     for node in fleet.comparison.nodes(&cells) {
+        if !is_recursive || is_one_node || !node.has_equal_data() || !node.missing.is_empty() {
+            nodes.push(node);
+        }
+    }
+    // An ACL takes a request of its own, so only the ACLs of these nodes are read.
+    let conn = context.conn.clone();
+    let reads: Vec<_> =
+        nodes.iter().map(|node| secrets_of(&*conn, node, args.shown.secrets())).collect();
+    let concurrency = MAX_CONCURRENT_ACLS.div_ceil(cells.len().max(1));
+    let rules: Vec<Secrets> = stream::iter(reads).buffered(concurrency).collect().await;
+    if rules.contains(&Secrets::AllMasked) {
+        print_message("data that may be private is masked; --show-secrets prints it");
+    }
+    for (node, secrets) in nodes.iter().zip(rules) {
         let below = node.below;
         let missing = &node.missing;
-        if is_recursive && !is_one_node && node.has_equal_data() && missing.is_empty() {
-            continue;
-        }
-        let fields = node.fields(fields::fields_or_data, args.shown.secrets());
+        let fields = node.fields(fields::fields_or_data, &args.ignore, secrets);
         let has_drifted = !missing.is_empty() || fields.iter().any(FieldValues::is_drift);
         if has_drifted {
             drifted += 1;
             context.count_difference();
         }
         context.out.item(|| item(below, &fields, missing))?;
-        if has_drifted
-            || (!args.brief && (is_one_node || fields.iter().any(|it| it.values.len() > 1)))
-        {
+        if has_drifted || (!args.brief && is_one_node) {
             context.out.line(format!(
                 "{}: in {}",
                 display_name(below),
@@ -211,9 +235,7 @@ fn print_fields(
     }
     // Each row is whether it is an outlier, a field, a value, and cells.
     let mut rows = Vec::new();
-    let shown =
-        fields.iter().filter(|field| field.is_drift() || (!is_brief && field.values.len() > 1));
-    for field in shown {
+    for field in fields.iter().filter(|field| field.is_drift()) {
         let limit = if field.has_majority() || field.values.len() == MAX_VALUES + 1 {
             usize::MAX
         } else {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
-use zkcells::internal::tree::{Aspects, Consistency, Entry, Pair, Source as _, Versions};
-use zkcells::{Error, ErrorKind, null};
+use zkcells::internal::tree::{Aspects, Consistency, Entry, Pair, Source, Versions};
+use zkcells::{ConnExt as _, Error, ErrorKind, null};
+use zkcells_change::fields::FieldName;
 use zkcells_change::plans::{self, Secrets};
 use zkcells_data::decode;
 
@@ -29,6 +30,7 @@ use crate::term::progress::Progress;
 Examples:
   zk diff '/zk/*/app/config'            the fields of one node in all cells
   zk diff -r '/zk/*/app'                also of all its descendants
+  zk diff '/zk/*/app/config' --ignore site,db.host
   zk diff /zk/nyc/app /zk/sjc/app
   zk diff app.zst /zk/nyc/app           what has changed since the backup
   zk diff dir:conf /zk/nyc/conf         a directory of files, as zk cp -r writes it
@@ -40,8 +42,8 @@ Examples:
 
 With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ between
 cells. If most cells agree on a field, the others are outliers, marked with !. The exit
-code is then 3 for missing nodes and for fields that differ, unless each of three or
-more cells has its own value. A node that is missing in the global cell is not drift.
+code is then 3 for missing nodes and for each difference in data, unless --ignore names
+its field. A node that is missing in the global cell is not drift.
 ACLs and counters are not compared, and -r leaves out ephemeral nodes.
 
 Counters are sequence counters, and the versions that Kafka and ClickHouse use as
@@ -53,6 +55,9 @@ pub(crate) struct DiffArgs {
     /// Print only one line per node
     #[arg(short = 'q', long)]
     brief: bool,
+    /// With one pattern, leave out these fields and those inside them, such as site,db.host
+    #[arg(long, value_name = "FIELD", value_delimiter = ',', conflicts_with = "target")]
+    ignore: Vec<FieldName>,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -102,7 +107,15 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
                 context.out.item(|| difference_item(&pair, aspects))?;
                 print_line(&mut context.out, &pair, aspects)?;
                 if !args.brief {
-                    print_details(&mut context.out, &pair, aspects, args.shown.secrets())?;
+                    let mut secrets = args.shown.secrets();
+                    if let (Some(old), Some(new)) = (&pair.source, &pair.target)
+                        && pair.data_differs()
+                        && !context.out.is_json()
+                    {
+                        secrets = secrets_of(&source, old, secrets).await;
+                        secrets = secrets_of(&target, new, secrets).await;
+                    }
+                    print_details(&mut context.out, &pair, aspects, secrets)?;
                 }
             }
             Err(err) if err.kind() == ErrorKind::NoAuth => {
@@ -113,6 +126,22 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
         }
     }
     Ok(())
+}
+
+/// Returns the rule for the data of `node`, whose ACL is read from `tree` if the comparison has left it out.
+async fn secrets_of(tree: &dyn Source, node: &Entry, secrets: Secrets) -> Secrets {
+    if secrets != Secrets::Masked || !node.acl.is_empty() {
+        return secrets.under(&node.acl);
+    }
+    match tree.conn() {
+        Some(conn) => {
+            let acl = conn.acl(&node.path).await.map(|(acl, _)| acl);
+            secrets.under(&acl.unwrap_or_default())
+        }
+        // Looking up an ACL in a backup would take a pass over the file.
+        None if tree.has_acls() && !tree.has_only_data() => Secrets::AllMasked,
+        None => secrets,
+    }
 }
 
 fn print_line(out: &mut Output, pair: &Pair, aspects: Aspects) -> Result<(), Stop> {
