@@ -168,7 +168,7 @@ fn shards_watch_exits_when_its_reader_exits() {
 }
 
 /// Runs a shell command on a terminal, and types one of `keys` after each prompt. Returns the output.
-fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
+pub(crate) fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
     let sandbox = demo(&format!("terminal-{}", fastrand::u64(..)));
     let mut terminal = Command::new("script");
     prepare(&mut terminal);

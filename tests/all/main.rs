@@ -64,6 +64,7 @@ mod one_liners;
 mod origins;
 mod outcomes;
 mod paused_clock;
+mod plans;
 mod read_only;
 mod recipes;
 mod recipes_cancel;
