@@ -264,6 +264,7 @@ impl Draft {
 
     /// Shows another client's change, and returns the error for it.
     fn report_conflict(&mut self, current: &Entry, secrets: Secrets) -> Error {
+        let secrets = secrets.under(&current.acl);
         for line in differences(&self.path, &self.node.data, &current.data, secrets) {
             print_message(format_args!("edit: version {}: {line}", current.stat.version));
         }
