@@ -143,7 +143,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// The errors of `children`, except `NoNode`: a missing path has no contenders.
+    /// The errors of `children`, except `NoNode`: a missing path has no contenders. `NoAuth` if a holder's stat may
+    /// not be read; such a waiter is left out.
     pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await

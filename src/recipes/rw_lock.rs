@@ -191,7 +191,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// The errors of `children`, except `NoNode`: a missing path has no contenders.
+    /// Same as [`Lock::contenders`](super::Lock::contenders).
     pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await

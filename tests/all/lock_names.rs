@@ -6,7 +6,8 @@ use std::time::Duration;
 use zkcells::internal::recipes::{SemaphoreState, contenders};
 use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore};
 use zkcells::{
-    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, ZkPath, tree,
+    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version,
+    ZkPath, tree,
 };
 use zkcells_data::inspect::who;
 use zkcells_testkit::cells::fresh_root;
@@ -265,6 +266,25 @@ async fn an_unreadable_unknown_contender_is_not_shown_before_an_older_one() {
     let state =
         SemaphoreState::find(&conn, &ZkPath::new("/permits").unwrap()).await.unwrap().unwrap();
     assert_eq!(state.contenders[0].path, older);
+}
+
+/// Returns a connection that may not even read the stat of the holder of `/l`.
+async fn with_hidden_holder() -> Arc<MemoryConn> {
+    let conn = Arc::new(MemoryEnsemble::new().with_version([3, 9, 5]).connect());
+    conn.create("/l", "", Mode::Persistent).await.unwrap();
+    conn.create("/l/a__lock__", "", unreadable()).await.unwrap();
+    conn
+}
+
+#[tokio::test]
+async fn a_lock_with_a_hidden_holder_does_not_look_free() {
+    let conn = with_hidden_holder().await;
+    let errors = [
+        Lock::new(conn.clone(), "/l").contenders().await.err(),
+        RwLock::new(conn.clone(), "/l").contenders().await.err(),
+        Election::new(conn, "/l").with_layout(Layout::Kazoo).leader().await.err(),
+    ];
+    assert_eq!(errors.map(|err| err.map(|err| err.kind())), [Some(ErrorKind::NoAuth); 3]);
 }
 
 fn unreadable() -> CreateOptions {

@@ -10,7 +10,7 @@ use super::sequence_reset::is_ordered;
 use super::token::Token;
 use super::unknown::unknown_contenders;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{IntoPath, Result, Stat, ZkPath, if_exists};
+use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, if_exists};
 
 /// A holder of a lock, or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ pub struct Contender {
 /// # Errors
 ///
 /// The errors of `children`, except `NoNode`: a missing path has no contenders. A contender whose data may not
-/// be read has no owner. If its stat is unreadable too, the contender is left out, and later contenders do not
-/// count as holders.
+/// be read has no owner. If its stat is unreadable too, a waiter is left out, and a holder fails the call with
+/// `NoAuth`.
 pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>> {
     const OP: &str = "contenders";
     let dir = path.into_path().map_err(|err| err.with_op(OP))?;
@@ -117,6 +117,11 @@ async fn contenders_among(
             LockMode::Exclusive => !any_ahead,
             LockMode::Shared => !writer_ahead,
         };
+        // Without its holder, the list would show a free lock.
+        if holds && found == NodeRead::Hidden {
+            return Err(Error::new("", &path, ErrorKind::NoAuth)
+                .with_detail("this node holds the lock, but this session may not read it"));
+        }
         any_ahead = true;
         writer_ahead |= mode == LockMode::Exclusive;
         let Some((data, stat)) = found.into_parts() else { continue };
