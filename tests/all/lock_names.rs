@@ -287,6 +287,13 @@ async fn a_lock_with_a_hidden_holder_does_not_look_free() {
     assert_eq!(errors.map(|err| err.map(|err| err.kind())), [Some(ErrorKind::NoAuth); 3]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_timeout_behind_a_hidden_holder_is_not_reported_as_an_outage() {
+    let lock = Lock::new(with_hidden_holder().await, "/l");
+    let err = lock.acquire().within(Duration::from_secs(5)).await.unwrap_err();
+    assert!(err.to_string().contains("1 ahead"), "{err}");
+}
+
 fn unreadable() -> CreateOptions {
     CreateOptions::from(Mode::EphemeralSequential).with_acl(vec![Acl::world(Perms::WRITE)])
 }

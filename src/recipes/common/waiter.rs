@@ -169,7 +169,14 @@ impl Waiter {
     pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken> {
         let watched = self.conn.exists_watch(next);
         let deleted = async {
-            if let (Some(stat), watch) = watched.await? {
+            let watched = watched.await;
+            // Without a reason, a timeout would be reported as an outage.
+            if watched.as_ref().is_err_and(|err| {
+                matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::TooManyWatches)
+            }) {
+                self.limit.set_wait_reason(ahead);
+            }
+            if let (Some(stat), watch) = watched? {
                 // A persistent node blocks the queue forever, as it does for clients of other systems.
                 let advice = if stat.is_ephemeral() {
                     ""
