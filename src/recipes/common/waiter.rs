@@ -199,7 +199,7 @@ impl Waiter {
     pub(crate) async fn until(&self, event: impl Future<Output = Result<()>>) -> Result<Woken> {
         let err = tokio::select! {
             biased;
-            err = self.lost() => return Err(err),
+            err = self.lost() => return Err(self.explain_loss(err).await),
             event = event => match event {
                 Ok(()) => return Ok(Woken::ByEvent),
                 Err(err) => err,
@@ -222,6 +222,11 @@ impl Waiter {
         }
     }
 
+    /// Corrects the error of [`lost`](Self::lost), because servers can report a deletion before the expiry behind it.
+    async fn explain_loss(&self, err: Error) -> Error {
+        if err.kind() == ErrorKind::Revoked { self.why_missing().await } else { err }
+    }
+
     /// Sleeps for `wait`.
     ///
     /// # Errors
@@ -230,7 +235,7 @@ impl Waiter {
     pub(crate) async fn pause(&self, wait: Duration) -> Result<()> {
         tokio::select! {
             biased;
-            err = self.lost() => Err(err),
+            err = self.lost() => Err(self.explain_loss(err).await),
             () = sleep(wait) => Ok(()),
         }
     }

@@ -314,6 +314,27 @@ async fn cancelled_takes_use_up_no_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_continues_if_an_expiry_is_first_reported_as_a_deletion() {
+    for expires in [false, true] {
+        let conn = Arc::new(MemoryConn::new());
+        let other = Arc::new(conn.ensemble().connect());
+        let lock = Lock::new(other.clone(), "/lock");
+        let holder = lock.acquire().await.unwrap();
+        let mut wait = Lock::new(conn.clone(), "/lock").acquire();
+        assert!(timeout(LEASE, &mut wait).await.is_err());
+        let waiter = lock.contenders().await.unwrap().pop().unwrap();
+        other.delete(&waiter.path, Version::Any).await.unwrap();
+        sleep(LEASE).await;
+        if expires {
+            conn.expire();
+        }
+        holder.release().await;
+        let failure = soon("the end of the wait", wait).await.err().map(|err| err.kind());
+        assert_eq!(failure, (!expires).then_some(ErrorKind::Revoked));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_queue_lock_deletes_its_persistent_node() {
     let conn = Arc::new(MemoryConn::new());
     tree::create_all(&conn, "/queue/a", "", Mode::Persistent).await.unwrap();
