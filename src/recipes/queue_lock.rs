@@ -64,6 +64,8 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 pub struct QueueLock {
     conn: ScopedConn,
     path: Result<ZkPath>,
+    /// Whether the node stays if its turn has not come, as in `try_take`.
+    keeps_node: bool,
 }
 
 /// Deletes the lock's node in the background if a wait ends before `look_up` has a definite result.
@@ -75,7 +77,7 @@ struct LookupCleanup<'a> {
 impl QueueLock {
     /// A lock for the existing node at `path`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        QueueLock { conn: ScopedConn::for_recipe(conn), path: path.into_path() }
+        QueueLock { conn: ScopedConn::for_recipe(conn), path: path.into_path(), keeps_node: false }
     }
 
     /// Waits for the turn of this client's node. Use [`Wait`] to set a timeout.
@@ -117,7 +119,7 @@ impl QueueLock {
     ///
     /// Same as [`wait`](Self::wait).
     pub async fn try_take(&self) -> Result<Option<Guard>> {
-        self.wait().without_waiting().await
+        QueueLock { keeps_node: true, ..self.clone() }.wait().without_waiting().await
     }
 
     /// Waits for the turn of a node that the caller keeps owning, even a node of another session. The turn
@@ -169,7 +171,7 @@ impl QueueLock {
             ErrorKind::Revoked => waiter.own_node.confirm_gone(),
             // The node was deleted with its session, or the wait continues.
             ErrorKind::SessionExpired => waiter.own_node.disown(),
-            ErrorKind::Timeout if !limit.may_wait => waiter.own_node.disown(),
+            ErrorKind::Timeout if self.keeps_node => waiter.own_node.disown(),
             // The parent is not a queue, so this node may be someone's data, too.
             ErrorKind::BadData if !waiter.stat.is_ephemeral() => waiter.own_node.disown(),
             _ => {}

@@ -335,6 +335,18 @@ async fn a_wait_continues_if_an_expiry_is_first_reported_as_a_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_queue_lock_that_times_out_deletes_its_node_even_without_waiting() {
+    for limit in [LEASE, Duration::ZERO] {
+        let conn = Arc::new(MemoryConn::new());
+        tree::ensure_path(&conn, "/queue/a").await.unwrap();
+        tree::ensure_path(&conn, "/queue/b").await.unwrap();
+        let wait = QueueLock::new(conn.clone(), "/queue/b").wait().within(limit);
+        assert_eq!(wait.await.unwrap_err().kind(), ErrorKind::Timeout);
+        until("the deletion", || async { conn.exists("/queue/b").await.unwrap().is_none() }).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_queue_lock_deletes_its_persistent_node() {
     let conn = Arc::new(MemoryConn::new());
     tree::create_all(&conn, "/queue/a", "", Mode::Persistent).await.unwrap();
