@@ -270,8 +270,12 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
 
     fn error(&self, reply: Result<Reply>) -> Error {
         match reply {
-            // The conflicts have used up the time, not the connection.
-            Err(err) if err.kind() == ErrorKind::NotSent && self.is_out_of_time() => {
+            // Conflicts can use up the time of a request only if it shares the caller's deadline.
+            Err(err)
+                if err.kind() == ErrorKind::NotSent
+                    && self.limit.is_some()
+                    && self.is_out_of_time() =>
+            {
                 self.contended()
             }
             // Reads and sets handle a missing node, so this was a create.
@@ -583,6 +587,21 @@ mod tests {
         assert_eq!((err.kind(), err.path()), (ErrorKind::Contended, "/n"), "{err}");
         assert!(err.detail().unwrap().contains("other clients changed it on each of"), "{err}");
         assert!(spy.count("set") < 200, "tried {} times", spy.count("set"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_after_a_conflict_is_not_contention() {
+        let conn = MemoryConn::new();
+        let other = conn.ensemble().connect();
+        let change = retry_change(&conn, "/n", Mode::Persistent, |old| {
+            if old.is_none() {
+                drop(other.create("/n", "theirs", Mode::Persistent));
+            } else {
+                conn.lose_connection();
+            }
+            Ok(Some("ours"))
+        });
+        assert_eq!(change.await.unwrap_err().kind(), ErrorKind::NotSent);
     }
 
     #[tokio::test]
