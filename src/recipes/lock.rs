@@ -54,7 +54,7 @@ impl Lock {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
-        Lock { queue: ContenderQueue::new(conn, path, Layout::Vitess, LockRole::Lock, "acquire") }
+        Lock { queue: ContenderQueue::new(conn, path, Layout::Vitess, LockRole::Lock) }
     }
 
     /// Uses the node names of another library, for paths that its clients share.
@@ -123,7 +123,8 @@ impl Lock {
     #[doc(alias = "Lock")]
     #[doc(alias = "LockWithTimeout")]
     pub fn acquire<'a>(&self) -> Wait<'a, Guard> {
-        self.queue.wait()
+        let queue = self.queue.clone();
+        Wait::new("acquire", &self.queue.dir, async move |limit| queue.acquire(&limit).await)
     }
 
     /// Acquires the lock if it is free. Otherwise deletes this client's node and returns `None`.

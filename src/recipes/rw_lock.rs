@@ -80,7 +80,7 @@ impl RwLock {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
-        RwLock { queue: ContenderQueue::new(conn, path, Layout::Zksync, LockRole::Writer, "write") }
+        RwLock { queue: ContenderQueue::new(conn, path, Layout::Zksync, LockRole::Writer) }
     }
 
     /// Uses the node names of `Curator` or `Kazoo` instead of zksync's, for paths that their clients share. The rules of
@@ -169,7 +169,7 @@ impl RwLock {
         let this = self.clone();
         Wait::new("write", &self.queue.dir, async move |limit| {
             let guard = this.queue.acquire(&limit).await?;
-            Ok(WriteGuard::new(guard, this.queue.acl.clone()))
+            Ok(WriteGuard { guard, acl: this.queue.acl.clone() })
         })
     }
 
@@ -221,10 +221,6 @@ pub struct WriteGuard {
 }
 
 impl WriteGuard {
-    fn new(guard: Guard, acl: Vec<Acl>) -> Self {
-        WriteGuard { guard, acl }
-    }
-
     /// Turns the writer into a reader at the same position. No other writer gets in between, and readers that
     /// are next in the queue acquire the lock.
     ///

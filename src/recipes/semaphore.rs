@@ -117,7 +117,7 @@ impl Semaphore {
         let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();
         Semaphore {
-            queue: ContenderQueue::new(conn, path, Layout::Kazoo, LockRole::Lock, "acquire"),
+            queue: ContenderQueue::new(conn, path, Layout::Kazoo, LockRole::Lock),
             limit,
             layout: Layout::Native,
             has_warned: Arc::default(),
@@ -184,7 +184,7 @@ impl Semaphore {
     /// Same as [`acquire`](Self::acquire).
     pub fn acquire_many<'a>(&self, count: u32) -> Wait<'a, Guard> {
         let this = self.clone();
-        Wait::new(self.queue.op, &self.queue.dir, async move |wait| {
+        Wait::new("acquire", &self.queue.dir, async move |wait| {
             retry_after_expiry(&wait, || this.attempt(&wait, count)).await?
         })
     }

@@ -14,9 +14,8 @@ use super::common::permits::{CURATOR_LEASES, CURATOR_MUTEX, LimitRecord, curator
 use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
-    ContenderName, ContenderQueue, GrantRecord, Guard, Json, Layout, LockMode, LockRole,
-    NameChoice, Owner, Token, WaitLimit, Waiter, directory, foreign_data, loss_error, pause_after,
-    random_id,
+    ContenderName, ContenderQueue, GrantRecord, Guard, Json, Layout, LockMode, NameChoice, Owner,
+    Token, WaitLimit, Waiter, directory, foreign_data, loss_error, pause_after, random_id,
 };
 use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -395,8 +394,7 @@ impl Semaphore {
         wait.path = dir.clone();
         let dir = Ok(dir);
         let names = NameChoice::fixed(names);
-        let role = LockRole::Lock;
-        (ContenderQueue { dir, names, role, ..self.queue.clone() }, wait)
+        (ContenderQueue { dir, names, ..self.queue.clone() }, wait)
     }
 
     /// Whether a permit is free beside so many `holders`.

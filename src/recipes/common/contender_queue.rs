@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::blocking_call::{Wait, WaitLimit};
+use super::blocking_call::WaitLimit;
 use super::directory;
 use super::guard::Guard;
 use super::json::Json;
@@ -66,8 +66,6 @@ pub(crate) struct ContenderQueue {
     /// Replaces the `Owner` as the data of this client's node. Not used with Vitess's names, which have no
     /// id.
     pub(crate) info: Option<String>,
-    /// The operation name in error messages.
-    pub(crate) op: &'static str,
     /// The session of the previous attempt, cached to save a request.
     pub(crate) session: Arc<Mutex<Option<Session>>>,
 }
@@ -79,7 +77,6 @@ impl ContenderQueue {
         dir: Result<ZkPath>,
         names: Layout,
         role: LockRole,
-        op: &'static str,
     ) -> Self {
         ContenderQueue {
             conn,
@@ -89,18 +86,11 @@ impl ContenderQueue {
             role,
             acl: Vec::new(),
             info: None,
-            op,
             session: Arc::default(),
         }
     }
 
     /// Waits until this client's node is first, and returns its guard.
-    pub(crate) fn wait<'a>(&self) -> Wait<'a, Guard> {
-        let this = self.clone();
-        Wait::new(self.op, &self.dir, async move |limit| this.acquire(&limit).await)
-    }
-
-    /// Same as [`wait`](Self::wait), with the limit of another wait.
     pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard> {
         if !limit.may_wait && self.is_taken(&limit.path).await? {
             return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
@@ -120,9 +110,8 @@ impl ContenderQueue {
         loop {
             let (waiter, listing) = self.enter(limit).await?;
             let place = Place { queue: self, waiter, early_lease: EarlyLease::default() };
-            match place.wait_for_turn(listing).await? {
-                Turn::Granted(guard) => return Ok(guard),
-                Turn::QueueAgain => {}
+            if let Some(guard) = place.wait_for_turn(listing).await? {
+                return Ok(guard);
             }
         }
     }
@@ -192,7 +181,8 @@ impl ContenderQueue {
     ) -> Result<(Waiter, Result<T>)> {
         let dir = &limit.path;
         let retry_until = Moment::after(DEFAULT_TIMEOUT);
-        let mut obstacle = Error::new(self.op, dir, ErrorKind::Contended)
+        let mut obstacle = limit
+            .error(ErrorKind::Contended)
             .with_detail("other clients keep deleting the directory");
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
@@ -303,14 +293,6 @@ enum NextAction {
     Missing,
 }
 
-/// How the wait of one node has ended.
-#[allow(clippy::large_enum_variant, reason = "it is returned once, and almost always has a guard")]
-enum Turn {
-    Granted(Guard),
-    /// The node is deleted, and the contender needs another one.
-    QueueAgain,
-}
-
 /// One node in the queue, from its creation until its grant. Dropping it deletes the node.
 struct Place<'a> {
     queue: &'a ContenderQueue,
@@ -320,7 +302,9 @@ struct Place<'a> {
 
 impl Place<'_> {
     /// Follows the queue, starting with the `listing` that was sent together with the create.
-    async fn wait_for_turn(mut self, listing: Result<Children>) -> Result<Turn> {
+    ///
+    /// Returns `None` if the node is deleted, and the contender needs one with another name.
+    async fn wait_for_turn(mut self, listing: Result<Children>) -> Result<Option<Guard>> {
         let mut children = self.until_listed(listing).await?;
         self.remove_topo_directory_later(&children.stat);
         loop {
@@ -343,7 +327,7 @@ impl Place<'_> {
                         Rivals::Unknown(rivals) => unknown.extend(rivals),
                     }
                     match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
-                        Older::Absent => return self.take_turn().await.map(Turn::Granted),
+                        Older::Absent => return self.take_turn().await.map(Some),
                         Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
                         Older::Awaited => {}
                     }
@@ -353,7 +337,7 @@ impl Place<'_> {
                 }
                 NextAction::QueueAgain => {
                     self.waiter.delete_node().await;
-                    return Ok(Turn::QueueAgain);
+                    return Ok(None);
                 }
                 NextAction::GiveUp => return Err(self.queue.leave(self.waiter).await),
                 NextAction::Refuse(why) => return Err(refuse(self.waiter, why).await),
@@ -507,8 +491,7 @@ mod tests {
     /// Returns the step of the contender with the number 5.
     fn step(limit: &WaitLimit, children: &[String]) -> NextAction {
         let conn = ScopedConn::for_recipe(MemoryConn::new());
-        let queue =
-            ContenderQueue::new(conn, Ok(ZkPath::root()), Layout::Vitess, LockRole::Lock, "");
+        let queue = ContenderQueue::new(conn, Ok(ZkPath::root()), Layout::Vitess, LockRole::Lock);
         queue.next_step(limit, &vitess(5), children)
     }
 

@@ -19,17 +19,14 @@ pub(crate) struct GrantRecord {
 }
 
 impl GrantRecord {
-    /// The record of a grant to `waiter`.
-    fn new(waiter: &Waiter) -> Self {
-        GrantRecord { holder: waiter.path.name().to_owned(), czxid: waiter.stat.czxid }
-    }
-
     /// Returns the `multi` that records a grant to `waiter`. It fails if the node of `waiter` is deleted, or
     /// `dir` no longer has this `version`.
     pub(crate) fn grant_ops(waiter: &Waiter, dir: &ZkPath, version: i32) -> Multi {
+        let record =
+            GrantRecord { holder: waiter.path.name().to_owned(), czxid: waiter.stat.czxid };
         Multi::new().check(&waiter.path, Version::Any).set(
             dir,
-            GrantRecord::new(waiter).to_json(),
+            record.to_json(),
             Version::Exact(version),
         )
     }

@@ -101,7 +101,7 @@ impl Election {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let path = path.into_path();
         let conn = ScopedConn::for_recipe(conn);
-        let queue = ContenderQueue::new(conn, path.clone(), Layout::Vitess, LockRole::Lock, OP);
+        let queue = ContenderQueue::new(conn, path.clone(), Layout::Vitess, LockRole::Lock);
         Election { queue, path }.with_directories()
     }
 
