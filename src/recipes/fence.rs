@@ -21,9 +21,6 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, ZkPath, if_exists,
 };
 
-/// The maximum number of attempts of one `write`. An attempt is repeated after an unknown outcome.
-const MAX_WRITE_ATTEMPTS: u32 = 4;
-
 /// A value in a node that only the newest token can write.
 ///
 /// The register need not be in the lock's cell, but all tokens must come from one cell.
@@ -122,9 +119,10 @@ impl FencedRegister {
         const OP: &str = "write";
         let path = self.path(OP)?;
         let id = random_id();
-        let mut unknown_outcome = None;
+        let mut unknown_outcome: Option<Error> = None;
         let mut tried_version = None;
-        for _ in 0..MAX_WRITE_ATTEMPTS {
+        // Only the first unknown outcome leads to another attempt.
+        loop {
             let changed = self
                 .change(&path, &id, |old| {
                     let (mut fence, _) = decode(OP, &path, old)?;
@@ -143,12 +141,10 @@ impl FencedRegister {
                 })
                 .await;
             match changed {
-                Ok(
-                    Changed::Created(node) | Changed::Set(node) | Changed::Unchanged(Some(node)),
-                ) => {
-                    return Ok(node.stat);
+                Ok(changed) => {
+                    let stat = changed.into_node().map(|node| node.stat);
+                    return stat.ok_or_else(|| Error::new(OP, &path, ErrorKind::Unexpected));
                 }
-                Ok(Changed::Unchanged(None)) => {}
                 Err(err)
                     if err.kind() == ErrorKind::OutcomeUnknown && unknown_outcome.is_none() =>
                 {
@@ -163,7 +159,6 @@ impl FencedRegister {
                 }
             }
         }
-        Err(unknown_outcome.unwrap_or_else(|| Error::new(OP, &path, ErrorKind::Contended)))
     }
 
     /// The value; `None` before the first write. The result can be stale, like any read.
