@@ -435,15 +435,13 @@ fn plans_and_diffs_mask_the_same_secrets() {
 }
 
 #[test]
-fn a_directory_deletes_only_what_it_manages() {
+fn a_directory_deletes_only_with_prune() {
     let fleet = Fleet::new();
-    fleet.ok(
-        "mkdir -p dir/old dir/gone; touch dir/old/x dir/gone/x dir/stays; zk sync dir:dir '/zk/*/app' --yes
-        zk touch /zk/a/app/old/theirs /zk/a/app/.git; rm -r dir/old dir/gone",
-    );
-    assert_eq!(fleet.sh("zk sync dir:dir '/zk/*/app' -n").0, Some(3));
-    let left = fleet.ok("zk sync dir:dir '/zk/*/app' -y >/dev/null; zk sync dir:dir '/zk/*/app' -n; zk ls -R /zk/a/app");
-    assert_eq!(left.replace("/zk/a/app/", ""), ".git\nconfig\nold\nold/theirs\nstays\n");
+    fleet.ok("mkdir dir; touch dir/gone dir/stays; zk sync dir:dir /zk/a/app --yes
+        zk touch /zk/a/app/.git; rm dir/gone");
+    fleet.fails("zk sync dir:dir /zk/a/app --yes", 0, "kept 3 nodes");
+    assert_eq!(fleet.ok("zk ls /zk/a; zk ls /zk/a/app"), "app\n.git\nconfig\ngone\nstays\n");
+    assert_eq!(fleet.sh("zk sync dir:dir /zk/a/app -n --prune").0, Some(3));
     assert_eq!(fleet.ok("zk sync dir:dir /zk/a/app -y --prune; zk ls /zk/a/app"), ".git\nstays\n");
 }
 
@@ -476,29 +474,15 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
 }
 
 #[test]
-fn an_anonymous_client_cannot_make_a_sync_delete_a_protected_node() {
-    let fleet = Fleet::new();
-    let sync = "zk --auth digest:ann sync dir:dir /zk/a/app --yes";
-    fleet.ok(&format!("echo ann:word > ann; mkdir dir; touch dir/old dir/stays
-        zk --auth digest:ann acl set auth::cdrwa,world:anyone:r /zk/a/app; {sync}; rm dir/old; {sync}"));
-    assert_eq!(fleet.ok("zk ls /zk/a/app"), "config\nstays\n");
-    for attack in ["set /zk/a/zkcells/synced/%2Fapp x", "rm -r --yes /zk/a/zkcells/synced/%2Fapp"] {
-        fleet.fails(&format!("zk {attack}"), 1, "permission denied");
-    }
-    fleet.ok("zk --auth digest:ann acl set world:anyone:cdrwa /zk/a/zkcells/synced/%2Fapp; touch dir/new; rm dir/stays");
-    fleet.fails(sync, 1, "can change the record");
-}
-
-#[test]
 fn an_empty_directory_deletes_nothing_and_a_config_map_is_a_source() {
     let fleet = Fleet::new();
     fleet.ok("mkdir -p map/..2026_12_29 empty; echo 1 > map/..2026_12_29/key
         ln -s ..2026_12_29 map/..data; ln -s ..data/key map/key; zk sync dir:map /zk/a/app --yes");
-    fleet.fails("zk sync dir:empty /zk/a/app --yes", 1, "--allow-empty");
+    fleet.fails("zk sync dir:empty /zk/a/app --yes --prune", 1, "--allow-empty");
     assert_eq!(fleet.ok("zk ls /zk/a/app"), "config\nkey\n");
     assert_eq!(
-        fleet.ok("zk sync dir:empty /zk/a/app --yes --allow-empty; zk ls /zk/a/app"),
-        "config\n"
+        fleet.ok("zk sync dir:empty /zk/a/app --yes --prune --allow-empty; zk ls /zk/a/app"),
+        ""
     );
 }
 

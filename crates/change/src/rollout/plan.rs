@@ -318,6 +318,11 @@ impl Plan {
         self.cells.iter().map(|cell| cell.edits.len()).sum()
     }
 
+    /// Returns the number of edits that delete.
+    pub fn deletes(&self) -> usize {
+        self.cells.iter().filter_map(|cell| cell.edits.counts().get("delete")).sum()
+    }
+
     /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.cells.is_empty()

@@ -220,11 +220,6 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Leaves the edits of `paths` out of all that is shown. They are bookkeeping, which the user has not asked for.
-    pub(crate) fn hide(&mut self, paths: impl IntoIterator<Item = ZkPath>) {
-        self.draft.view.hidden.extend(paths);
-    }
-
     /// Runs `reads` concurrently, and adds the edits that each returns for its path. They read down to `depth`.
     pub(crate) async fn add_all<F>(&mut self, reads: Vec<(ZkPath, F)>, depth: Depth)
     where
@@ -349,12 +344,6 @@ impl<'a> Planner<'a> {
             self.pins.extend(pin.ok().map(|pin| (cell.to_owned(), pin)));
         }
         value
-    }
-
-    /// Whether the plan would change a node that is shown.
-    pub(crate) fn has_changes(&self) -> bool {
-        let Draft { plan, view, .. } = &self.draft;
-        plan.cells().iter().any(|cell| !view.counts(cell).is_empty())
     }
 
     /// Returns the draft with the ACLs that its rollback and its masking need, and what its failures leave out.

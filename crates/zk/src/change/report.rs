@@ -1,6 +1,6 @@
 //! Prints plans, and the results of rollouts.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use zkcells::{Error, ZkPath};
 use zkcells_change::journal::Schedule;
@@ -32,8 +32,6 @@ const MAX_WAVES: usize = 12;
 pub(crate) struct View {
     /// The cells that were read, and need no edit.
     pub(crate) unchanged: Vec<String>,
-    /// The nodes of the record of `zk sync`.
-    pub(crate) hidden: HashSet<ZkPath>,
     /// The end of the summary, such as the zxid of a source.
     pub(crate) notes: Vec<String>,
     /// Whether the change has needed no confirmation. With nothing else to report, it then succeeds silently.
@@ -50,13 +48,12 @@ pub(crate) struct View {
 
 impl View {
     fn shows(&self, edit: &Edit) -> bool {
-        !self.hidden.contains(edit.path())
-            && (!self.is_for_quotas || edit.path().name() == LIMITS_NODE)
+        !self.is_for_quotas || edit.path().name() == LIMITS_NODE
     }
 
     /// Returns the number of nodes for each name of the shown edits.
     pub(super) fn counts(&self, cell: &CellPlan) -> BTreeMap<&'static str, usize> {
-        if self.hidden.is_empty() && !self.is_for_quotas {
+        if !self.is_for_quotas {
             return cell.edits.node_counts();
         }
         let mut counts = BTreeMap::new();
@@ -201,9 +198,8 @@ pub(crate) fn summary(plan: &Plan, view: &View) -> String {
     let cells: Vec<_> = cells.filter(|counts| !counts.is_empty()).collect();
     let counts = counted_kinds(&total(cells.iter().cloned()));
     let edits = match cells.len() {
-        0 if plan.is_empty() => "no changes".into(),
-        0 if view.is_for_quotas => "no changes to limits".into(),
-        0 => "no changes, except to the record of managed nodes".into(),
+        0 if view.is_for_quotas && !plan.is_empty() => "no changes to limits".into(),
+        0 => "no changes".into(),
         1 => counts.join(", "),
         cells if counts.len() > 1 => format!("{}, in {cells} cells", counts.join(", ")),
         cells => format!("{} in {cells} cells", counts.join(", ")),

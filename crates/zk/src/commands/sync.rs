@@ -48,8 +48,8 @@ Examples:
   zk sync dir:conf '/zk/*/conf' --dry-run       exit with 3 if a cell has drifted
   zk sync --follow /zk/global/a '/zk/*/a'       keep a copy in each other cell
 
-A directory deletes only nodes that an earlier sync copied from files, unless --prune
-is given. Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
+A sync from a directory deletes nothing unless --prune is given.
+Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
 The files in zknode.cells/CELL replace the common ones in that cell.
 
 The source is read as it was at one zxid, without stopping its writers. If it is too
@@ -73,11 +73,11 @@ etc/docs/global-data.md.")]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
-    /// From a directory: also delete the nodes that it does not manage
+    /// From a directory: delete the nodes that have no file
     #[arg(long, conflicts_with = "keep")]
     prune: bool,
     /// From a directory without files: delete nodes anyway
-    #[arg(long, conflicts_with = "keep")]
+    #[arg(long, requires = "prune")]
     allow_empty: bool,
     #[command(flatten)]
     json_check: JsonArgs,
@@ -204,8 +204,8 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     check_target(&args.target)?;
     let target = Side::open_tree(context, &unexpanded(&args.target), &args.sides.target())?;
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
-    if (args.prune || args.allow_empty) && source.as_directory().is_none() {
-        let why = "--prune and --allow-empty need a source such as dir:conf";
+    if args.prune && source.as_directory().is_none() {
+        let why = "--prune needs a source such as dir:conf";
         return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
     }
     if !is_pattern(&args.target) {
@@ -258,7 +258,7 @@ async fn apply(
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
     }
     copy.plan(context, &mut planner, &paths).await?;
-    if flags.plan.confirm.dry_run && planner.has_changes() {
+    if flags.plan.confirm.dry_run && !planner.plan().is_empty() {
         context.count_difference();
     }
     planner.run(context).await.map(drop)
