@@ -9,7 +9,9 @@ use zkcells::fault::OpKind;
 use zkcells_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 
-use crate::support::command::{Outcome, Workdir, outcome, signal};
+use crate::support::command::{
+    Outcome, Workdir, mask_change_tags, outcome, signal, with_change_ids,
+};
 use crate::support::until;
 
 /// How a subcommand writes.
@@ -86,7 +88,10 @@ impl Fleet {
     fn command(&self, script: &str) -> Command {
         let mut shell = Command::new("sh");
         crate::cli::prepare(&mut shell);
-        shell.args(["-ec", script]).current_dir(&self.workdir.dir).stdin(Stdio::null());
+        shell
+            .args(["-ec", &with_change_ids(script)])
+            .current_dir(&self.workdir.dir)
+            .stdin(Stdio::null());
         shell
             .env("ZK_CLIENT_CONFIG", "cells.json")
             .env("ZK_CLIENT_LOCAL_CELL", "a")
@@ -96,7 +101,9 @@ impl Fleet {
     }
 
     fn sh(&self, script: &str) -> Outcome {
-        tokio::task::block_in_place(|| outcome(self.command(script).output().unwrap()))
+        let (code, stdout, stderr) =
+            tokio::task::block_in_place(|| outcome(self.command(script).output().unwrap()));
+        (code, stdout, mask_change_tags(&stderr, ""))
     }
 
     fn ok(&self, script: &str) -> String {
@@ -532,4 +539,21 @@ async fn an_undo_does_not_nest_quotas() {
         .sh("zk quota set --nodes 9 /zk/a/app/dir; zk quota remove /zk/a/app/dir
         zk quota set --nodes 9 /zk/a/app; zk undo 2 --yes");
     assert!(code == Some(1) && stderr.contains("cannot be nested"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_id_of_a_change_is_not_valid_in_another_journal() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/config []; ZK_JOURNAL=other zk set /zk/b/app/config []");
+    let foreign = "$(ZK_JOURNAL=other zk undo --list | cut -d' ' -f1)";
+    for (words, why) in [
+        (format!("undo {foreign}"), "has no change"),
+        (format!("apply {foreign}"), "has no change"),
+        ("undo '1'".into(), "the whole id"),
+    ] {
+        let (code, _, stderr) = fleet.sh(&format!("zk {words} --yes"));
+        assert!(code != Some(0) && stderr.contains(why), "{words}: {stderr}");
+    }
+    fleet.ok("zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
 }

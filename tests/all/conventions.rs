@@ -108,10 +108,11 @@ impl Fleet {
         (!is_expected).then(|| format!("{words}: {outcome:?}"))
     }
 
-    fn last_change(&self) -> u64 {
+    fn last_change(&self) -> String {
         serde_json::from_str::<Value>(&self.run("undo --list --json").1).unwrap()[0]["change"]
-            .as_u64()
+            .as_str()
             .unwrap()
+            .into()
     }
 
     /// Returns all nodes with their versions, and the quotas.
@@ -247,7 +248,7 @@ async fn a_change_to_several_cells_shows_a_plan_and_needs_confirmation() {
         }
         assert!(is_json_array(&fleet.run(&format!("{change} --dry-run --json")).1), "{change}");
         assert_eq!(fleet.state(), before, "{change}");
-        // With --yes, it needs a number.
+        // With --yes, it needs an id.
         let change =
             if change == "undo" { format!("undo {}", fleet.last_change()) } else { change.into() };
         let (code, stdout, stderr) = fleet.run(&format!("{change} --yes --json"));
@@ -293,7 +294,7 @@ async fn undo_restores_a_deleted_name() {
     let before = fleet.run("dns get /zk/nyc/app/name");
     assert_eq!(fleet.run("dns rm /zk/nyc/app/name").0, Some(0));
     assert_eq!(fleet.run("dns get /zk/nyc/app/name").0, Some(1));
-    assert_eq!(fleet.run("undo 5 --yes").0, Some(0));
+    assert_eq!(fleet.run(&format!("undo {} --yes", fleet.last_change())).0, Some(0));
     assert_eq!(fleet.run("dns get /zk/nyc/app/name"), before);
 }
 

@@ -92,8 +92,8 @@ impl Site {
     fn reopen(&self, stderr: &str) {
         let (_, after_apply) = stderr.split_once("apply close.plan --yes").unwrap();
         if let Some((_, rest)) = after_apply.split_once("zk undo ") {
-            let number = rest.split(' ').next().unwrap();
-            self.succeed(&block("undo").replace("NUMBER", number));
+            let id = rest.split(' ').next().unwrap();
+            self.succeed(&block("undo").replace("CHANGE", id));
         }
     }
 

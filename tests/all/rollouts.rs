@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::servers::Ensemble;
 
-use crate::support::command::{Outcome, Workdir, outcome};
+use crate::support::command::{Outcome, Workdir, outcome, with_change_ids};
 
 /// The cells `a`, `b` and `c`, each with `/app/config`. `down.json` also has the unreachable cell `d`.
 struct Fleet(Workdir);
@@ -27,7 +27,10 @@ impl Fleet {
     fn sh(&self, script: &str) -> Outcome {
         let mut shell = std::process::Command::new("sh");
         crate::cli::prepare(&mut shell);
-        shell.args(["-ec", script]).current_dir(&self.0.dir).stdin(std::process::Stdio::null());
+        shell
+            .args(["-ec", &with_change_ids(script)])
+            .current_dir(&self.0.dir)
+            .stdin(std::process::Stdio::null());
         shell.env("ZK_CLIENT_CONFIG", "cells.json").env("ZK_CLIENT_LOCAL_CELL", "a");
         outcome(shell.env("ZK_JOURNAL", "journal").output().unwrap())
     }
@@ -40,9 +43,7 @@ impl Fleet {
 
     /// Returns the number of the last change.
     fn last(&self) -> u64 {
-        serde_json::from_str::<Value>(&self.ok("zk undo --list --json")).unwrap()[0]["change"]
-            .as_u64()
-            .unwrap()
+        self.ok("zk undo --list").split(['-', ' ']).next().unwrap().parse().unwrap()
     }
 
     /// Checks that `script` exits with `code`, and prints `message` to stderr.
@@ -132,9 +133,8 @@ fn the_prompt_depends_on_the_damage() {
 #[test]
 fn a_slip_does_not_make_undo_revert_an_older_change() {
     let fleet = Fleet::new();
-    let (_, _, stderr) = fleet.sh("zk patch /zk/a/app/config pool=2");
-    assert_eq!(stderr, "zk: done: 1 set; zk undo 1 reverts it\n");
-    fleet.fails("zk undo --yes", 2, "needs the number");
+    fleet.ok("zk patch /zk/a/app/config pool=2");
+    fleet.fails("zk undo --yes", 2, "needs the id");
     fleet.ok("zk touch /zk/a/app/x; zk mv --no-undo /zk/a/app/x /zk/a/app/y");
     fleet.fails("zk undo", 1, "cannot be undone");
     // Another change that has written the same value keeps it.

@@ -18,6 +18,8 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
+use crate::support::command::{mask_change_tags, with_change_ids};
+
 /// Runs the transcript in `file`, and compares the output. `prepare` sets up each command.
 pub(crate) fn check(file: &Path, dir: &Path, prepare: impl Fn(&mut Command)) {
     let expected = std::fs::read_to_string(file).unwrap();
@@ -85,7 +87,7 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
 /// Runs `command`, and returns the lines that follow it in a transcript.
 pub(crate) fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) -> String {
     let mut shell = Command::new("sh");
-    shell.arg("-c").arg(command).current_dir(dir).stdin(Stdio::null());
+    shell.arg("-c").arg(with_change_ids(command)).current_dir(dir).stdin(Stdio::null());
     shell.env_clear().env("TZ", "UTC").env("LC_ALL", "C");
     prepare(&mut shell);
     let output = shell.output().unwrap();
@@ -113,6 +115,7 @@ static PLACE: LazyLock<Regex> = LazyLock::new(|| Regex::new("zk: backup of [^ ]*
 /// Replaces what differs from run to run: the directory, times, durations, zxids and ids.
 fn masked(text: &str, dir: &Path) -> String {
     let text = text.replace(&*dir.to_string_lossy(), "$DIR");
+    let text = mask_change_tags(&text, "-<tag>");
     let text = ITEM_ID.replace_all(&text, "${1}_<id>-");
     let text = PLACE.replace_all(&text, "zk: backup of <servers/path>");
     let mut masked = String::new();

@@ -134,13 +134,15 @@ def one_round(clients, number, seconds):
             assert len(old) == NODES - len(rivals[cell]), (number, cell, outcome)
         elif outcome == "changed" and not rivals[cell]:
             assert not old, (number, cell, outcome)
+    # A change that has written nothing is not in the journal.
+    change_id = next((change["change"] for change in journal()), "1-000000")
     if random.random() < 0.5:
-        zk("apply", "1")
-    zk("undo", "1", kill_after=random.uniform(0.01, seconds))
+        zk("apply", change_id)
+    zk("undo", change_id, kill_after=random.uniform(0.01, seconds))
     for _ in range(10):
-        if all(change["state"].endswith("rolled back") for change in journal() if change["change"] == 1):
+        if all(change["state"].endswith("rolled back") for change in journal() if change["change"] == change_id):
             break
-        zk("undo", "1")
+        zk("undo", change_id)
     for cell, client in clients.items():
         counts["rival writes"] += len(rivals[cell])
         found = read(client, top)

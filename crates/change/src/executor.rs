@@ -26,7 +26,7 @@ use zkcells::{Conn, Error, ErrorKind, Result};
 
 use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
-use crate::journal::{Change, Ending, Journal, JournalFile, Kind};
+use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile, Kind};
 use crate::rollout::{
     CellOutcome, CellPlan, Plan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     Unsupervised, cell_name,
@@ -141,8 +141,8 @@ impl Assessed {
     }
 
     /// Sets [`Header::copied_by`](crate::journal::Header::copied_by), which is known only after the confirmation.
-    pub fn set_copied_by(&mut self, number: Option<u64>) {
-        self.proposal.change.header.copied_by = number;
+    pub fn set_copied_by(&mut self, id: Option<ChangeId>) {
+        self.proposal.change.header.copied_by = id;
     }
 
     /// Stores the change in the journal. Nothing is written to the servers yet.
@@ -200,8 +200,8 @@ fn store(change: &Change) -> Result<Option<JournalFile>> {
 pub struct Execution {
     /// The change and its progress.
     pub change: Change,
-    /// Its number in the journal. A change that ends without a write loses it.
-    pub number: Option<u64>,
+    /// Its id in the journal. A change that ends without a write loses it.
+    pub id: Option<ChangeId>,
     /// Whether the journal has what is needed to undo at least a part of it.
     pub can_be_undone: bool,
     file: Mutex<Option<JournalFile>>,
@@ -213,7 +213,7 @@ impl Execution {
     pub fn resume(change: Change, file: Option<JournalFile>) -> Execution {
         Execution {
             change,
-            number: file.as_ref().map(|file| file.id),
+            id: file.as_ref().map(|file| file.id),
             can_be_undone: file.as_ref().is_some_and(|file| file.kind != Kind::Irreversible),
             file: Mutex::new(file),
             age: PlanAge::Unknown,
@@ -241,7 +241,7 @@ impl Execution {
         let report = rollout.run(conn, &options, &recorder).await;
         let Some(file) = self.file.get_mut().take() else { return report };
         if report.cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged) {
-            self.number = None;
+            self.id = None;
             file.discard();
         } else if report.failure.is_none() {
             file.end(Ending::Done);

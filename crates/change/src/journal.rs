@@ -7,9 +7,12 @@
 //! it is in use if it is locked, and otherwise its process was interrupted.
 
 use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -20,7 +23,7 @@ use zkcells_os::files;
 use crate::Fingerprint;
 use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, key_of};
 
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 const MAX_FILES: usize = 1000;
 const MAX_BYTES: u64 = 512 << 20;
 /// Changes of the last day may take more, so that a large one can be undone after the next write.
@@ -41,10 +44,40 @@ enum Line {
     End(Ending),
 }
 
+/// The id of a change, such as `17-3fa9c1`.
+///
+/// The number orders the changes of one journal. The random tag keeps the id from matching another change with that
+/// number, as in the journal of another machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ChangeId {
+    number: u64,
+    tag: u64,
+}
+
+impl fmt::Display for ChangeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:06x}", self.number, self.tag)
+    }
+}
+
+impl FromStr for ChangeId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+        let parts = text.split_once('-').filter(|(_, tag)| tag.len() == 6);
+        let id = parts.and_then(|(number, tag)| {
+            Some(ChangeId { number: number.parse().ok()?, tag: u64::from_str_radix(tag, 16).ok()? })
+        });
+        id.ok_or("expected the whole id of a change, such as 17-3fa9c1; see zk undo --list")
+    }
+}
+
 /// The first line of a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Header {
     format: u32,
+    /// The tag of its [`ChangeId`].
+    tag: u64,
     /// When the change was planned, in milliseconds since 1970.
     pub time: i64,
     /// The subcommand and its paths, without data.
@@ -53,10 +86,10 @@ pub struct Header {
     pub kind: Kind,
     /// How the plan is rolled out.
     pub schedule: Schedule,
-    /// The number of the change that this one undoes.
-    pub undoes: Option<u64>,
-    /// If this change deletes the originals of a move, the number of the change that has made their copies.
-    pub copied_by: Option<u64>,
+    /// The change that this one undoes.
+    pub undoes: Option<ChangeId>,
+    /// If this change deletes the originals of a move, the change that has made their copies.
+    pub copied_by: Option<ChangeId>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
 }
@@ -68,6 +101,7 @@ impl Header {
         let time = time.try_into().unwrap_or(i64::MAX);
         Header {
             format: FORMAT,
+            tag: RandomState::new().hash_one(&title) & 0xff_ffff,
             time,
             title,
             kind,
@@ -261,8 +295,8 @@ pub struct Journal(PathBuf);
 /// The header and the ending of a file.
 #[derive(Debug)]
 pub struct Listed {
-    /// The number of the change.
-    pub id: u64,
+    /// The id of the change.
+    pub id: ChangeId,
     /// Its first line.
     pub header: Header,
     /// `None` if it is running or was interrupted.
@@ -295,16 +329,25 @@ impl Journal {
         Ok(Some(Journal(state.join("zkcells/journal"))))
     }
 
-    fn path(&self, id: u64) -> PathBuf {
-        self.0.join(format!("{id}.jsonl"))
+    fn path(&self, number: u64) -> PathBuf {
+        self.0.join(format!("{number}.jsonl"))
     }
 
-    /// Returns the numbers of the changes, newest first.
+    /// Returns the changes, newest first.
     ///
     /// # Errors
     ///
     /// `Io`, also if other users may write to the directory.
-    pub fn ids(&self) -> Result<Vec<u64>> {
+    pub fn changes(&self) -> Result<impl Iterator<Item = Listed>> {
+        Ok(self.numbers()?.into_iter().filter_map(move |number| self.list(number)))
+    }
+
+    /// Returns the change `id`, if it is in this journal.
+    pub fn find(&self, id: ChangeId) -> Option<Listed> {
+        self.list(id.number).filter(|listed| listed.id == id)
+    }
+
+    fn numbers(&self) -> Result<Vec<u64>> {
         let failed = |err| file_error(&self.0, err);
         let files = match fs::read_dir(&self.0) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -316,11 +359,11 @@ impl Journal {
                 "other users may write to this directory; use chmod 700",
             )));
         }
-        let id = |name: &str| name.strip_suffix(".jsonl")?.parse().ok();
-        let mut ids: Vec<u64> =
-            files.flatten().filter_map(|file| id(file.file_name().to_str()?)).collect();
-        ids.sort_unstable_by(|one, other| other.cmp(one));
-        Ok(ids)
+        let number = |name: &str| name.strip_suffix(".jsonl")?.parse().ok();
+        let mut numbers: Vec<u64> =
+            files.flatten().filter_map(|file| number(file.file_name().to_str()?)).collect();
+        numbers.sort_unstable_by(|one, other| other.cmp(one));
+        Ok(numbers)
     }
 
     /// Stores `change` as the next one, and deletes the oldest ones beyond the limits.
@@ -331,18 +374,24 @@ impl Journal {
     pub fn begin(&self, change: &Change) -> Result<JournalFile> {
         let failed = |err| file_error(&self.0, err);
         files::create_private_dirs(&self.0).map_err(failed)?;
-        let ids = self.ids()?;
-        let mut id = ids.first().map_or(1, |last| last.saturating_add(1));
+        let numbers = self.numbers()?;
+        let mut number = numbers.first().map_or(1, |last| last.saturating_add(1));
         let file = loop {
-            match files::options_with_mode(0o600).append(true).create_new(true).open(self.path(id))
+            match files::options_with_mode(0o600)
+                .append(true)
+                .create_new(true)
+                .open(self.path(number))
             {
-                Err(err) if err.kind() == io::ErrorKind::AlreadyExists && id < u64::MAX => id += 1,
+                Err(err) if err.kind() == io::ErrorKind::AlreadyExists && number < u64::MAX => {
+                    number += 1
+                }
                 file => break file.map_err(failed)?,
             }
         };
         let locked = files::lock(&file);
-        self.prune(&ids);
-        let mut file = JournalFile::new(id, self.path(id), file, change.header.kind);
+        self.prune(&numbers);
+        let id = ChangeId { number, tag: change.header.tag };
+        let mut file = JournalFile::new(id, self.path(number), file, change.header.kind);
         match locked.and_then(|()| change.write_to(&mut file.writer)) {
             Ok(()) => Ok(file),
             Err(err) => {
@@ -352,10 +401,10 @@ impl Journal {
         }
     }
 
-    fn prune(&self, ids: &[u64]) {
+    fn prune(&self, numbers: &[u64]) {
         let mut bytes = 0;
-        for (position, id) in ids.iter().enumerate() {
-            let path = self.path(*id);
+        for (position, number) in numbers.iter().enumerate() {
+            let path = self.path(*number);
             let Ok(metadata) = fs::metadata(&path) else { continue };
             let age =
                 metadata.modified().ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
@@ -373,8 +422,8 @@ impl Journal {
     }
 
     /// Reads the header and the ending of a file. Returns `None` if it has no header of this format.
-    pub fn list(&self, id: u64) -> Option<Listed> {
-        let mut file = File::open(self.path(id)).ok()?;
+    fn list(&self, number: u64) -> Option<Listed> {
+        let mut file = File::open(self.path(number)).ok()?;
         let first = BufReader::new(&file).lines().next()?.ok()?;
         let Line::Header(header @ Header { format: FORMAT, .. }) =
             serde_json::from_str(&first).ok()?
@@ -391,12 +440,12 @@ impl Journal {
             _ => None,
         };
         let is_running = ending.is_none() && !files::try_lock(&file).unwrap_or(true);
-        Some(Listed { id, header, ending, is_running })
+        Some(Listed { id: ChangeId { number, tag: header.tag }, header, ending, is_running })
     }
 
     /// Returns the newest of the last few plans that was interrupted, and is not an undo.
     pub fn last_interrupted(&self) -> Option<Listed> {
-        let mut recent = self.ids().ok()?.into_iter().take(10).filter_map(|id| self.list(id));
+        let mut recent = self.changes().ok()?.take(10);
         recent.find(|it| {
             let is_plan = matches!(it.header.kind, Kind::Plan { .. }) && it.header.undoes.is_none();
             is_plan && it.ending.is_none() && !it.is_running
@@ -410,8 +459,8 @@ impl Journal {
     /// # Errors
     ///
     /// `Io`, `BadData`, and `Contended` if the change is running.
-    pub fn load(&self, id: u64) -> Result<(Change, JournalFile)> {
-        let path = self.path(id);
+    pub fn load(&self, id: ChangeId) -> Result<(Change, JournalFile)> {
+        let path = self.path(id.number);
         let failed = |err| file_error(&path, err);
         let file = File::options().read(true).append(true).open(&path).map_err(failed)?;
         if !files::try_lock(&file).map_err(failed)? {
@@ -431,18 +480,18 @@ impl Journal {
         // A kill may have cut the last line. Nothing was sent after it.
         file.set_len(length).map_err(failed)?;
         let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
-        for later in self.ids()?.into_iter().rev().filter(|later| *later > id) {
+        let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
+        for later in later.iter().rev() {
             self.adopt_rollback(later, &mut change);
         }
         let file = JournalFile::new(id, path, file, change.header.kind);
         Ok((change, file))
     }
 
-    /// Lets the `earlier` change accept the nodes that the change `id` has restored, as an undo or in its own rollback.
-    fn adopt_rollback(&self, id: u64, earlier: &mut Change) {
-        let Some(listed) = self.list(id) else { return };
+    /// Lets the `earlier` change accept the nodes that the change `listed` has restored, as an undo or in its own rollback.
+    fn adopt_rollback(&self, listed: &Listed, earlier: &mut Change) {
         let mut is_restoring = listed.header.undoes.is_some();
-        let path = self.path(id);
+        let path = self.path(listed.id.number);
         let may_restore = is_restoring || listed.ending != Some(Ending::Done);
         let Some(file) = File::open(&path).ok().filter(|_| may_restore) else { return };
         let mut old_czxids = HashMap::new();
@@ -557,8 +606,8 @@ pub fn applied(plan: Plan) -> Rollout {
 /// Each method hands its line to the system, so that it survives the death of this process, and fails with `Io`.
 #[derive(Debug)]
 pub struct JournalFile {
-    /// The number of the change.
-    pub id: u64,
+    /// The id of the change.
+    pub id: ChangeId,
     /// Which edits the file has.
     pub kind: Kind,
     path: PathBuf,
@@ -566,7 +615,7 @@ pub struct JournalFile {
 }
 
 impl JournalFile {
-    fn new(id: u64, path: PathBuf, file: File, kind: Kind) -> Self {
+    fn new(id: ChangeId, path: PathBuf, file: File, kind: Kind) -> Self {
         JournalFile { id, kind, path, writer: BufWriter::new(file) }
     }
 

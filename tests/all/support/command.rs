@@ -3,7 +3,9 @@
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
+use std::sync::LazyLock;
 
+use regex::Regex;
 use zkcells_testkit::cells::fresh_root;
 
 /// How long servers get to reply to checks, so that a busy machine does not make them look unhealthy.
@@ -21,6 +23,21 @@ pub(crate) fn zk() -> Command {
     command.args(["--default-signal=HUP,INT,QUIT", env!("CARGO_BIN_EXE_zk")]);
     command.env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT).env("ZK_JOURNAL", JOURNAL);
     command
+}
+
+/// Lets the shell `script` name changes by their numbers, as in `zk undo 2`, because the rest of an id is random.
+pub(crate) fn with_change_ids(script: &str) -> String {
+    static NUMBER: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r" (undo|apply) ([0-9]+|\$change)(-<tag>)?").unwrap());
+    let lookup = r#" $1 $$(zk undo --list | cut -d' ' -f1 | grep -Ex "${2}(-.*)?")"#;
+    NUMBER.replace_all(script, lookup).into_owned()
+}
+
+/// Replaces the random part of each id of a change in the messages `text` by `mask`.
+pub(crate) fn mask_change_tags(text: &str, mask: &str) -> String {
+    static ID: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new("((?:undo|apply|change) [0-9]+)-[0-9a-f]{6}").unwrap());
+    ID.replace_all(text, format!("${{1}}{mask}")).into_owned()
 }
 
 /// Exit code, standard output and standard error.

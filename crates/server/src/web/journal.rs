@@ -195,9 +195,8 @@ impl Job {
     /// Writes the nodes.
     async fn finish(&self, conn: &dyn Conn, mut execution: Execution) -> Result<Written, Error> {
         let report = execution.run(conn, &Unsupervised).await;
-        let number = execution.number.filter(|_| execution.can_be_undone);
-        let undo =
-            number.map(|it| command_line(&self.writer.site, &["undo".into(), it.to_string()]));
+        let id = execution.id.filter(|_| execution.can_be_undone);
+        let undo = id.map(|it| command_line(&self.writer.site, &["undo".into(), it.to_string()]));
         let Some(failure) = report.failure else {
             let nodes = execution.change.rollout.plan().len();
             return Ok(Written { nodes, stat: *self.conn.stat.lock(), undo });

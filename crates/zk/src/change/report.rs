@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use zkcells::{Error, ZkPath};
-use zkcells_change::journal::Schedule;
+use zkcells_change::journal::{ChangeId, Schedule};
 use zkcells_change::plans::{self, Group, Length, Masking};
 use zkcells_change::rollout::{
     CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, RolloutOptions,
@@ -245,7 +245,7 @@ pub(crate) fn print_outcomes(
     rollout: &Rollout,
     cells: &[CellReport],
     view: &View,
-    id: Option<u64>,
+    id: Option<ChangeId>,
 ) -> Result<(), Stop> {
     for cell in cells {
         print_problems(context, &cell.problems);
@@ -259,7 +259,9 @@ pub(crate) fn print_outcomes(
             if view.shows(&edit) {
                 let problem = problems.get(edit.path().as_str()).map(|err| problem_text(err));
                 let item = item(edit.path(), edit.name()).with("outcome", outcome.name());
-                out.item(|| item.with("change", id).with("problem", problem))?;
+                out.item(|| {
+                    item.with("change", id.map(|id| id.to_string())).with("problem", problem)
+                })?;
             }
         }
         return out.flush();

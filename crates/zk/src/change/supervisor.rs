@@ -59,9 +59,9 @@ impl Drop for Running<'_> {
         if self.is_finished {
             return;
         }
-        let Execution { change, number, can_be_undone, .. } = &*self.execution;
-        let rolling_back = number.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
-        print_message(match (change.header.undoes.or(rolling_back), number) {
+        let Execution { change, id, can_be_undone, .. } = &*self.execution;
+        let rolling_back = id.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
+        print_message(match (change.header.undoes.or(rolling_back), id) {
             (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
             (None, Some(id)) if *can_be_undone => {
                 format!("interrupted; zk apply {id} continues, and zk undo {id} rolls back")

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::damage::{Cases, Damage};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
-use zkcells_change::journal::{Change, Journal, Listed};
+use zkcells_change::journal::{Change, ChangeId, Journal, Listed};
 use zkcells_change::plans::Masking;
 use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport};
 
@@ -183,9 +183,9 @@ fn save(change: &Change, name: &Path) -> Result<(), Stop> {
     let output = NewFile::create(name)?;
     change.write_to(&mut BufWriter::new(&output.file)).map_err(|err| output.error(err))?;
     output.finish()?;
-    // A number would name a change in the journal.
+    // An id would name a change in the journal.
     let name = name.to_string_lossy();
-    let prefix = if name.parse::<u64>().is_ok() { "./" } else { "" };
+    let prefix = if name.parse::<ChangeId>().is_ok() { "./" } else { "" };
     print_message(format!("saved; zk apply {prefix}{} applies it", shell_quoted(&name)));
     Ok(())
 }
@@ -199,15 +199,15 @@ pub(crate) async fn write(
 ) -> Result<Executed, Stop> {
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view).await;
-    let Execution { change: Change { rollout, .. }, number, can_be_undone, .. } = execution;
+    let Execution { change: Change { rollout, .. }, id, can_be_undone, .. } = execution;
     let is_undo = view.is_undo;
     let Some(failure) = failure else {
         if !view.is_small || context.out.is_json() {
-            report::print_outcomes(context, &rollout, &cells, view, number)?;
+            report::print_outcomes(context, &rollout, &cells, view, id)?;
         }
         let is_unchanged = cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged);
         let problems: Vec<_> = cells.into_iter().flat_map(|cell| cell.problems).collect();
-        let hint = number.map(|id| match (can_be_undone, is_undo) {
+        let hint = id.map(|id| match (can_be_undone, is_undo) {
             (true, _) if view.is_first_half => format!("; this is change {id}"),
             (true, true) => format!("; zk undo {id} reverts this undo"),
             (true, false) => format!("; zk undo {id} reverts it"),
@@ -239,12 +239,12 @@ pub(crate) async fn write(
     }
     context.print(failure.at_index(None));
     context.exit_with(FAILED);
-    report::print_outcomes(context, &rollout, &cells, view, number)?;
+    report::print_outcomes(context, &rollout, &cells, view, id)?;
     let any = |outcome| cells.iter().any(|cell| cell.outcome == outcome);
-    let change = number.map(|id| format!("change {id} ")).unwrap_or_default();
+    let change = id.map(|id| format!("change {id} ")).unwrap_or_default();
     let extent = if rollout.plan().is_atomic() { "applied as a whole" } else { "partly applied" };
     let is_outcome_unknown = any(CellOutcome::Unknown);
-    print_message(match number.filter(|_| can_be_undone && !is_undo) {
+    print_message(match id.filter(|_| can_be_undone && !is_undo) {
         Some(id) if is_outcome_unknown => {
             format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
         }

@@ -42,7 +42,7 @@ A move is a plan that creates the copies, and then deletes the originals. Within
 cell it is one transaction, if that fits into 512 KiB. If another client writes to the
 source meanwhile, its write is kept, and the move is rolled back. Between different
 addresses or credentials, the copy and the delete are two changes, each with its own
-number. If the delete fails, the copy stays. Undo the delete before the copy.
+id. If the delete fails, the copy stays. Undo the delete before the copy.
 
 Data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use as
 counters are kept. Other versions restart at 0, unless --versions is given. The nodes
@@ -289,7 +289,7 @@ impl Moves<'_> {
         };
         copy.view.is_first_half = true;
         let (execution, view) = copy.begin(&*self.destination.conn).await?;
-        delete.assessed.set_copied_by(execution.number);
+        delete.assessed.set_copied_by(execution.id);
         match terminal::write(context, &self.destination.conn, execution, &view).await? {
             Executed::Applied(..) => {}
             Executed::NotApplied => return Ok(()),

@@ -6,7 +6,9 @@ use zkcells::internal::tree::Recognition;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Execution, Proposal};
-use zkcells_change::journal::{Change, Ending, Header, Journal, Kind, Listed, Schedule, Tree};
+use zkcells_change::journal::{
+    Change, ChangeId, Ending, Header, Journal, Kind, Listed, Schedule, Tree,
+};
 use zkcells_change::rollout::{
     Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
 };
@@ -26,7 +28,7 @@ use crate::term::prompt;
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each write prints the number of its change. Deleted nodes are restored with their data,
+Each write prints the id of its change. Deleted nodes are restored with their data,
 ACLs and sequence counters. Nodes that another client has written since stay as they
 are, and the exit code is then 3; if it has only changed other fields, yours are
 reverted, unless you removed or edited a comment. An undo is a change, too, and can be
@@ -39,7 +41,7 @@ changes, 512 MiB or 30 days, and 8 GiB of the last day, in
 Examples:
   zk undo             the last change that is still in place, after confirmation
   zk undo --list
-  zk undo 17 --yes")]
+  zk undo 17-3fa9c1 --yes")]
 pub(crate) struct UndoArgs {
     /// List the changes in the journal, newest first
     #[arg(short, long, conflicts_with_all = ["change", "yes", "dry_run", "partial", "other_tree"])]
@@ -55,8 +57,8 @@ pub(crate) struct UndoArgs {
     no_undo: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// The number of the change; --yes needs it [default: the last one that is still in place]
-    change: Option<u64>,
+    /// The id of the change; --yes needs it [default: the last one that is still in place]
+    change: Option<ChangeId>,
 }
 
 /// The arguments of `zk apply`.
@@ -70,14 +72,14 @@ Examples:
   zk patch '/zk/*/app/config' pool=20 --save pool.plan
   zk apply pool.plan --dry-run      review it
   zk apply pool.plan --yes
-  zk apply 17                       continue an interrupted change")]
+  zk apply 17-3fa9c1                continue an interrupted change")]
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// Keep the data of a saved plan out of the journal; it cannot be undone then
     #[arg(long)]
     no_undo: bool,
-    /// A file written by --save, or the number of an interrupted change
+    /// A file written by --save, or the id of an interrupted change
     #[arg(value_name = "PLAN")]
     plan: String,
 }
@@ -106,10 +108,11 @@ fn state(change: &Listed) -> &'static str {
 
 fn list(context: &mut Context, journal: &Journal) -> Result<(), Stop> {
     let mut rows = Vec::new();
-    for change in journal.ids()?.into_iter().filter_map(|id| journal.list(id)) {
+    for change in journal.changes()? {
         let header = &change.header;
         context.out.item(|| {
-            let item = Item::default().with("change", change.id).with("time", header.time);
+            let item =
+                Item::default().with("change", change.id.to_string()).with("time", header.time);
             item.with("state", state(&change)).with("command", &header.title)
         })?;
         let when = time(header.time, "%F %T");
@@ -132,19 +135,18 @@ fn introduce(name: &str, header: &Header) {
 }
 
 /// Returns the change that `change` undoes, the change that this one undoes, and so on.
-fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = u64> {
-    let undone = |id: &u64| journal.list(*id)?.header.undoes.filter(|earlier| earlier < id);
+fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = ChangeId> {
+    let undone = |id: &ChangeId| journal.find(*id)?.header.undoes.filter(|earlier| earlier < id);
     std::iter::successors(change.header.undoes, undone)
 }
 
 /// Fails if the change `id` has made the copies of a move, and the delete of the originals or its redo is in place.
-fn check_originals(journal: &Journal, id: u64) -> Result<(), Error> {
-    let later = journal.ids()?.into_iter().take_while(|later| *later > id);
-    for change in later.filter_map(|later| journal.list(later)) {
+fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
+    for change in journal.changes()?.take_while(|later| later.id > id) {
         let reverted: Vec<_> = reverted_changes(journal, &change).collect();
         let first = reverted
             .last()
-            .map_or(change.header.copied_by, |first| journal.list(*first)?.header.copied_by);
+            .map_or(change.header.copied_by, |first| journal.find(*first)?.header.copied_by);
         if first == Some(id)
             && reverted.len().is_multiple_of(2)
             && change.ending != Some(Ending::RolledBack)
@@ -160,19 +162,19 @@ fn check_originals(journal: &Journal, id: u64) -> Result<(), Error> {
 }
 
 /// Returns the change `id`, or else the last one that is still in place. An undo does not count, but its undo does.
-fn select(journal: &Journal, id: Option<u64>) -> Result<Listed, Error> {
-    let ids = journal.ids()?;
+fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
+    let mut changes = journal.changes()?;
     let is_in_place = |it: &Listed| {
         reverted_changes(journal, it).count().is_multiple_of(2)
             && !matches!(it.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
     };
     let listed = match id {
-        Some(id) => journal
-            .list(id)
-            .ok_or_else(|| refusal(format!("the journal has no change {id}; see zk undo --list"))),
-        None => ids
-            .into_iter()
-            .filter_map(|id| journal.list(id))
+        Some(id) => journal.find(id).ok_or_else(|| {
+            refusal(format!(
+                "this journal has no change {id}; it may have expired, or belong to another user or machine; see zk undo --list"
+            ))
+        }),
+        None => changes
             .find(is_in_place)
             .ok_or_else(|| refusal("the journal has no change to undo; see zk undo --list")),
     }?;
@@ -212,11 +214,11 @@ async fn attach(
     Ok(pins)
 }
 
-/// Returns the change that applies `plan` to undo `original`, which has the number `id`.
+/// Returns the change that applies `plan` to undo `original`, which is the change `id`.
 async fn inverse_of(
     context: &Context,
     conn: &dyn Conn,
-    (id, original): (u64, &Change),
+    (id, original): (ChangeId, &Change),
     plan: Plan,
     pins: &Pins,
 ) -> Result<Change, Error> {
@@ -244,12 +246,12 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return list(context, &journal);
     }
     if args.confirm.yes && !args.confirm.dry_run && args.change.is_none() {
-        let why = "--yes needs the number of the change, because the last one may not be the one you mean; see zk undo --list";
+        let why = "--yes needs the id of the change, because the last one may not be the one you mean; see zk undo --list";
         return Err(Stop::Usage(refusal(why)));
     }
     let listed = select(&journal, args.change)?;
     if listed.header.kind == Kind::Irreversible {
-        return Err(refusal("it cannot be undone; name an earlier change by its number").into());
+        return Err(refusal("it cannot be undone; name an earlier change by its id").into());
     }
     if listed.ending == Some(Ending::RolledBack) {
         return Err(refusal("it has already been rolled back").into());
@@ -363,7 +365,7 @@ async fn roll_back(
     Ok(Round::None)
 }
 
-fn unfinished(id: u64) -> String {
+fn unfinished(id: ChangeId) -> String {
     format!("the rollback is incomplete; fix the errors above, and run zk undo {id} again")
 }
 
@@ -444,7 +446,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
 }
 
 /// Continues the interrupted change `id`.
-async fn resume(context: &mut Context, id: u64, args: ConfirmArgs) -> Result<(), Stop> {
+async fn resume(context: &mut Context, id: ChangeId, args: ConfirmArgs) -> Result<(), Stop> {
     let journal = open_journal()?;
     let listed = select(&journal, Some(id))?;
     if listed.ending.is_some_and(|ending| ending != Ending::Unfinished) {
