@@ -17,6 +17,8 @@ use crate::support::until;
 /// How a subcommand writes.
 #[derive(Clone, Copy, PartialEq)]
 enum Writes {
+    /// It creates or sets one node.
+    Routine,
     Plan,
     /// Its dry run compares trees, so it exits with 3.
     Comparison,
@@ -24,23 +26,23 @@ enum Writes {
 
 /// One change to the cell `a` for each subcommand that has `--dry-run`.
 const CHANGES: [(&str, Writes); 25] = [
-    ("create /zk/a/app/new data", Writes::Plan),
-    ("create -s /zk/a/app/job-", Writes::Plan),
-    ("touch /zk/a/app/new", Writes::Plan),
-    ("set /zk/a/app/config {}", Writes::Plan),
-    ("patch /zk/a/app/config pool=2", Writes::Plan),
-    ("edit /zk/a/app/config", Writes::Plan),
+    ("create /zk/a/app/new data", Writes::Routine),
+    ("create -s /zk/a/app/job-", Writes::Routine),
+    ("touch /zk/a/app/new", Writes::Routine),
+    ("set /zk/a/app/config {}", Writes::Routine),
+    ("patch /zk/a/app/config pool=2", Writes::Routine),
+    ("edit /zk/a/app/config", Writes::Routine),
     ("rm -r /zk/a/app/dir", Writes::Plan),
     ("multi ops", Writes::Plan),
     ("apply plan", Writes::Plan),
-    ("cp ops /zk/a/app/new", Writes::Plan),
+    ("cp ops /zk/a/app/new", Writes::Routine),
     ("cp -r /zk/b/app/dir /zk/a/app/new", Writes::Plan),
     ("unzip dir.zip /zk/a/app", Writes::Plan),
     ("acl set world:anyone:ra /zk/a/app/config", Writes::Plan),
     ("acl add ip:10.0.0.1:r /zk/a/app/config", Writes::Plan),
     ("acl remove ip:10.0.0.2 /zk/a/app/name", Writes::Plan),
     ("chmod n-w /zk/a/app/config", Writes::Plan),
-    ("dns set /zk/a/app/name 10.0.0.2", Writes::Plan),
+    ("dns set /zk/a/app/name 10.0.0.2", Writes::Routine),
     ("dns rm /zk/a/app/name", Writes::Plan),
     ("sync /zk/b/app/dir /zk/a/app/new", Writes::Comparison),
     ("sync dir:files /zk/a/app/dir", Writes::Comparison),
@@ -169,6 +171,7 @@ fn the_table_has_each_subcommand_with_a_dry_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
     let fleet = Fleet::start().await;
+    fleet.ok("mkdir -m 777 shared");
     for (change, writes) in CHANGES {
         let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --dry-run --json"));
         assert_eq!(
@@ -182,7 +185,7 @@ async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
             assert_eq!(code, Some(1), "{change} {flag}: {stderr}");
         }
         assert_shape(&stdout, &["path", "action", "cell"], &["details"]);
-        let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
+        let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=shared zk {change} --yes"));
         assert!(code == Some(1) && stderr.contains("--no-undo"), "{change}: {stderr}");
         assert!(fleet.is_unchanged(), "{change}");
     }
@@ -190,12 +193,13 @@ async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_change_prints_its_number_and_can_be_undone_and_redone() {
-    for (change, _) in CHANGES {
+async fn each_change_can_be_undone_and_redone_and_prints_its_id_unless_it_is_routine() {
+    for (change, writes) in CHANGES {
         let fleet = Fleet::start().await;
         let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --yes --json"));
         assert!(code == Some(0) && !fleet.is_unchanged(), "{change}: {stderr}");
-        assert!(stderr.contains("zk undo 1 reverts it"), "{change}: {stderr}");
+        let has_id = stderr.contains("zk undo 1 reverts it");
+        assert_eq!(has_id, writes != Writes::Routine, "{change}: {stderr}");
         assert_shape(&stdout, &["path", "action", "cell", "outcome", "change"], &[]);
         let undone = fleet.ok("zk backup /zk/a/app -o after.zst; zk undo 1 --yes --json");
         assert_shape(&undone, &["path", "action", "cell", "outcome", "change"], &[]);
@@ -556,4 +560,43 @@ async fn the_id_of_a_change_is_not_valid_in_another_journal() {
     }
     fleet.ok("zk undo 1 --yes");
     assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_routine_write_proceeds_if_no_journal_can_be_created() {
+    let mut wrong = Vec::new();
+    for (change, writes) in CHANGES {
+        let fleet = Fleet::start().await;
+        let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
+        let stops = writes != Writes::Routine;
+        if code != Some(i32::from(stops))
+            || fleet.is_unchanged() != stops
+            || !stderr.contains("--no-undo")
+        {
+            wrong.push(format!("{change}: {code:?} {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_routine_write_is_confirmed_only_on_a_terminal() {
+    let fleet = Fleet::start().await;
+    let output = fleet
+        .ok("exec 2>&1; node=/zk/a/app/new/leaf; zk set -c $node 1; zk set $node 2 --no-undo
+        ZK_JOURNAL=ops/journal zk set $node 3 --no-undo");
+    assert_eq!(output, "");
+    let output = fleet.ok("SHELL=/bin/sh script -qec 'zk set /zk/a/app/config []' /dev/null");
+    assert!(output.contains("reverts it"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_plan_remembers_no_undo_and_that_it_is_partial() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/dir hunter --no-undo --save new.plan; zk apply new.plan --yes
+        secret=$(printf hunter | base64); grep -q $secret new.plan; ! grep -r $secret journal");
+    for words in ["rm /zk/a/app/config /zk/a/app/dir --partial --save part", "apply part --yes"] {
+        let (code, _, stderr) = fleet.sh(&format!("zk {words}"));
+        assert_eq!(code, Some(3), "{words}: {stderr}");
+    }
 }

@@ -28,7 +28,7 @@ use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
 use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile, Kind};
 use crate::rollout::{
-    CellOutcome, CellPlan, Plan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
+    CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     Unsupervised, cell_name,
 };
 
@@ -46,6 +46,8 @@ pub struct Consent {
     pub accepts_lockouts: bool,
     /// Whether edits that cannot be undone need only a warning.
     pub accepts_irreversible: bool,
+    /// Whether the change proceeds if no directory for the journal can be created. See [`Execution::journal_error`].
+    pub accepts_no_journal: bool,
 }
 
 /// What the journal gets of a change.
@@ -80,28 +82,22 @@ pub struct Proposal {
     pub age: PlanAge,
     /// The number of names in the path of a cell. Default: 2, as in `/zk/nyc`. It is 0 on a single ensemble.
     pub cell_depth: usize,
-    recording: Recording,
 }
 
 impl Proposal {
     /// Returns the proposal to make `change`.
-    pub fn new(change: Change, recording: Recording) -> Proposal {
-        Proposal {
-            change,
-            consent: Consent::default(),
-            age: PlanAge::Unknown,
-            cell_depth: 2,
-            recording,
-        }
+    pub fn new(mut change: Change, recording: Recording) -> Proposal {
+        change.header.no_undo = recording == Recording::TitleOnly;
+        Proposal { change, consent: Consent::default(), age: PlanAge::Unknown, cell_depth: 2 }
     }
 
     /// Assesses the damage. For the errors, see [`Damage::of`].
     pub async fn assess(self, conn: &dyn Conn) -> Result<Assessed> {
-        let Proposal { change, consent, recording, .. } = &self;
+        let Proposal { change, consent, .. } = &self;
         let plan = change.rollout.plan();
         let mut damage = Damage::of(conn, plan, self.cell_depth).await?;
         let is_final = damage.final_edits == plan.len();
-        let wants_undo = *recording == Recording::Whole && !matches!(Journal::from_env(), Ok(None));
+        let wants_undo = !change.header.no_undo && !matches!(Journal::from_env(), Ok(None));
         // A rollout may have to be rolled back even without a journal.
         if !wants_undo && change.header.schedule.waves.is_empty() {
             damage.irreversible = Cases::default();
@@ -152,7 +148,7 @@ impl Assessed {
     /// `Cancelled` if the plan lacks its confirmation, `BadVersion` if a node that it has read has changed during the
     /// review, and `Io` if the journal cannot be written.
     pub async fn begin(self, conn: &dyn Conn, approval: Approval) -> Result<Execution> {
-        let Proposal { mut change, mut age, recording, .. } = self.proposal;
+        let Proposal { mut change, mut age, consent, .. } = self.proposal;
         if self.needs_confirmation && approval == Approval::None {
             return Err(Error::from(ErrorKind::Cancelled).with_detail("the plan was not confirmed"));
         }
@@ -164,15 +160,14 @@ impl Assessed {
         let canaries = change.rollout.plan().cells().iter().filter(|cell| cell.edits.is_empty());
         let canaries: Vec<_> = canaries.map(|cell| cell.cell.clone()).collect();
         change.reads.retain(|read| canaries.iter().any(|cell| cell == cell_name(&read.path)));
-        let file = match recording {
-            Recording::Whole => store(&change)?,
-            Recording::TitleOnly => {
-                let mut entry = Change::new(change.header.title.clone(), Plan::default());
-                entry.header.kind = Kind::Irreversible;
-                entry.header.copied_by = change.header.copied_by;
-                // Such a change loses nothing with the journal.
-                store(&entry).ok().flatten()
-            }
+        let journal = Journal::create();
+        let journal_error = journal.as_ref().err().filter(|_| !change.header.no_undo).cloned();
+        let file = match journal.and_then(|it| it.map(|it| it.begin(&change)).transpose()) {
+            Ok(file) => file,
+            // Such a change loses nothing with the journal.
+            Err(_) if change.header.no_undo => None,
+            Err(_) if journal_error.is_some() && consent.accepts_no_journal => None,
+            Err(err) => return Err(with_journal_advice(err)),
         };
         if let Some(file) = file.as_ref().filter(|_| self.needs_confirmation) {
             file.sync()?;
@@ -180,19 +175,17 @@ impl Assessed {
         let mut execution = Execution::resume(change, file);
         execution.can_be_undone &= !self.is_final;
         execution.age = age;
+        execution.journal_error = journal_error;
         Ok(execution)
     }
 }
 
-fn store(change: &Change) -> Result<Option<JournalFile>> {
-    let stored = Journal::from_env().and_then(|it| it.map(|it| it.begin(change)).transpose());
-    stored.map_err(|err| {
-        let why = err.detail().unwrap_or_default().to_owned();
-        err.with_detail(format!(
-            "{why}; nothing was changed, because zk undo needs this journal; \
-             set ZK_JOURNAL to another directory, or add --no-undo"
-        ))
-    })
+fn with_journal_advice(err: Error) -> Error {
+    let why = err.detail().unwrap_or_default().to_owned();
+    err.with_detail(format!(
+        "{why}; nothing was changed, because zk undo needs this journal; \
+         set ZK_JOURNAL to another directory, or add --no-undo"
+    ))
 }
 
 /// A change that is in the journal.
@@ -204,6 +197,8 @@ pub struct Execution {
     pub id: Option<ChangeId>,
     /// Whether the journal has what is needed to undo at least a part of it.
     pub can_be_undone: bool,
+    /// Why there is no journal, although the user wants one. The caller must warn about that.
+    pub journal_error: Option<Error>,
     file: Mutex<Option<JournalFile>>,
     age: PlanAge,
 }
@@ -215,6 +210,7 @@ impl Execution {
             change,
             id: file.as_ref().map(|file| file.id),
             can_be_undone: file.as_ref().is_some_and(|file| file.kind != Kind::Irreversible),
+            journal_error: None,
             file: Mutex::new(file),
             age: PlanAge::Unknown,
         }

@@ -92,6 +92,10 @@ pub struct Header {
     pub copied_by: Option<ChangeId>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
+    /// Whether its data must stay out of the journal.
+    pub no_undo: bool,
+    /// Whether the plan leaves out a part of what the user has asked for.
+    pub is_partial: bool,
 }
 
 impl Header {
@@ -109,6 +113,8 @@ impl Header {
             undoes: None,
             copied_by: None,
             is_for_quotas: false,
+            no_undo: false,
+            is_partial: false,
         }
     }
 }
@@ -253,6 +259,18 @@ impl Change {
         writer.flush()
     }
 
+    /// Writes the change as the journal stores it.
+    fn write_entry(&self, writer: &mut impl Write) -> io::Result<()> {
+        if !self.header.no_undo {
+            return self.write_to(writer);
+        }
+        // The command of a check may contain secrets, too.
+        let schedule = Schedule::default();
+        let header = Header { kind: Kind::Irreversible, schedule, ..self.header.clone() };
+        write_line(writer, &Line::Header(header))?;
+        writer.flush()
+    }
+
     /// Reads a plan that [`write_to`](Self::write_to) has saved in `path`.
     ///
     /// # Errors
@@ -288,7 +306,7 @@ fn damaged(path: &Path) -> Error {
 /// change above 8 GiB is kept only until the next one. The journal survives a crash of the process, but a power loss
 /// can drop its last records.
 ///
-/// If the journal cannot be written, nothing is changed. A failed rollout is rolled back even if the journal is off.
+/// A failed rollout is rolled back even if the journal is off.
 #[derive(Clone, Debug)]
 pub struct Journal(PathBuf);
 
@@ -366,14 +384,22 @@ impl Journal {
         Ok(numbers)
     }
 
+    /// Returns the journal of [`from_env`](Self::from_env), and creates its directory if that is missing.
+    pub(crate) fn create() -> Result<Option<Journal>> {
+        let journal = Journal::from_env()?;
+        if let Some(Journal(directory)) = &journal {
+            files::create_private_dirs(directory).map_err(|err| file_error(directory, err))?;
+        }
+        Ok(journal)
+    }
+
     /// Stores `change` as the next one, and deletes the oldest ones beyond the limits.
     ///
     /// # Errors
     ///
     /// `Io`. The change is then not in the journal.
-    pub fn begin(&self, change: &Change) -> Result<JournalFile> {
+    pub(crate) fn begin(&self, change: &Change) -> Result<JournalFile> {
         let failed = |err| file_error(&self.0, err);
-        files::create_private_dirs(&self.0).map_err(failed)?;
         let numbers = self.numbers()?;
         let mut number = numbers.first().map_or(1, |last| last.saturating_add(1));
         let file = loop {
@@ -391,8 +417,9 @@ impl Journal {
         let locked = files::lock(&file);
         self.prune(&numbers);
         let id = ChangeId { number, tag: change.header.tag };
-        let mut file = JournalFile::new(id, self.path(number), file, change.header.kind);
-        match locked.and_then(|()| change.write_to(&mut file.writer)) {
+        let kind = if change.header.no_undo { Kind::Irreversible } else { change.header.kind };
+        let mut file = JournalFile::new(id, self.path(number), file, kind);
+        match locked.and_then(|()| change.write_entry(&mut file.writer)) {
             Ok(()) => Ok(file),
             Err(err) => {
                 file.discard();

@@ -323,6 +323,20 @@ impl Plan {
         self.cells.iter().filter_map(|cell| cell.edits.counts().get("delete")).sum()
     }
 
+    /// Whether it only creates or sets one node, after creating any missing parents.
+    pub fn is_single_write(&self) -> bool {
+        let mut previous: Option<Edit> = None;
+        for edit in self.edits() {
+            let Ok(edit) = edit else { return false };
+            let is_its_parent = |earlier: Edit| matches!(earlier, Edit::Create(node) if node.data.is_empty() && edit.path().parent().as_ref() == Some(&node.path));
+            if !matches!(edit.name(), "create" | "set") || !previous.is_none_or(is_its_parent) {
+                return false;
+            }
+            previous = Some(edit);
+        }
+        previous.is_some() && !self.is_move
+    }
+
     /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.cells.is_empty()

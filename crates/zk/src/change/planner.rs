@@ -20,7 +20,7 @@ use super::report::View;
 use super::targets::{Matches, cell_of, has_cell_wildcard};
 use super::terminal::{self, Approved, Executed};
 use crate::context::Context;
-use crate::exit::Stop;
+use crate::exit::{PARTIAL, Stop};
 use crate::input::address;
 use crate::input::read_ahead::ReadAhead;
 use crate::term::describe::counted;
@@ -429,9 +429,12 @@ impl<'a> Planner<'a> {
             firsts.extend(identity::first_paths(cell)?);
         }
         self.pin(&firsts).await;
+        view.is_routine =
+            !self.consent.always_asks && schedule.waves.is_empty() && plan.is_single_write();
         let mut change = Change::new(self.title(context), plan);
         change.header.schedule = schedule;
         change.header.is_for_quotas = self.is_for_quotas;
+        change.header.is_partial = context.exit_code() == PARTIAL;
         change.reads = reads;
         if !self.args.confirm.dry_run && (self.args.save.is_some() || !self.args.no_undo) {
             change.trees =
@@ -443,6 +446,7 @@ impl<'a> Planner<'a> {
         }
         let mut proposal = Proposal::new(change, self.args.recording());
         proposal.consent = self.consent;
+        proposal.consent.accepts_no_journal = view.is_routine;
         proposal.cell_depth = self.cell_depth();
         if (1..=NODES_PER_ROUND_TRIP).contains(&read_nodes) {
             proposal.age = PlanAge::JustRead;

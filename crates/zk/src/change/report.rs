@@ -38,6 +38,8 @@ pub(crate) struct View {
     pub(crate) is_small: bool,
     /// Whether `--yes` was given, so that a rollout does not ask between its waves.
     pub(crate) is_unattended: bool,
+    /// Whether it is a plain create or set of one node, which is confirmed only on a terminal, so that cron sends no mail.
+    pub(crate) is_routine: bool,
     /// Whether it is an undo, whose cells are shown as rolled back.
     pub(crate) is_undo: bool,
     /// Whether the edits are for quotas, of which only the limits are shown.

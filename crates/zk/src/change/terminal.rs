@@ -1,6 +1,6 @@
 //! Takes a change through the executor on a terminal: warns, shows the plan, asks, and reports.
 
-use std::io::BufWriter;
+use std::io::{self, BufWriter, IsTerminal as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -199,7 +199,8 @@ pub(crate) async fn write(
 ) -> Result<Executed, Stop> {
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view).await;
-    let Execution { change: Change { rollout, .. }, id, can_be_undone, .. } = execution;
+    let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
+        execution;
     let is_undo = view.is_undo;
     let Some(failure) = failure else {
         if !view.is_small || context.out.is_json() {
@@ -220,7 +221,15 @@ pub(crate) async fn write(
             (true, false) if is_unchanged => "nothing was changed".into(),
             (true, false) => "rolled back, except for the nodes above".into(),
         };
-        if !view.is_small || hint.is_some() || !view.notes.is_empty() {
+        if let Some(err) = journal_error {
+            print_message(format!(
+                "this cannot be undone, because {} cannot be created: {}; set ZK_JOURNAL to another directory, or add --no-undo",
+                printable(err.path()),
+                err.detail().unwrap_or_default()
+            ));
+        }
+        let is_quiet = view.is_routine && !io::stderr().is_terminal();
+        if !view.is_small || (hint.is_some() && !is_quiet) || !view.notes.is_empty() {
             print_message(text + &hint.unwrap_or_default());
         }
         return Ok(Executed::Applied(rollout.into_plan(), problems));

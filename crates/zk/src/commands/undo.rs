@@ -28,11 +28,11 @@ use crate::term::prompt;
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each write prints the id of its change. Deleted nodes are restored with their data,
-ACLs and sequence counters. Nodes that another client has written since stay as they
-are, and the exit code is then 3; if it has only changed other fields, yours are
-reverted, unless you removed or edited a comment. An undo is a change, too, and can be
-undone.
+Each write prints the id of its change; a create or set of one node does so only on a
+terminal. Deleted nodes are restored with their data, ACLs and sequence counters. Nodes
+that another client has written since stay as they are, and the exit code is then 3; if
+it has only changed other fields, yours are reverted, unless you removed or edited a
+comment. An undo is a change, too, and can be undone.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in
@@ -434,11 +434,17 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
     quotas::check_plan(context, &change).await?;
-    let Header { title, kind, schedule, is_for_quotas, .. } = change.header;
+    let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, .. } = change.header;
     change.header = Header::new(title, kind);
     change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
     change.header.is_for_quotas = is_for_quotas;
-    let plan_args = PlanArgs::confirming(args.confirm, args.no_undo);
+    if is_partial {
+        print_message(
+            "this plan leaves out the nodes or cells that were reported when it was saved",
+        );
+        context.count_difference();
+    }
+    let plan_args = PlanArgs::confirming(args.confirm, args.no_undo || no_undo);
     let mut proposal = Proposal::new(change, plan_args.recording());
     proposal.consent.always_asks = true;
     proposal.cell_depth = cell_depth();
