@@ -600,3 +600,25 @@ async fn a_saved_plan_remembers_no_undo_and_that_it_is_partial() {
         assert_eq!(code, Some(3), "{words}: {stderr}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routine_writes_do_not_evict_a_delete() {
+    let mut wrong = Vec::new();
+    for (delete, routine) in [
+        ("rm /zk/a/app/config", "set /zk/b/app/config []"),
+        ("rm /zk/a/app/config", "rm /zk/b/app/config --no-undo"),
+        ("rm -r /zk/a/app/dir", "rm /zk/b/app/config"),
+    ] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!("zk {delete}; zk {routine}"));
+        let file = |number: u32| fleet.workdir.dir.join(format!("journal/{number}.jsonl"));
+        for number in 3..2100 {
+            std::fs::copy(file(2), file(number)).unwrap();
+        }
+        let (_, _, stderr) = fleet.sh("zk touch /zk/b/app; zk undo 1 --yes");
+        if !fleet.is_unchanged() || file(2).exists() {
+            wrong.push(format!("{routine}: {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

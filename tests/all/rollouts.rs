@@ -364,7 +364,7 @@ fn the_journal_is_private_bounded_and_for_the_same_servers_only() {
     let journal = fleet.0.dir.join("journal");
     fleet.ok("ZK_JOURNAL=off zk set /zk/a/app/config []");
     assert!(!journal.exists());
-    fleet.ok("zk rm /zk/a/app/config; for i in $(seq 2 1005); do cp -p journal/1.jsonl journal/$i.jsonl; done");
+    fleet.ok("zk touch /zk/a/app/config; for i in $(seq 2 1005); do cp -p journal/1.jsonl journal/$i.jsonl; done");
     fleet.ok("zk rm /zk/b/app/config");
     assert_eq!(fs::read_dir(&journal).unwrap().count(), 1000);
     for path in [journal.join("1006.jsonl"), journal] {

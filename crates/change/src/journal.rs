@@ -127,6 +127,8 @@ pub enum Kind {
     Plan {
         /// The number of its edits.
         edits: usize,
+        /// How many of them delete.
+        deletes: usize,
         /// Whether they are one transaction.
         is_atomic: bool,
         /// See [`Plan::is_move`].
@@ -143,6 +145,7 @@ impl Kind {
     pub fn of(plan: &Plan) -> Kind {
         Kind::Plan {
             edits: plan.len(),
+            deletes: plan.deletes(),
             is_atomic: plan.is_atomic(),
             is_move: plan.is_move,
             is_one_tree: plan.is_one_tree(),
@@ -306,6 +309,9 @@ fn damaged(path: &Path) -> Error {
 /// change above 8 GiB is kept only until the next one. The journal survives a crash of the process, but a power loss
 /// can drop its last records.
 ///
+/// So that routine writes do not evict them, changes that delete have a second budget of that size, and changes that
+/// delete several nodes have a third.
+///
 /// A failed rollout is rolled back even if the journal is off.
 #[derive(Clone, Debug)]
 pub struct Journal(PathBuf);
@@ -429,21 +435,33 @@ impl Journal {
     }
 
     fn prune(&self, numbers: &[u64]) {
-        let mut bytes = 0;
-        for (position, number) in numbers.iter().enumerate() {
+        // The files and bytes in each budget. The first budget already has the new change.
+        let mut budgets: [(usize, u64); 3] = [(1, 0), (0, 0), (0, 0)];
+        for number in numbers {
             let path = self.path(*number);
             let Ok(metadata) = fs::metadata(&path) else { continue };
             let age =
                 metadata.modified().ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
             let is_unused =
                 || File::open(&path).and_then(|file| files::try_lock(&file)).unwrap_or(false);
-            let is_too_large =
-                bytes + metadata.len() > if age < RECENT { MAX_RECENT_BYTES } else { MAX_BYTES };
-            if (age > MAX_AGE || position + 1 >= MAX_FILES || is_too_large) && is_unused() {
+            let max_bytes = if age < RECENT { MAX_RECENT_BYTES } else { MAX_BYTES };
+            // A change may use the budget at `level` if it has that many deletes.
+            let may_use = |level: usize| {
+                let kind = || self.list(*number).map(|listed| listed.header.kind);
+                level == 0 || matches!(kind(), Some(Kind::Plan { deletes, .. }) if deletes >= level)
+            };
+            let with_room = budgets.iter_mut().enumerate().find(|(_, (count, bytes))| {
+                *count < MAX_FILES && *bytes + metadata.len() <= max_bytes
+            });
+            if let Some((level, (count, bytes))) = with_room
+                && age <= MAX_AGE
+                && may_use(level)
+            {
+                *count += 1;
+                *bytes += metadata.len();
+            } else if is_unused() {
                 // The next change tries again.
                 let _ = fs::remove_file(&path);
-            } else {
-                bytes += metadata.len();
             }
         }
     }

@@ -37,6 +37,8 @@ comment. An undo is a change, too, and can be undone.
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in
 ~/.local/state/zkcells/journal. Set ZK_JOURNAL to another directory, or to `off`.
+Deletes have additional room, so that other writes do not evict them. Expired changes
+are removed by the next write.
 
 Examples:
   zk undo             the last change that is still in place, after confirmation
