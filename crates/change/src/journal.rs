@@ -21,7 +21,7 @@ use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
-use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, key_of};
+use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict, key_of};
 
 const FORMAT: u32 = 4;
 const MAX_FILES: usize = 1000;
@@ -200,20 +200,16 @@ pub enum Ending {
     RolledBack,
     /// Some nodes were left, because other clients have written them.
     PartlyRolledBack,
-    /// It was to be rolled back, but a cell did not respond, or refused a write. Or the outcome of a write is unknown.
+    /// It has stopped at a conflict, the outcome of a write is unknown, or its rollback has failed.
     Unfinished,
 }
 
 impl Ending {
     /// Returns the ending after a rollback with these `problems`.
     pub fn after_rolling_back<'a>(problems: impl IntoIterator<Item = &'a Error>) -> Ending {
-        use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty, TooLarge, Unsupported};
         // Other clients' writes and what cannot be restored are permanent. An outage or missing credentials are not.
         let is_permanent = |err: &Error| {
-            matches!(
-                err.kind(),
-                BadVersion | NoNode | NodeExists | NotEmpty | TooLarge | Unsupported
-            )
+            is_conflict(err) || matches!(err.kind(), ErrorKind::TooLarge | ErrorKind::Unsupported)
         };
         match problems.into_iter().map(is_permanent).min() {
             None => Ending::RolledBack,

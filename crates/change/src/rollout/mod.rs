@@ -1,7 +1,7 @@
 //! Changes many cells by a plan, and rolls a change back.
 //!
 //! A [`Plan`] lists writes together with the nodes that they replace. A [`Rollout`] applies it in waves of cells,
-//! and rolls it back after the first failure. The models are `terraform plan` and `kubectl rollout`.
+//! and [usually](Rollout::run) rolls it back after a failure. The models are `terraform plan` and `kubectl rollout`.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -80,6 +80,7 @@ use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
 pub(crate) use self::send::{operations, send_ops};
+use crate::openness::is_open;
 
 const OPERATION: &str = "rollout";
 
@@ -182,7 +183,7 @@ pub struct CellReport {
 #[non_exhaustive]
 #[must_use = "a rollout reports its failure here"]
 pub struct RolloutReport {
-    /// The first failure, which made the rollout roll back its writes.
+    /// The first failure, which has stopped the rollout.
     pub failure: Option<Error>,
     /// The cells, in the order of the plan.
     pub cells: Vec<CellReport>,
@@ -341,6 +342,9 @@ impl Rollout {
     /// All cells are compared with the plan before the first write. So a cell that is down, or a node that has
     /// changed, stops the rollout before it starts.
     ///
+    /// A conflict only stops a change to one cell, unless it has waves or is a move. The other client may rely on the
+    /// writes so far, and a rollback would reset the versions of the deleted nodes.
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the cells stay as they are. Another call resumes the rollout, and
@@ -360,12 +364,28 @@ impl Rollout {
         // node.
         let must_wait = (self.plan.is_atomic() || self.plan.is_move)
             && self.progress.iter().any(|it| it.states.contains(&EditState::Unknown));
-        let cells = if failure.is_none() || options.is_undo || must_wait {
+        let stops = failure.as_ref().is_some_and(is_conflict)
+            && options.waves.is_empty()
+            && self.may_stay_partial();
+        let cells = if failure.is_none() || options.is_undo || must_wait || stops {
             self.plan.cells().iter().zip(&self.progress).map(present_state).collect()
         } else {
             self.roll_back(conn, supervisor).await
         };
         RolloutReport { failure, cells }
+    }
+
+    /// Whether this is a partly applied change to one cell that is safe to leave as it is.
+    fn may_stay_partial(&self) -> bool {
+        let [progress] = &self.progress[..] else { return false };
+        // A protected node must not keep a temporary ACL that opens it to all clients.
+        let opens_node = |edit: Edit| {
+            edit.is_later_acl()
+                && matches!(&edit, Edit::SetAcl { before, acl } if is_open(&before.acl) && !is_open(acl))
+        };
+        progress.states.contains(&EditState::Applied)
+            && !self.plan.is_move
+            && !self.plan.edits().flatten().any(opens_node)
     }
 
     async fn apply(
@@ -531,6 +551,12 @@ impl Rollout {
         let has_begun = self.progress.iter().any(CellProgress::has_sent);
         if self.plan.is_move && has_begun { Copies::Redundant } else { Copies::None }
     }
+}
+
+/// Whether `err` means that a node is not as a plan expects it.
+pub fn is_conflict(err: &Error) -> bool {
+    use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty};
+    matches!(err.kind(), BadVersion | NoNode | NodeExists | NotEmpty)
 }
 
 /// Returns the first cell of those that are rolled back next, among the first `cells` of `plan`.

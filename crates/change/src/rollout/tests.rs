@@ -351,6 +351,38 @@ async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritte
 }
 
 #[tokio::test]
+async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
+    let mut found = Vec::new();
+    for case in ["plain", "waves", "move", "two cells", "opened"] {
+        let conn = fleet().await;
+        let mut plan = Plan::default();
+        for node in ["config", "jobs/kept"] {
+            plan.extend(plan_put(&conn, &path("a", node), vec![0; 600_000]).await);
+        }
+        let mut options = RolloutOptions::default();
+        let read_only = vec![Acl::world(Perms::READ)];
+        match case {
+            "waves" => options = one_by_one(),
+            "move" => plan.is_move = true,
+            "two cells" => plan.push(create(path("b", "new"), Acl::open())),
+            "opened" => plan.push(Edit::later_acl(path("a", "config"), Acl::open(), 0, read_only)),
+            _ => {}
+        }
+        let rival = conn.ensemble().connect();
+        let meddled = Intercept::new(Arc::new(conn)).on(move |request| {
+            if request.op.is_write() && request.path == path("a", "config") {
+                drop(rival.set(path("a", "jobs/kept"), "rival", Version::Any));
+            }
+            None
+        });
+        let report = Rollout::new(plan).run(&meddled, &options, &Unsupervised).await;
+        assert_eq!(report.failure.unwrap().kind(), ErrorKind::BadVersion, "{case}");
+        found.push(report.cells[0].outcome.name());
+    }
+    assert_eq!(found, ["changed", "rolled back", "rolled back", "rolled back", "rolled back"]);
+}
+
+#[tokio::test]
 async fn a_rivals_equal_node_in_place_of_a_created_one_is_not_deleted() {
     let conn = fleet().await;
     let leaf = path("a", "added/leaf");

@@ -9,7 +9,7 @@ use zkcells_change::damage::{Cases, Damage};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Journal, Listed};
 use zkcells_change::plans::Masking;
-use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport};
+use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport, is_conflict};
 
 use super::report::{self, View};
 use super::supervisor::Running;
@@ -235,8 +235,7 @@ pub(crate) async fn write(
         return Ok(Executed::Applied(rollout.into_plan(), problems));
     };
     if matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]) {
-        use ErrorKind::{BadVersion, NoNode, NodeExists, NotEmpty};
-        if !matches!(failure.kind(), BadVersion | NoNode | NodeExists | NotEmpty) {
+        if !is_conflict(&failure) {
             return Err(failure.into());
         }
         if view.is_small {
@@ -260,6 +259,13 @@ pub(crate) async fn write(
         _ if is_outcome_unknown || (is_undo && any(CellOutcome::Changed)) => {
             let writes = counted(writes, "write");
             format!("{change}failed after {writes} or more, and may be {extent}")
+        }
+        id if any(CellOutcome::Changed) && !rollout.is_rolling_back() => {
+            let undo =
+                id.map(|id| format!(", or zk undo {id} to roll it back")).unwrap_or_default();
+            format!(
+                "{change}stopped, and is partly applied; repeat the original command to continue{undo}"
+            )
         }
         _ if any(CellOutcome::Changed) => {
             format!("{change}failed, and was rolled back except for the nodes above")

@@ -27,8 +27,8 @@ below it (/zk/nyc/vt), even through a wildcard. In that case nothing is deleted.
 in the same way, and / itself is never deleted.
 
 For several cells, more than 100 nodes, or nodes that zk undo cannot restore, rm shows
-a plan and asks; scripts pass --yes. It then deletes nothing if another client has
-changed these nodes since. For a busy subtree, or unreadable leaves, add --no-undo.
+a plan and asks; scripts pass --yes. It stops if another client has changed these
+nodes since. For a busy subtree, or unreadable leaves, add --no-undo.
 
 Examples:
   zk rm -rn /zk/nyc/app/jobs        list what would be deleted

@@ -67,8 +67,8 @@ pub(crate) struct UndoArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A plan does not start if a cell is down or leads to another tree, or if a node that it
-has read has changed. A later conflict rolls it back. It keeps its waves and its check
-command, so apply only a file that you trust.
+has read has changed. It keeps --no-undo, its waves and its check command, so apply
+only a file that you trust.
 
 Examples:
   zk patch '/zk/*/app/config' pool=20 --save pool.plan
@@ -494,7 +494,9 @@ async fn resume(context: &mut Context, id: ChangeId, args: ConfirmArgs) -> Resul
     }
     context.count_success();
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
-    let advice = format!("zk undo {id} rolls back what has been written");
+    let advice = format!(
+        "repeat the original command to continue, or run zk undo {id} to roll back what has been written"
+    );
     let conn = identity::connect(context, &change);
     let stale = |err| cancelled(context, err, &advice);
     check_trees(context, &*conn, &mut change, Origin::Journal).await.map_err(stale)?;
