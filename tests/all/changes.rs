@@ -622,3 +622,31 @@ async fn routine_writes_do_not_evict_a_delete() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
+    let mut wrong = Vec::new();
+    for change in [
+        "restore dir.zst /zk/$cell/app/new",
+        "set /zk/$cell/app/config []",
+        "acl add ip:10.0.0.1:r /zk/$cell/app/config",
+    ] {
+        for (cell, flag) in [("a", ""), ("a", "--no-undo"), ("local", "")] {
+            let fleet = Fleet::start().await;
+            // This leaves the entry of a process that was killed just before it sent its first request.
+            fleet.ok(&format!(
+                r#"cell=a; zk {change} --save new.plan; mkdir -m 700 journal; cp new.plan journal/1.jsonl
+                echo '{{"event":{{"edits":{{"cell":0,"edits":[0,1],"state":"in_doubt"}}}}}}' >> journal/1.jsonl
+                zk apply 1 --dry-run
+                cell={cell}; zk {change} --yes {flag}; zk backup /zk/a/app -o after.zst"#
+            ));
+            let (code, _, stderr) = fleet.sh("zk rm -n /zk/a/app/name
+                zk apply 1 --yes || true; zk undo 1 --yes || true; zk diff after.zst /zk/a/app");
+            let is_still_offered = cell == "a" && stderr.contains("was interrupted");
+            if code != Some(0) || !stderr.contains("a later change") || is_still_offered {
+                wrong.push(format!("{change} {cell} {flag}: {stderr}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

@@ -55,8 +55,8 @@ pub struct Consent {
 pub enum Recording {
     /// The plan and its progress, unless the journal is [turned off](Journal::from_env).
     Whole,
-    /// Only the title, so that an undo does not pass over the change.
-    TitleOnly,
+    /// The title and the paths, so that an undo neither passes over the change nor reverts its writes.
+    WithoutData,
 }
 
 /// Whether the user has confirmed a plan.
@@ -87,7 +87,7 @@ pub struct Proposal {
 impl Proposal {
     /// Returns the proposal to make `change`.
     pub fn new(mut change: Change, recording: Recording) -> Proposal {
-        change.header.no_undo = recording == Recording::TitleOnly;
+        change.header.no_undo = recording == Recording::WithoutData;
         Proposal { change, consent: Consent::default(), age: PlanAge::Unknown, cell_depth: 2 }
     }
 

@@ -21,7 +21,7 @@ use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
-use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict, key_of};
+use crate::rollout::{Edit, EditState, Plan, Receipt, Rollout, RolloutEvent, is_conflict, key_of};
 
 const FORMAT: u32 = 4;
 const MAX_FILES: usize = 1000;
@@ -40,6 +40,8 @@ enum Line {
     Tree(String, Tree),
     Read(Fingerprint),
     Edit(Edit),
+    /// Stands for an edit whose data must stay out of the journal.
+    Planned(Receipt),
     Event(RolloutEvent),
     End(Ending),
 }
@@ -267,6 +269,10 @@ impl Change {
         let schedule = Schedule::default();
         let header = Header { kind: Kind::Irreversible, schedule, ..self.header.clone() };
         write_line(writer, &Line::Header(header))?;
+        for receipt in self.rollout.plan().edits().flatten().filter_map(|it| Receipt::expected(&it))
+        {
+            write_line(writer, &Line::Planned(receipt))?;
+        }
         writer.flush()
     }
 
@@ -484,12 +490,16 @@ impl Journal {
         Some(Listed { id: ChangeId { number, tag: header.tag }, header, ending, is_running })
     }
 
-    /// Returns the newest of the last few plans that was interrupted, and is not an undo.
+    /// Returns the newest of the last few plans that was interrupted, and is neither an undo nor run again since.
     pub fn last_interrupted(&self) -> Option<Listed> {
         let mut recent = self.changes().ok()?.take(10);
+        let mut finished = Vec::new();
         recent.find(|it| {
+            if it.ending.is_some() {
+                finished.push(it.header.title.clone());
+            }
             let is_plan = matches!(it.header.kind, Kind::Plan { .. }) && it.header.undoes.is_none();
-            is_plan && it.ending.is_none() && !it.is_running
+            is_plan && !it.is_running && !finished.contains(&it.header.title)
         })
     }
 
@@ -522,11 +532,33 @@ impl Journal {
         file.set_len(length).map_err(failed)?;
         let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
+        let has_unconfirmed_writes = change.rollout.has_unconfirmed_writes();
         for later in later.iter().rev() {
             self.adopt_rollback(later, &mut change);
+            // An undo of this change or of a later one only brings back what was there.
+            if has_unconfirmed_writes && later.header.undoes.is_none_or(|undone| undone < id) {
+                self.note_plan(later, &mut change.rollout)?;
+            }
         }
         let file = JournalFile::new(id, path, file, change.header.kind);
         Ok((change, file))
+    }
+
+    /// Keeps the `earlier` rollout from taking the writes of the change `listed` for its own unconfirmed writes.
+    fn note_plan(&self, listed: &Listed, earlier: &mut Rollout) -> Result<()> {
+        let path = self.path(listed.id.number);
+        let file = File::open(&path).map_err(|err| file_error(&path, err))?;
+        read_lines(&file, &path, |line| {
+            let expected = match line {
+                Line::Edit(edit) => Receipt::expected(&edit),
+                Line::Planned(receipt) => Some(receipt),
+                _ => None,
+            };
+            if let Some(expected) = expected {
+                earlier.note_later_plan(&expected);
+            }
+        })?;
+        Ok(())
     }
 
     /// Lets the `earlier` change accept the nodes that the change `listed` has restored, as an undo or in its own rollback.
@@ -602,7 +634,7 @@ impl Content {
             Line::Edit(edit) if is_atomic => self.transaction.push(edit),
             Line::Edit(edit) => self.plan.push(edit),
             Line::Event(event) => return Some(event),
-            Line::End(_) => {}
+            Line::Planned(_) | Line::End(_) => {}
         }
         None
     }

@@ -184,7 +184,8 @@ async fn compare_page(
     let mut receipts = Vec::new();
     let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
-        let is_unknown = progress.state(index) == EditState::Unknown;
+        let is_unknown =
+            progress.state(index) == EditState::Unknown && !progress.is_replanned(edit);
         let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
         let is_one_write = matches!(edit, Edit::Create(new) if !is_large(new));
         // This create makes its node unreadable, so `NoAuth` is all the evidence that there can be.

@@ -37,7 +37,8 @@
 //!
 //! - In the round trip between that read and the write, a client deletes the node and creates it again, with the same
 //!   version.
-//! - A reply is lost or the process is killed, and another client makes exactly the planned write.
+//! - A reply is lost or the process is killed, and another client makes exactly the planned write. Later changes in the
+//!   same journal are detected.
 //!
 //! # Atomicity
 //!
@@ -337,6 +338,22 @@ impl Rollout {
         }
     }
 
+    /// Notes that a later change has planned the write with the receipt `expected`.
+    pub(crate) fn note_later_plan(&mut self, expected: &Receipt) {
+        for (plan, progress) in self.plan.cells().iter().zip(&mut self.progress) {
+            let names = [plan.cell.as_str(), expected.cell()];
+            // `local`, and a path without a cell, may lead to any cell.
+            if plan.cell == expected.cell() || names.contains(&"local") || names.contains(&"") {
+                progress.later_plans.insert(expected.key_in_cell());
+            }
+        }
+    }
+
+    /// Whether a write may have been sent, and has no reply.
+    pub(crate) fn has_unconfirmed_writes(&self) -> bool {
+        self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))
+    }
+
     /// Applies the rest of the plan, wave by wave. After the first failure, rolls back all that was applied.
     ///
     /// All cells are compared with the plan before the first write. So a cell that is down, or a node that has
@@ -362,8 +379,8 @@ impl Rollout {
         let failure = self.apply(conn, options, supervisor).await.err();
         // An unconfirmed write may still arrive. A rollback would then leave a part of a transaction, or lose a moved
         // node.
-        let must_wait = (self.plan.is_atomic() || self.plan.is_move)
-            && self.progress.iter().any(|it| it.states.contains(&EditState::Unknown));
+        let must_wait =
+            (self.plan.is_atomic() || self.plan.is_move) && self.has_unconfirmed_writes();
         let stops = failure.as_ref().is_some_and(is_conflict)
             && options.waves.is_empty()
             && self.may_stay_partial();

@@ -104,6 +104,26 @@ impl Receipt {
         }
     }
 
+    /// Returns the receipt that `edit` would get. Two edits have the same one only if they replace the same state.
+    pub(crate) fn expected(edit: &Edit) -> Option<Self> {
+        match edit {
+            Edit::Create(node) => Some(Receipt::of_data(&node.path, 0, 0)),
+            Edit::Set { before: Entry { path, stat, .. }, .. } => {
+                Some(Receipt::of_data(path, stat.czxid, stat.version.wrapping_add(1)))
+            }
+            Edit::SetAcl { before: Entry { path, stat, .. }, .. } => {
+                Some(Receipt::of_acl(path, stat.czxid, stat.aversion.wrapping_add(1)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns a key that does not depend on the name of the cell.
+    pub(super) fn key_in_cell(&self) -> u64 {
+        let below = self.path.strip_prefix("/zk/").and_then(|it| it.strip_prefix(self.cell()));
+        key_of((below.unwrap_or(&self.path), self.czxid, self.version))
+    }
+
     /// Returns the keys of the writes that this receipt confirms.
     fn keys(&self) -> [u64; 2] {
         let WrittenVersion::Created(version) = self.version else { return [key_of(self); 2] };
@@ -134,6 +154,8 @@ pub(super) struct CellProgress {
     receipts: HashSet<u64>,
     /// The keys of the receipts of later undos and rollbacks. These may have restored what another client has written.
     later_receipts: HashSet<u64>,
+    /// The [keys](Receipt::key_in_cell) of the writes that later changes have planned.
+    pub(super) later_plans: HashSet<u64>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
@@ -166,6 +188,7 @@ impl CellProgress {
             states,
             receipts: HashSet::new(),
             later_receipts: HashSet::new(),
+            later_plans: HashSet::new(),
             is_move,
             names: Vec::new(),
             pin: TreePin::default(),
@@ -204,6 +227,11 @@ impl CellProgress {
 
     pub(super) fn accept_later(&mut self, receipt: &Receipt) {
         self.later_receipts.extend(receipt.keys());
+    }
+
+    /// Whether a later change has planned `edit` again, so that its result in a node does not show who has written it.
+    pub(super) fn is_replanned(&self, edit: &Edit) -> bool {
+        Receipt::expected(edit).is_some_and(|it| self.later_plans.contains(&it.key_in_cell()))
     }
 
     fn has(&self, receipt: Receipt) -> bool {

@@ -12,8 +12,8 @@ use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
 use super::left::{CHANGED, CHANGED_ACL, Copies, Left, stays};
 use super::plan::{counter_too_high, key_of, unrestorable};
 use super::progress::{
-    CellProgress, has_data, is_as_planned, is_half_created, is_placeholder, is_result_of,
-    is_stored_acl,
+    CellProgress, has_data, is_as_planned, is_half_created, is_in_place, is_placeholder,
+    is_result_of, is_stored_acl,
 };
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
@@ -290,6 +290,12 @@ impl CellReversal {
                 _ => self.leave(edit, state, "it has been deleted since"),
             };
         };
+        if state == EditState::Unknown
+            && progress.is_replanned(edit)
+            && is_in_place(edit, Some(&node))
+        {
+            return self.leave(edit, state, "a later change may have written it");
+        }
         let by_content = progress.evidence == Evidence::Content;
         // The steps that raise a version have no receipts of their own, so any version up to the target counts.
         let raised = self.raised_versions.get(&key_of(path));

@@ -123,7 +123,7 @@ impl PlanArgs {
     }
 
     pub(crate) fn recording(&self) -> Recording {
-        if self.no_undo { Recording::TitleOnly } else { Recording::Whole }
+        if self.no_undo { Recording::WithoutData } else { Recording::Whole }
     }
 
     fn schedule(&self) -> Schedule {
