@@ -650,3 +650,34 @@ async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_refills_only_a_parent_that_was_recreated_empty_and_shows_the_old_data() {
+    const OPEN: &str = "world:anyone:cdrwa";
+    const PRIVATE: &str = "auth::cdrwa";
+    let mut wrong = Vec::new();
+    for (old_acl, recreate, data, is_public) in [
+        (OPEN, "touch -p $node/locks", "old", true),
+        (PRIVATE, "touch -p $node/locks", "old", false),
+        ("auth::drwa", "touch $node", "old", false),
+        (PRIVATE, "create $node new", "new", true),
+        (OPEN, "create --acl auth::cdrwa $node", "", false),
+    ] {
+        let fleet = Fleet::start().await;
+        let sh = |script: &str| {
+            fleet.sh(&format!("export ZK_AUTH=digest:ann; node=/zk/a/app/dir; {script}"))
+        };
+        let (code, _, stderr) = sh(&format!(
+            "echo ann:word > ann; export ZK_JOURNAL=off; zk set $node old; zk acl set {old_acl} $node
+            ZK_JOURNAL=journal zk rm -r $node; zk {recreate}; export ZK_JOURNAL=journal; zk undo 1 --yes"
+        ));
+        let found = sh("zk cat $node $node/leaf; zk undo 1 --show $node").1;
+        if code != Some(if data == "old" { 0 } else { 3 })
+            || found != [data, "data", "old"].concat()
+            || (fleet.sh("zk cat /zk/a/app/dir").0 == Some(0)) != is_public
+        {
+            wrong.push(format!("{old_acl}, {recreate}: {found} {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

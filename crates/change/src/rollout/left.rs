@@ -64,7 +64,7 @@ impl Left {
     /// Notes that the write `inverse` was skipped, and which later writes need not be tried because of that.
     pub(super) fn skip(&mut self, inverse: &Edit, why: Error) {
         let path = inverse.path();
-        if matches!(inverse, Edit::Create(_))
+        if matches!(inverse, Edit::Create(_) | Edit::Set { .. })
             || (inverse.is_raise() && why.kind() == ErrorKind::NoNode)
         {
             self.miss_original();

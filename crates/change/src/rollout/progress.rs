@@ -176,7 +176,7 @@ pub enum Evidence {
     Receipts,
     /// It has the data or the ACL that was written. After a restore, receipts match no node.
     Content,
-    /// Like `Receipts`, but a deleted node is also restored if a client has since created it without data.
+    /// Like `Receipts`, but a deleted leaf is refilled like a parent, if a client has since created it without data.
     ReceiptsOrEmpty,
 }
 

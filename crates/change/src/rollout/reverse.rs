@@ -20,7 +20,7 @@ use super::{
     PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
 use crate::fields::{drops_comments, merge};
-use crate::openness::is_open;
+use crate::openness::{is_open, may_replace};
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
@@ -376,11 +376,16 @@ impl CellReversal {
                 let has_old_acl = has_temporary_acl
                     || before.acl.is_empty()
                     || is_stored_acl(&before.acl, &node.acl);
-                let may_fill = progress.evidence == Evidence::ReceiptsOrEmpty
-                    && is_placeholder(&node)
-                    && !before.data.is_empty();
-                if has_old_acl && (may_fill || is_half_created(before, &node)) {
-                    self.plan.push(Edit::Set { before: node.clone(), data: before.data.clone() });
+                // Applications create their missing parents again, without data.
+                let is_parent = before.stat.num_children > 0 || node.stat.num_children > 0;
+                let may_fill = is_half_created(before, &node)
+                    || (is_placeholder(&node)
+                        && (is_parent || progress.evidence == Evidence::ReceiptsOrEmpty));
+                if may_fill && (has_old_acl || self.protect(before, &node)) {
+                    if !before.data.is_empty() {
+                        self.plan
+                            .push(Edit::Set { before: node.clone(), data: before.data.clone() });
+                    }
                 } else if !has_data(&node, &before.data) {
                     self.leave(edit, state, "it has been created again, with other data");
                 } else if !has_old_acl {
@@ -395,6 +400,24 @@ impl CellReversal {
             }
             _ => {}
         }
+    }
+
+    /// Gives the recreated `node` the ACL of the deleted node `before`. Returns `false` instead if a client would gain a
+    /// permission, or has set the present ACL on purpose.
+    fn protect(&mut self, before: &Entry, node: &Entry) -> bool {
+        if node.stat.aversion != 0
+            || unrestorable(before).is_some()
+            || !may_replace(&node.acl, &before.acl)
+        {
+            return false;
+        }
+        let mut acl = before.acl.clone();
+        if let Some(temporary) = temporary_acl(before) {
+            self.set_acl_last(&node.path, temporary.clone(), 1, acl);
+            acl = temporary;
+        }
+        self.plan.push(Edit::SetAcl { before: node.clone(), acl });
+        true
     }
 
     /// Whether the data of `before` would be restored to `node` under an ACL that this data has had.

@@ -10,7 +10,7 @@ use zkcells_change::journal::{
     Change, ChangeId, Ending, Header, Journal, Kind, Listed, Schedule, Tree,
 };
 use zkcells_change::rollout::{
-    Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
+    Edit, Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
 };
 use zkcells_data::inspect::item::Item;
 
@@ -20,10 +20,13 @@ use crate::change::terminal::{self, Executed};
 use crate::change::{ConfirmArgs, PlanArgs, quotas};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::target;
 use crate::term::describe::{counted, printable, time};
 use crate::term::names::cell_depth;
 use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
+
+const SHOW_HINT: &str = "--show PATH prints the old data of a node";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -43,11 +46,15 @@ are removed by the next write.
 Examples:
   zk undo             the last change that is still in place, after confirmation
   zk undo --list
-  zk undo 17-3fa9c1 --yes")]
+  zk undo 17-3fa9c1 --yes
+  zk undo 17-3fa9c1 --show /zk/nyc/app/config > old.json")]
 pub(crate) struct UndoArgs {
     /// List the changes in the journal, newest first
     #[arg(short, long, conflicts_with_all = ["change", "yes", "dry_run", "partial", "other_tree"])]
     pub(super) list: bool,
+    /// Print the data that this node had before the change, unmasked; change nothing
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["list", "dry_run"])]
+    show: Option<String>,
     /// Continue even if a cell is down; run the command again when it has recovered
     #[arg(long)]
     partial: bool,
@@ -126,6 +133,21 @@ fn list(context: &mut Context, journal: &Journal) -> Result<(), Stop> {
         ]);
     }
     table_with_header(&mut context.out, &["CHANGE", "TIME", "STATE", "COMMAND"], &rows)
+}
+
+/// Prints the data that the node `text` had before `change`.
+fn show(context: &mut Context, change: &Change, text: &str) -> Result<(), Stop> {
+    let path = target::literal(text)?;
+    for edit in change.rollout.plan().edits() {
+        if let Edit::Set { before, .. } | Edit::Delete(before) = edit?
+            && before.path == path
+        {
+            context.count_success();
+            context.out.item(|| Item::new(&path).with_data(&before.data))?;
+            return context.out.data(&before.data);
+        }
+    }
+    Err(refusal("the change has no old data for this path").at(&path).into())
 }
 
 fn introduce(name: &str, header: &Header) {
@@ -255,6 +277,9 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     if listed.header.kind == Kind::Irreversible {
         return Err(refusal("it cannot be undone; name an earlier change by its id").into());
     }
+    if let Some(path) = &args.show {
+        return show(context, &journal.load(listed.id)?.0, path);
+    }
     if listed.ending == Some(Ending::RolledBack) {
         return Err(refusal("it has already been rolled back").into());
     }
@@ -357,10 +382,12 @@ async fn roll_back(
         _ if goes_on => return Ok(Round::Second),
         Ending::Unfinished => print_message(unfinished(id)),
         Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
-            "not rolled back: {}",
+            "not rolled back: {}; {SHOW_HINT}",
             report::counted_problems(&left, 0, "node")
         )),
-        Ending::PartlyRolledBack => print_message("nothing could be rolled back"),
+        Ending::PartlyRolledBack => {
+            print_message(format!("nothing could be rolled back; {SHOW_HINT}"))
+        }
         _ if !has_plan && round == Round::First => print_message("there was nothing to roll back"),
         _ => {}
     }
