@@ -48,6 +48,15 @@ impl Anchor {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TreeIdentity {
     anchors: Vec<Anchor>,
+    remains: Option<Remains>,
+}
+
+/// What is left of a tree after an operation has deleted all nodes that identify it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Remains {
+    top: String,
+    /// The children of `top` that the operation creates.
+    created: Vec<String>,
 }
 
 /// How a tree relates to a [`TreeIdentity`].
@@ -57,7 +66,7 @@ pub enum Recognition {
     Same,
     /// It is another tree, or the nodes that identified it are gone.
     Other,
-    /// The identity is empty.
+    /// The identity is empty, or the tree looks as expected after its deletion.
     Unknown,
 }
 
@@ -79,7 +88,25 @@ impl TreeIdentity {
                 return Ok(Recognition::Same);
             }
         }
-        Ok(if self.anchors.is_empty() { Recognition::Unknown } else { Recognition::Other })
+        let may_be_same = self.is_empty() || self.matches_remains(conn).await?;
+        Ok(if may_be_same { Recognition::Unknown } else { Recognition::Other })
+    }
+
+    /// Notes that all nodes of the identity will be deleted, and that `top` will then have only the children `created`.
+    #[must_use]
+    pub fn with_remains(self, top: &ZkPath, created: Vec<String>) -> TreeIdentity {
+        TreeIdentity { remains: Some(Remains { top: top.to_string(), created }), ..self }
+    }
+
+    /// Whether the tree has no unexpected top node, and is old enough to have lost the nodes of the identity.
+    async fn matches_remains(&self, conn: &dyn Conn) -> Result<bool> {
+        let Some(Remains { top, created }) = &self.remains else { return Ok(false) };
+        let top = ZkPath::new(top)?;
+        let is_expected = |path: &str| created.iter().any(|it| it == path);
+        let others = TreeIdentity::default().without(conn, &top, &is_expected).await?;
+        let stat = unless_unavailable(conn.exists(&top).await)?.flatten();
+        let is_later = |stat: Stat| self.anchors.iter().all(|it| it.pzxid < stat.pzxid);
+        Ok(others.is_empty() && stat.is_none_or(is_later))
     }
 
     /// Returns the identity without the nodes for which `is_deleted` holds.
@@ -150,7 +177,7 @@ impl TreePin {
             let stat = unless_unavailable(stat)?.flatten();
             anchors.extend(stat.and_then(|stat| Anchor::of(&path, &stat)));
         }
-        let identity = TreeIdentity { anchors };
+        let identity = TreeIdentity { anchors, remains: None };
         Ok(TreePin { identity, session: Arc::new(Mutex::new(session)) })
     }
 

@@ -681,3 +681,42 @@ async fn undo_refills_only_a_parent_that_was_recreated_empty_and_shows_the_old_d
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_knows_its_tree_even_if_the_only_top_node_is_gone() {
+    let fleet = Fleet::start().await;
+    let mut wrong = Vec::new();
+    for change in ["rm -r --force-top /app", "mv /app /new"] {
+        // What another ensemble at the same address has done. `None` is the control.
+        for other in [None, Some("ls /"), Some("touch /app"), Some("touch /theirs")] {
+            let address = crate::support::servers::unused_address().to_string();
+            let zk = format!("zk --server {address}");
+            let mut server = Server::memory().bind(address.as_str()).await.unwrap();
+            fleet.ok(&format!("rm -rf journal; {zk} touch -p /app/flag; {zk} {change} --yes"));
+            if let Some(words) = other {
+                server.stop().await;
+                server = Server::memory().bind(address.as_str()).await.unwrap();
+                fleet.ok(&format!("{zk} {words}"));
+            }
+            let (code, _, stderr) = fleet.sh(&format!("{zk} undo 2 --yes; {zk} stat /app/flag"));
+            if (code == Some(0)) != other.is_none()
+                || stderr.contains("another tree") != other.is_some()
+            {
+                wrong.push(format!("{change}, {other:?}: {stderr}"));
+            }
+            drop(server);
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_nodes_are_not_restored_from_the_files_of_another_ensemble() {
+    let fleet = Fleet::start().await;
+    let files = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/zookeeper");
+    fleet.ok("zk rm /zk/a/app/config; zk rm -r --force-top /zk/b/app");
+    for target in ["/zk/a/app/config", "/zk/a/app --at 0x10", "/zk/b/app --at 0x10"] {
+        let (code, _, stderr) = fleet.sh(&format!("zk restore '{files}' {target} --deleted --yes"));
+        assert!(code == Some(1) && stderr.contains("belong to its ensemble"), "{target}: {stderr}");
+    }
+}

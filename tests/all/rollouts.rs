@@ -521,4 +521,6 @@ async fn the_user_chooses_among_several_deletions_and_gets_only_that_one_back() 
         "config\nconfig/flags\njobs\n"
     );
     assert_eq!(fleet.ok("zk cat /zk/a/app/config"), "new");
+    // The files are recognized even if no ancestor has survived.
+    fleet.ok(&format!("zk rm -r --force-top /zk/a/app; {restore}; zk stat /zk/a/app/config/flags"));
 }

@@ -175,7 +175,7 @@ pub struct Schedule {
 /// The tree on which a change to one cell was planned.
 ///
 /// `zk undo` and `zk apply` recognize a tree by the `czxid` and `ctime` of a node that the change keeps and of its
-/// ancestors. They recognize a renamed cell by its address. If an ensemble has no node that identifies it, only its
+/// ancestors. They recognize a renamed cell by its address. If an ensemble was empty before the change, only its
 /// address is compared. With `--other-tree`, ACLs must still match, though only by user name if the server hides
 /// password hashes.
 #[derive(Clone, Debug, Serialize, Deserialize)]

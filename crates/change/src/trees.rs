@@ -24,6 +24,8 @@ pub fn place_of(cells: &Cells, cell_depth: usize, path: &ZkPath) -> Option<Place
 
 /// Identifies the tree of `pin`, whose cell is at `top`, by nodes that `plan` does not delete.
 ///
+/// If there are none, it takes the node that is deleted last, which an undo restores first.
+///
 /// # Errors
 ///
 /// It fails if the cell is unavailable. See also [`Edits`](crate::rollout::Edits).
@@ -34,13 +36,27 @@ pub async fn lasting_identity(
     plan: Option<&CellPlan>,
 ) -> Result<TreeIdentity> {
     let mut deleted = HashSet::new();
+    let mut last_deleted = None;
     for edit in plan.into_iter().flat_map(|plan| plan.edits.without_creates()) {
         let edit: Edit = edit?;
         let path = edit.path();
         let may_identify = pin.czxid_of(path).is_some() || path.parent().as_ref() == Some(top);
         if edit.name() == "delete" && may_identify {
             deleted.insert(path.to_string());
+            last_deleted = Some(path.clone());
         }
     }
-    pin.identity().clone().without(conn, top, &|path| deleted.contains(path)).await
+    let lasting = pin.identity().clone().without(conn, top, &|path| deleted.contains(path)).await?;
+    let Some((plan, last)) = plan.zip(last_deleted).filter(|_| lasting.is_empty()) else {
+        return Ok(lasting);
+    };
+    let mut created = Vec::new();
+    for edit in plan.edits.iter() {
+        if let Edit::Create(node) = edit?
+            && node.path.parent().as_ref() == Some(top)
+        {
+            created.push(node.path.to_string());
+        }
+    }
+    Ok(TreePin::take(conn, &last).await?.identity().clone().with_remains(top, created))
 }

@@ -6,24 +6,26 @@ use std::path::Path;
 
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Entry, ScanOptions, Source as _, depth_first};
-use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::applied;
 use zkcells_change::rollout::{Edit, Evidence};
 use zkcells_data::inspect::item::Item;
-use zkcells_data::offline::{Deletion, Point};
+use zkcells_data::offline::{Deletion, OfflineConn, Point};
 
-use super::targets::cell_of;
+use super::targets::{cell_of, cell_top};
 use super::{PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::place_of;
 use crate::input::{saved, target};
 use crate::term::describe::{counted, time};
-use crate::term::names::display_name;
+use crate::term::names::{cell_depth, display_name};
 use crate::term::output::{print_message, table_with_header};
 
 /// How many of the last deletions are listed, and how many of the largest.
 const MAX_LISTED: usize = 10;
+/// How many top nodes of a cell are compared with the files.
+const MAX_COMPARED: usize = 32;
 
 /// Restores what the deletion with the first zxid `chosen` has taken from the subtree `text`, or what its only deletion
 /// has. With `--at`, it restores all that has been deleted since then.
@@ -36,9 +38,8 @@ pub(crate) async fn restore(
 ) -> Result<(), Stop> {
     let top = target::literal(text)?;
     let conn = context.conn.clone();
-    if let Some(parent) = top
-        .parent()
-        .filter(|parent| target::depth(parent.as_str()) > crate::term::names::cell_depth())
+    if let Some(parent) =
+        top.parent().filter(|parent| target::depth(parent.as_str()) > cell_depth())
         && conn.exists(&parent).await?.is_none()
     {
         let why = "it is also missing; restore it instead";
@@ -103,6 +104,19 @@ pub(crate) async fn restore(
     let mut planner = Planner::new(conn.clone(), args, text);
     planner.consent.always_asks = true;
     planner.pin(std::slice::from_ref(&top)).await;
+    let cell = cell_top(&top, cell_depth());
+    let saved_cell = place_of(context, &cell).and_then(|place| place.server_path);
+    let to_saved = Rebase::new(cell, saved_cell.unwrap_or_else(ZkPath::root));
+    if !is_same_tree(&*conn, &tree, &top, &to_saved).await? {
+        // If no node has survived the deletion, only the end of the logs can match the cell.
+        options.at = None;
+        let latest = OfflineConn::open(directory, &options)?;
+        if !is_same_tree(&*conn, &latest, &top, &to_saved).await? {
+            let why = "no node shows that these files belong to its ensemble; nothing was changed; \
+                       use a current data directory of this cell, or copy from another tree with --at and --only";
+            return Err(Error::new("", top, ErrorKind::WrongEnsemble).with_detail(why).into());
+        }
+    }
     let mut reversal = deletes.reversal(&*conn).await;
     if let Some(err) = reversal.unreachable.pop() {
         return Err(err.into());
@@ -114,6 +128,41 @@ pub(crate) async fn restore(
     planner.accept(&top, Ok(()));
     planner.plan().append(reversal.plan);
     planner.run(context).await.map(drop)
+}
+
+/// Whether `top`, one of its ancestors or a top node of its cell was created by the same transaction in both trees.
+///
+/// If the cell has no such node, the last change to the children of its root must be the same.
+async fn is_same_tree(
+    live: &dyn Conn,
+    saved: &OfflineConn,
+    top: &ZkPath,
+    to_saved: &Rebase,
+) -> Result<bool, Error> {
+    let cell = to_saved.from();
+    let mut paths: Vec<_> = std::iter::successors(Some(top.clone()), ZkPath::parent).collect();
+    // The reads below report a cell that is down.
+    let names = live.children(cell).await.unwrap_or_default().names;
+    paths.extend(names.iter().take(MAX_COMPARED).map(|name| cell.child(name)));
+    let mut has_same_root = false;
+    let mut has_other_nodes = false;
+    for path in paths {
+        let Some(saved_path) = to_saved.apply(&path) else { continue };
+        let now = match live.exists(&path).await {
+            Ok(Some(stat)) => stat,
+            Err(err) if err.is_unavailable() => return Err(err),
+            _ => continue,
+        };
+        match saved.exists(&saved_path).await? {
+            // The root and the server's own nodes were never created, so they are alike in all ensembles.
+            Some(then) if now.ctime == 0 => {
+                has_same_root |= path == *cell && now.pzxid == then.pzxid && now.pzxid != 0
+            }
+            Some(then) if now.czxid == then.czxid && now.ctime == then.ctime => return Ok(true),
+            _ => has_other_nodes = true,
+        }
+    }
+    Ok(has_same_root && !has_other_nodes)
 }
 
 /// Returns the deletion that begins at the zxid `chosen`, or else the one that is clearly meant.
