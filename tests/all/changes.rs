@@ -17,7 +17,7 @@ use crate::support::until;
 /// How a subcommand writes.
 #[derive(Clone, Copy, PartialEq)]
 enum Writes {
-    /// It creates or sets one node.
+    /// It creates or sets one node, and creates its missing parents.
     Routine,
     Plan,
     /// Its dry run compares trees, so it exits with 3.
@@ -37,7 +37,7 @@ const CHANGES: [(&str, Writes); 25] = [
     ("apply plan", Writes::Plan),
     ("cp ops /zk/a/app/new", Writes::Routine),
     ("cp -r /zk/b/app/dir /zk/a/app/new", Writes::Plan),
-    ("unzip dir.zip /zk/a/app", Writes::Plan),
+    ("unzip dir.zip /zk/a/app", Writes::Routine),
     ("acl set world:anyone:ra /zk/a/app/config", Writes::Plan),
     ("acl add ip:10.0.0.1:r /zk/a/app/config", Writes::Plan),
     ("acl remove ip:10.0.0.2 /zk/a/app/name", Writes::Plan),
@@ -635,7 +635,7 @@ async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
             let fleet = Fleet::start().await;
             // This leaves the entry of a process that was killed just before it sent its first request.
             fleet.ok(&format!(
-                r#"cell=a; zk {change} --save new.plan; mkdir -m 700 journal; cp new.plan journal/1.jsonl
+                r#"cell=a; zk {change} --save new.plan; mkdir -m 700 journal; grep -v '^."read"' new.plan > journal/1.jsonl
                 echo '{{"event":{{"edits":{{"cell":0,"edits":[0,1],"state":"in_doubt"}}}}}}' >> journal/1.jsonl
                 zk apply 1 --dry-run
                 cell={cell}; zk {change} --yes {flag}; zk backup /zk/a/app -o after.zst"#

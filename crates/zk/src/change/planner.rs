@@ -429,8 +429,10 @@ impl<'a> Planner<'a> {
             firsts.extend(identity::first_paths(cell)?);
         }
         self.pin(&firsts).await;
-        view.is_routine =
-            !self.consent.always_asks && schedule.waves.is_empty() && plan.is_single_write();
+        view.is_routine = !self.consent.always_asks
+            && schedule.waves.is_empty()
+            && view.notes.is_empty()
+            && plan.is_single_write();
         let mut change = Change::new(self.title(context), plan);
         change.header.schedule = schedule;
         change.header.is_for_quotas = self.is_for_quotas;
