@@ -104,6 +104,9 @@ impl Trees {
         let refusal =
             |why| self.error(ErrorKind::BadArguments, format!("the source {} {why}", self.top()));
         let top = top.ok_or_else(|| refusal("does not exist; check its path, or create it"))?;
+        if top.is_ephemeral() {
+            return Err(refusal("is ephemeral, and only persistent nodes are copied"));
+        }
         // An empty ensemble has these nodes, too, so its mirror would not stop.
         if top.czxid == 0 || !Reserved::at(&self.source, self.top()).await?.ensembles.is_empty() {
             return Err(refusal("was not created by a client; choose a node below it"));

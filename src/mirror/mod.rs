@@ -198,7 +198,7 @@ impl Mirror {
     ///
     /// The reason why it has stopped:
     ///
-    /// - `BadArguments` if the source does not exist, the target is not a mirror's copy, or they overlap.
+    /// - `BadArguments` if the source is missing or ephemeral, the target is not a mirror's copy, or they overlap.
     /// - `NoAuth` or `AuthFailed` if it may not read the source's top node or write the copy.
     /// - `WrongEnsemble` if the source's top node was deleted or replaced, or a chroot has hidden an overlap. To accept
     ///   a new source, delete `<target>.mirror/state`, and start the mirror again.

@@ -34,14 +34,17 @@ async fn an_existing_target_is_refused_even_with_a_later_directory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn roots_and_missing_sources_are_refused() {
+async fn roots_and_missing_or_ephemeral_sources_are_refused() {
     let sites = Sites::new();
     for root in ["/", "/zk/nyc"] {
         let err =
             Mirror::start(sites.source_conn(), SOURCE, sites.target_conn(), root).unwrap_err();
         assert_error(&err, ErrorKind::BadArguments, "a root cannot be a copy");
     }
-    for (from, why) in [("/", "not created by a client"), ("/typo", "does not exist")] {
+    sites.source.create("/leader", "", Mode::Ephemeral).await.unwrap();
+    for (from, why) in
+        [("/", "not created by a client"), ("/typo", "does not exist"), ("/leader", "is ephemeral")]
+    {
         let err = refusal(sites.source_conn(), from, sites.target_conn(), COPY).await;
         assert_error(&err, ErrorKind::BadArguments, why);
     }
