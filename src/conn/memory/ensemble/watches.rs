@@ -181,8 +181,10 @@ impl LocalWatches {
             return;
         }
         let NodeChange { event, acl, .. } = change;
-        let may_read = |registration: &Registration| {
-            access::allows(acl, Perms::READ, identities(registration.session))
+        let is_notified = |registration: &Registration| {
+            // A lease has no renewals here, which would end it without an event.
+            matches!(registration.watcher, LocalWatcher::Lease(_))
+                || access::allows(acl, Perms::READ, identities(registration.session))
         };
         let once: &[WatchKind] = match event.kind {
             EventKind::Deleted => &[WatchKind::Data, WatchKind::Children],
@@ -194,7 +196,7 @@ impl LocalWatches {
             let fired = self.registrations.remove(&key).unwrap_or_default();
             self.count -= fired.len();
             for registration in fired {
-                if may_read(&registration) {
+                if is_notified(&registration) {
                     registration.events.send(event, registration.watcher);
                 } else {
                     self.add(WatchScope::Silenced, &event.path, registration);
@@ -209,7 +211,7 @@ impl LocalWatches {
             at = path.parent();
             let key = (WatchScope::Tree, path);
             for registration in
-                self.registrations.get(&key).into_iter().flatten().filter(|it| may_read(it))
+                self.registrations.get(&key).into_iter().flatten().filter(|it| is_notified(it))
             {
                 registration.notify(&key.1, event);
             }

@@ -8,8 +8,8 @@ use crate::conn::options::SessionOptions;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn as _, ConnExt as _, MemoryConn, MemoryEnsemble};
 use crate::model::{
-    ErrorKind, Event, EventKind, LeaveWatch, Loss, Mode, Op, Request, SessionState, TreeEvent,
-    Version, ZkPath,
+    Acl, ErrorKind, Event, EventKind, LeaveWatch, Loss, Mode, Op, Perms, Request, SessionState,
+    TreeEvent, Version, ZkPath,
 };
 
 const ANY: Version = Version::Any;
@@ -222,6 +222,16 @@ async fn a_lease_survives_a_short_disconnection_and_detects_a_deletion() {
     assert!(b.is_valid());
     rival.delete("/b", ANY).await.unwrap();
     assert_eq!(b.lost().await, Loss::Deleted);
+}
+
+#[tokio::test]
+async fn a_lease_ends_with_a_node_that_has_become_unreadable() {
+    let (conn, rival) = two();
+    conn.create("/a", "", Mode::Ephemeral).await.unwrap();
+    let lease = conn.lease("/a").await.unwrap();
+    rival.set_acl("/a", vec![Acl::world(Perms::ADMIN)], ANY).await.unwrap();
+    rival.delete("/a", ANY).await.unwrap();
+    assert_eq!(lease.loss(), Some(Loss::Deleted));
 }
 
 #[tokio::test]
