@@ -95,6 +95,7 @@ impl MemoryLink {
             // A write may have waited for this reply.
             self.execute_waiting(&mut state);
         }
+        self.events.flush();
         let before = std::mem::replace(&mut state.status, LinkStatus::Closed);
         for mut job in state.waiting.take() {
             job.refuse();

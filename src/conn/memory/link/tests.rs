@@ -235,6 +235,16 @@ async fn a_lease_ends_with_a_node_that_has_become_unreadable() {
 }
 
 #[tokio::test]
+async fn close_delivers_late_events() {
+    let (conn, rival) = two();
+    let (_, watch) = conn.get_watch("/").await.unwrap();
+    conn.late_event(Duration::from_secs(3600));
+    rival.set("/", "x", ANY).await.unwrap();
+    conn.close().await.unwrap();
+    assert_eq!(watch.now_or_never().unwrap().kind, EventKind::DataChanged);
+}
+
+#[tokio::test]
 async fn close_without_a_connection_leaves_the_session_to_its_timeout() {
     let (conn, rival) = two();
     let session = conn.session("/").await.unwrap();
