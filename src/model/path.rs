@@ -50,11 +50,7 @@ impl ZkPath {
     /// `BadPath` with the text and the reason.
     pub fn sequence_prefix(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
-        let stem = match text.strip_suffix('/') {
-            Some("") => return Ok(Self::root()),
-            Some(stem) => stem,
-            None => text,
-        };
+        let stem = text.strip_suffix('/').filter(|stem| stem.len() > 1).unwrap_or(text);
         match why_not_a_path(stem) {
             None => Ok(ZkPath(text.into())),
             Some(why) => Err(bad_path(text, why)),
@@ -464,6 +460,7 @@ mod tests {
         assert!(prefix.is_bare_prefix());
         assert!((&prefix).into_path().is_err());
         assert!(ZkPath::sequence_prefix("/queue//").is_err());
+        assert!(ZkPath::sequence_prefix("//").is_err());
         assert!(ZkPath::sequence_prefix("/").unwrap().is_root());
     }
 
