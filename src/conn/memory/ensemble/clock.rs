@@ -5,17 +5,13 @@ use std::time::Duration;
 use crate::model::wall_clock;
 
 /// A clock that shows milliseconds since 1970. Only `rewind` makes it go back.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Clock {
     offset: Duration,
     latest: i64,
 }
 
 impl Clock {
-    pub(super) fn new() -> Self {
-        Clock { offset: Duration::ZERO, latest: 0 }
-    }
-
     pub(crate) fn now(&mut self) -> i64 {
         let millis = wall_clock().saturating_add(self.offset).as_millis();
         // Saturates early enough that timeouts can be added without overflow.
@@ -27,7 +23,7 @@ impl Clock {
     /// Undoes all advances. Returns by how many milliseconds the clock went back.
     pub(super) fn rewind(&mut self) -> i64 {
         let before = self.now();
-        *self = Clock::new();
+        *self = Clock::default();
         before - self.now()
     }
 

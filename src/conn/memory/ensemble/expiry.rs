@@ -80,11 +80,6 @@ impl ExpiryIndex {
         }
     }
 
-    /// The ephemeral nodes of a session, sorted.
-    pub(crate) fn ephemerals(&self, session: i64) -> impl Iterator<Item = &ZkPath> {
-        self.between(Lifetime::Ephemeral(session), Lifetime::Ephemeral(session))
-    }
-
     pub(super) fn containers(&self) -> impl Iterator<Item = &ZkPath> {
         self.between(Lifetime::Container, Lifetime::Container)
     }
@@ -117,7 +112,7 @@ impl EnsembleState {
         }
         self.expire_due();
         self.watches.end(session);
-        let paths: Vec<ZkPath> = self.tree.expiry.ephemerals(session).cloned().collect();
+        let paths: Vec<ZkPath> = self.ephemerals(Some(session)).cloned().collect();
         self.delete_nodes(&paths);
         // A disconnected client has no sender here. It learns of the end when it reconnects.
         if let Some(sender) = client.sender {

@@ -237,8 +237,7 @@ impl MemoryEnsemble {
         let number = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
         let id = (self.state().first_server_id << 56) | number;
         let timeout = params.options.session_timeout;
-        let cell =
-            params.options.label.clone().unwrap_or_else(|| format!("memory({})", self.0.name));
+        let cell = params.options.label.clone().unwrap_or_else(|| self.to_string());
         let (sender, session) = Session::channel(cell, id, timeout, generation, Moment::now());
         let mut state = self.state();
         let version = state.version.map(|part| part.to_string()).join(".");

@@ -61,7 +61,7 @@ pub struct EnsembleState {
 
 impl EnsembleState {
     pub(super) fn new() -> Self {
-        let mut clock = Clock::new();
+        let mut clock = Clock::default();
         let next_container_check = clock.now().saturating_add(CONTAINER_CHECK_INTERVAL);
         EnsembleState {
             tree: DataTree::new(),
@@ -161,7 +161,7 @@ impl EnsembleState {
                 self.write(Some(session), |writes| writes.set_acl(path, acl, *version))?,
             ),
             Op::Ephemerals => {
-                let own = self.tree.expiry.ephemerals(session);
+                let own = self.ephemerals(Some(session));
                 Reply::Paths(own.filter(|own| own.is_in(path)).cloned().collect())
             }
             Op::WhoAmI => {

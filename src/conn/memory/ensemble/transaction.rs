@@ -51,8 +51,6 @@ impl<'a> Transaction<'a> {
         session: i64,
         stamp: TxnStamp,
     ) -> Self {
-        let undo_log = Vec::new();
-        let changes = Vec::new();
         Transaction {
             tree,
             who,
@@ -61,8 +59,8 @@ impl<'a> Transaction<'a> {
             enforces_quotas: false,
             refuses_ephemerals: false,
             stamp,
-            undo_log,
-            changes,
+            undo_log: Vec::new(),
+            changes: Vec::new(),
         }
     }
 
@@ -169,12 +167,7 @@ impl<'a> Transaction<'a> {
 
     /// Deletes a node without any checks, for example at the end of its lifetime.
     pub(super) fn force_delete(&mut self, path: &ZkPath) {
-        if let Some(parent) = path.parent() {
-            self.remove(path, &parent);
-        }
-    }
-
-    fn remove(&mut self, path: &ZkPath, parent: &ZkPath) {
+        let Some(parent) = &path.parent() else { return };
         let acl_of = |path| self.tree.get(path).map(|record| record.acl.clone());
         let (Some(acl), Some(parent_acl)) = (acl_of(path), acl_of(parent)) else { return };
         let bytes = length(self.tree.get(path).and_then(|record| record.data.as_ref()));
@@ -193,7 +186,7 @@ impl<'a> Transaction<'a> {
         let acl = record.acl.clone();
         self.undo_log.extend(self.tree.set(path, data, self.stamp));
         self.record_event(EventKind::DataChanged, path, acl, usage);
-        self.stat(path)
+        Ok(self.tree.get(path).ok_or(ErrorKind::NoNode)?.stat())
     }
 
     /// Fails unless the node has `version`.
@@ -212,10 +205,6 @@ impl<'a> Transaction<'a> {
         record.acl = acl;
         record.aversion = record.aversion.wrapping_add(1);
         Ok(record.stat())
-    }
-
-    fn stat(&self, path: &ZkPath) -> Result<Stat> {
-        Ok(self.tree.get(path).ok_or(ErrorKind::NoNode)?.stat())
     }
 
     fn check_quota(&self, path: &ZkPath, change: Usage) -> Result<()> {

@@ -149,9 +149,7 @@ impl DataTree {
     /// Becomes a new tree. The root keeps its `pzxid`, so that a client that reconnects learns of deleted children.
     pub(crate) fn restart(&mut self) {
         let old = std::mem::replace(self, DataTree::new());
-        if let (Some(old), Some(root)) =
-            (old.nodes.get(&ZkPath::root()), self.nodes.get_mut(&ZkPath::root()))
-        {
+        if let (Some(old), Some(root)) = (old.get("/"), self.nodes.get_mut("/")) {
             root.pzxid = old.pzxid;
         }
     }

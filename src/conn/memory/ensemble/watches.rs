@@ -144,10 +144,9 @@ impl LocalWatches {
             for registration in
                 entries.extract_if(.., |registration| registration.session == session)
             {
-                let scope = *scope;
                 let before = stat(path);
                 let path = path.clone();
-                detached.push(Detached { scope, path, before, registration });
+                detached.push(Detached { scope: *scope, path, before, registration });
             }
             !entries.is_empty()
         });

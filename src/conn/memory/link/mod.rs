@@ -212,8 +212,7 @@ impl MemoryLink {
             let paths: Vec<String> =
                 job.request.paths().into_iter().map(ToString::to_string).collect();
             let take_fault = |targets: &mut Vec<Target>| {
-                !targets.is_empty()
-                    && kind.is_some_and(|kind| Target::take_first_match(targets, kind, &paths))
+                kind.is_some_and(|kind| Target::take_first_match(targets, kind, &paths))
             };
             job.zxid_before = state.zxids.bound(&job.request.path);
             let is_own = |path: &ZkPath| self.ensemble.state().is_own_node(session, path);
