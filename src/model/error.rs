@@ -234,9 +234,8 @@ impl Error {
 
     /// Sets the index of the failed operation in a `multi`, from 0.
     #[must_use]
-    pub fn with_index(mut self, index: usize) -> Self {
-        Arc::make_mut(&mut self.0).index = Some(index);
-        self
+    pub fn with_index(self, index: usize) -> Self {
+        self.at_index(Some(index))
     }
 
     /// Sets or removes the index of the failed operation in a `multi`.

@@ -77,13 +77,8 @@ impl Target {
     /// Removes the first target that matches a request. Returns whether there was one.
     #[doc(hidden)]
     pub fn take_first_match(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
-        match targets.iter().position(|target| target.matches(kind, paths)) {
-            Some(place) => {
-                targets.remove(place);
-                true
-            }
-            None => false,
-        }
+        let first = targets.iter().position(|target| target.matches(kind, paths));
+        first.map(|index| targets.remove(index)).is_some()
     }
 
     pub(crate) fn matches(&self, kind: OpKind, paths: &[String]) -> bool {

@@ -210,13 +210,9 @@ fn chroot_path(chroot: &str) -> Result<ZkPath, String> {
             "the chroot {chroot:?} has a comma: write it once, after the last host"
         ));
     }
-    match ZkPath::new(chroot) {
-        Ok(path) => Ok(path),
-        Err(err) => Err(format!(
-            "the chroot {chroot:?} is not a path: {}",
-            err.detail().unwrap_or("expected /name/name")
-        )),
-    }
+    ZkPath::new(chroot).map_err(|err| {
+        format!("the chroot {chroot:?} is not a path: {}", err.detail().unwrap_or_default())
+    })
 }
 
 /// Adds missing ports. Ignores spaces around the parts, as ZooKeeper does.

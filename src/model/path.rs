@@ -306,7 +306,7 @@ impl Rebase {
     }
 
     /// Whether source and target are the same.
-    pub fn is_identity(&self) -> bool {
+    pub(crate) fn is_identity(&self) -> bool {
         self.from == self.to
     }
 

@@ -270,7 +270,7 @@ impl Read {
 
     /// The same kind of read of another path.
     #[must_use]
-    pub fn with_path(&self, path: ZkPath) -> Read {
+    pub(crate) fn with_path(&self, path: ZkPath) -> Read {
         match self {
             Read::Get(_) => Read::Get(path),
             Read::Children(_) => Read::Children(path),

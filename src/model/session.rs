@@ -377,7 +377,7 @@ impl SessionSender {
     }
 
     /// Sets how to ask the servers for their version.
-    pub fn on_version_request<F>(&self, ask: impl Fn() -> F + Send + Sync + 'static)
+    pub(crate) fn on_version_request<F>(&self, ask: impl Fn() -> F + Send + Sync + 'static)
     where
         F: Future<Output = Option<String>> + Send + 'static,
     {
@@ -412,7 +412,7 @@ impl SessionSender {
 
     /// Sets the `tickTime` of the servers. The default is half of the session timeout, the longest
     /// that servers allow.
-    pub fn set_tick(&self, tick: Duration) {
+    pub(crate) fn set_tick(&self, tick: Duration) {
         self.session.0.commits.lock().set_tick(tick);
     }
 
