@@ -321,8 +321,11 @@ impl Owned {
             self._cleanup = Some(Box::new(leftover));
         }
         let is_connected = |session: &Session| session.state() == SessionState::Connected;
-        // Without a `czxid` or a connection, the node is read first: another client may have reused its name.
-        let may_skip_read = self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
+        // An expired lease no longer reports the deletion of its node.
+        let is_unproven = self.lease.as_ref().and_then(Lease::loss) == Some(Loss::Unproven);
+        // Then, and without a `czxid` or a connection, the node is read first: another client may have reused its name.
+        let may_skip_read =
+            !is_unproven && self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
         let pending_delete = may_skip_read.then(|| self.send_delete());
         Box::pin(self.delete(pending_delete))
     }

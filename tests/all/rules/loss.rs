@@ -1,7 +1,7 @@
 //! A loss always wins: no `run` reports work that outlived its grant, and no signal can be starved.
 
 use std::future::{pending, ready};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -118,6 +118,43 @@ impl Client {
         });
         run.await
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_guard_does_not_delete_a_later_node_of_its_name() {
+    let mut failures = Vec::new();
+    for recipe in ["claim", "lock", "double barrier"] {
+        for is_replaced in [false, true] {
+            let conn = Arc::new(MemoryConn::new());
+            let guard: Box<dyn Deref<Target = Grant>> = match recipe {
+                "claim" => {
+                    let queue = Queue::new(conn.clone(), "/r");
+                    queue.put("job").await.unwrap();
+                    Box::new(queue.take().await.unwrap())
+                }
+                "lock" => Box::new(Lock::new(conn.clone(), "/r").acquire().await.unwrap()),
+                _ => {
+                    Box::new(DoubleBarrier::new(conn.clone(), "/r", "a", 1).enter().await.unwrap())
+                }
+            };
+            let path = guard.path().clone();
+            conn.lose_connection();
+            guard.lost().await;
+            conn.accept();
+            let other = conn.ensemble().connect();
+            if is_replaced {
+                other.delete(&path, Version::Any).await.unwrap();
+                tree::create_all(&other, &path, "", Mode::Ephemeral).await.unwrap();
+            }
+            sleep(Duration::from_secs(1)).await;
+            drop(guard);
+            sleep(Duration::from_secs(1)).await;
+            if other.exists(&path).await.unwrap().is_some() != is_replaced {
+                failures.push((recipe, is_replaced));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:?}");
 }
 
 #[tokio::test(start_paused = true)]
