@@ -5,6 +5,7 @@
 use super::OP;
 use super::sequence_numbers::overflow_error;
 use crate::model::{Error, ErrorKind, Node, Result, ZkPath};
+use crate::recipes::common::foreign_data;
 
 /// The members in a group's data; `None` before the publication.
 ///
@@ -31,6 +32,11 @@ pub(super) fn decode(path: &ZkPath, node: &Node) -> Result<Option<Vec<i32>>> {
     if !rest.is_empty() {
         let why = format!("its data has {} bytes; expected 4 for each member", data.len());
         return Err(bad(why));
+    }
+    // A group whose members are gone is deleted, so foreign text must not pass for a list of huge numbers.
+    let is_printable = |it: char| it.is_whitespace() || !it.is_control();
+    if str::from_utf8(data).is_ok_and(|text| text.chars().all(is_printable)) {
+        return Err(foreign_data::refusal("a shard lock", path).with_op(OP));
     }
     let members: Vec<i32> = numbers.iter().map(|bytes| i32::from_le_bytes(*bytes)).collect();
     if members.iter().any(|number| *number < 0) {
