@@ -169,7 +169,7 @@ impl PidNode {
         self
     }
 
-    /// Waits a random time below `jitter` before the node is created again: after an outage, thousands of
+    /// Waits a random time below `jitter` before the node is created in a new session: after an outage, thousands of
     /// processes do that at once. 1 s by default.
     #[must_use]
     pub fn with_jitter(mut self, jitter: Duration) -> Self {
@@ -421,6 +421,23 @@ mod tests {
             states.next().await;
         }
         assert_eq!(conn.get(PATH).await.unwrap().data, "one");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_jitter_applies_however_the_session_has_expired() {
+        const MINUTE: Duration = Duration::from_secs(60);
+        let long = MINUTE * 10_000_000;
+        for fault in [MemoryConn::expire, MemoryConn::lose_connection] {
+            for (jitter, state) in [(Duration::ZERO, PidState::Held), (long, PidState::Suspended)] {
+                let (conn, node) = node(&MemoryEnsemble::new(), "one");
+                let guard = node.with_jitter(jitter).hold().await.unwrap();
+                fault(&conn);
+                sleep(MINUTE).await;
+                conn.accept();
+                sleep(MINUTE).await;
+                assert_eq!(guard.state(), state);
+            }
+        }
     }
 
     #[tokio::test]

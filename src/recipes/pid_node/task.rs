@@ -13,8 +13,8 @@ use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::model::panics::contain;
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Multi, Node, Result, Session, Version,
-    ZkPath, if_exists,
+    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Result, Session, Version, ZkPath,
+    if_exists,
 };
 use crate::recipes::common::{
     Grant, Guard, Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
@@ -105,19 +105,13 @@ impl PidTask {
                 Err(why) => return why,
             };
             task_state.send_replace(TaskState::Held(held.clone()));
-            let loss = tokio::select! {
+            tokio::select! {
                 biased;
-                loss = held.lost() => loss,
+                _ = held.lost() => {}
                 never = self.follow_contents(&held, &mut writes) => match never {},
-            };
+            }
+            // The guard stays, because its node may still exist: a renewal was late, or an event was about an earlier node.
             task_state.send_replace(TaskState::Suspended);
-            // The node may still exist: a renewal was late, or an event was about an earlier node.
-            if !matches!(loss, Loss::Unproven | Loss::Deleted) {
-                self.guard = None;
-            }
-            if loss == Loss::SessionEnded {
-                sleep(backoff::up_to(self.node.jitter)).await;
-            }
         }
     }
 
@@ -162,6 +156,10 @@ impl PidTask {
     /// Creates the node, or waits until something has changed.
     async fn attempt(&mut self) -> Result<(), PidLoss> {
         let session = self.node.conn.session(&self.path).await?;
+        // The reason of the loss does not show an expiry, because the lease usually ends before the session.
+        if self.guard.take_if(|guard| guard.session().id() != session.id()).is_some() {
+            sleep(backoff::up_to(self.node.jitter)).await;
+        }
         let conn = self.node.conn.clone().with_session(&session);
         let node = if_exists(conn.get(&self.path).await)?;
         // The old guard must not delete the node: the node is either adopted below, or deleted already.
