@@ -11,16 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 
 use super::common::Layout;
+use super::common::directory::create_if_missing;
 use crate::conn::receipt::{set_once, sweep};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Mode, Moment, Node, Result,
-    ZkPath, if_exists,
+    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Moment, Node, Result, ZkPath, if_exists,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
-use crate::tree;
 
 /// Returns the value that `data` stores in `layout`.
 fn decode(layout: Layout, data: &[u8]) -> Option<i64> {
@@ -186,7 +185,10 @@ impl Counter {
                 break;
             }
             let Some(node) = if_exists(self.conn.get(&path).await)? else {
-                self.create(&path).await?;
+                // Curator's `SharedCount` fails on empty data.
+                let zero = encode(self.layout, 0).unwrap_or_default();
+                let conn = ScopedConn::for_recipe(self.conn.clone());
+                create_if_missing(&conn, &path, &zero, &self.acl).await?;
                 continue;
             };
             let old = self.value(&path, &node)?;
@@ -214,23 +216,6 @@ impl Counter {
         set_once(&*self.conn, path, data, &old.stat, &self.acl, None).await.map(drop)
     }
 
-    /// Creates the node with the value 0, because Curator's `SharedCount` fails on empty data.
-    async fn create(&self, path: &ZkPath) -> Result<()> {
-        let zero = encode(self.layout, 0).unwrap_or_default();
-        let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
-        let conn = ScopedConn::for_recipe(self.conn.clone());
-        match tree::create_all(&conn, path, zero, options).await {
-            Err(err)
-                if !matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::Contended)
-                    && !err.may_have_applied() =>
-            {
-                Err(err)
-            }
-            // The caller reads again.
-            _ => Ok(()),
-        }
-    }
-
     fn value(&self, path: &ZkPath, node: &Node) -> Result<i64> {
         decode(self.layout, &node.data).ok_or_else(|| {
             Error::new("get", path, ErrorKind::BadData).with_detail(format!(
@@ -247,7 +232,7 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::fault::OpKind;
-    use crate::model::{Perms, Version};
+    use crate::model::{Mode, Perms, Version};
 
     #[tokio::test]
     async fn each_layout_writes_the_bytes_of_its_library() {

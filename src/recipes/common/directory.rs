@@ -42,3 +42,19 @@ pub(crate) async fn make(
         },
     }
 }
+
+/// Creates `path` with exactly `acl`, and its ancestors, unless it exists. After a lost reply, the caller's next
+/// request finds out.
+pub(crate) async fn create_if_missing(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    data: &[u8],
+    acl: &[Acl],
+) -> Result<()> {
+    let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
+    match tree::create_all(conn, path, data, options).await {
+        Err(err) if matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::Contended) => Ok(()),
+        Err(err) if !err.may_have_applied() => Err(err),
+        _ => Ok(()),
+    }
+}

@@ -230,20 +230,12 @@ impl<'a> Entrant<'a> {
             Hint::Watch(_) => listed,
             Hint::Poll => conn.children(self.dir),
         };
-        let children = listed.await.map_err(|err| self.no_node_as_revoked(err))?;
+        let children = listed.await?;
         let ready = match stat {
             None => None,
             Some(stat) => read_ready(conn, self.dir, stat).await?,
         };
         Ok(EntryView { ready, changed, children })
-    }
-
-    /// Maps `NoNode` of the directory to `Revoked`: this party's node was deleted with it.
-    fn no_node_as_revoked(&self, err: Error) -> Error {
-        match err.kind() {
-            ErrorKind::NoNode => self.waiter.error(ErrorKind::Revoked),
-            _ => err,
-        }
     }
 
     /// Waits until something may have changed.
@@ -325,7 +317,7 @@ impl<'a> Entrant<'a> {
         if !is_last && view.children.names.first() != id && !self.is_overdue {
             return Ok(EntryStep::Wait);
         }
-        let dir = dir.await.map_err(|err| self.no_node_as_revoked(err))?;
+        let dir = dir.await?;
         self.create_ready(&members, &dir).await
     }
 
@@ -341,11 +333,11 @@ impl<'a> Entrant<'a> {
         let dir = self.waiter.conn.get(self.dir);
         let stat = self.waiter.conn.exists(self.dir.child(READY));
         let listed = self.waiter.conn.children(self.dir);
-        let dir = dir.await.map_err(|err| self.no_node_as_revoked(err))?;
+        let dir = dir.await?;
         if stat.await?.is_none_or(|stat| stat.czxid != ready.czxid) {
             return Ok(EntryStep::ReadAgain);
         }
-        let names = listed.await.map_err(|err| self.no_node_as_revoked(err))?.names;
+        let names = listed.await?.names;
         let members = members(&self.waiter.conn, self.dir, &names).await?;
         if members.iter().any(|member| Ready::admits(ready_data, ready, member)) {
             return self.step_back(dir.stat.version).await;

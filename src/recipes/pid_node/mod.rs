@@ -127,7 +127,7 @@ pub struct PidNode {
 pub struct PidGuard {
     path: ZkPath,
     task_state: watch::Receiver<TaskState>,
-    stop: Option<oneshot::Sender<()>>,
+    stop: oneshot::Sender<()>,
     writes: mpsc::Sender<Write>,
 }
 
@@ -216,7 +216,7 @@ impl PidNode {
             .spawn(task.run(state_sender, stopped, to_write))
             .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
         let path = limit.path;
-        Ok(PidGuard { path, task_state, stop: Some(stop), writes })
+        Ok(PidGuard { path, task_state, stop, writes })
     }
 
     /// The error that names the process with these `contents`.
@@ -309,8 +309,7 @@ impl PidGuard {
     ///
     /// The operation continues in the background when the future is dropped.
     pub async fn release(mut self) -> Released {
-        // The background task may have given up before.
-        let _ = self.stop.take().map(|stop| stop.send(()));
+        drop(self.stop);
         let ended = self.task_state.wait_for(|state| matches!(state, TaskState::Ended(..)));
         tokio::select! {
             biased;

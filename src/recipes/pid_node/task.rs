@@ -55,13 +55,10 @@ pub(super) struct PidTask {
 
 impl PidTask {
     pub(super) fn new(node: &PidNode, limit: &WaitLimit) -> Self {
-        let node = node.clone();
-        let path = limit.path.clone();
-        let limit = limit.clone();
         PidTask {
-            node,
-            path,
-            limit,
+            node: node.clone(),
+            path: limit.path.clone(),
+            limit: limit.clone(),
             own_node_id: None,
             guard: None,
             is_create_unconfirmed: false,
@@ -81,7 +78,7 @@ impl PidTask {
         self.limit.may_wait = true;
         let lost = tokio::select! {
             biased;
-            // A dropped guard stops it, too.
+            // The guard drops the sender.
             _ = stop => None,
             why = self.maintain(&task_state, writes) => Some(why),
         };

@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, FutureExt, join_all, try_join_all};
 
 use super::Queue;
 use super::backlog::Ticket;
-use super::layout::{Dirs, acl_for_move, create_dir, earlier_attempts, first_name};
+use super::layout::{Dirs, acl_for_move, earlier_attempts, first_name};
 use super::removal::{Removal, remove};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -23,6 +23,7 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
     Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
+use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::{
     Grant, Guard, Json as _, LockMode, Owner, Released, Token, is_session_over, pause_after,
     random_id,
@@ -224,7 +225,7 @@ impl Claim {
         let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
         // A lane for delayed items is created only when it is first needed.
         if moved.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode) {
-            create_dir(&site.conn, &dir, &acl).await?;
+            create_if_missing(&site.conn, &dir, &[], &acl).await?;
             moved = remove(std::slice::from_mut(&mut self), copy).await;
         }
         moved.map_err(|err| err.at_index(None))

@@ -10,11 +10,9 @@ use std::time::{Duration, SystemTime};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::conn::{Conn, ConnExt};
-use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Perms, Result, Version, ZkPath, if_exists,
-};
+use crate::model::{Acl, Error, ErrorKind, Mode, Multi, Perms, Result, Version, ZkPath, if_exists};
+use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::{ContenderName, Layout};
-use crate::tree;
 
 /// The priority of an item that names none. It is Kazoo's default too.
 const DEFAULT_PRIORITY: u16 = 100;
@@ -143,7 +141,7 @@ impl Dirs {
         self.check(&if_exists(children.await)?.unwrap_or_default().names)?;
         for (dir, stat) in dirs.into_iter().zip(stats) {
             if stat.await?.is_none() {
-                create_dir(conn, dir, acl).await?;
+                create_if_missing(conn, dir, &[], acl).await?;
             }
         }
         Ok(())
@@ -287,20 +285,6 @@ impl Dirs {
                 _ => return None,
             }
         }
-    }
-}
-
-/// Creates `dir` and its ancestors, unless they exist. After a lost reply, the caller's next write finds out.
-pub(super) async fn create_dir(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<()> {
-    let options = CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec());
-    match tree::create_all(conn, dir, "", options).await {
-        Err(err)
-            if !matches!(err.kind(), ErrorKind::NodeExists | ErrorKind::Contended)
-                && !err.may_have_applied() =>
-        {
-            Err(err)
-        }
-        _ => Ok(()),
     }
 }
 

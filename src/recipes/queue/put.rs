@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use serde::Serialize;
 
-use super::layout::{Dirs, create_dir};
+use super::layout::Dirs;
 use super::{MAX_BATCH, Queue};
 use crate::conn::ConnExt;
 use crate::conn::receipt::{Receipt, sweep, write_once};
@@ -15,6 +15,7 @@ use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Result, Version,
     ZkPath, wall_clock,
 };
+use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
 use crate::recipes::common::{WaitLimit, foreign_data, json, pause_after};
@@ -173,8 +174,10 @@ async fn store(
             ErrorKind::NoNode if creations < MAX_CREATE_ATTEMPTS => {
                 creations += 1;
                 dirs.prepare(&queue.conn, &queue.acl).await?;
-                try_join_all(lanes.iter().map(|lane| create_dir(&queue.conn, lane, &queue.acl)))
-                    .await?;
+                try_join_all(
+                    lanes.iter().map(|lane| create_if_missing(&queue.conn, lane, &[], &queue.acl)),
+                )
+                .await?;
             }
             ErrorKind::NodeExists => {
                 let why =

@@ -4,10 +4,10 @@
 //! shows the outcome. A transaction with other writes also creates a receipt, which shows it in every case.
 
 use super::claim::Claim;
-use super::layout::create_dir;
 use crate::conn::ConnExt as _;
 use crate::conn::receipt::Receipt;
 use crate::model::{Error, ErrorKind, Moment, Multi, MultiOp, Result, Stat, Version};
+use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::{loss_error, pause_after};
 
 /// How far the removal of a claim's item has come.
@@ -71,7 +71,7 @@ async fn remove_with_retries(
             (Some(index), _) if index >= own => err.with_index(index - own),
             (Some(0), ErrorKind::NoNode) if has_receipt && !has_created_dir => {
                 has_created_dir = true;
-                create_dir(&site.conn, &site.dirs.receipts, &site.acl).await?;
+                create_if_missing(&site.conn, &site.dirs.receipts, &[], &site.acl).await?;
                 continue;
             }
             (Some(_), ErrorKind::NoNode | ErrorKind::BadVersion) => changed_by_others(err.path()),
