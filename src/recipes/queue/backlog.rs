@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, Shared, try_join_all};
@@ -61,9 +61,8 @@ fn is_stale(listing: Option<&Stale>) -> bool {
 /// What the clones of one `Queue` know without asking the servers.
 #[derive(Debug, Default)]
 pub(super) struct Local {
-    /// For each name with a `Ticket`: the ticket's number, and the lease of its claim once there is one.
+    /// For each name with a `Ticket`: the ticket's random id, and the lease of its claim once there is one.
     reserved: HashMap<String, (u64, Option<Lease>)>,
-    last_ticket: u64,
     /// The names that should have been set aside, and cannot be. They are not chosen again.
     pub(super) stuck: HashSet<String>,
     /// The items that were removed since the last choice.
@@ -73,20 +72,9 @@ pub(super) struct Local {
 }
 
 impl Local {
-    /// Forgets the reservations of lost claims, and returns the leases that there were until now.
-    fn leases(&mut self) -> Vec<Lease> {
-        let leases = self.reserved.values().filter_map(|(_, lease)| lease.clone()).collect();
-        self.reserved.retain(|_, (_, lease)| lease.as_ref().is_none_or(Lease::is_valid));
-        leases
-    }
-
-    /// Whether a clone is claiming the item `name`, or holds it. A claim that is lost reserves nothing.
+    /// Whether a clone is claiming the item `name`, or holds it.
     fn is_reserved(&self, name: &str) -> bool {
-        self.stuck.contains(name)
-            || self
-                .reserved
-                .get(name)
-                .is_some_and(|(_, lease)| lease.as_ref().is_none_or(Lease::is_valid))
+        self.stuck.contains(name) || self.reserved.contains_key(name)
     }
 }
 
@@ -94,20 +82,18 @@ impl Local {
 #[derive(Debug)]
 pub(super) struct Ticket {
     pub(super) item: ZkPath,
-    number: u64,
+    id: u64,
     local: Arc<watch::Sender<Local>>,
 }
 
 impl Ticket {
     fn new(item: ZkPath, local: &Arc<watch::Sender<Local>>) -> Self {
-        let mut number = 0;
+        let id = fastrand::u64(..);
         local.send_if_modified(|local| {
-            local.last_ticket += 1;
-            number = local.last_ticket;
-            local.reserved.insert(item.name().to_owned(), (number, None));
+            local.reserved.insert(item.name().to_owned(), (id, None));
             false
         });
-        Ticket { item, number, local: local.clone() }
+        Ticket { item, id, local: local.clone() }
     }
 
     /// Records that the item no longer exists.
@@ -122,7 +108,7 @@ impl Ticket {
     /// Reserves the item only as long as `lease` is valid.
     pub(super) fn set_lease(&self, lease: &Lease) {
         self.local.send_modify(|local| {
-            local.reserved.insert(self.item.name().to_owned(), (self.number, Some(lease.clone())));
+            local.reserved.insert(self.item.name().to_owned(), (self.id, Some(lease.clone())));
         });
     }
 }
@@ -131,7 +117,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         self.local.send_if_modified(|local| {
             let name = self.item.name();
-            local.reserved.get(name).is_some_and(|(number, _)| *number == self.number)
+            local.reserved.get(name).is_some_and(|(id, _)| *id == self.id)
                 && local.reserved.remove(name).is_some()
         });
     }
@@ -223,7 +209,8 @@ impl Backlog {
             });
         }
         for index in order {
-            let (free, is_probed) = self.free_items(queue, dirs, index, want, &mut claimed).await?;
+            let is_probed = self.is_shared;
+            let free = self.free_items(queue, dirs, index, want, &mut claimed).await?;
             if free.is_empty() {
                 continue;
             }
@@ -237,19 +224,14 @@ impl Backlog {
             self.spread -= self.spread.div_ceil(if self.behind == 0 { 2 } else { MAX_SPREAD });
             return Ok(Choice::Items { tickets, is_probed });
         }
-        let mut reasons = self.reasons_to_look_again(queue, dirs, &claimed).await?;
-        let mut held = Vec::new();
-        queue.shared.local.send_if_modified(|local| {
-            held = local.leases();
-            false
-        });
-        reasons.extend(held.into_iter().map(|lease| async move { _ = lease.lost().await }.boxed()));
-        Ok(Choice::Wait(reasons))
+        self.reasons_to_look_again(queue, dirs, &claimed).await.map(Choice::Wait)
     }
 
     fn apply_local_changes(&mut self, queue: &Queue) {
         let (mut removed, mut changed) = Default::default();
         queue.shared.local.send_if_modified(|local| {
+            // A claim that is lost reserves nothing.
+            local.reserved.retain(|_, (_, lease)| lease.as_ref().is_none_or(Lease::is_valid));
             removed = std::mem::take(&mut local.removed);
             changed = std::mem::take(&mut local.changed_lanes);
             false
@@ -294,8 +276,8 @@ impl Backlog {
         Ok(())
     }
 
-    /// Returns the first free items of a lane, and whether they were probed. If there are none, adds the names of
-    /// the items that other workers have claimed to `claimed`.
+    /// Returns the first free items of a lane. If there are none, adds the names of the items that
+    /// other workers have claimed to `claimed`.
     async fn free_items(
         &mut self,
         queue: &Queue,
@@ -303,19 +285,19 @@ impl Backlog {
         index: usize,
         want: usize,
         claimed: &mut HashSet<String>,
-    ) -> Result<(Vec<ZkPath>, bool)> {
-        let Some(lane) = self.lanes.get_mut(index) else { return Ok((Vec::new(), false)) };
+    ) -> Result<Vec<ZkPath>> {
+        let Some(lane) = self.lanes.get_mut(index) else { return Ok(Vec::new()) };
         let is_short =
             !dirs.is_append_only(&lane.dir) || lane.first(queue, dirs, want).len() < want;
         let mut is_fresh = is_short && lane.relist_if_stale(&queue.conn, dirs).await?;
         if !self.is_shared {
-            return Ok((lane.first(queue, dirs, want), false));
+            return Ok(lane.first(queue, dirs, want));
         }
         let mut reach = 2 * self.behind + self.spread.max(1) * want;
         loop {
             let first = lane.first(queue, dirs, reach);
             if first.is_empty() {
-                return Ok((first, true));
+                return Ok(first);
             }
             let count = first.len();
             let known = lane.names.len();
@@ -330,13 +312,13 @@ impl Backlog {
                     || self.spread > 1
                     || !claimed.is_empty()
                     || lane.names.len() < known;
-                return Ok((free, true));
+                return Ok(free);
             }
             if count == reach {
                 reach *= 4;
             } else if is_fresh || !lane.relist_if_stale(&queue.conn, dirs).await? {
                 claimed.extend(taken.iter().map(|item| item.name().to_owned()));
-                return Ok((free, true));
+                return Ok(free);
             } else {
                 is_fresh = true;
             }
@@ -350,7 +332,7 @@ impl Backlog {
         claimed: &HashSet<String>,
     ) -> Result<Vec<BoxFuture<'static, ()>>> {
         let mut reasons: Vec<_> = self.lanes_listing.iter().map(|it| it.clone().boxed()).collect();
-        let now = SystemTime::UNIX_EPOCH + wall_clock();
+        let now = wall_clock();
         for lane in &self.lanes {
             let listing = lane.listing.clone();
             let relist_at = lane.relist_at();
@@ -366,7 +348,7 @@ impl Backlog {
             if let Some(due) =
                 lane.names.iter().map(|name| &name.0).find(is_open).and_then(|name| dirs.due(name))
             {
-                reasons.push(sleep(due.duration_since(now).unwrap_or_default()).boxed());
+                reasons.push(sleep(due.saturating_sub(now)).boxed());
             }
         }
         if !claimed.is_empty() {
@@ -376,6 +358,9 @@ impl Backlog {
             }
             reasons.push(stale(Some(hint)).boxed());
         }
+        let local = queue.shared.local.borrow();
+        let held = local.reserved.values().filter_map(|(_, lease)| lease.clone());
+        reasons.extend(held.map(|lease| async move { _ = lease.lost().await }.boxed()));
         Ok(reasons)
     }
 }
@@ -384,7 +369,7 @@ impl Lane {
     /// Returns the first `count` items that are due and have no ticket.
     fn first(&self, queue: &Queue, dirs: &Dirs, count: usize) -> Vec<ZkPath> {
         let local = queue.shared.local.borrow();
-        let now = SystemTime::UNIX_EPOCH + wall_clock();
+        let now = wall_clock();
         let due = self
             .names
             .iter()

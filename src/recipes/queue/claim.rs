@@ -351,23 +351,19 @@ impl Attempt {
         // Reads that are pipelined behind the transaction save a round trip. Under contention they wait for its result,
         // because a lost race would transfer the items' data for nothing.
         let early = (!is_contended).then(read);
-        let is_confirmed = match written.await {
-            Ok(_) => true,
-            Err(err) if err.may_have_applied() => false,
+        let found = match written.await {
+            // Only reads behind a confirmed transaction are known to show its effects.
+            Ok(_) => nodes(early.unwrap_or_else(read).await).ok(),
+            Err(err) if err.may_have_applied() => None,
             Err(err) => return Err(err),
         };
-        // Only reads behind a confirmed transaction are known to show its effects.
-        let mut found =
-            if is_confirmed { Some(nodes(early.unwrap_or_else(read).await)) } else { None };
-        let stats = match found.as_ref().and_then(|found| found.as_ref().ok()?.first()) {
+        let found = found.filter(|found| found.first().is_some_and(|it| it.data == self.owner));
+        let stats = match found.as_ref().and_then(|found| found.first()) {
             // One transaction has created all claims with the same data, so they have the same stat.
-            Some(claim) if claim.data == self.owner => vec![Some(claim.stat); paths.len()],
-            _ => {
-                // The reply was lost, a read has failed, or the first claim is not ours. Any claim that this attempt
-                // has created must still be found, or it would block its item until the session ends.
-                found = None;
-                self.find_claims(&paths).await?
-            }
+            Some(claim) => vec![Some(claim.stat); paths.len()],
+            // The reply was lost, a read has failed, or the first claim is not ours. Any claim that this attempt
+            // has created must still be found, or it would block its item until the session ends.
+            None => self.find_claims(&paths).await?,
         };
         // From here on, every error deletes the claims.
         let owned: Vec<_> = paths
@@ -380,7 +376,7 @@ impl Attempt {
             return Err(Error::new("take", &dirs.claims, ErrorKind::NodeExists));
         }
         let items = match found {
-            Some(found) => found?,
+            Some(found) => found,
             None => nodes(read().await)?,
         };
         let leases =

@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -218,22 +218,20 @@ impl Dirs {
         let priority = first.get(..3)?;
         let sequence = first.rsplit('-').next()?;
         // A name must not repeat, because claims are named after it.
-        let old_due =
-            self.due(name).and_then(|due| due.duration_since(SystemTime::UNIX_EPOCH).ok());
-        let due = due.as_millis().max(old_due.unwrap_or_default().as_millis() + 1);
+        let due = due.as_millis().max(self.due(name).unwrap_or_default().as_millis() + 1);
         let due = format!("{due:0DUE_DIGITS$}");
         let lane = self.items.child(&format!("{priority}{DELAYED}"));
         is_number(&due, DUE_DIGITS)
             .then(|| lane.child(&format!("{priority}-{due}_{attempts:08x}-{sequence}+{first}")))
     }
 
-    /// Returns the time before which the item `name` must not be taken.
-    pub(super) fn due(&self, name: &str) -> Option<SystemTime> {
+    /// Returns the Unix time before which the item `name` must not be taken.
+    pub(super) fn due(&self, name: &str) -> Option<Duration> {
         let (millis, _) = name.get(3..)?.strip_prefix('-')?.split_once('_')?;
         if !self.is_native() || !is_number(millis, DUE_DIGITS) {
             return None;
         }
-        Some(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.parse().ok()?))
+        Some(Duration::from_millis(millis.parse().ok()?))
     }
 
     /// Returns the priority in the item's `name`.

@@ -64,7 +64,7 @@ pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>>
     let claims: HashSet<String> = names(&dirs.claims).await?.into_iter().collect();
     let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
     let mut items = Vec::with_capacity(paths.len());
-    let now = SystemTime::UNIX_EPOCH + wall_clock();
+    let now = wall_clock();
     for (index, (path, stat)) in paths.into_iter().zip(stats).enumerate() {
         let stat = match stat {
             Ok(ReadReply::Exists(Some(stat))) => stat,
@@ -75,7 +75,7 @@ pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>>
         let state = match dirs.due(&name) {
             _ if index >= waiting => ItemState::SetAside,
             _ if claims.contains(&name) => ItemState::Claimed,
-            Some(due) if due > now => ItemState::Delayed(due),
+            Some(due) if due > now => ItemState::Delayed(SystemTime::UNIX_EPOCH + due),
             _ => ItemState::Ready,
         };
         items.push(QueueItem {
