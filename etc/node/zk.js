@@ -12,4 +12,8 @@ if (program === "zk") {
 }
 const child = spawn(program, process.argv.slice(2), { stdio: "inherit" });
 for (const signal of ["SIGHUP", "SIGINT", "SIGTERM"]) process.on(signal, () => child.kill(signal));
-child.on("exit", (code, signal) => process.exit(code ?? 128 + constants.signals[signal]));
+child.on("exit", (code, signal) => {
+  // After Ctrl-C, Bash stops a script only if its step dies by the signal.
+  if (signal === "SIGINT") process.removeAllListeners(signal).kill(process.pid, signal);
+  process.exit(code ?? 128 + constants.signals[signal]);
+});

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use crate::support::command::{JOURNAL, PROBE_TIMEOUT, Workdir, signal, silent, zk};
+use crate::support::command::{JOURNAL, PROBE_TIMEOUT, Workdir, exit_code, signal, silent, zk};
 use crate::transcript::Sandbox;
 
 fn directory() -> PathBuf {
@@ -86,7 +86,7 @@ fn code(mut child: Child) -> Option<i32> {
     let status = child.wait().unwrap();
     drop(running);
     watchdog.join().unwrap();
-    status.code()
+    exit_code(status)
 }
 
 #[test]

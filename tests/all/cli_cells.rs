@@ -477,7 +477,7 @@ fn ended(mut child: Child) -> Option<i32> {
     // Returns when the process exits.
     let mut line = String::new();
     errors.read_line(&mut line).unwrap();
-    child.wait().unwrap().code()
+    command::exit_code(child.wait().unwrap())
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use zkcells_testkit::proxy::{Direction, FaultProxy};
 use crate::support::command::{Outcome, Workdir, done, outcome, signal};
 
 /// A script that continues after TERM, with a child that ignores it.
-const STUBBORN: &str = "trap '' TERM; sleep 1000 & trap 'echo TERM' TERM; echo up $PPID
+const STUBBORN: &str = "trap '' TERM; sleep 1000 & trap 'echo TERM' TERM; echo up
     while :; do wait; done";
 
 /// How long a test waits for an event.
@@ -73,8 +73,8 @@ impl Site {
         output.lines().map(String::from).collect()
     }
 
-    /// Returns the running processes of a group at the moment when the holder's node of `l` is deleted.
-    fn end_of_holder(&self, group: u32) -> Receiver<Vec<String>> {
+    /// Returns the running processes of the job at the moment when the holder's node of `l` is deleted.
+    fn end_of_holder(&self) -> Receiver<Vec<String>> {
         let (send, processes) = mpsc::channel();
         let (started, ready) = mpsc::channel();
         let nyc = self.nyc.clone();
@@ -88,7 +88,7 @@ impl Site {
                 assert!(stat.is_some());
                 started.send(()).unwrap();
                 watch.await;
-                send.send(living(group)).unwrap();
+                send.send(living(&path)).unwrap();
                 conn.close().await.unwrap();
             });
         });
@@ -97,18 +97,15 @@ impl Site {
     }
 }
 
-/// Returns the running processes of a group.
-fn living(group: u32) -> Vec<String> {
+/// Returns the running processes of the jobs under the lock `path`. A zombie has no environment.
+fn living(path: &str) -> Vec<String> {
+    let variable = format!("ZK_LOCK_PATH={path}\0");
     let processes = std::fs::read_dir("/proc").unwrap().filter_map(Result::ok);
-    let stats = processes.filter_map(|one| std::fs::read_to_string(one.path().join("stat")).ok());
-    stats
-        .filter(|stat| {
-            // After the name in parentheses: state, parent, group.
-            let mut words = stat.rsplit(')').next().unwrap().split_whitespace();
-            let dead = matches!(words.next(), Some("Z" | "X"));
-            !dead && words.nth(1) == Some(&group.to_string())
-        })
-        .collect()
+    let of_job = processes.filter(|one| {
+        let environment = std::fs::read(one.path().join("environ")).unwrap_or_default();
+        String::from_utf8_lossy(&environment).contains(&variable)
+    });
+    of_job.filter_map(|one| std::fs::read_to_string(one.path().join("stat")).ok()).collect()
 }
 
 impl Drop for Site {
@@ -154,15 +151,14 @@ impl Running {
         self.lines.recv_timeout(PATIENCE).expect("a line")
     }
 
-    /// Waits until the script runs, and returns its process group.
-    fn up(&self) -> u32 {
-        let line = self.line();
-        line.strip_prefix("up ").expect("up and the group").parse().unwrap()
+    /// Waits until the script runs.
+    fn up(&self) {
+        assert_eq!(self.line(), "up");
     }
 
     /// Waits until all processes of the script have exited.
     fn silent(&self) {
-        self.silent.recv_timeout(PATIENCE).expect("all of the group dead")
+        self.silent.recv_timeout(PATIENCE).expect("all of the job dead")
     }
 
     fn signal(&self, name: &str) {
@@ -177,6 +173,30 @@ impl Running {
         self.child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
         (code, errors)
     }
+}
+
+/// Runs a table of `tests/data/jobs.py`, which prints the rows that fail.
+fn check_table(name: &str) {
+    let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/data/jobs.py");
+    let mut python = Command::new("python3");
+    python.arg(script).args([env!("CARGO_BIN_EXE_zk"), name]);
+    let (code, output, errors) = outcome(python.output().unwrap());
+    assert_eq!(code, Some(0), "{output}{errors}");
+}
+
+#[test]
+fn a_job_lasts_as_long_as_under_flock() {
+    check_table("wrappers");
+}
+
+#[test]
+fn a_job_shares_the_terminal_as_under_flock() {
+    check_table("terminals");
+}
+
+#[test]
+fn signals_reach_all_processes_of_every_job() {
+    check_table("signals");
 }
 
 #[test]
@@ -213,7 +233,7 @@ fn the_command_knows_its_token_and_later_grants_have_greater_ones() {
 #[test]
 fn a_late_waiter_learns_who_holds_the_lock() {
     let zk = Site::new();
-    let holder = zk.start(&[], "echo up $PPID; exec sleep 1000");
+    let holder = zk.start(&[], "echo up; exec sleep 1000");
     holder.up();
     for wait in ["0", "0s", "300ms"] {
         let (code, output, errors) = zk.lock(&["--timeout", wait], "echo never");
@@ -254,7 +274,7 @@ fn one_command_runs_at_a_time() {
 #[test]
 fn readers_run_together_and_writers_alone() {
     let zk = Site::new();
-    let script = "trap 'exit 3' TERM; echo up $PPID; sleep 1000 & wait";
+    let script = "trap 'exit 3' TERM; (echo up; exec sleep 1000) & wait";
     let reader = zk.start(&["--shared"], script);
     reader.up();
     let (code, out, _) = zk.lock(&["--shared", "--timeout", "0s"], "echo $ZK_TOKEN");
@@ -278,7 +298,7 @@ fn readers_run_together_and_writers_alone() {
 }
 
 #[test]
-fn deleting_the_node_kills_the_whole_group() {
+fn deleting_the_node_kills_the_whole_job() {
     let zk = Site::new();
     let running = zk.start(&[], STUBBORN);
     running.up();
@@ -295,7 +315,7 @@ fn an_unconfirmed_release_keeps_the_exit_code_of_the_command() {
     let proxy = runtime.block_on(FaultProxy::start(&crate::support::servers::nyc())).unwrap();
     // The release waits for the end of the lease, which is half of this.
     let zk = Site::at(&proxy.addr(), "30s");
-    let running = zk.start(&[], "echo up $PPID; while [ ! -e done ]; do sleep 0.1; done; exit 7");
+    let running = zk.start(&[], "echo up; while [ ! -e done ]; do sleep 0.1; done; exit 7");
     running.up();
     proxy.down();
     File::create(zk.dir.join("done")).unwrap();
@@ -320,7 +340,7 @@ fn signals_are_forwarded_to_the_command() {
     let zk = Site::new();
     for (name, code) in [("INT", 11), ("TERM", 12), ("HUP", 13)] {
         let script =
-            format!("trap 'echo bye; exit {code}' {name}; echo up $PPID; sleep 1000 & wait");
+            format!("trap 'echo bye; exit {code}' {name}; (echo up; exec sleep 1000) & wait");
         let running = zk.start(&[], &script);
         running.up();
         running.signal(&format!("-{name}"));
@@ -359,20 +379,20 @@ fn a_command_that_ignores_a_signal_is_killed() {
 #[test]
 fn remaining_child_processes_exit_before_the_release() {
     let zk = Site::new();
-    let left = "(trap 'echo TERM' TERM; echo up $PPID; sleep 1000 & while :; do wait; done) &
-        while [ ! -e done ]; do sleep 0.01; done; exit 3";
-    let running = zk.start(&["--kill-after", "1500ms"], left);
-    let group = running.up();
-    let end = zk.end_of_holder(group);
+    let left = "(while kill -0 $$; do sleep 0.01; done; echo up
+        while [ ! -e done ]; do sleep 0.01; done; echo late) & exit 3";
+    let running = zk.start(&[], left);
+    running.up();
+    let end = zk.end_of_holder();
     File::create(zk.dir.join("done")).unwrap();
-    assert_eq!(running.line(), "TERM");
+    assert_eq!(running.line(), "late");
     assert_eq!(end.recv_timeout(PATIENCE).unwrap(), [""; 0]);
     let mut child = running.child;
     assert_eq!(child.wait().unwrap().code(), Some(3));
 }
 
 #[test]
-fn killing_the_supervisor_kills_the_group() {
+fn killing_the_supervisor_kills_the_job() {
     let zk = Site::new();
     let running = zk.start(&[], "echo $PPID; sleep 1000 & wait");
     signal(running.line().parse().unwrap(), "-KILL");
@@ -398,7 +418,7 @@ fn the_leader_runs_its_command_and_is_listed() {
     assert_eq!((late.0, late.2.lines().count()), (Some(5), 1), "{late:?}");
     leader.signal("-TERM");
     assert_eq!(leader.ended(), (Some(143), String::new()));
-    let next = Running::of(elect(&["--", "sh", "-c"]), &zk.dir, "echo up $PPID; exec sleep 1000");
+    let next = Running::of(elect(&["--", "sh", "-c"]), &zk.dir, "echo up; exec sleep 1000");
     next.up();
     assert_eq!(zk.run(&["rm", &format!("{path}/candidates/*")]), done(""));
     let (code, errors) = next.ended();
@@ -578,27 +598,27 @@ fn a_node_waits_for_its_turn_in_a_queue() {
 }
 
 #[test]
-fn a_stopped_supervisor_does_not_keep_the_group_alive() {
+fn a_stopped_supervisor_does_not_keep_the_job_alive() {
     let zk = Site::new();
     let stop = "while :; do kill -STOP $PPID; sleep 0.01; done";
-    let running = zk.start(&[], &format!("trap '{stop}' TERM; echo up $PPID; sleep 1000 & wait"));
+    let running = zk.start(&[], &format!("trap '{stop}' TERM; (echo up; exec sleep 1000) & wait"));
     running.up();
     assert_eq!(zk.run(&["rm", &format!("{}/*", zk.path("l"))]), done(""));
     assert_eq!(running.ended().0, Some(4));
 }
 
 #[test]
-fn daemons_that_left_the_group_are_killed_only_if_the_lock_is_lost() {
+fn leave_daemons_spares_them_unless_the_lock_is_lost() {
     let zk = Site::new();
     // The script is killed by TERM, so the daemon is the last process.
-    let stray = zk.start(&[], "setsid sleep 1000 & echo up $PPID; exec sleep 1000");
+    let stray = zk.start(&["--leave-daemons"], "setsid sleep 1000 & echo up; exec sleep 1000");
     stray.up();
     assert_eq!(zk.run(&["rm", &format!("{}/*", zk.path("l"))]), done(""));
     assert_eq!(stray.ended().0, Some(4));
 
     let left = "setsid sh -c 'echo away $$; exec sleep 1000' & read x <go; exit 3";
     assert!(Command::new("mkfifo").arg(zk.dir.join("go")).status().unwrap().success());
-    let mut running = zk.start(&[], left);
+    let mut running = zk.start(&["--leave-daemons"], left);
     let away = running.line();
     std::fs::write(zk.dir.join("go"), "\n").unwrap();
     assert_eq!(running.child.wait().unwrap().code(), Some(3));
@@ -711,7 +731,7 @@ fn barriers_show_present_and_missing_parties() {
 #[test]
 fn both_sides_of_a_read_write_lock_are_shown() {
     let zk = Site::new();
-    let script = "trap 'exit 3' TERM; echo up $PPID; sleep 1000 & wait";
+    let script = "trap 'exit 3' TERM; (echo up; exec sleep 1000) & wait";
     let holder = zk.start(&["--shared"], script);
     holder.up();
     let waiter = zk.start(&["--write"], script);
@@ -744,8 +764,8 @@ mod real_time {
         let proxy = runtime.block_on(FaultProxy::start(&nyc)).unwrap();
         let zk = Site::at(&proxy.addr(), "5s");
         let running = zk.start(&[], STUBBORN);
-        let group = running.up();
-        let end = zk.end_of_holder(group);
+        running.up();
+        let end = zk.end_of_holder();
         proxy.black_hole(Direction::Both);
         assert_eq!(running.line(), "TERM");
         assert!(end.try_recv().is_err(), "the lock was free when the command got TERM");
@@ -762,8 +782,7 @@ mod real_time {
         let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();
         let proxy = runtime.block_on(FaultProxy::start(&nyc)).unwrap();
         let zk = Site::at(&proxy.addr(), "30s");
-        let running =
-            zk.start(&[], "echo up $PPID; while [ ! -e done ]; do sleep 0.1; done; exit 7");
+        let running = zk.start(&[], "echo up; while [ ! -e done ]; do sleep 0.1; done; exit 7");
         running.up();
         proxy.down();
         std::thread::sleep(Duration::from_secs(8));
@@ -781,8 +800,8 @@ mod real_time {
     fn killing_zk_kills_the_command() {
         let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "4s");
         let mut running = zk.start(&[], STUBBORN);
-        let group = running.up();
-        let end = zk.end_of_holder(group);
+        running.up();
+        let end = zk.end_of_holder();
         running.signal("-KILL");
         running.silent();
         assert_eq!(end.recv_timeout(PATIENCE).unwrap(), [""; 0]);
@@ -794,8 +813,8 @@ mod real_time {
     fn stopping_zk_kills_the_command() {
         let zk = Site::at(&LocalCells::up().unwrap().addrs("nyc").unwrap(), "4s");
         let running = zk.start(&[], STUBBORN);
-        let group = running.up();
-        let end = zk.end_of_holder(group);
+        running.up();
+        let end = zk.end_of_holder();
         running.signal("-STOP");
         running.silent();
         assert_eq!(end.recv_timeout(PATIENCE).unwrap(), [""; 0]);
@@ -805,13 +824,8 @@ mod real_time {
     }
 
     #[test]
-    fn child_processes_may_exit_shortly_after_the_command() {
-        let zk = Site::new();
-        // This process prints after the command has exited.
-        let late = "(while kill -0 $$; do sleep 0.01; done; echo late) & exit 3";
-        let running = zk.start(&[], late);
-        assert_eq!(running.line(), "late");
-        assert_eq!(running.ended(), (Some(3), String::new()));
+    fn processes_that_outlive_their_command_or_a_kill_are_named() {
+        check_table("survivors");
     }
 }
 

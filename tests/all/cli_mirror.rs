@@ -12,7 +12,7 @@ use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version};
 use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
-use crate::support::command::{Outcome, Workdir, signal, silent};
+use crate::support::command::{Outcome, Workdir, exit_code, signal, silent};
 use crate::support::{until, within};
 
 const TO_ALL: &str = "/zk/global/config /zk/*/config";
@@ -104,7 +104,7 @@ impl Follower {
 
     async fn exit_code(&mut self) -> Option<i32> {
         until("the exit", || std::future::ready(self.child.try_wait().unwrap().is_some())).await;
-        self.child.wait().unwrap().code()
+        exit_code(self.child.wait().unwrap())
     }
 }
 

@@ -98,7 +98,7 @@ pub(crate) fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) ->
     for line in masked(&String::from_utf8_lossy(&output.stderr), dir).lines() {
         writeln!(text, "{}", format!("2> {line}").trim_end()).unwrap();
     }
-    match output.status.code() {
+    match crate::support::command::exit_code(output.status) {
         Some(0) => {}
         Some(code) => writeln!(text, "? {code}").unwrap(),
         None => writeln!(text, "? {}", output.status).unwrap(),

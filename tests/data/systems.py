@@ -154,7 +154,7 @@ def commands_run_under_a_lock_except_on_windows():
             assert b"is not supported on Windows" in message, message
         return
     zk("lock", "/lock", "--", "sh", "-c", "exit 7", code=7)
-    zk("lock", "--kill-after", "1s", "/lock", "--", "sh", "-c", "trap '' TERM; sleep 600 & exit 7", code=7)
+    zk("lock", "/lock", "--", "sh", "-c", "sleep 1 & exit 7", code=7)
     for is_killed in [False, True]:
         command = [*ZK, "lock", "/lock", "--", "sh", "-c", "sleep 600 & echo started; wait"]
         holder = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)

@@ -12,7 +12,7 @@ use zkcells::wildcard::Pattern;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
-use super::child::signals::SignalOwner;
+use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::connect;
 use super::exit::{FAILED, NOT_ACQUIRED, PARTIAL, Stop, USAGE};
 use super::fan_out::FanOut;
@@ -61,7 +61,7 @@ pub(super) struct Context {
     pub(super) wait_limit: Option<Duration>,
     /// How long a cell that has never responded may refuse connections.
     pub(super) give_up_after: Option<Duration>,
-    pub(super) signal_owner: SignalOwner,
+    signal_owner: SignalOwner,
     /// The path of the first error about a missing node or cell.
     pub(super) first_missing: OnceLock<ZkPath>,
     /// Whether there is only one ensemble, and no configuration.
@@ -174,6 +174,17 @@ impl Context {
     pub(super) fn close_at_end(&self, name: &str, conn: Arc<dyn Conn>) -> Arc<dyn Conn> {
         let mut extra_conns = self.extra_conns.lock();
         extra_conns.entry(name.into()).or_insert(conn).clone()
+    }
+
+    /// Makes the subcommand handle signals from now on.
+    pub(super) async fn claim_signals(&self) -> Result<Signals, Error> {
+        let signals =
+            Signals::for_jobs().map_err(|err| Error::from(ErrorKind::Io).with_cause(err))?;
+        if !self.signal_owner.claim(SignalHandler::Subcommand) {
+            // The process is already exiting, and drops this future.
+            std::future::pending::<()>().await;
+        }
+        Ok(signals)
     }
 
     /// Sets the name of the subcommand in errors.

@@ -21,7 +21,7 @@
 //! | 129, 130, 143 | stopped by SIGHUP, SIGINT or SIGTERM, after the sessions were closed |
 //!
 //! Unreachable cells are named on stderr, and marked in `zk cells`. `zk lock` and `zk elect` pass on the exit
-//! code of their command.
+//! code of their command. After Ctrl-C, `zk` dies by SIGINT, which shells report as 130.
 
 mod change;
 mod child;
@@ -55,5 +55,6 @@ fn run() -> ExitCode {
         term::output::print_error(&err);
         exit::FAILED
     });
+    child::signals::die_if_interrupted(code);
     ExitCode::from(code)
 }

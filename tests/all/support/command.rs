@@ -1,8 +1,9 @@
 //! The `zk` binary, started as from a terminal.
 
 use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::LazyLock;
 
 use regex::Regex;
@@ -76,9 +77,14 @@ impl Drop for Workdir {
     }
 }
 
+/// Returns the exit code. `zk` dies by INT on purpose, which counts as 130, as in shells.
+pub(crate) fn exit_code(status: ExitStatus) -> Option<i32> {
+    if status.signal() == Some(2) { Some(130) } else { status.code() }
+}
+
 pub(crate) fn outcome(output: Output) -> Outcome {
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code(), text(output.stdout), text(output.stderr))
+    (exit_code(output.status), text(output.stdout), text(output.stderr))
 }
 
 /// The outcome of a command that succeeds without a message.

@@ -2,6 +2,7 @@
 
 use std::process::Stdio;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use zkcells::conn::plumbing::Reply;
@@ -13,7 +14,8 @@ use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 use super::identity::first_paths;
 use super::report::View;
 use super::targets::cell_of;
-use crate::sys::command::{self, KillGroupOnDrop};
+use crate::child::job::{Awaited, Job};
+use crate::sys::command;
 use crate::term::describe::counted;
 use crate::term::observed::{count_children, observed};
 use crate::term::output::print_message;
@@ -124,28 +126,20 @@ impl Checker {
     }
 
     async fn run_check(&self, text: &str, cells: &str) -> Result<(), String> {
-        let mut shell = tokio::process::Command::from(command::shell_in_own_group(text));
+        // A check that Ctrl-C has killed would count as failed, and start a rollback.
+        let mut shell = command::shell_in_own_group(text);
         // Standard output is for results, which may be JSON.
-        shell
-            .env("ZK_CELLS", cells)
-            .stdin(Stdio::null())
-            .stdout(std::io::stderr())
-            .kill_on_drop(true);
+        shell.env("ZK_CELLS", cells).stdin(Stdio::null()).stdout(std::io::stderr());
         if let Some(directory) = &self.schedule.directory {
             shell.current_dir(directory);
         }
-        let mut child = shell.spawn().map_err(|err| format!("cannot be run: {err}"))?;
-        // After a timeout or a signal, the processes that the shell has started are killed, too.
-        let group = KillGroupOnDrop::new(child.id());
+        // After a timeout or a signal, dropping the job kills all its processes.
+        let mut job = Job::spawn(&mut shell, Awaited::Command, Duration::ZERO)
+            .map_err(|err| format!("cannot be run: {err}"))?;
         let limit = self.schedule.timeout;
-        let status = tokio::time::timeout(limit, child.wait()).await;
-        if status.is_ok() {
-            group.disarm();
-        }
-        match status {
-            Ok(Ok(status)) if status.success() => Ok(()),
-            Ok(Ok(status)) => Err(format!("has failed ({status})")),
-            Ok(Err(err)) => Err(format!("cannot be run: {err}")),
+        match tokio::time::timeout(limit, job.wait()).await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(format!("has failed ({status})")),
             Err(_) => Err(format!("took more than {}", humantime::format_duration(limit))),
         }
     }

@@ -1,11 +1,11 @@
 //! Runs the child command of `zk lock`, `elect` and `queue work` while the lock, leadership or claim is held.
 //!
-//! If the lease is lost or about to expire, the command's process group gets TERM and then KILL. The
-//! module `zkcells_os::group` starts and signals the processes.
+//! If the lease is lost or about to expire, all processes of the job get TERM and then KILL.
 
 use std::fs::File;
 use std::io::IsTerminal as _;
 use std::pin::pin;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -17,14 +17,14 @@ use zkcells_data::inspect::item::session;
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
 
-use super::signals::{SignalHandler, Signals};
+use super::job::{Awaited, Job, MAX_TICK, MIN_TICK};
+use super::signals::Signals;
+use super::supervisor::{self, Feed, Message};
 use crate::context::Context;
-use crate::exit::{FAILED, LOST, Stop, lost_error};
+use crate::exit::{LOST, Stop, lost_error};
 use crate::input::args::RunArgs;
-use crate::sys::group::{KillScope, ProcessGroup};
-use crate::sys::signals::Signal;
+use crate::sys::signals::{Origin, Signal};
 use crate::term::describe::{owner_text, since};
-use crate::term::log;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
 
@@ -34,20 +34,15 @@ const MAX_GRACE: Duration = Duration::from_secs(2);
 /// How long a command may continue after servers have reported the loss.
 const GRACE_AFTER_LOSS: Duration = Duration::from_secs(1);
 
-/// How long before the deadline the supervisor starts to return the terminal and kill the group.
+/// How long before the deadline the supervisor starts to kill the job.
 const SUPERVISOR_MARGIN: Duration = Duration::from_millis(200);
-
-/// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
-const MAX_TICK: Duration = Duration::from_millis(250);
-/// The shortest time between two checks of the clock.
-const MIN_TICK: Duration = Duration::from_millis(10);
 
 /// How long to wait before the holder is shown on the terminal.
 const SHOW_HOLDER_AFTER: Duration = Duration::from_millis(500);
 
 /// Waits for `acquire`, the lock or leadership at `path`, and runs the command of `args` while it is held.
 ///
-/// The guard is released when the whole process group has exited. Returns the result of that release.
+/// The guard is released when the job has ended. Returns the result of that release.
 pub(crate) async fn run(
     context: &mut Context,
     path: &ZkPath,
@@ -73,9 +68,9 @@ pub(crate) async fn run_and_report(
         }
         acquired => acquired?,
     };
-    let mut signals = claim_signals(context, path).await?;
+    let mut signals = context.claim_signals().await?;
     let environment = vec![("ZK_LOCK_PATH", display_name(path))];
-    let job = Job { args, environment, input: None };
+    let job = JobSpec { args, environment, input: None };
     // The first poll of `supervise` starts the command, or fails.
     let supervised = supervise(context, path, &guard, job, &mut signals);
     let (Ended { code, lost, .. }, ()) = try_join(supervised, on_start(&guard).map(Ok)).await?;
@@ -102,7 +97,7 @@ pub(crate) async fn run_and_report(
 }
 
 /// A command to run under a grant.
-pub(crate) struct Job<'a> {
+pub(crate) struct JobSpec<'a> {
     pub(crate) args: &'a RunArgs,
     /// Variables to set in addition to the fencing token.
     pub(crate) environment: Vec<(&'static str, String)>,
@@ -115,7 +110,7 @@ pub(crate) struct Ended {
     pub(crate) code: u8,
     /// Set if the grant was lost, which has been reported.
     pub(crate) lost: Option<Loss>,
-    /// The last signal that was forwarded to the command.
+    /// The last signal that asked the command to stop.
     pub(crate) signal: Option<Signal>,
 }
 
@@ -124,55 +119,39 @@ pub(crate) fn start_error(path: &ZkPath, cause: std::io::Error) -> Error {
     err.with_detail("the command cannot be started")
 }
 
-/// Makes the subcommand handle signals from now on.
-pub(crate) async fn claim_signals(context: &Context, path: &ZkPath) -> Result<Signals, Error> {
-    let signals = Signals::new().map_err(|err| start_error(path, err))?;
-    if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already exiting, and drops this future.
-        std::future::pending().await
-    }
-    Ok(signals)
-}
-
-/// Runs `job` until its whole process group has exited, and terminates it if `guard` is lost.
+/// Runs `job` until it has ended, and terminates it if `guard` is lost.
 pub(crate) async fn supervise(
     context: &Context,
     path: &ZkPath,
     guard: &Grant,
-    job: Job<'_>,
+    job: JobSpec<'_>,
     signals: &mut Signals,
 ) -> Result<Ended, Error> {
-    let Job { args, mut environment, input } = job;
+    let JobSpec { args, mut environment, input } = job;
     environment.push(("ZK_TOKEN", guard.token().to_string()));
     environment.push(("ZK_TOKEN_NUMBER", guard.token().zxid().to_string()));
     let lease_end = guard.valid_until();
-    let mut flags = vec![format!("--kill-after={}ns", args.kill_after.as_nanos())];
-    flags.extend(log::is_json().then(|| "--log-format=json".into()));
-    let group =
-        ProcessGroup::start(&args.command, &environment, input, since_boot(lease_end), &flags)
-            .map_err(|err| start_error(path, err))?;
-    let kill_at = Moment::after(Duration::MAX);
+    let (mut command, feed) = supervisor::prepare(args).map_err(|err| start_error(path, err))?;
+    command.envs(environment);
+    if let Some(input) = input {
+        command.stdin(input);
+    }
+    let job = Job::spawn(&mut command, Awaited::Command, args.kill_after)
+        .map_err(|err| start_error(path, err))?;
     let mut monitor =
-        Monitor { context, path, guard, group, lease_end, kill_at, lost: None, signal: None };
-    monitor.supervise(signals, args.kill_after).await;
+        Monitor { context, path, guard, job, feed, lease_end, lost: None, signal: None };
+    let status = monitor.wait(signals).await;
     // The lock may have been lost just as the command exited.
     if monitor.lost.is_none() && !guard.is_valid() {
         monitor.handle_loss(guard.lost().await);
     }
-    let Monitor { group, lost, signal, .. } = monitor;
-    // Daemons that left the group may continue, unless the lock is lost.
-    let scope = if lost.is_some() { KillScope::AllDescendants } else { KillScope::Group };
-    let (code, has_exited) = group.finish(scope).await;
-    if !has_exited {
-        let err = Error::new("", path, ErrorKind::Io);
-        context.print(err.with_detail("some of the command's processes could not be killed"));
+    // Processes remain if the supervisor was killed, or took them for daemons before it learned of the stop.
+    let is_stopped = monitor.lost.is_some() || monitor.signal.is_some();
+    if status.code().is_none() || (is_stopped && args.leave_daemons) {
+        monitor.job.kill_by(Moment::now());
+        monitor.wait(signals).await;
     }
-    Ok(Ended { code: code.unwrap_or(FAILED), lost, signal })
-}
-
-/// Returns `deadline` on the clock that this process shares with the supervisor.
-fn since_boot(deadline: Moment) -> Duration {
-    zkcells_os::since_boot().saturating_add(deadline.remaining())
+    Ok(Ended { code: monitor.job.exit_code(status), lost: monitor.lost, signal: monitor.signal })
 }
 
 /// Waits for `acquire`. If that takes long, the current holder is shown on the terminal.
@@ -221,29 +200,27 @@ async fn describe_holder(conn: &dyn Conn, path: &ZkPath) -> Option<String> {
     Some(format!("held by {who} since {}, {waiting} waiting", since(&first.stat)))
 }
 
-/// Monitors the command's process group against the lease of `guard`.
+/// Monitors a job against the lease of `guard`.
 struct Monitor<'a> {
     context: &'a Context,
     path: &'a ZkPath,
     guard: &'a Grant,
-    group: ProcessGroup,
-    /// The end of the last confirmed lease.
+    /// The supervisor and its descendants.
+    job: Job,
+    feed: Feed,
+    /// The end of the last confirmed lease, or of the grace period after a loss.
     lease_end: Moment,
-    /// When the group gets KILL; in the far future until a signal arrives or the lock is lost.
-    kill_at: Moment,
     lost: Option<Loss>,
     signal: Option<Signal>,
 }
 
 impl Monitor<'_> {
-    /// Waits until the group has exited, and terminates it if the lock is lost or a signal arrives.
-    async fn supervise(&mut self, signals: &mut Signals, kill_after: Duration) {
+    /// Waits until the supervisor has exited, and stops the job if the lock is lost or a signal arrives.
+    async fn wait(&mut self, signals: &mut Signals) -> ExitStatus {
         // If servers do not confirm the lease, the loss is assumed. Servers may still report its real cause.
         let mut is_reported = false;
         loop {
-            // A reconnect may shorten the session timeout.
-            let grace = MAX_GRACE.min(self.guard.lease().session().timeout() / 6);
-            let margin = SUPERVISOR_MARGIN.min(grace / 2);
+            let grace = self.grace();
             let lease_end = self.guard.valid_until();
             if self.lost.is_none() && self.guard.is_valid() {
                 self.lease_end = lease_end;
@@ -251,41 +228,52 @@ impl Monitor<'_> {
                     self.handle_loss(Loss::Unproven);
                 }
             }
-            self.group.set_deadline(since_boot(self.lease_end.min(self.kill_at).minus(margin)));
-            let left = self.kill_at.remaining();
-            if left.is_zero() {
-                self.group.kill();
-            }
+            self.send_deadline();
             let next = match self.lost {
-                None => left.min(self.lease_end.remaining().saturating_sub(grace)),
-                Some(_) => left,
+                None => self.lease_end.remaining().saturating_sub(grace),
+                Some(_) => MAX_TICK,
             };
             tokio::select! {
                 biased;
-                () = self.group.exited() => return,
+                // First, so that a command that the same signal has killed does not count as failed.
+                (signal, origin) = signals.recv_any() => {
+                    self.feed.send(&Message::Forward(signal, origin));
+                    if signal.asks_to_stop() {
+                        self.signal = Some(signal);
+                    }
+                }
+                status = self.job.wait() => return status,
                 loss = self.guard.lost(), if !is_reported => {
                     is_reported = true;
                     self.handle_loss(loss);
-                }
-                received = signals.recv() => {
-                    self.signal = Some(received);
-                    self.group.signal(received);
-                    self.kill_at = self.kill_at.min(Moment::after(kill_after));
                 }
                 () = sleep(next.clamp(MIN_TICK, MAX_TICK)) => {}
             }
         }
     }
 
-    /// Reports the loss, sends TERM to the group and sets the time of KILL.
+    /// Returns how long before the end of the lease the job gets TERM. A reconnect may shorten that time.
+    fn grace(&self) -> Duration {
+        MAX_GRACE.min(self.guard.lease().session().timeout() / 6)
+    }
+
+    fn send_deadline(&mut self) {
+        let deadline = self.lease_end.minus(SUPERVISOR_MARGIN.min(self.grace() / 2));
+        let since_boot = zkcells_os::since_boot().saturating_add(deadline.remaining());
+        self.feed.send(&Message::Deadline(since_boot));
+    }
+
+    /// Reports the loss, sends TERM to the job and sets the time of KILL.
     fn handle_loss(&mut self, loss: Loss) {
-        self.kill_at = self.kill_at.min(match loss {
-            Loss::Unproven => self.lease_end,
-            _ => self.lease_end.min(Moment::after(GRACE_AFTER_LOSS)),
-        });
+        if loss != Loss::Unproven {
+            self.lease_end = self.lease_end.min(Moment::after(GRACE_AFTER_LOSS));
+        }
+        // The supervisor may be stopped, and this process may block on stderr. So both kill the job.
+        self.job.kill_by(self.lease_end);
+        self.send_deadline();
         if self.lost.is_none() {
             self.lost = Some(loss);
-            self.group.signal(Signal::Terminate);
+            self.feed.send(&Message::Forward(Signal::Terminate, Origin::Process));
             self.context.print(lost_error(self.path, loss, "terminating the command"));
         }
     }

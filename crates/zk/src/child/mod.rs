@@ -1,7 +1,8 @@
-//! Child processes and signals: runs a command under a lock, in a supervised process group.
+//! Child processes and signals: runs commands, with or without a lock.
 
 pub(crate) mod directories;
 pub(crate) mod guarded;
+pub(crate) mod job;
 pub(crate) mod once_per;
 pub(crate) mod signals;
 pub(crate) mod supervisor;

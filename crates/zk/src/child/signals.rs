@@ -5,40 +5,72 @@
 
 use std::sync::{Arc, OnceLock};
 
-use futures::future::OptionFuture;
+use futures::future::select_all;
 
-use crate::sys::signals::{Listener, Signal};
+use crate::sys::signals::{
+    COMMAND_SIGNALS, Listener, Origin, Signal, die_by_interrupt, last_origin,
+};
 
 /// Returns the exit code after `signal`, as in shells: 128 plus its number.
 pub(crate) fn exit_code(signal: Signal) -> u8 {
     128 + signal as u8
 }
 
+/// Kills this process with INT if Ctrl-C was pressed, or if INT has caused the exit `code`.
+///
+/// Bash continues a script after Ctrl-C if its step exits normally, whatever the exit code is.
+pub(crate) fn die_if_interrupted(code: u8) {
+    if let Some(origin) = last_origin(Signal::Interrupt)
+        && (origin == Origin::Keyboard || code == exit_code(Signal::Interrupt))
+    {
+        die_by_interrupt();
+    }
+}
+
 /// Receives the signals that arrive after this value was created.
 #[derive(Debug)]
-pub(crate) struct Signals {
-    hangup: Option<Listener>,
-    interrupt: Listener,
-    terminate: Listener,
-}
+pub(crate) struct Signals(Vec<(Signal, Listener)>);
 
 impl Signals {
     pub(crate) fn new() -> std::io::Result<Self> {
-        Ok(Signals {
-            hangup: Listener::for_hangup_unless_ignored()?,
-            // Shells start background jobs with INT ignored. It is handled anyway: only `kill` sends it then.
-            interrupt: Listener::new(Signal::Interrupt)?,
-            terminate: Listener::new(Signal::Terminate)?,
-        })
+        let hangup = Listener::for_hangup_unless_ignored()?.map(|it| (Signal::Hangup, it));
+        // Shells start background jobs with INT ignored. It is handled anyway, so that `kill` can send it.
+        Signals(Vec::from_iter(hangup)).with(&[Signal::Interrupt, Signal::Terminate])
     }
 
-    /// Waits for the next signal.
-    pub(crate) async fn recv(&mut self) -> Signal {
-        tokio::select! {
-            Some(()) = OptionFuture::from(self.hangup.as_mut().map(Listener::recv)) => Signal::Hangup,
-            () = self.interrupt.recv() => Signal::Interrupt,
-            () = self.terminate.recv() => Signal::Terminate,
+    /// Also receives the signals that are only forwarded to a command. They no longer kill this process.
+    pub(crate) fn for_jobs() -> std::io::Result<Self> {
+        Signals::new()?.with(COMMAND_SIGNALS)
+    }
+
+    fn with(mut self, kinds: &[Signal]) -> std::io::Result<Self> {
+        for &kind in kinds {
+            self.0.push((kind, Listener::new(kind)?));
         }
+        Ok(self)
+    }
+
+    /// Waits for the next signal that asks to stop, and discards others.
+    pub(crate) async fn recv(&mut self) -> Signal {
+        loop {
+            let (signal, _) = self.recv_any().await;
+            if signal.asks_to_stop() {
+                return signal;
+            }
+        }
+    }
+
+    /// Waits for the next signal. Cancel-safe.
+    pub(crate) async fn recv_any(&mut self) -> (Signal, Origin) {
+        let mut waits = Vec::new();
+        for (kind, listener) in &mut self.0 {
+            waits.push(Box::pin(async move {
+                listener.recv().await;
+                *kind
+            }));
+        }
+        let (signal, ..) = select_all(waits).await;
+        (signal, last_origin(signal).unwrap_or(Origin::Process))
     }
 }
 

@@ -1,8 +1,9 @@
 //! `zk dns`: lists, edits, resolves and registers service records; see `naming`.
 
 use std::ffi::OsString;
+use std::process::Command;
+use std::time::Duration;
 
-use tokio::process::Command;
 use zkcells::naming::{self, Service, ServiceEntry};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::Depth;
@@ -12,10 +13,10 @@ use zkcells_data::inspect::item::Item;
 use crate::change::data::{self, PutRules};
 use crate::change::targets::{self, LastName};
 use crate::change::{JsonArgs, PlanArgs, Planner};
-use crate::child::signals::{SignalHandler, Signals};
+use crate::child::job::{Awaited, Job};
 use crate::child::supervisor::report_spawn_error;
 use crate::context::{Context, Missing};
-use crate::exit::{FAILED, Stop};
+use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
 use crate::sys::command;
@@ -265,25 +266,17 @@ async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -
 async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let guard = naming::register(context.conn.clone(), &path, args.entry).await?;
-    let failed = |err| Error::new("", &path, ErrorKind::Io).with_cause(err);
-    let mut signals = Signals::new().map_err(failed)?;
-    if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already exiting, and drops this future.
-        std::future::pending::<()>().await;
-    }
+    let mut signals = context.claim_signals().await?;
     // Invariant: clap requires at least one value.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
-    let code = match Command::new(command::resolve(program)).args(arguments).spawn() {
+    let mut child = Command::new(command::resolve(program));
+    child.args(arguments);
+    let code = match Job::spawn(&mut child, Awaited::Command, Duration::MAX) {
         Err(err) => report_spawn_error(program, err),
-        Ok(mut child) => loop {
-            let id = child.id();
-            tokio::select! {
-                status = child.wait() => break status.ok().and_then(command::exit_code).unwrap_or(FAILED),
-                signal = signals.recv() => if let Some(id) = id {
-                    command::forward_signal(id, signal);
-                }
-            }
-        },
+        Ok(mut job) => {
+            let (status, _) = job.run(&mut signals).await;
+            job.exit_code(status)
+        }
     };
     guard.release().await;
     context.exit_with(code);

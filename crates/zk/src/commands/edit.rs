@@ -17,12 +17,12 @@ use zkcells_os::files;
 
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{self, JsonArgs, PlanArgs, Planner};
-use crate::child::signals::{self, SignalHandler, Signals};
+use crate::child::signals::{self, Signals};
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::endpoint::Endpoint;
 use crate::sys::command;
-use crate::sys::signals::Signal;
+use crate::sys::signals::{Signal, forget_interrupt};
 use crate::term::output::print_message;
 
 /// The arguments of `zk edit`.
@@ -78,11 +78,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     };
     let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
-    let mut signals = Signals::new().map_err(|err| file_error(&draft.file, err))?;
-    if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already exiting.
-        return Ok(());
-    }
+    let mut signals = context.claim_signals().await?;
     let ended = match run_editor(&draft.file, &mut signals).await {
         Ok(None) => tokio::select! {
             saved = draft.save(context, matches, &args) => Ok(saved),
@@ -146,7 +142,11 @@ async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>
             status = child.wait() => break status.map_err(|err| failed(err.to_string()))?,
         }
     };
-    if status.success() { Ok(None) } else { Err(failed(status.to_string())) }
+    if !status.success() {
+        return Err(failed(status.to_string()));
+    }
+    forget_interrupt();
+    Ok(None)
 }
 
 /// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.

@@ -7,7 +7,6 @@ use zkcells::{
     ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, ScopedConn, Version, ZkPath,
 };
 
-use crate::child::signals::{SignalHandler, Signals};
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::args::parse_timeout;
@@ -19,7 +18,7 @@ use crate::term::output::print_message;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 zk creates the node and keeps running. On SIGHUP, SIGINT or SIGTERM it deletes the
-node and exits with 0.
+node and exits with 0, or with 130 after Ctrl-C.
 
 If the node belongs to a dead process on this host, zk waits for that session to
 expire, for up to two session timeouts and regardless of --timeout.
@@ -40,12 +39,7 @@ pub(crate) struct ElockArgs {
 pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let (conn, lease) = create(context, &path, args.timeout).await?;
-    let mut signals =
-        Signals::new().map_err(|err| Error::new("", &path, ErrorKind::Io).with_cause(err))?;
-    if !context.signal_owner.claim(SignalHandler::Subcommand) {
-        // The process is already exiting, and drops this future.
-        std::future::pending::<()>().await;
-    }
+    let mut signals = context.claim_signals().await?;
     context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
     context.out.flush()?;
     let loss = tokio::select! {

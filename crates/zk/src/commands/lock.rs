@@ -30,23 +30,24 @@ If the lock is lost, zk terminates the command and all its child processes:
   node or session is deleted  TERM immediately, and KILL within a second
   zk is killed or stopped     KILL, before another client can get the lock
 
-When the command exits, any remaining child processes get TERM after half a second,
-and KILL after --kill-after. Then the lock is released. A daemon that leaves the
-process group is not affected, unless the lock is lost. If no server confirms the
-release, zk prints a warning, but still exits with the command's exit code.
+The lock is held until the command and all its descendants have exited, even those
+in another session or of another user. If they outlive the command by 5s, zk names
+them on stderr. If no server confirms the release, zk prints a warning, but still
+exits with the command's exit code.
 
 A missing PATH is created as a persistent node. At the release, zk removes the
 directories that it created, unless they have children, or their data or ACL was
 set, as by the limit of --permits. With --names kazoo they always stay, because Kazoo
 does not create them again.
 
-On macOS, zk reaches only the command's process group: a process that has left it,
-such as a daemon or a job of an interactive shell, keeps running even if the lock
-is lost. On Windows, zk lock is not supported.
+A process keeps running without the lock if zk may not signal it, or if both zk and
+its child `job supervise` are killed. On macOS, zk can also miss a process whose
+parent has exited. On Windows, zk lock is not supported.
 
-HUP, INT and TERM are forwarded to the command, followed by KILL after
---kill-after. If standard input and output are a terminal, the command can use
-it; Ctrl-Z has no effect.
+HUP, INT and TERM are forwarded to all processes, followed by KILL after
+--kill-after. QUIT, USR1 and USR2 are forwarded to the command. The command can use
+the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock is
+lost unless you resume it soon.
 
 Kazoo and Curator ignore nodes whose names they do not recognize, and would hold
 the lock at the same time as zk. Without --names, zk adopts the naming of the
@@ -70,6 +71,7 @@ stops no running command. With --names curator or kazoo, all clients need the sa
 
 Exit codes:
   the command's own, or 128 plus the number of the signal that killed it
+  1    no server responded, or another error
   4    the lock was lost
   5    the lock was not acquired within --timeout
   6    the command was skipped because of --once-per

@@ -9,7 +9,8 @@ use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
 
-use crate::child::guarded::{Ended, Job};
+use crate::child::guarded::{Ended, JobSpec};
+use crate::child::job::between_jobs;
 use crate::child::signals::Signals;
 use crate::child::supervisor::report_spawn_error;
 use crate::child::{guarded, signals};
@@ -173,9 +174,9 @@ If the claim is lost, zk terminates the command as `zk lock` does, and continues
 That item is delivered again, as it is if zk is killed. So the command can run
 more than once for an item, even after it has succeeded.
 
-HUP, INT and TERM are forwarded to the command, followed by KILL after
---kill-after. The item is removed if the command still exits with 0, and otherwise
-released. Then zk exits.
+As under `zk lock`, the claim is held until all processes of the command have exited,
+and signals are forwarded. After HUP, INT or TERM, the item is removed if the command
+still exits with 0, and otherwise released. Then zk exits.
 
 Exit codes:
   0    --until-empty or --count was reached
@@ -496,16 +497,15 @@ async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
     }
     // A wrong address fails here. Later outages are waited out.
     context.conn.exists(&path).await?;
-    let mut signals = guarded::claim_signals(context, &path).await?;
+    let mut signals = context.claim_signals().await?;
     let mut finished = 0;
     while args.count.is_none_or(|count| finished < count) {
-        let claim = tokio::select! {
-            biased;
-            signal = signals.recv() => {
+        let claim = match between_jobs(&mut signals, next_claim(context, &queue, &args)).await {
+            Ok(claim) => claim?,
+            Err(signal) => {
                 context.exit_with(signals::exit_code(signal));
                 break;
             }
-            claim = next_claim(context, &queue, &args) => claim?,
         };
         let Some(claim) = claim else { break };
         match process(context, &path, &args, claim, &mut signals).await? {
@@ -551,7 +551,7 @@ async fn process(
         ("ZK_ATTEMPT", claim.attempt().map(|attempt| attempt.to_string()).unwrap_or_default()),
     ];
     let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
-    let job = Job { args: &args.run, environment, input: Some(input) };
+    let job = JobSpec { args: &args.run, environment, input: Some(input) };
     let Ended { code, lost, mut signal } =
         guarded::supervise(context, claim.path(), &claim, job, signals).await?;
     let name = display_name(claim.name());

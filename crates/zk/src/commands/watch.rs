@@ -4,30 +4,33 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::future::ready;
 use std::pin::pin;
-use std::process::Stdio;
+use std::process::Command;
 use std::time::Duration;
 
 use futures::Stream;
 use futures::future::FutureExt as _;
 use futures::stream::{BoxStream, StreamExt as _, select_all};
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
 use zkcells::view::{Change, State, ViewOptions};
 use zkcells::{Error, Node, ZkPath, view};
 use zkcells_data::inspect::item::Item;
 
+use crate::child::job::{Awaited, Job, between_jobs};
+use crate::child::signals::exit_code;
 use crate::child::supervisor::report_spawn_error;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::target;
-use crate::sys::command::resolve;
+use crate::sys::command::{input_file, resolve};
 use crate::sys::terminal::reader_gone;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
 
 /// If changes do not stop, the command runs after this many times `--debounce`.
 const MAX_DEBOUNCE_FACTOR: u32 = 10;
+
+/// How long the command has to exit after a signal.
+const KILL_AFTER: Duration = Duration::from_secs(10);
 
 /// The arguments of `zk watch`.
 #[derive(Debug, clap::Args)]
@@ -228,6 +231,7 @@ async fn run_after_changes(
 ) -> Result<(), Stop> {
     // Invariant: the caller has checked that there is a command.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
+    let mut signals = context.claim_signals().await?;
     loop {
         let mut input = String::new();
         let mut last = None;
@@ -235,12 +239,20 @@ async fn run_after_changes(
         let mut run_at = None;
         let mut deadline = None;
         loop {
+            let next = between_jobs(&mut signals, lines.next());
             let next = match run_at {
-                Some(run_at) => match timeout_at(run_at, lines.next()).await {
+                Some(run_at) => match timeout_at(run_at, next).await {
                     Ok(next) => next,
                     Err(_) => break,
                 },
-                None => lines.next().await,
+                None => next.await,
+            };
+            let next = match next {
+                Ok(next) => next,
+                Err(signal) => {
+                    context.exit_with(exit_code(signal));
+                    return Ok(());
+                }
             };
             let line = match next {
                 Some(Ok(line)) => line,
@@ -268,27 +280,24 @@ async fn run_after_changes(
         }
         let Some(last) = last else { continue };
         let mut command = Command::new(resolve(program));
-        command.args(arguments).stdin(Stdio::piped());
+        command.args(arguments);
         command.env("ZK_PATH", last.path.as_str()).env("ZK_CHANGE", last.change);
-        let mut child = match command.spawn() {
-            Ok(child) => child,
+        let spawned = input_file(input.as_bytes())
+            .and_then(|input| Job::spawn(command.stdin(input), Awaited::Command, KILL_AFTER));
+        let mut job = match spawned {
+            Ok(job) => job,
             Err(err) => {
                 context.exit_with(report_spawn_error(program, err));
                 return Ok(());
             }
         };
-        let stdin = child.stdin.take();
-        let write = async move {
-            if let Some(mut stdin) = stdin {
-                // A command need not read its input.
-                let _ = stdin.write_all(input.as_bytes()).await;
-            }
-        };
-        let (status, ()) = tokio::join!(child.wait(), write);
-        match status {
-            Ok(status) if status.success() => {}
-            Ok(status) => print_message(format_args!("watch: {}: {status}", program.display())),
-            Err(err) => print_message(format_args!("watch: {}: {err}", program.display())),
+        let (status, signal) = job.run(&mut signals).await;
+        if let Some(signal) = signal {
+            context.exit_with(exit_code(signal));
+            return Ok(());
+        }
+        if !status.success() {
+            print_message(format_args!("watch: {}: {status}", program.display()));
         }
     }
 }

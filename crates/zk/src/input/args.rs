@@ -45,13 +45,16 @@ pub(crate) struct RunArgs {
     /// The node to use, without wildcards; created if missing
     #[arg(value_name = "PATH")]
     pub(crate) path: String,
-    /// How long the command has to exit after a signal, before it is killed. Also applies to child
-    /// processes that it leaves behind. If the lock, leadership or claim is lost, they are killed sooner
+    /// How long the command has to exit after a signal, before it is killed. If the lock, leadership or
+    /// claim is lost, it is killed sooner
     #[arg(
         long, value_name = "DURATION", default_value = "10s",
         value_parser = humantime::parse_duration
     )]
     pub(crate) kill_after: Duration,
+    /// Wait only for the command, and leave its remaining processes running
+    #[arg(long)]
+    pub(crate) leave_daemons: bool,
     /// The command and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,

@@ -1,4 +1,4 @@
-//! Finds, starts and signals other programs.
+//! Finds and starts other programs.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,8 +13,6 @@ use std::process::{Command, ExitStatus};
 use rustix::fs::Access;
 #[cfg(unix)]
 use rustix::fs::access;
-
-use super::signals::Signal;
 
 /// The editor if the environment names none.
 pub(crate) const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
@@ -61,33 +59,6 @@ pub(crate) fn open_in_browser(url: &str) {
     drop(opener.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
 }
 
-/// Kills the process group of a command that has not exited.
-pub(crate) struct KillGroupOnDrop(Option<u32>);
-
-impl KillGroupOnDrop {
-    /// Guards the group of the child `leader`, which has not been waited for.
-    pub(crate) fn new(leader: Option<u32>) -> Self {
-        KillGroupOnDrop(leader)
-    }
-
-    /// Leaves the group running.
-    pub(crate) fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for KillGroupOnDrop {
-    fn drop(&mut self) {
-        #[cfg(unix)]
-        if let Some(leader) =
-            self.0.and_then(|pid| rustix::process::Pid::from_raw(pid.try_into().ok()?))
-        {
-            // It may just have exited.
-            let _ = rustix::process::kill_process_group(leader, rustix::process::Signal::KILL);
-        }
-    }
-}
-
 /// Returns what to run for the user's `program`. Windows itself finds only `.exe` files, not scripts such as `mvn.cmd`.
 pub(crate) fn resolve(program: &OsStr) -> PathBuf {
     let program = Path::new(program);
@@ -127,16 +98,6 @@ pub(crate) fn exit_code(status: ExitStatus) -> Option<u8> {
     #[cfg(unix)]
     let code = code.or(std::os::unix::process::ExitStatusExt::signal(&status).map(|it| 128 + it));
     u8::try_from(code?).ok()
-}
-
-/// Sends `signal` to the child `pid`. On Windows, the child gets it from the console.
-#[cfg_attr(windows, expect(unused_variables))]
-pub(crate) fn forward_signal(pid: u32, signal: Signal) {
-    #[cfg(unix)]
-    if let Some(pid) = rustix::process::Pid::from_raw(pid.cast_signed()) {
-        // Fails if the child has just exited.
-        let _ = rustix::process::kill_process(pid, signal.into());
-    }
 }
 
 /// Returns a file without a name that holds `data`. Unlike a pipe, it does not need a command to read it.

@@ -1,22 +1,16 @@
 //! Child processes, signals, directories and terminals. No other module of `zk` asks which system it runs on.
-//!
-//! The processes of a command are its descendants on Linux, and its process group on macOS. Windows has no supervision.
 
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "each system uses a part"))]
 
 pub(crate) mod command;
 pub(crate) mod directory;
-#[cfg_attr(windows, path = "no_group.rs")]
-pub(crate) mod group;
+#[cfg_attr(windows, path = "one_process.rs")]
+pub(crate) mod processes;
 pub(crate) mod signals;
-#[cfg(unix)]
 pub(crate) mod supervisor;
 #[cfg(feature = "servers")]
 pub(crate) mod systemd;
 pub(crate) mod terminal;
-
-#[cfg(windows)]
-pub(crate) use group as supervisor;
 
 /// The name of this system, if `zk` can neither supervise a command nor run the gateway on it.
 pub(crate) const LIMITED_SYSTEM: Option<&str> = if cfg!(windows) { Some("Windows") } else { None };

@@ -1,7 +1,12 @@
-//! Receives HUP, INT and TERM. On Windows, they are the closing of the console, Ctrl-C and Ctrl-Break.
+//! Receives signals. On Windows, HUP, INT and TERM are the closing of the console, Ctrl-C and Ctrl-Break.
 
 use std::io;
 
+#[cfg(unix)]
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+#[cfg(unix)]
+use signal_hook::iterator::{SignalsInfo, exfiltrator::WithRawSiginfo};
 #[cfg(unix)]
 use tokio::signal::unix;
 #[cfg(unix)]
@@ -11,12 +16,101 @@ use tokio::signal::unix::signal;
 #[cfg(windows)]
 use tokio::signal::windows;
 
-/// A signal that asks a process to stop, with its number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A signal that `zk` handles, with its usual number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Signal {
     Hangup = 1,
     Interrupt = 2,
+    Quit = 3,
+    User1 = 10,
+    User2 = 12,
     Terminate = 15,
+}
+
+/// The signals whose meaning is up to a command, which may rotate its log or print its threads.
+pub(crate) const COMMAND_SIGNALS: &[Signal] =
+    if cfg!(unix) { &[Signal::Quit, Signal::User1, Signal::User2] } else { &[] };
+
+impl Signal {
+    pub(crate) fn asks_to_stop(self) -> bool {
+        !COMMAND_SIGNALS.contains(&self)
+    }
+}
+
+/// The sender of a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// A key such as Ctrl-C. The terminal has signalled the whole process group.
+    Keyboard,
+    Process,
+}
+
+/// Records the origin of one kind of signal, which Tokio does not report.
+#[cfg(unix)]
+struct Recorder {
+    kind: Signal,
+    received: SignalsInfo<WithRawSiginfo>,
+    last: Option<Origin>,
+}
+
+#[cfg(unix)]
+static RECORDERS: Mutex<Vec<Recorder>> = Mutex::new(Vec::new());
+
+/// Calls `access` with the origin of the last signal of this `kind`, which is known for INT and QUIT on Unix.
+#[cfg_attr(windows, expect(unused_variables))]
+fn with_origin<T>(kind: Signal, access: impl FnOnce(&mut Option<Origin>) -> T) -> T {
+    #[cfg(unix)]
+    if let Some(recorder) = RECORDERS.lock().iter_mut().find(|it| it.kind == kind) {
+        const SI_KERNEL: i32 = 0x80;
+        if let Some(info) = recorder.received.pending().last() {
+            let is_typed = if cfg!(target_os = "linux") {
+                info.si_code == SI_KERNEL
+            } else {
+                // macOS does not report it, so it is assumed whenever `zk` is in the foreground.
+                let own = rustix::process::getpgrp();
+                std::fs::File::open("/dev/tty")
+                    .is_ok_and(|it| rustix::termios::tcgetpgrp(it) == Ok(own))
+            };
+            recorder.last = Some(if is_typed { Origin::Keyboard } else { Origin::Process });
+        }
+        return access(&mut recorder.last);
+    }
+    access(&mut None)
+}
+
+/// Returns the origin of the last signal of this `kind`, if there was one and its origin is known.
+pub(crate) fn last_origin(kind: Signal) -> Option<Origin> {
+    with_origin(kind, |last| *last)
+}
+
+/// Forgets that INT was received, because it was meant for another program.
+pub(crate) fn forget_interrupt() {
+    with_origin(Signal::Interrupt, |last| *last = None);
+}
+
+/// Kills this process with INT. Returns where that is impossible: on Windows, and as PID 1.
+pub(crate) fn die_by_interrupt() {
+    #[cfg(unix)]
+    if std::process::id() != 1 {
+        // Fails only for an unknown signal.
+        let _ = signal_hook::low_level::emulate_default_handler(Signal::Interrupt as i32);
+    }
+}
+
+#[cfg(unix)]
+fn listen(kind: Signal) -> io::Result<unix::Signal> {
+    let number = rustix::process::Signal::from(kind).as_raw();
+    let mut recorders = RECORDERS.lock();
+    let has_key = matches!(kind, Signal::Interrupt | Signal::Quit);
+    // Handlers run in the order of their registration, so the origin is recorded before Tokio wakes a task.
+    if has_key && recorders.iter().all(|it| it.kind != kind) {
+        recorders.push(Recorder {
+            kind,
+            received: SignalsInfo::<WithRawSiginfo>::new([number])?,
+            last: None,
+        });
+    }
+    signal(SignalKind::from_raw(number))
 }
 
 #[cfg(unix)]
@@ -25,6 +119,9 @@ impl From<Signal> for rustix::process::Signal {
         match signal {
             Signal::Hangup => Self::HUP,
             Signal::Interrupt => Self::INT,
+            Signal::Quit => Self::QUIT,
+            Signal::User1 => Self::USR1,
+            Signal::User2 => Self::USR2,
             Signal::Terminate => Self::TERM,
         }
     }
@@ -46,12 +143,13 @@ pub(crate) enum Listener {
 impl Listener {
     pub(crate) fn new(kind: Signal) -> io::Result<Self> {
         #[cfg(unix)]
-        return signal(SignalKind::from_raw(kind as i32)).map(Listener);
+        return listen(kind).map(Listener);
         #[cfg(windows)]
         return match kind {
             Signal::Hangup => windows::ctrl_close().map(Listener::Close),
             Signal::Interrupt => windows::ctrl_c().map(Listener::C),
             Signal::Terminate => windows::ctrl_break().map(Listener::Break),
+            _ => Err(io::ErrorKind::Unsupported.into()),
         };
     }
 

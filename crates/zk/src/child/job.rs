@@ -1,0 +1,206 @@
+//! `Job`: runs a command, forwards signals to its processes, and waits until they have exited.
+//!
+//! As under `flock`, the command stays in the process group of `zk`. So it can use the terminal, also in a pipeline,
+//! and Ctrl-C reaches both the command and the calling script.
+
+use std::io;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use tokio::time::sleep;
+use zkcells::Moment;
+
+use super::signals::Signals;
+use crate::exit::FAILED;
+use crate::sys::command::exit_code;
+use crate::sys::processes::{Processes, reap_daemons};
+use crate::sys::signals::{Origin, Signal};
+use crate::term::output::print_message;
+
+/// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
+pub(super) const MAX_TICK: Duration = Duration::from_millis(250);
+/// The shortest time between two checks of the clock, and between two rounds of KILL.
+pub(super) const MIN_TICK: Duration = Duration::from_millis(5);
+
+/// How long processes may outlive the command, or KILL, before they are named.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+/// How long processes may outlive an interrupted command before they get TERM. Shells start background processes
+/// with INT ignored.
+const TERM_AFTER: Duration = Duration::from_secs(1);
+/// How long a job that is dropped waits for its processes to exit.
+const DROP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The exit code after KILL, as in shells.
+const KILLED: u8 = 137;
+
+/// What a job waits for. A job that is being stopped always waits for all processes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    Command,
+    AllProcesses,
+}
+
+/// A running command and its descendants. Dropping it before its end kills them.
+pub(crate) struct Job {
+    processes: Processes,
+    awaited: Awaited,
+    kill_after: Duration,
+    /// The last signal that asked the job to stop.
+    stop: Option<Signal>,
+    exited_at: Option<Moment>,
+    kill_at: Option<Moment>,
+    was_killed: bool,
+    last_report: &'static str,
+}
+
+impl Job {
+    /// Starts `command`. After a signal that asks it to stop, it has `kill_after` to exit.
+    pub(crate) fn spawn(
+        command: &mut Command,
+        awaited: Awaited,
+        kill_after: Duration,
+    ) -> io::Result<Job> {
+        Ok(Job {
+            processes: Processes::spawn(command)?,
+            awaited,
+            kill_after,
+            stop: None,
+            exited_at: None,
+            kill_at: None,
+            was_killed: false,
+            last_report: "",
+        })
+    }
+
+    /// Lets this process keep running if the job's process group is stopped or killed.
+    pub(super) fn detach(&mut self) {
+        self.processes.detach();
+    }
+
+    /// Forwards `signals` until the job has ended. Also returns the last one that asked to stop.
+    pub(crate) async fn run(&mut self, signals: &mut Signals) -> (ExitStatus, Option<Signal>) {
+        let mut stop = None;
+        loop {
+            tokio::select! {
+                biased;
+                (signal, origin) = signals.recv_any() => {
+                    self.forward(signal, origin);
+                    if signal.asks_to_stop() {
+                        stop = Some(signal);
+                    }
+                }
+                status = self.wait() => return (status, stop),
+            }
+        }
+    }
+
+    pub(super) fn forward(&mut self, signal: Signal, origin: Origin) {
+        self.processes.signal(signal, origin);
+        if signal.asks_to_stop() {
+            self.stop = Some(signal);
+            self.awaited = Awaited::AllProcesses;
+            // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
+            if origin == Origin::Process {
+                self.kill_by(Moment::after(self.kill_after));
+            }
+        }
+    }
+
+    /// Makes [`wait`](Self::wait) kill all processes no later than at `deadline`.
+    pub(super) fn kill_by(&mut self, deadline: Moment) {
+        self.awaited = Awaited::AllProcesses;
+        self.kill_at = Some(self.kill_at.map_or(deadline, |earlier| earlier.min(deadline)));
+    }
+
+    /// Waits until the job has ended, and returns the exit status of its command. Cancel-safe.
+    pub(crate) async fn wait(&mut self) -> ExitStatus {
+        loop {
+            if let Some(status) = self.processes.reap() {
+                if self.has_ended() {
+                    return status;
+                }
+                self.handle_remaining();
+            }
+            let mut pause = self.kill_at.map_or(MAX_TICK, Moment::remaining);
+            if pause.is_zero() {
+                self.was_killed = true;
+                self.processes.kill();
+                if self.kill_at.is_some_and(|since| since.plus(REPORT_AFTER).is_past()) {
+                    self.report("they could not be killed, and may belong to another user");
+                    pause = MAX_TICK;
+                }
+            }
+            tokio::select! {
+                () = self.processes.changed() => {}
+                () = sleep(pause.clamp(MIN_TICK, MAX_TICK)) => {}
+            }
+        }
+    }
+
+    /// Returns the exit code for the command's `status`. A job whose other processes were killed has not succeeded.
+    pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
+        if status.success() && self.was_killed {
+            KILLED
+        } else {
+            exit_code(status).unwrap_or(FAILED)
+        }
+    }
+
+    fn has_ended(&mut self) -> bool {
+        match self.awaited {
+            Awaited::Command => self.processes.reap().is_some(),
+            Awaited::AllProcesses => self.processes.have_exited(),
+        }
+    }
+
+    /// Stops or names the processes that have outlived the command.
+    fn handle_remaining(&mut self) {
+        let exited_at = *self.exited_at.get_or_insert_with(Moment::now);
+        if self.stop == Some(Signal::Interrupt) && exited_at.plus(TERM_AFTER).is_past() {
+            self.forward(Signal::Terminate, Origin::Process);
+        } else if self.kill_at.is_none() && exited_at.plus(REPORT_AFTER).is_past() {
+            self.report(
+                "the command has exited; pass --leave-daemons to wait only for the command",
+            );
+        }
+    }
+
+    fn report(&mut self, why: &'static str) {
+        if std::mem::replace(&mut self.last_report, why) != why {
+            let names = self.processes.names().join(", ");
+            let message = format!("waiting for the processes {names}: {why}");
+            // A blocked stderr must not delay a KILL. Without a thread, only the message is lost.
+            let _ = std::thread::Builder::new().spawn(move || print_message(message));
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        let deadline = Moment::after(DROP_TIMEOUT);
+        while !self.has_ended() {
+            self.awaited = Awaited::AllProcesses;
+            self.processes.kill();
+            if deadline.is_past() {
+                return;
+            }
+            std::thread::sleep(MIN_TICK);
+        }
+    }
+}
+
+/// Waits for `work` between two jobs, unless a signal asks to stop first.
+pub(crate) async fn between_jobs<T>(
+    signals: &mut Signals,
+    work: impl Future<Output = T>,
+) -> Result<T, Signal> {
+    let reaping = async {
+        reap_daemons().await;
+        std::future::pending::<T>().await
+    };
+    tokio::select! {
+        biased;
+        signal = signals.recv() => Err(signal),
+        done = work => Ok(done),
+        never = reaping => Ok(never),
+    }
+}

@@ -1,0 +1,42 @@
+//! Stands in for `processes` on Windows, where `zk` knows only the command itself.
+
+use std::io;
+use std::process::{Child, Command, ExitStatus};
+
+use super::signals::{Origin, Signal};
+
+pub(crate) struct Processes(Child);
+
+impl Processes {
+    pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
+        command.spawn().map(Processes)
+    }
+
+    pub(crate) fn detach(&mut self) {}
+
+    pub(crate) fn reap(&mut self) -> Option<ExitStatus> {
+        self.0.try_wait().ok().flatten()
+    }
+
+    pub(crate) fn have_exited(&mut self) -> bool {
+        self.reap().is_some()
+    }
+
+    pub(crate) async fn changed(&mut self) {
+        std::future::pending().await
+    }
+
+    /// The command gets its signals from the console.
+    pub(crate) fn signal(&mut self, _signal: Signal, _origin: Origin) {}
+
+    pub(crate) fn kill(&mut self) {
+        // `have_exited` shows the result.
+        let _ = self.0.kill();
+    }
+
+    pub(crate) fn names(&mut self) -> Vec<String> {
+        vec![format!("pid {}", self.0.id())]
+    }
+}
+
+pub(crate) async fn reap_daemons() {}

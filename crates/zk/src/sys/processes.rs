@@ -1,0 +1,227 @@
+//! Finds, signals and reaps the processes of a command.
+//!
+//! On Linux, this process adopts the orphans among its descendants. So no process can leave the tree, and the kernel
+//! knows when the last one has exited. A listing can miss a process that has just been forked, so KILL must be repeated.
+//!
+//! macOS gives orphans to `launchd`. There, an orphan is found only if it is in the command's own process group, or
+//! was in the previous listing.
+
+use std::io;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, ExitStatus};
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, setsid, wait, waitpid};
+use tokio::signal::unix;
+
+use super::signals::{self, Origin};
+
+const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
+
+/// A command and its descendants. It reaps every child of this process, so only one may exist at a time.
+pub(crate) struct Processes {
+    command: Pid,
+    status: Option<ExitStatus>,
+    /// The process group that the terminal signals together with `zk`; `None` if its leader is outside this container.
+    shared_group: Option<Pid>,
+    /// A process group that has only the command's processes, if it exists.
+    own_group: Pid,
+    /// Children that are not the command's, such as the daemons of earlier commands.
+    earlier: Vec<Pid>,
+    /// The last listing. Parents come before their children.
+    found: Vec<Process>,
+    has_children: bool,
+    exits: unix::Signal,
+}
+
+struct Process {
+    pid: Pid,
+    parent: Option<Pid>,
+    group: Option<Pid>,
+    name: String,
+}
+
+impl Processes {
+    pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
+        #[cfg(target_os = "linux")]
+        rustix::process::set_child_subreaper(Some(getpid()))?;
+        let exits = unix::signal(unix::SignalKind::child())?;
+        let before = candidates();
+        let children = before.iter().filter(|it| it.parent == Some(getpid()));
+        let earlier = children.map(|child| child.pid).collect();
+        let command = Pid::from_child(&command.spawn()?);
+        Ok(Processes {
+            command,
+            status: None,
+            shared_group: before.iter().find(|it| it.pid == getpid()).and_then(|it| it.group),
+            own_group: command,
+            earlier,
+            found: Vec::new(),
+            has_children: true,
+            exits,
+        })
+    }
+
+    /// Moves this process into a new session, so that it keeps running if the command's group is stopped or killed.
+    ///
+    /// A new group is not enough: the command's exit could then orphan the old group, to which the kernel sends HUP if
+    /// one of its members is stopped.
+    pub(crate) fn detach(&mut self) {
+        // Fails for the leader of a group, as which a supervisor starts on macOS.
+        if setsid().is_err() {
+            self.own_group = getpid();
+        }
+    }
+
+    /// Reaps the children that have exited. Returns the exit status of the command, once it has one.
+    pub(crate) fn reap(&mut self) -> Option<ExitStatus> {
+        loop {
+            let reaped = if ADOPTS_ORPHANS {
+                wait(WaitOptions::NOHANG)
+            } else {
+                waitpid(Some(self.command), WaitOptions::NOHANG)
+            };
+            match reaped {
+                // A later process may reuse the command's id.
+                Ok(Some((pid, status))) if pid == self.command && self.status.is_none() => {
+                    self.status = Some(ExitStatus::from_raw(status.as_raw()));
+                }
+                Ok(Some((pid, _))) => self.earlier.retain(|child| *child != pid),
+                other => {
+                    self.has_children = !matches!(other, Err(Errno::CHILD));
+                    return self.status;
+                }
+            }
+        }
+    }
+
+    /// Whether all processes have exited, including those that may not be signalled.
+    pub(crate) fn have_exited(&mut self) -> bool {
+        if self.reap().is_none() {
+            false
+        } else if ADOPTS_ORPHANS && self.earlier.is_empty() {
+            !self.has_children
+        } else {
+            self.list().is_empty()
+        }
+    }
+
+    /// Waits until a child may have exited. Cancel-safe.
+    pub(crate) async fn changed(&mut self) {
+        // On macOS, the exit of each `ps` would end the wait.
+        if (!ADOPTS_ORPHANS && self.status.is_some()) || self.exits.recv().await.is_none() {
+            std::future::pending().await
+        }
+    }
+
+    /// Sends a signal that asks to stop to all processes, and any other signal only to the command.
+    pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin) {
+        let all = self.list();
+        let targets = if signal.asks_to_stop() { all } else { self.running_command() };
+        for pid in targets {
+            let has_received = origin == Origin::Keyboard
+                && self.found.iter().any(|it| it.pid == pid && it.group == self.shared_group);
+            // A process that may not be signalled is waited for, so errors are ignored.
+            if !has_received {
+                let _ = kill_process(pid, signal.into());
+            }
+            let _ = kill_process(pid, Signal::CONT);
+        }
+    }
+
+    /// Sends KILL to the processes that exist now.
+    pub(crate) fn kill(&mut self) {
+        for pid in self.list() {
+            // `have_exited` shows the result.
+            let _ = kill_process(pid, Signal::KILL);
+        }
+    }
+
+    /// Returns the name and id of each visible process.
+    pub(crate) fn names(&mut self) -> Vec<String> {
+        self.list();
+        self.found.iter().map(|it| format!("{} (pid {})", it.name, it.pid.as_raw_pid())).collect()
+    }
+
+    fn running_command(&self) -> Vec<Pid> {
+        if self.status.is_none() { vec![self.command] } else { Vec::new() }
+    }
+
+    /// Lists the processes. Ids are reused, so the result must not be kept.
+    ///
+    /// Parents come first, so that a script gets a signal before it sees its step fail and starts the next one.
+    fn list(&mut self) -> Vec<Pid> {
+        let own = getpid();
+        let is_orphan = |process: &Process| {
+            process.group == Some(self.own_group)
+                || self.found.iter().any(|it| it.pid == process.pid && it.group == process.group)
+        };
+        let mut rest = candidates();
+        rest.retain(|it| it.pid != own && !self.earlier.contains(&it.pid));
+        let (mut found, mut rest): (Vec<Process>, Vec<Process>) = rest
+            .into_iter()
+            .partition(|it| it.parent == Some(own) || (!ADOPTS_ORPHANS && is_orphan(it)));
+        let mut pids = Vec::new();
+        while let Some(parent) = found.get(pids.len()).map(|it| it.pid) {
+            pids.push(parent);
+            found.extend(rest.extract_if(.., |it| it.parent == Some(parent)));
+        }
+        self.found = found;
+        if pids.is_empty() { self.running_command() } else { pids }
+    }
+}
+
+/// Reaps the daemons of earlier commands as they exit. No [`Processes`] may exist meanwhile.
+pub(crate) async fn reap_daemons() {
+    if ADOPTS_ORPHANS && let Ok(mut exits) = unix::signal(unix::SignalKind::child()) {
+        while matches!(wait(WaitOptions::NOHANG), Ok(Some(_))) || exits.recv().await.is_some() {}
+    }
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.parse::<i32>().ok().filter(|pid| *pid > 0)?)
+}
+
+/// Returns at least this process and its descendants. Zombies count, because their other threads may still run.
+#[cfg(target_os = "linux")]
+fn candidates() -> Vec<Process> {
+    use std::fs;
+    let entries = |dir: String| fs::read_dir(dir).into_iter().flatten().flatten();
+    // A host may have very many processes, so all are read only if the kernel does not list children.
+    let mut next: Vec<Pid> = if fs::metadata("/proc/thread-self/children").is_ok() {
+        vec![getpid()]
+    } else {
+        entries("/proc".into()).filter_map(|it| parse_pid(it.file_name().to_str()?)).collect()
+    };
+    let mut found = Vec::new();
+    while let Some(pid) = next.pop() {
+        for thread in entries(format!("/proc/{}/task", pid.as_raw_pid())) {
+            let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+            next.extend(children.split_whitespace().filter_map(parse_pid));
+        }
+        // The format is `pid (name) state parent group`, and the name may hold any bytes.
+        let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
+        let stat = String::from_utf8_lossy(&stat);
+        if let Some((name, fields)) = stat.split_once('(').and_then(|it| it.1.rsplit_once(')')) {
+            let id = |index: usize| fields.split_whitespace().nth(index).and_then(parse_pid);
+            found.push(Process { pid, parent: id(1), group: id(2), name: name.into() });
+        }
+    }
+    found
+}
+
+/// Returns all running processes, or none if `ps` fails.
+#[cfg(target_os = "macos")]
+fn candidates() -> Vec<Process> {
+    let rows = zkcells_os::process::ps(&["stat", "ppid", "pgid", "ucomm"]).unwrap_or_default();
+    let parse = |(pid, row): (u32, Vec<String>)| match &row[..] {
+        [state, parent, group, name @ ..] if !state.starts_with('Z') => Some(Process {
+            pid: Pid::from_raw(pid.cast_signed())?,
+            parent: parse_pid(parent),
+            group: parse_pid(group),
+            name: name.join(" "),
+        }),
+        _ => None,
+    };
+    rows.into_iter().filter_map(parse).collect()
+}

@@ -1,0 +1,234 @@
+"""Tables of how `zk` runs commands, with `flock` as the reference. Usage: jobs.py ZK TABLE"""
+
+import contextlib
+import os
+import re
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+PATIENCE = float(os.environ.get("PATIENCE", 60))
+FLOCK = "flock lockfile sh job"
+LOCK = "zk lock /zk/m/l -- sh job"
+WORKER = "zk queue work --kazoo --count 1 /zk/m/q -- sh job"
+HOLDERS = [LOCK, "zk elect /zk/m/l -- sh job", WORKER]
+FORWARDERS = [*HOLDERS, "zk watch /zk/m/a -- sh job", "zk dns register /zk/m/n 10.0.0.1 -- sh job"]
+CHECK = "zk set /zk/m/a y --yes --no-undo --check 'sh job'"
+SLEEPER = 'echo "up $$ $PPID."; exec sleep 1000'
+
+
+class Script:
+    """A line of Bash on its own terminal, in a directory with the shell scripts `job` and `work`."""
+
+    def __init__(self, line, job, work=SLEEPER):
+        self.temporary = tempfile.TemporaryDirectory()
+        self.dir = Path(self.temporary.name)
+        tree = '{"/zk/m/a": "x", "/zk/m/q/entries/entry-100-0000000000": "x", "/zk/m/q/taken": ""}'
+        for name, text in {"job": job, "work": work, "cells.json": '{"m": "memory:tree.json"}', "tree.json": tree}.items():
+            (self.dir / name).write_text(text)
+        (self.dir / "zk").symlink_to(Path(sys.argv[1]).resolve())
+        variables = {"ZK_CLIENT_CONFIG": "cells.json", "ZK_CLIENT_LOCAL_CELL": "m", "ZK_JOURNAL": "off", "TERM": "dumb"}
+        variables |= {"PATH": f"{self.dir}:{os.environ['PATH']}", "PYTHON": sys.executable, "ROW": str(self.dir)}
+        self.terminal, other = os.openpty()
+        command = ["env", "--default-signal", "setsid", "--ctty", "bash", "-c", line]
+        self.shell = subprocess.Popen(command, cwd=self.dir, env=variables, stdin=other, stdout=other, stderr=other)
+        self.other = other
+        self.shown = ""
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for pid in self.processes():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.shell.wait()
+        os.close(self.terminal)
+        os.close(self.other)
+        self.temporary.cleanup()
+
+    def processes(self):
+        found = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                if f"ROW={self.dir}\0".encode() in (process / "environ").read_bytes():
+                    found.append(int(process.name))
+        return found
+
+    def until(self, what, condition):
+        deadline = time.monotonic() + PATIENCE
+        while not (result := condition()):
+            assert time.monotonic() < deadline, f"waited in vain for {what}: {self.shown!r}"
+            if select.select([self.terminal], [], [], 0.02)[0]:
+                self.shown += os.read(self.terminal, 4096).decode(errors="replace")
+        return result
+
+    def expect(self, pattern):
+        return self.until(pattern, lambda: re.search(pattern, self.shown))
+
+    def up(self):
+        """Returns the ids of the process that has reported, and of its parent."""
+        return [int(pid) for pid in self.expect(r"up (\d+) (\d+)\.").groups()]
+
+    def type(self, keys):
+        os.write(self.terminal, keys.encode())
+
+    def exits_with(self, code):
+        self.until("the exit", lambda: self.shell.poll() is not None)
+        assert self.shell.returncode == code, f"exit code {self.shell.returncode}: {self.shown!r}"
+
+
+def the_next_holder_finds_the_work_done(runner, job):
+    # The pause only gives a wrong runner time to exit.
+    with Script(f"{runner} && flock lockfile test -e finished", job, "sleep 1; : >finished") as script:
+        script.exits_with(0)
+
+
+def a_daemon_is_left(runner):
+    with Script(runner, "setsid sh work & until [ -e seen ]; do sleep 0.02; done") as script:
+        daemon, _ = script.up()
+        (script.dir / "seen").touch()
+        script.exits_with(0)
+        script.until("the daemon", lambda: daemon in script.processes())
+
+
+def wrappers():
+    for job in [
+        "exec sh work",
+        "exec timeout 1000 sh work",
+        "exec setsid --fork sh work",
+        "nohup sh work >/dev/null 2>&1 &",
+        "exec bash -c 'echo | tee >(cat; sh work)'",
+    ]:
+        for runner in [FLOCK, *HOLDERS]:
+            yield the_next_holder_finds_the_work_done, runner, job
+    for runner in [CHECK, *(it.replace(" -- ", " --leave-daemons -- ") for it in HOLDERS)]:
+        yield a_daemon_is_left, runner
+
+
+def a_job_can_prompt(line):
+    with Script(line, "echo name?; read name </dev/tty; echo hello $name") as script:
+        script.expect("name")
+        script.type("you\n")
+        script.expect("hello you")
+        script.exits_with(0)
+
+
+def ctrl_c_stops_the_script(runner, job, prompt="up "):
+    with Script(f"{runner}; exit 9", job) as script:
+        script.expect(prompt)
+        script.type("\x03")
+        script.exits_with(-signal.SIGINT)
+        script.until("the end of the job", lambda: not script.processes())
+
+
+def ctrl_c_arrives_once_and_may_be_survived():
+    # USR1 takes the same way as a forwarded INT, so it arrives later.
+    work = """if True:
+        from signal import *
+        pthread_sigmask(SIG_BLOCK, [SIGINT, SIGUSR1])
+        print("ready", flush=True)
+        while True:
+            print("got", sigwait([SIGINT, SIGUSR1]).name, flush=True)"""
+    with Script("exec zk lock --kill-after 0s /zk/m/l -- sh job", 'exec "$PYTHON" work', work) as script:
+        script.expect("ready")
+        script.type("\x03")
+        script.expect("SIGINT")
+        script.shell.send_signal(signal.SIGUSR1)
+        script.expect("SIGUSR1")
+        assert script.shown.count("SIGINT") == 1, script.shown
+
+
+def terminals():
+    for runner in [FLOCK, *HOLDERS]:
+        for line in ["{}", "{} | cat", "echo | {}"]:
+            yield a_job_can_prompt, line.format(runner)
+    # Unlike a shell, `cat` cannot lose a signal between its output and its wait.
+    waiter = "echo 'up ' >text; mkfifo never; {} cat text never"
+    for runner in [FLOCK, *FORWARDERS, CHECK]:
+        yield ctrl_c_stops_the_script, runner, waiter.format("exec")
+        yield ctrl_c_stops_the_script, runner, waiter.format("trap 'exit 0' INT;")
+    # These jobs would survive under `flock`.
+    yield ctrl_c_stops_the_script, LOCK, waiter.format("exec setsid")
+    yield ctrl_c_stops_the_script, LOCK, "sh work & wait"
+    yield ctrl_c_stops_the_script, "zk watch /zk/m/a", "", "live"
+    yield ctrl_c_stops_the_script, "zk elock /zk/m/e", "", "locked"
+    yield (ctrl_c_arrives_once_and_may_be_survived,)
+
+
+def term_ends_all_processes(runner, job):
+    with Script(f"exec {runner}", job) as script:
+        script.up()
+        script.shell.terminate()
+        script.exits_with(143)
+        if runner == CHECK:
+            script.until("the end of the job", lambda: not script.processes())
+        assert not script.processes(), "a process has survived"
+
+
+def usr1_reaches_the_command(runner):
+    with Script(f"exec {runner}", "trap 'echo rotated' USR1; echo ready; while :; do sleep 0.02; done") as script:
+        script.expect("ready")
+        script.shell.send_signal(signal.SIGUSR1)
+        script.expect("rotated")
+
+
+def kill_ends_all_processes(victim):
+    with Script(f"exec {LOCK}", "setsid --fork sleep 1000; exec setsid sh work") as script:
+        _, supervisor = script.up()
+        zk = script.shell.pid
+        script.until("the supervisor's own group", lambda: os.getpgid(supervisor) != zk)
+        os.kill({"zk": zk, "group": -zk, "supervisor": supervisor}[victim], signal.SIGKILL)
+        script.until("the end of the job", lambda: not script.processes())
+
+
+def signals():
+    for runner in [*FORWARDERS, CHECK, LOCK.replace(" -- ", " --leave-daemons -- ")]:
+        for job in ["timeout 1000 sh work; echo next", "setsid --fork sleep 1000; exec sh work"]:
+            yield term_ends_all_processes, runner, job
+    for runner in FORWARDERS:
+        yield usr1_reaches_the_command, runner
+    for victim in ["zk", "group", "supervisor"]:
+        yield kill_ends_all_processes, victim
+
+
+def a_daemon_is_named():
+    with Script(LOCK, "setsid --fork sh work") as script:
+        daemon, _ = script.up()
+        script.expect(rf"sleep \(pid {daemon}\).*--leave-daemons")
+        os.kill(daemon, signal.SIGKILL)
+        script.exits_with(0)
+
+
+def a_process_of_another_user_keeps_the_lock():
+    line = "exec setpriv --bounding-set -kill --inh-caps -kill zk lock --kill-after 0s /zk/m/l -- sh job"
+    with Script(line, f"exec setpriv --reuid 65534 /bin/sh -c '{SLEEPER}'") as script:
+        other, _ = script.up()
+        script.shell.terminate()
+        script.expect(rf"pid {other}\).*could not be killed")
+        assert script.shell.poll() is None
+        os.kill(other, signal.SIGKILL)
+        script.exits_with(137)
+
+
+def survivors():
+    if os.geteuid() != 0:
+        os.execvp("sudo", ["sudo", sys.executable, *sys.argv])
+    return [(a_daemon_is_named,), (a_process_of_another_user_keeps_the_lock,)]
+
+
+def failure(row):
+    check, *arguments = row
+    try:
+        check(*arguments)
+    except AssertionError as error:
+        return f"{check.__name__}{arguments}: {error}"
+
+
+with ThreadPoolExecutor(8) as pool:
+    sys.exit("\n".join(filter(None, pool.map(failure, globals()[sys.argv[2]]()))) or 0)
