@@ -849,3 +849,27 @@ fn three_hosts_run_a_job_once_per_period() {
     assert_eq!(site.run(&["rm", &site.path("l/once-per")]), done(""));
     assert_eq!(attempt().0, Some(9));
 }
+
+#[test]
+fn a_closed_pipe_does_not_cut_a_change_short() {
+    let zk = Site::new();
+    let queue = zk.path("q");
+    let mut wrong = Vec::new();
+    for (words, state) in [
+        ("--json queue put Q a b c", "ready"),
+        ("queue work --max-attempts 1 --until-empty Q -- false", "set-aside"),
+        ("queue requeue --all Q", "ready"),
+        ("queue work --max-attempts 1 --until-empty Q -- false", "set-aside"),
+        ("--json queue requeue --all Q", "ready"),
+    ] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let line = words.replace('Q', &queue);
+        zk.zk(&line.split(' ').collect::<Vec<_>>()).stdout(writer).output().unwrap();
+        let (_, items, _) = zk.run(&["queue", "ls", &queue]);
+        if items.lines().filter(|item| item.starts_with(state)).count() != 3 {
+            wrong.push((words, items));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

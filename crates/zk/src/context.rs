@@ -18,7 +18,7 @@ use super::exit::{FAILED, NOT_ACQUIRED, PARTIAL, Stop, USAGE};
 use super::fan_out::FanOut;
 use super::options::SideSecurity;
 use super::term::names::is_cell_list;
-use super::term::output::{Output, OutputFormat, print_error, print_error_as_typed};
+use super::term::output::{ClosedPipe, Output, OutputFormat, print_error, print_error_as_typed};
 use super::term::progress::Progress;
 
 /// `read_all` shows its progress if it has more reads than this.
@@ -35,6 +35,7 @@ pub(super) enum Missing {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunMode {
     pub(super) format: OutputFormat,
+    pub(super) closed_pipe: ClosedPipe,
     /// How long a cell that has never responded may refuse connections; `None` for the whole timeout.
     pub(super) give_up_after: Option<Duration>,
     /// Whether there is only one ensemble, and no configuration.
@@ -103,7 +104,7 @@ impl Context {
             offline: None,
             offline_options: OfflineOptions::default(),
             cells,
-            out: Output::new(mode.format),
+            out: Output::new(mode.format, mode.closed_pipe),
             timeout,
             wait_limit: None,
             give_up_after: mode.give_up_after,

@@ -116,6 +116,7 @@ impl Args {
         };
         RunMode {
             format,
+            closed_pipe: subcommand.closed_pipe(),
             give_up_after: (!uses_whole_timeout).then_some(GIVE_UP_AFTER),
             is_single_ensemble: options.only_server().is_some(),
             waits,

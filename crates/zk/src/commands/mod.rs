@@ -66,7 +66,7 @@ use super::exit::Stop;
 use super::input::location;
 use super::options::CommonOptions;
 use super::term::names::is_node;
-use super::term::output::OutputFormat;
+use super::term::output::{ClosedPipe, OutputFormat};
 
 /// The subcommands. Their doc comments are the summaries in `zk --help`.
 #[derive(Debug, clap::Subcommand)]
@@ -222,7 +222,19 @@ impl Subcommand {
         )
     }
 
-    /// Returns the name of the subcommand, if it needs the process groups or signals of Unix.
+    /// Returns what a closed pipe does. It never stops a change, or a check whose result is the exit code.
+    pub(super) fn closed_pipe(&self) -> ClosedPipe {
+        match self {
+            Self::Doctor(_) => ClosedPipe::Discard,
+            Self::Shards(_) | Self::Log(_) => ClosedPipe::Stop,
+            #[cfg(feature = "servers")]
+            Self::Top(_) => ClosedPipe::Stop,
+            subcommand if subcommand.only_reads() => ClosedPipe::Stop,
+            _ => ClosedPipe::Discard,
+        }
+    }
+
+    /// Returns the name of the subcommand, if it needs the processes or signals of Unix.
     pub(super) fn needs_unix(&self) -> Option<&'static str> {
         match self {
             Self::Lock(_) => Some("zk lock"),

@@ -48,10 +48,8 @@ impl Stdout {
             _ => Stdout::File,
         }
     }
-}
 
-impl Write for Stdout {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+    fn write(&self, data: &[u8]) -> io::Result<usize> {
         match self {
             Stdout::Terminal => {
                 let mut screen = progress::hide();
@@ -64,9 +62,43 @@ impl Write for Stdout {
         }
         io::stdout().write(data)
     }
+}
+
+/// What happens when the reader of standard output has exited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClosedPipe {
+    /// Writes fail, which ends the subcommand.
+    Stop,
+    /// The output is discarded, so that a change is not cut short.
+    Discard,
+}
+
+/// Standard output, with the rule for a closed pipe.
+#[derive(Debug)]
+struct Sink {
+    stdout: Stdout,
+    closed_pipe: ClosedPipe,
+}
+
+impl Sink {
+    fn ignores(&self, err: &io::Error) -> bool {
+        self.closed_pipe == ClosedPipe::Discard && err.kind() == io::ErrorKind::BrokenPipe
+    }
+}
+
+impl Write for Sink {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        match self.stdout.write(data) {
+            Err(err) if self.ignores(&err) => Ok(data.len()),
+            written => written,
+        }
+    }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stdout().flush()
+        match io::stdout().flush() {
+            Err(err) if self.ignores(&err) => Ok(()),
+            flushed => flushed,
+        }
     }
 }
 
@@ -75,7 +107,7 @@ impl Write for Stdout {
 /// A subcommand calls both `line` and `item` for each result. Only the selected format is printed.
 #[derive(Debug)]
 pub(crate) struct Output {
-    writer: BufWriter<Stdout>,
+    writer: BufWriter<Sink>,
     format: OutputFormat,
     has_colours: bool,
     has_header: bool,
@@ -84,10 +116,10 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn new(format: OutputFormat) -> Self {
-        let writer = Stdout::new();
+    pub(crate) fn new(format: OutputFormat, closed_pipe: ClosedPipe) -> Self {
+        let writer = Sink { stdout: Stdout::new(), closed_pipe };
         let variable = |name| std::env::var_os(name).unwrap_or_default();
-        let has_colours = writer == Stdout::Terminal
+        let has_colours = writer.stdout == Stdout::Terminal
             && format == OutputFormat::Text
             && variable("NO_COLOR").is_empty()
             && variable("TERM") != "dumb";
@@ -110,7 +142,7 @@ impl Output {
     }
 
     pub(crate) fn is_terminal(&self) -> bool {
-        *self.writer.get_ref() == Stdout::Terminal
+        self.writer.get_ref().stdout == Stdout::Terminal
     }
 
     /// Prints a JSON object. Does nothing if the format is text.
