@@ -29,7 +29,7 @@ pub mod null {
 /// Reads the nodes of recipes from outside, for `zk who` and the health checks.
 pub mod recipes {
     pub use crate::recipes::barrier_state::BarrierState;
-    pub use crate::recipes::common::{PartyInfo, contenders, mixed_names_warning};
+    pub use crate::recipes::common::{NO_RESPONSE, PartyInfo, contenders, mixed_names_warning};
     pub use crate::recipes::cyclic_barrier::CyclicSnapshot;
     pub use crate::recipes::double_barrier::DoubleSnapshot;
     pub use crate::recipes::node_kind::NodeKind;

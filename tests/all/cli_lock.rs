@@ -14,7 +14,7 @@ use zkcells::{Conn as _, ConnExt as _, Mode, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
-use crate::support::command::{Outcome, Workdir, done, outcome, signal};
+use crate::support::command::{Outcome, Workdir, done, outcome, signal, silent};
 
 /// A script that continues after TERM, with a child that ignores it.
 const STUBBORN: &str = "trap '' TERM; sleep 1000 & trap 'echo TERM' TERM; echo up
@@ -199,6 +199,13 @@ fn signals_reach_all_processes_of_every_job() {
     check_table("signals");
 }
 
+/// Repeats `run` while a busy machine lets its short timeout expire before the first reply.
+fn with_reply(run: impl Fn() -> Outcome) -> Outcome {
+    let is_late =
+        |errors: &str| errors.contains("no server responded") || errors.contains("not sent");
+    (0..100).map(|_| run()).find(|outcome| !is_late(&outcome.2)).expect("a reply")
+}
+
 #[test]
 fn the_exit_code_of_the_command_is_passed_on() {
     let zk = Site::new();
@@ -236,7 +243,7 @@ fn a_late_waiter_learns_who_holds_the_lock() {
     let holder = zk.start(&[], "echo up; exec sleep 1000");
     holder.up();
     for wait in ["0", "0s", "300ms"] {
-        let (code, output, errors) = zk.lock(&["--timeout", wait], "echo never");
+        let (code, output, errors) = with_reply(|| zk.lock(&["--timeout", wait], "echo never"));
         assert_eq!((code, output.as_str()), (Some(5), ""), "{errors}");
         assert_eq!(errors.lines().count(), 1, "{errors}");
         assert!(errors.starts_with(&format!("zk: lock {}: timed out: ", zk.path("l"))), "{errors}");
@@ -587,7 +594,8 @@ fn a_node_waits_for_its_turn_in_a_queue() {
     assert_eq!(zk.run(&["touch", "-p", &first, &second]), done(""));
     assert_eq!(zk.run(&["qlock", &first]), done(&format!("qlock: locked {first}\n")));
     for wait in [&[][..], &["--timeout", "0"], &["--lock-wait-timeout", "200ms"]] {
-        let (code, output, errors) = zk.run(&[&["qlock"], wait, &[&second]].concat());
+        let (code, output, errors) =
+            with_reply(|| zk.run(&[&["qlock"], wait, &[&second]].concat()));
         assert_eq!((code, output.as_str(), errors.lines().count()), (Some(5), "", 1), "{errors}");
     }
     let waiting = zk.zk(&["qlock", "--timeout", "20s", &second]).stdout(Stdio::piped()).spawn();
@@ -662,10 +670,8 @@ fn barriers_show_present_and_missing_parties() {
     let (lines, json) = who(&gate);
     assert!(lines[0].contains(&format!("pid {us}")) && lines[0].contains(&session), "{lines:?}");
     assert_eq!(json["session"], session.as_str(), "{json}");
-    // On a busy machine, the timeout can expire before the session is open.
-    let wait = |limit| zk.run(&["barrier", "wait", "--timeout", limit, &gate]);
-    let mut waits = ["100ms", "1s", "10s"].into_iter().map(wait);
-    let (code, _, errors) = waits.find(|(.., errors)| !errors.contains("not sent")).unwrap();
+    let (code, _, errors) =
+        with_reply(|| zk.run(&["barrier", "wait", "--timeout", "300ms", &gate]));
     assert!(code == Some(5) && errors.contains("timed out"), "{code:?} {errors}");
     // A double barrier that waits, and one that is open.
     let until = async |path: String, count: usize| {
@@ -871,5 +877,30 @@ fn a_closed_pipe_does_not_cut_a_change_short() {
             wrong.push((words, items));
         }
     }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn an_outage_is_not_reported_as_another_holder() {
+    let (_listener, address) = silent();
+    let workdir = Workdir::new(&format!(r#"{{"nyc": "{address}"}}"#));
+    let rows = [
+        "lock @ -- true",
+        "lock --shared @ -- true",
+        "lock --permits 2 @ -- true",
+        "elect @ -- true",
+        "qlock @",
+        "wait @",
+        "wait --gone @",
+        "wait --change @",
+        "barrier wait @",
+        "queue put --max-len 1 @ item",
+    ];
+    let running = rows.map(|row| {
+        let line = row.replace('@', "--timeout 300ms /zk/nyc/a/b");
+        workdir.zk(&line.split(' ').collect::<Vec<_>>()).stderr(Stdio::piped()).spawn().unwrap()
+    });
+    let outcomes = running.map(|child| outcome(child.wait_with_output().unwrap()));
+    let wrong: Vec<_> = rows.iter().zip(outcomes).filter(|(_, it)| it.0 != Some(1)).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

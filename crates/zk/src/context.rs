@@ -7,9 +7,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::internal::largest_request;
+use zkcells::internal::recipes::NO_RESPONSE;
 use zkcells::internal::tree::{BatchReader, Window};
 use zkcells::wildcard::Pattern;
-use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath};
+use zkcells::{
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath,
+};
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
@@ -23,6 +26,9 @@ use super::term::progress::Progress;
 
 /// `read_all` shows its progress if it has more reads than this.
 const MAX_READS_WITHOUT_PROGRESS: usize = 4000;
+
+/// How long a cell has to show that it is up, after a wait has timed out.
+const OUTAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a missing node is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -308,7 +314,7 @@ impl Context {
     }
 
     /// Completes the output, prints the error that stopped the subcommand, and returns the exit code.
-    pub(super) fn finish(&mut self, done: Result<(), Stop>) -> u8 {
+    pub(super) async fn finish(&mut self, done: Result<(), Stop>) -> u8 {
         let done = match done {
             Err(Stop::Usage(_)) => done,
             _ => done.and(self.out.finish()),
@@ -328,11 +334,28 @@ impl Context {
                 USAGE
             }
             Err(Stop::Failed(err)) => {
-                let is_not_acquired =
-                    matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists);
-                self.print(err);
-                if self.waits && is_not_acquired { NOT_ACQUIRED } else { FAILED }
+                self.print(err.clone());
+                if self.waits && self.is_not_acquired(&err).await { NOT_ACQUIRED } else { FAILED }
             }
+        }
+    }
+
+    /// Whether the wait that failed with `err` was held up by other clients, and not by an outage.
+    async fn is_not_acquired(&self, err: &Error) -> bool {
+        if !matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists)
+            || err.detail() == Some(NO_RESPONSE)
+        {
+            return false;
+        }
+        let Ok(path) = ZkPath::new(err.path()) else { return false };
+        // A watch stays silent during an outage, so what the wait has seen may be stale.
+        let conn = ScopedConn::new(self.conn.clone()).with_timeout(OUTAGE_CHECK_TIMEOUT);
+        match conn.sync(&path).await {
+            Err(outage) if outage.is_unavailable() || outage.is_transient() => {
+                self.print(outage);
+                false
+            }
+            _ => true,
         }
     }
 

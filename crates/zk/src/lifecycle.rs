@@ -146,7 +146,7 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
             print_message(format!("the source is inconsistent: {why}"));
             context.count_difference();
         }
-        let code = context.finish(done);
+        let code = context.finish(done).await;
         // Scripts test for missing nodes, and should not wait for hints.
         if let Some(path) = context.first_missing.get().filter(|_| std::io::stderr().is_terminal())
         {

@@ -19,6 +19,9 @@ use crate::runtime::background::{or_pending, sleep};
 /// Extra time at the deadline, so that the error can report what the wait was for.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
+/// The detail of a timeout that has expired before the wait found anything to wait for.
+pub const NO_RESPONSE: &str = "no server responded in time";
+
 /// A wait that starts when it is awaited. It has no timeout by default.
 ///
 /// Except for the waits of `Membership` and `Queue::requeue`, it does not borrow its recipe, so
@@ -243,8 +246,6 @@ impl WaitLimit {
             }
         }
         let error = self.error.borrow().clone();
-        error.unwrap_or_else(|| {
-            self.error(ErrorKind::Timeout).with_detail("no server responded in time")
-        })
+        error.unwrap_or_else(|| self.error(ErrorKind::Timeout).with_detail(NO_RESPONSE))
     }
 }

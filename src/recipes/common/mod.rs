@@ -24,8 +24,8 @@ mod waiter;
 pub(super) mod watched_read;
 mod work;
 
-pub use blocking_call::Wait;
 pub(crate) use blocking_call::WaitLimit;
+pub use blocking_call::{NO_RESPONSE, Wait};
 pub(crate) use contender_queue::ContenderQueue;
 pub use contenders::{Contender, contenders};
 pub(crate) use grant::loss_error;
