@@ -587,6 +587,29 @@ fn once_per_refuses_names_whose_clients_its_record_would_block() {
 }
 
 #[test]
+fn once_per_refuses_a_lock_that_such_clients_use() {
+    let mut wrong = Vec::new();
+    // The record does not block Kazoo, so that contender waits.
+    for (names, timeout, expected) in [
+        ("curator", "20s", 1),
+        ("curator-latch", "20s", 1),
+        ("zksync", "20s", 1),
+        ("kazoo", "0s", 5),
+    ] {
+        let zk = Site::new();
+        let holder = zk.start(&["--names", names], "echo up; exec sleep 1000");
+        holder.up();
+        let (code, _, errors) = zk.lock(&["--once-per", "1h", "--timeout", timeout], "true");
+        if code != Some(expected) || errors.contains("can block") != (expected == 1) {
+            wrong.push((names, code, errors));
+        }
+        holder.signal("-TERM");
+        holder.ended();
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
 fn a_node_waits_for_its_turn_in_a_queue() {
     let zk = Site::new();
     let first = zk.path("q/a");

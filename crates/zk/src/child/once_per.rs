@@ -19,8 +19,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use zkcells::internal::if_exists;
-use zkcells::recipes::{Grant, Guard, Owner};
-use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
+use zkcells::internal::recipes::contenders;
+use zkcells::recipes::{Grant, Guard, Layout, Owner};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_data::inspect::who::LAST_RUN;
 
 use super::guarded;
@@ -119,6 +120,25 @@ pub(crate) fn parse_period(text: &str) -> Result<Duration, String> {
     if period < Duration::from_secs(1) { Err("expected at least 1s".into()) } else { Ok(period) }
 }
 
+/// Fails if the record would block clients that use the names of `layout` for the lock at `path`.
+pub(crate) fn check_layout(path: &ZkPath, layout: Layout) -> Result<(), Error> {
+    if matches!(layout, Layout::Native | Layout::Vitess | Layout::Kazoo) {
+        return Ok(());
+    }
+    let why = format!(
+        "--once-per keeps its record in a child of the lock, which can block clients with the names of \
+         {layout}; use --once-per on another path, and take this lock in its command"
+    );
+    Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
+}
+
+async fn check_contenders(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
+    for contender in contenders(conn, path).await? {
+        check_layout(path, contender.layout.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
 /// Like [`guarded::run`], but skips the command if it was already started in this `period`.
 pub(crate) async fn run(
     context: &mut Context,
@@ -135,9 +155,23 @@ pub(crate) async fn run(
         return Ok(());
     }
     let record = path.child(LAST_RUN);
+    let conn = context.conn.clone();
     let mut earlier = None;
     let acquire_if_due = async {
-        let guard = acquire.await?;
+        // The contenders ahead of this one have left when it gets the lock. `acquire` reports an outage.
+        let check_ahead = async {
+            match check_contenders(&*conn, path).await {
+                Err(err) if err.kind() == ErrorKind::BadArguments => err,
+                _ => std::future::pending().await,
+            }
+        };
+        let guard = tokio::select! {
+            biased;
+            refusal = check_ahead => return Err(refusal),
+            guard = acquire => guard?,
+        };
+        // This includes the guard's own node, which may have adopted the names of another library.
+        with_retries(&guard, || check_contenders(&*conn, path)).await?;
         earlier = claim(&guard, &record, period).await?;
         if earlier.is_none() {
             return Ok(guard);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use zkcells::recipes::{Guard, Layout, Lock, RwLock, Semaphore};
-use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells::{Error, ZkPath};
 
 use crate::child::directories::DirectoryConn;
 use crate::child::{guarded, once_per};
@@ -111,15 +111,7 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
     let conn = DirectoryConn::new(context.conn.clone(), &path, layout);
     let acquire = acquire(conn.clone(), &path, &args);
     if let Some(period) = args.once_per {
-        if !matches!(layout, Layout::Native | Layout::Vitess | Layout::Kazoo) {
-            let why = format!(
-                "--once-per keeps its record in a child of the lock, which can block clients with the names of \
-                 {layout}; use --once-per on another path, and take this lock in its command"
-            );
-            return Err(Stop::Usage(
-                Error::new("", &path, ErrorKind::BadArguments).with_detail(why),
-            ));
-        }
+        once_per::check_layout(&path, layout).map_err(Stop::Usage)?;
         // The record of the run keeps the directories in use.
         return once_per::run(context, &path, &args.run, period, acquire).await;
     }
