@@ -217,6 +217,25 @@ async fn the_shared_link_takes_the_connection_of_a_reader_if_the_server_is_full(
 }
 
 #[tokio::test]
+async fn syncs_survive_the_expiry_of_either_session_of_the_gateway() {
+    for link in 0..2 {
+        let (server, proxy, direct) = cell().await;
+        direct.create("/anchor", "", Mode::Persistent).await.unwrap();
+        let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+        let own = own_sessions(&proxy).await;
+        let mut client = RawClient::connect(&running.read_port).await;
+        client.call(get("/zk/nyc/a")).await.unwrap();
+        assert!(server.expire(own[link]));
+        let mut writer = RawClient::connect(&server.address().to_string()).await;
+        writer.call(set("/a", "new")).await.unwrap();
+        let [first, second, read] =
+            client.pipeline([sync("/zk/nyc"), sync("/zk/nyc/a"), get("/zk/nyc/a")]).await;
+        assert_eq!((first.err(), second.err()), (None, None), "{link}");
+        assert!(matches!(read, Ok(Response::GetData { data: Some(it), .. }) if it == "new"));
+    }
+}
+
+#[tokio::test]
 async fn a_resuming_session_takes_the_connection_of_a_reader() {
     // Both cells are on one server, where each has two links of its own. The readers use `nyc`.
     for cell in ["nyc", "sjc"] {

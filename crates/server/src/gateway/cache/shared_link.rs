@@ -519,7 +519,7 @@ impl SharedLink {
 
     /// Sends a client's request, which has server-side paths. The reply will come as mail.
     ///
-    /// A `sync` takes the sync link, so its reply is in order only with the replies to other `sync` requests.
+    /// A `sync` takes the sync link, so the client must have no other kind of request in flight with it.
     pub(crate) fn forward(&self, peer: &Peer, request: &Request) -> Result<(), NotSent> {
         let mut state = self.state.lock();
         if peer.has_mail() {
@@ -699,7 +699,16 @@ impl SharedLink {
         if clients.is_empty() { Poll::Pending } else { Poll::Ready(clients) }
     }
 
-    /// Posts `reply` to `clients`, as if it were the link's last reply. The link must have caught up if it is a success.
+    /// Sends a `sync` for each of `clients`, which the sync link could not serve.
+    pub(crate) fn send_syncs(&self, clients: &[i64]) {
+        let mut state = self.state.lock();
+        for key in clients {
+            state.requests.send(&Request::Sync { path: "/".into() }, SharedPurpose::Client(*key));
+        }
+        self.waker.wake();
+    }
+
+    /// Posts `reply` to `clients`, as if it were the link's last reply. The link must have seen its zxid.
     pub(crate) fn finish_syncs(&self, clients: &[i64], reply: &RawReply) {
         let state = self.state.lock();
         let number = state.replies;

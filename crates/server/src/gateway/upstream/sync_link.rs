@@ -4,7 +4,8 @@
 //! leader would therefore stop all reads, although a follower still serves them.
 //!
 //! The reply to a `sync` has a zxid that covers all earlier writes. So the clients get their replies once the shared
-//! link has seen that zxid, too. Only if it lags, or while there is no sync link, does it send a `sync` of its own.
+//! link has seen that zxid, too. Only if it lags, or if the sync link fails, does it send their requests itself.
+//! A later `sync` may then overtake one of the same client. That is safe, because its success covers the earlier one.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -12,6 +13,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use zkcells::internal::Backoff;
 use zkcells::{DEFAULT_TIMEOUT, Moment};
@@ -32,7 +34,7 @@ pub(super) async fn run(upstream: &Upstream, server: Option<SocketAddr>) -> Infa
             tokio::select! {
                 biased;
                 link = &mut opening => break link,
-                clients = next_clients(shared) => sync_on_shared_link(shared, &clients).await,
+                clients = next_clients(shared) => shared.send_syncs(&clients),
             }
         };
         serve(shared, link).await;
@@ -71,12 +73,12 @@ async fn serve(shared: &SharedLink, mut link: ServerLink) {
             continue;
         };
         let Some(reply) = call(&mut link, &Request::Sync { path: "/".into() }).await else {
-            return sync_on_shared_link(shared, &clients).await;
+            return shared.send_syncs(&clients);
         };
-        if reply.code != ErrorCode::OK || reaches(shared, reply.zxid).await {
+        if reply.code == ErrorCode::OK && reaches(shared, reply.zxid).await {
             shared.finish_syncs(&clients, &reply);
         } else {
-            sync_on_shared_link(shared, &clients).await;
+            shared.send_syncs(&clients);
         }
     }
 }
@@ -94,20 +96,10 @@ async fn reaches(shared: &SharedLink, zxid: i64) -> bool {
     if zxid <= 0 || ClientPosition::is_header(zxid) {
         return false;
     }
-    if shared.zxid() < zxid {
-        call_shared(shared, Request::Exists { path: "/".into(), watch: false }).await;
+    if shared.zxid() < zxid
+        && let Some(replies) = shared.submit(&[Request::Exists { path: "/".into(), watch: false }])
+    {
+        join_all(replies).await;
     }
     shared.zxid() >= zxid
-}
-
-async fn sync_on_shared_link(shared: &SharedLink, clients: &[i64]) {
-    // If the shared link breaks, its clients send their requests again.
-    if let Some(reply) = call_shared(shared, Request::Sync { path: "/".into() }).await {
-        shared.finish_syncs(clients, &reply);
-    }
-}
-
-async fn call_shared(shared: &SharedLink, request: Request) -> Option<RawReply> {
-    let pending = shared.submit(&[request])?.pop()?;
-    Some(pending.await.ok()?.reply)
 }
