@@ -180,17 +180,21 @@ impl LinkDialer {
         }
     }
 
-    /// Sends `request` to `server` alone, if a recent survey lists it.
+    /// Sends `request` to `server` alone, if it is still one of the servers. The caller must limit the time.
     pub(super) async fn open_at(
         &self,
         server: Option<SocketAddr>,
         request: &ConnectRequest,
     ) -> Option<ServerLink> {
-        let LinkDialer::Servers(all) = self else { return None };
-        let survey = all.survey(Moment::now().minus(DEFAULT_TIMEOUT), PROBE_TIMEOUT).await;
-        let found = survey.servers.iter().find(|it| Some(it.address()) == server)?;
-        let opening = async { ServerLink::open(found.connect().await?, request).await };
-        let link = timeout(DEFAULT_TIMEOUT, opening).await.ok()?.ok()?;
+        let LinkDialer::Servers(all) = self else {
+            return self.open(request, Moment::after(DEFAULT_TIMEOUT), drop).await.ok();
+        };
+        let listed = all.list(DEFAULT_TIMEOUT).await.ok()?;
+        let found = listed
+            .into_iter()
+            .find_map(|(_, it)| it.ok().filter(|it| Some(it.address()) == server))?;
+        let stream = found.connect().await.ok()?;
+        let link = ServerLink::open(stream, request).await.ok()?;
         Some(ServerLink { server, has_who_am_i: false, ..link })
     }
 

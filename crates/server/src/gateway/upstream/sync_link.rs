@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
+use zkcells::DEFAULT_TIMEOUT;
 use zkcells::internal::Backoff;
-use zkcells::{DEFAULT_TIMEOUT, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ErrorCode, Request};
 
@@ -41,16 +41,15 @@ pub(super) async fn run(upstream: &Upstream, server: Option<SocketAddr>) -> Infa
     }
 }
 
-/// Opens a sync link, if possible to `server`, because the shared link cannot lag behind its own server.
+/// Opens a sync link to `server`. On any other server, nothing would notice that it is frozen or a deposed leader.
 async fn open(upstream: &Upstream, server: Option<SocketAddr>) -> ServerLink {
     let request = handshake(upstream.settings.max_timeout, None);
     let mut pauses = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
     loop {
-        let opened = match upstream.dialer().open_at(server, &request).await {
-            Some(link) => Some(link),
-            None => upstream.dial(&request, Moment::after(DEFAULT_TIMEOUT)).await.ok(),
-        };
-        if let Some(link) = opened.filter(|link| !link.timeout().is_zero()) {
+        let dialer = upstream.dialer();
+        if let Ok(Some(link)) = timeout(DEFAULT_TIMEOUT, dialer.open_at(server, &request)).await
+            && !link.timeout().is_zero()
+        {
             return link;
         }
         sleep(pauses.next_delay()).await;
