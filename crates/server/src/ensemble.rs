@@ -17,7 +17,8 @@ use zkcells_wire::OpCode;
 use zkcells_wire::server::status::MemberMode;
 
 use super::connection::ServerState;
-use super::listener::stream::SecurePort;
+use super::listener::stream::{ClientStream, Service};
+use super::listener::tls::ListenerTls;
 use super::served::{InitialTree, RequestFault, Served};
 use super::socket::listen_error;
 use super::{connection, socket};
@@ -46,7 +47,7 @@ pub struct Member {
 pub(super) struct MemberPort {
     member: usize,
     address: SocketAddr,
-    tls: Option<SecurePort>,
+    tls: Option<Arc<ListenerTls>>,
     /// The task that serves the port, and the signal that stops it.
     open: Option<(JoinHandle<()>, oneshot::Sender<()>)>,
     /// Keeps other processes from getting the number of the closed port.
@@ -66,7 +67,7 @@ pub(super) struct ServedEnsemble {
 }
 
 /// The listeners of one member: its client port, and its TLS port.
-pub(super) type MemberListeners = Vec<(TcpListener, SocketAddr, Option<SecurePort>)>;
+pub(super) type MemberListeners = Vec<(TcpListener, SocketAddr, Option<Arc<ListenerTls>>)>;
 
 impl ServedEnsemble {
     /// Serves the `listeners` of each member until the sender of `alive` is dropped.
@@ -241,14 +242,14 @@ impl MemberPort {
 async fn accept(
     listener: TcpListener,
     state: &Arc<ServerState>,
-    tls: Option<SecurePort>,
+    tls: Option<Arc<ListenerTls>>,
     connections: &mut JoinSet<()>,
 ) {
     loop {
         let (stream, address) = socket::accept(&listener).await;
         while connections.try_join_next().is_some() {}
         let Some(admitted) = state.admit(address.ip()) else { continue };
-        let stream = SecurePort::accept(tls.as_ref(), stream, address);
+        let stream = ClientStream::new(stream, address, tls.as_ref(), Service::ZooKeeper);
         connections.spawn(connection::serve(stream, address, state.clone(), Some(admitted)));
     }
 }

@@ -53,7 +53,7 @@ use self::four_letter_words::ServerConfig;
 pub use self::gateway::observe::recorder::record_metrics;
 pub use self::gateway::{Gateway, GatewayBuilder};
 pub use self::limits::Limits;
-use self::listener::stream::SecurePort;
+use self::listener::tls::ListenerTls;
 use self::served::{InitialTree, RequestFault, Served, ServedSettings};
 use self::socket::listen_error;
 pub use self::web::site::CellsOption;
@@ -487,7 +487,8 @@ impl ServerBuilder {
         self.settings
             .check()
             .map_err(|why| Error::new("serve", "", ErrorKind::BadArguments).with_detail(why))?;
-        let tls = tls.as_ref().map(SecurePort::load).transpose()?;
+        let tls = tls.as_ref().map(|tls| ListenerTls::load(tls, Arc::default()));
+        let tls = tls.transpose()?.map(Arc::new);
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         let listen = async |port: Option<&u16>| {
             let wanted = SocketAddr::new(address.ip(), port.copied().unwrap_or(0));

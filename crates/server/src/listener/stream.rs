@@ -10,7 +10,6 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use zkcells::internal::servers::ServerStream;
-use zkcells::{Error, Tls};
 use zkcells_os::net;
 
 use super::tls::{Encrypted, ListenerTls, tcp_of};
@@ -74,25 +73,6 @@ impl ClientStream {
             #[cfg(test)]
             ClientStream::Simulated(stream) => stream.has_peer_closed(),
         }
-    }
-}
-
-/// The certificates of the in-memory server's TLS ports.
-#[derive(Clone)]
-pub(crate) struct SecurePort(Arc<ListenerTls>);
-
-impl SecurePort {
-    pub(crate) fn load(settings: &Tls) -> Result<Self, Error> {
-        Ok(SecurePort(Arc::new(ListenerTls::load(settings, Arc::default())?)))
-    }
-
-    /// Returns the connection of `client`, which is encrypted if there is a `port`.
-    pub(crate) fn accept(
-        port: Option<&Self>,
-        stream: TcpStream,
-        client: SocketAddr,
-    ) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
-        ClientStream::new(stream, client, port.map(|port| &port.0), Service::ZooKeeper)
     }
 }
 
