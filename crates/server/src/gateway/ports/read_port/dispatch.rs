@@ -81,7 +81,7 @@ pub(super) struct Dispatcher {
     pub(super) queue: Queue,
     /// The route of the last request. Only this route may have requests in flight.
     current: usize,
-    spread: Spread,
+    pub(super) spread: Spread,
     above: Above,
     /// An upper bound on the client's watches.
     watch_estimate: WatchUsage,
@@ -273,16 +273,6 @@ impl Dispatcher {
         self.watch_estimate =
             cx.routes.iter().map(Route::shared_watches).chain([self.own_watches(cx)]).sum();
         fits(cx, [self.watch_estimate, more])
-    }
-
-    /// Adds the reply to a part of the first request that spans cells.
-    pub(super) fn on_part(
-        &mut self,
-        route: usize,
-        result: Result<Response, ErrorCode>,
-        bytes: usize,
-    ) -> Result<(), Stop> {
-        self.spread.add(route, result, bytes)
     }
 }
 

@@ -15,7 +15,6 @@ use crate::gateway::cache::entries::WatchUsage;
 use crate::gateway::cache::peer::SessionKind;
 use crate::gateway::cache::position::{ClientPosition, Standing, Tag, is_transaction};
 use crate::gateway::mount::Mount;
-use crate::gateway::ports::relay::Relay;
 use crate::gateway::ports::translation::Translation;
 use crate::gateway::upstream::cell::{Subscription, Upstream};
 
@@ -173,10 +172,9 @@ impl Route {
             _ if upstream.is_enforcing() => Stage::Unauthenticated,
             _ => Stage::Open,
         };
-        let relay = Relay::new(None);
         let catch_up = if watches.is_empty() || !is_transaction(zxid) { 0 } else { zxid };
         let timeout = Duration::from_millis(greeting.timeout.unsigned_abs().into());
-        self.session = Some(Box::new(DedicatedSession::new(relay, stage, catch_up, timeout, now)));
+        self.session = Some(Box::new(DedicatedSession::new(stage, catch_up, timeout, now)));
         self.is_entered = true;
         client.leave_caches();
         *client.peer.kind.lock() = SessionKind::Dedicated;

@@ -67,13 +67,7 @@ pub(super) struct DedicatedSession {
 
 impl DedicatedSession {
     /// Returns a session that has just been opened.
-    pub(super) fn new(
-        relay: Relay<Purpose>,
-        stage: Stage,
-        catch_up: i64,
-        timeout: Duration,
-        now: Moment,
-    ) -> Self {
+    pub(super) fn new(stage: Stage, catch_up: i64, timeout: Duration, now: Moment) -> Self {
         DedicatedSession {
             watches: WatchTable::default(),
             last_used: now,
@@ -82,7 +76,7 @@ impl DedicatedSession {
             awaited: 0,
             last_request: now,
             last_bytes: now,
-            relay,
+            relay: Relay::new(None),
             stage,
             timeout,
         }
