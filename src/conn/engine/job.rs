@@ -136,21 +136,23 @@ impl<S> Job<S> {
 
     /// Whether this call must wait for the result of an `earlier` call in flight, which may have to be resent.
     pub(crate) fn waits_for(&self, earlier: &Self) -> bool {
+        // Releases of one kind do not wait for each other, or a session could send only one per round trip.
+        let are_peers = earlier.is_release && !self.request.is_release;
         let waits = hinders_repetition(&earlier.request, &self.request)
-            || (self.is_release && earlier.delays_release(&self.request));
+            || (self.is_release && !are_peers && earlier.delays_releases());
         waits && !earlier.is_withdrawn()
     }
 
-    /// Whether this call would be resent even after `release`, and may be a write of its holder.
-    fn delays_release(&self, release: &Request) -> bool {
+    /// Whether this write would be resent even after a release, and may be a write of its holder.
+    ///
+    /// That includes all idempotent writes, so `waits_for` is false for any other `earlier` call.
+    pub(crate) fn delays_releases(&self) -> bool {
         let write = &self.request;
-        // Releases of one kind do not wait for each other, or a session could send only one per round trip.
-        let is_peer = write.is_release || (self.is_release && !release.is_release);
         // A recipe that joins a queue or claims an item does not write for a holder.
         let is_contender =
             write.is_reorderable && write.session.is_some() && write.op.creates_ephemeral();
-        let is_resent = self.sent_in.is_some() && (write.is_reorderable || write.may_repeat());
-        is_resent && !is_peer && !is_contender
+        let is_resent = write.op.is_write() && (write.is_reorderable || write.may_repeat());
+        is_resent && !write.only_checks() && !write.is_release && !is_contender
     }
 
     /// Notes that the request is about to be sent in `session`.

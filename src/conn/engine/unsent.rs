@@ -190,34 +190,23 @@ impl<S> UnsentCalls<S> {
             .any(|first| *first < position)
     }
 
-    /// The position of the first call, other than a read of nodes, that may be sent behind the calls `in_flight`.
-    pub(crate) fn first_besides_reads<'a>(
-        &self,
-        in_flight: impl Iterator<Item = (u64, &'a Job<S>)>,
-    ) -> Option<u64>
-    where
-        S: 'a,
-    {
-        let release = self.first_in(Line::Release).filter(|&position| {
-            let Some(release) = self.get(position) else { return false };
-            if !release.request.op.is_write() {
-                // It lists the nodes of a closed cell, whose watches and leases end with it.
-                return self.is_front(position);
+    /// The position of the first call, other than a read of nodes, that may be sent.
+    ///
+    /// `waits` returns whether the write at a position needs the result of a call in flight.
+    pub(crate) fn first_besides_reads(&self, waits: impl Fn(u64, &Job<S>) -> bool) -> Option<u64> {
+        let is_ready = |&position: &u64| {
+            let Some(call) = self.get(position) else { return false };
+            if !call.request.op.is_write() {
+                // Such a release lists the nodes of a closed cell, whose watches and leases end with it.
+                return !call.is_release() || self.is_front(position);
             }
-            self.writes.first() == Some(&position)
-        });
-        let mut waiting = BTreeSet::new();
-        // Only writes wait for results: a release, or the next call of a task with an idempotent write.
-        for (earlier, call) in in_flight.take_while(|_| !self.writes.is_empty()) {
-            let sequence = call.request.may_repeat().then(|| Sequence::of(call));
-            let next = sequence.and_then(|it| self.sequences.get(&it)?.first().copied());
-            waiting.extend(release.into_iter().chain(next).filter(|&position| {
-                earlier < position && self.get(position).is_some_and(|it| it.waits_for(call))
-            }));
-        }
-        let is_ready = |position: &u64| !waiting.contains(position);
+            let is_early =
+                call.is_release() && self.writes.first().is_some_and(|first| *first < position);
+            !is_early && !waits(position, call)
+        };
+        let release = self.first_in(Line::Release).filter(is_ready);
         let other = self.lines[Line::Other as usize].iter().copied().find(is_ready);
-        release.filter(is_ready).into_iter().chain(other).min()
+        release.into_iter().chain(other).min()
     }
 
     /// The calls at and after `position`.
@@ -311,7 +300,7 @@ mod tests {
         }
         let mut sent = Vec::new();
         while let Some(next) =
-            queue.first_besides_reads(std::iter::empty()).or(queue.first_in(Line::Read))
+            queue.first_besides_reads(|_, _| false).or(queue.first_in(Line::Read))
         {
             queue.remove(next);
             sent.push(next);
@@ -328,7 +317,7 @@ mod tests {
         for (position, request) in [(1, read.clone()), (2, write), (3, read)] {
             queue.insert(position, Job::new(request, None).0);
         }
-        assert_eq!(queue.first_besides_reads(std::iter::empty()), Some(2));
+        assert_eq!(queue.first_besides_reads(|_, _| false), Some(2));
         for (position, ready) in [(1, Some(1)), (2, None), (3, Some(3))] {
             assert_eq!(queue.first_in(Line::Bulk), ready);
             queue.remove(position);

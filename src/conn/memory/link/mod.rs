@@ -292,8 +292,9 @@ impl LinkState {
     /// Removes the first waiting call that needs no earlier result.
     fn pop_ready(&mut self) -> Option<(u64, Job)> {
         let reads = Line::READS.into_iter().filter_map(|line| self.waiting.first_in(line));
-        let other =
-            self.waiting.first_besides_reads(self.delayed.iter().map(|it| (it.seq, &it.job)));
+        let other = self.waiting.first_besides_reads(|seq, write| {
+            self.delayed.iter().any(|it| it.seq < seq && write.waits_for(&it.job))
+        });
         let seq = reads.chain(other).min()?;
         Some((seq, self.waiting.remove(seq)?))
     }

@@ -10,7 +10,7 @@
 //!
 //! Each call has a sequence number, `seq`, and keeps it when it goes back. So it is sent before its caller's later calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,13 +22,15 @@ use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
 use crate::conn::zk::read_limits::{Load, ReplySize};
-use crate::model::{DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request};
+use crate::model::{Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request};
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
 pub(crate) struct Calls {
     unsent: UnsentCalls<Sending>,
     in_flight: BTreeMap<u64, Job>,
+    /// The writes in flight whose results a later write may need. There are at most `MAX_IN_FLIGHT`.
+    awaited: HashMap<Caller, BTreeSet<u64>>,
     /// What the calls in flight count as, by their line.
     loads: [Load; Line::COUNT],
     progress: Progress,
@@ -104,15 +106,28 @@ impl Calls {
 
     /// Chooses the next call to send. `read` is the read of nodes for which there is room, if any.
     pub(crate) fn choose(&self, read: Option<u64>, now: Moment) -> Option<u64> {
-        let other =
-            self.unsent.first_besides_reads(self.in_flight.iter().map(|(seq, job)| (*seq, job)));
         let others = self.load(Line::Other).requests + self.load(Line::Release).requests;
-        let seq = read.into_iter().chain(other.filter(|_| others < MAX_IN_FLIGHT)).min()?;
+        let other = (others < MAX_IN_FLIGHT)
+            .then(|| self.unsent.first_besides_reads(|seq, write| self.must_wait(seq, write)));
+        let seq = read.into_iter().chain(other.flatten()).min()?;
         // The server could throttle a call in flight and still execute this write, which would break their order.
         let may_overtake = self.throttle.is_cautious(now)
             && self.unsent.get(seq)?.request.op.is_write()
             && self.in_flight.values().any(|job| !job.request.is_reorderable);
         (!may_overtake).then_some(seq)
+    }
+
+    /// Whether `write`, the unsent call `seq`, needs the result of a write in flight.
+    fn must_wait(&self, seq: u64, write: &Job) -> bool {
+        let waits_for_any = |writes: &BTreeSet<u64>| {
+            let mut earlier = writes.range(..seq).filter_map(|seq| self.in_flight.get(seq));
+            earlier.any(|job| write.waits_for(job))
+        };
+        if write.is_release() {
+            return self.awaited.values().any(waits_for_any);
+        }
+        write.request.turn.is_some()
+            && self.awaited.get(&write.request.caller).is_some_and(waits_for_any)
     }
 
     pub(crate) fn unsent(&self) -> &UnsentCalls<Sending> {
@@ -160,6 +175,9 @@ impl Calls {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
             job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
         }
+        if job.delays_releases() {
+            self.awaited.entry(job.request.caller).or_default().insert(seq);
+        }
         let load = &mut self.loads[Line::of(&job) as usize];
         load.requests += job.state.load.requests;
         load.bytes += job.state.load.bytes;
@@ -179,6 +197,12 @@ impl Calls {
     /// Removes a call in flight. The caller completes it, or gives it back.
     pub(crate) fn replied(&mut self, seq: u64) -> Option<Job> {
         let job = self.in_flight.remove(&seq)?;
+        if let Some(own) = self.awaited.get_mut(&job.request.caller)
+            && own.remove(&seq)
+            && own.is_empty()
+        {
+            self.awaited.remove(&job.request.caller);
+        }
         let load = &mut self.loads[Line::of(&job) as usize];
         load.requests -= job.state.load.requests;
         load.bytes -= job.state.load.bytes;
@@ -218,6 +242,7 @@ impl Calls {
     pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Job> {
         self.zxids = Arc::default();
         self.loads = Default::default();
+        self.awaited.clear();
         std::mem::take(&mut self.in_flight)
     }
 
