@@ -63,7 +63,8 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   write that a later write of its task has overtaken fails with `NotSent`. A read or a watch is not repeated once
 ///   its task has sent a later write that it could show, such as a write to its node or a create of a child. It fails
 ///   with `ConnectionLoss`, unless it is [declared safe to repeat](crate::ScopedConn::with_idempotence).
-///   Later calls can overtake a long [`read_many`](ConnExt::read_many).
+///   Later calls can overtake a long [`read_many`](ConnExt::read_many), and [some writes](crate::promises) can overtake
+///   the release of a guard.
 /// - **Prefix.** Once a write is lost, which means that it fails with `OutcomeUnknown` or `NotSent`, the writes that its
 ///   task has queued behind it in that cell are not sent or resent. They fail with `NotSent`, or with `OutcomeUnknown`
 ///   if they may have been applied. So do new writes of that task, until it has awaited one of these errors, or has

@@ -155,6 +155,16 @@ impl<S> Job<S> {
         is_resent && !write.only_checks() && !write.is_release && !is_contender
     }
 
+    /// Whether this call may be sent while `release`, the release of a guard by its own task, still waits.
+    ///
+    /// Otherwise the next release would wait for this write, which waits for `release`, and so on, for one round trip
+    /// each.
+    pub(super) fn may_overtake(&self, release: &Self) -> bool {
+        let is_unrelated =
+            |node: &ZkPath| !self.request.paths().into_iter().any(|path| node.is_in(path));
+        self.delays_releases() && release.request.paths().into_iter().all(is_unrelated)
+    }
+
     /// Notes that the request is about to be sent in `session`.
     pub(crate) fn sending(&mut self, session: i64) {
         if self.request.op.is_write() && !self.request.only_checks() {

@@ -1,11 +1,10 @@
 //! `UnsentCalls`: the bounded queue in which calls wait for a session.
 //!
 //! A call that must wait blocks only the later calls of its own caller. So the first call of each caller stands in the
-//! `Line` for what it may have to wait for.
+//! `Line` for what it may have to wait for. So does a write that may overtake its caller's releases.
 //!
 //! Bulk reads wait for the earlier calls of their caller, too, but block only its later bulk reads.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::job::Job;
@@ -17,6 +16,8 @@ pub(crate) const MAX_CALLS: usize = 64 * 1024;
 pub(crate) const SWEEP_AFTER_CALLS: usize = 1024;
 /// They are also removed after new calls of this total size.
 const SWEEP_AFTER_BYTES: usize = 8 << 20;
+/// The most releases of its own caller that a write overtakes. They are examined at each change of their sequence.
+const MAX_OVERTAKEN: usize = 8;
 
 /// Returns the error of a `request` that finds its queue full.
 pub(crate) fn queue_is_full(request: &Request) -> Error {
@@ -80,8 +81,9 @@ pub(crate) struct UnsentCalls<S = ()> {
     calls: BTreeMap<u64, Job<S>>,
     deadlines: BTreeSet<(Moment, u64)>,
     sequences: HashMap<Sequence, BTreeSet<u64>>,
-    /// The first call of each sequence, by its line.
+    /// The calls that wait for no other call of their sequence, by their line.
     lines: [BTreeSet<u64>; Line::COUNT],
+    /// The writes that no release may overtake: all but the releases of guards.
     writes: BTreeSet<u64>,
     /// The number of new calls since abandoned ones were removed.
     new_calls: usize,
@@ -120,20 +122,28 @@ impl<S> UnsentCalls<S> {
     pub(crate) fn insert(&mut self, position: u64, call: Job<S>) {
         let size = call.request.wire_size();
         self.deadlines.insert((call.request.deadline(), position));
-        if call.request.op.is_write() {
+        if call.request.op.is_write() && !call.request.is_release {
             self.writes.insert(position);
         }
-        let own = self.sequences.entry(Sequence::of(&call)).or_default();
-        let first = own.first().copied();
-        own.insert(position);
-        if first.is_none_or(|first| position < first) {
-            self.lines[Line::of(&call) as usize].insert(position);
-            if let Some((first, displaced)) = first.and_then(|it| self.calls.get_key_value(&it)) {
-                self.lines[Line::of(displaced) as usize].remove(first);
-            }
-        }
+        let sequence = Sequence::of(&call);
         self.calls.insert(position, call);
+        self.change_sequence(sequence, |own| own.insert(position));
         self.count_new_call(size);
+    }
+
+    /// Applies `change` to the positions of `sequence`, which must all be in `calls`, and updates `lines`.
+    fn change_sequence(
+        &mut self,
+        sequence: Sequence,
+        change: impl FnOnce(&mut BTreeSet<u64>) -> bool,
+    ) {
+        let own = self.sequences.entry(sequence).or_default();
+        for_each_head(own, &self.calls, |line, head| _ = self.lines[line as usize].remove(&head));
+        change(own);
+        for_each_head(own, &self.calls, |line, head| _ = self.lines[line as usize].insert(head));
+        if own.is_empty() {
+            self.sequences.remove(&sequence);
+        }
     }
 
     /// Counts a call of `size` bytes, and sweeps if that is due.
@@ -204,7 +214,10 @@ impl<S> UnsentCalls<S> {
                 call.is_release() && self.writes.first().is_some_and(|first| *first < position);
             !is_early && !waits(position, call)
         };
-        let release = self.first_in(Line::Release).filter(is_ready);
+        let releases = &self.lines[Line::Release as usize];
+        // The releases of guards wait for other releases, which therefore must not queue behind them.
+        let without_guard = self.writes.first().filter(|first| releases.contains(*first));
+        let release = releases.first().into_iter().chain(without_guard).copied().find(is_ready);
         let other = self.lines[Line::Other as usize].iter().copied().find(is_ready);
         release.into_iter().chain(other).min()
     }
@@ -236,18 +249,11 @@ impl<S> UnsentCalls<S> {
     }
 
     pub(crate) fn remove(&mut self, position: u64) -> Option<Job<S>> {
+        let sequence = Sequence::of(self.get(position)?);
+        self.change_sequence(sequence, |own| own.remove(&position));
         let call = self.calls.remove(&position)?;
         self.deadlines.remove(&(call.request.deadline(), position));
         self.writes.remove(&position);
-        self.lines[Line::of(&call) as usize].remove(&position);
-        if let Entry::Occupied(mut own) = self.sequences.entry(Sequence::of(&call)) {
-            own.get_mut().remove(&position);
-            let first = own.get().first().copied();
-            match first.and_then(|it| self.calls.get_key_value(&it)) {
-                Some((first, next)) => _ = self.lines[Line::of(next) as usize].insert(*first),
-                None => drop(own.remove()),
-            }
-        }
         Some(call)
     }
 
@@ -278,6 +284,25 @@ impl<S> UnsentCalls<S> {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty()
+    }
+}
+
+/// Visits the calls of `sequence` that wait for no other call of it.
+fn for_each_head<S>(
+    sequence: &BTreeSet<u64>,
+    calls: &BTreeMap<u64, Job<S>>,
+    mut visit: impl FnMut(Line, u64),
+) {
+    let mut releases: Vec<&Job<S>> = Vec::new();
+    for (position, call) in sequence.iter().filter_map(|it| calls.get_key_value(it)) {
+        if releases.iter().all(|release| call.may_overtake(release)) {
+            visit(Line::of(call), *position);
+        }
+        let releases_guard = call.request.is_release && call.request.op.is_write();
+        if !releases_guard || releases.len() == MAX_OVERTAKEN {
+            return;
+        }
+        releases.push(call);
     }
 }
 

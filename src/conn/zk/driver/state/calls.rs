@@ -427,6 +427,63 @@ mod tests {
     }
 
     #[test]
+    fn the_releases_of_many_tasks_share_their_round_trips() {
+        let job = |kind: &str, caller: Caller| {
+            let path = match kind {
+                "guard" => "/lock/node",
+                "parent" => "/lock",
+                _ => "/data",
+            };
+            let mut request = Request::new(WRITE, ZkPath::new(path).unwrap());
+            request.caller = caller;
+            request.is_release = kind == "guard";
+            request.is_idempotent = kind == "idempotent";
+            request.is_reorderable = !matches!(kind, "idempotent" | "plain");
+            request.turn =
+                (!request.is_reorderable).then(|| WriteOrder::default().next_turn(caller));
+            let (mut job, reply) = Job::new(request, None);
+            job.detect_release(|_| kind == "ack");
+            (job, reply)
+        };
+        let mut wrong = Vec::new();
+        // Three tasks make these calls each. A bar separates the round trips.
+        for (kinds, expected) in [
+            ("guard idempotent", "[1, 2, 4, 6]|[3, 5]"),
+            ("guard bulk", "[1, 2, 4, 6]|[3, 5]"),
+            ("guard ack", "[1, 2, 4, 6]|[3, 5]"),
+            ("guard guard bulk", "[1, 2, 3, 6, 9]|[4, 5, 7, 8]"),
+            ("ack guard", "[1, 3, 5]|[2, 4, 6]"),
+            // These writes must keep their order.
+            ("idempotent plain", "[1, 3, 5]|[2, 4, 6]"),
+            ("bulk guard plain", "[1, 4, 7]|[2, 3, 5, 6, 8, 9]"),
+            ("guard parent", "[1, 2]|[3, 4]|[5, 6]"),
+        ] {
+            let mut calls = Calls::default();
+            let mut replies = Vec::new();
+            for _ in 0..3 {
+                let caller = std::thread::spawn(Caller::current).join().unwrap();
+                for kind in kinds.split(' ') {
+                    let (job, reply) = job(kind, caller);
+                    calls.push(job);
+                    replies.push(reply);
+                }
+            }
+            let mut trips = Vec::new();
+            for _ in expected.split('|') {
+                let sent = send(&mut calls, Moment::now());
+                trips.push(format!("{sent:?}"));
+                for seq in sent {
+                    succeed(&mut calls, seq);
+                }
+            }
+            if trips.join("|") != expected || !calls.awaited.is_empty() {
+                wrong.push((kinds, trips));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+
+    #[test]
     fn the_read_of_a_scan_times_out_only_after_replies_have_stopped() {
         let mut calls = Calls::default();
         let timeout = Duration::from_secs(10);
