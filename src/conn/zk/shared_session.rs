@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::ZkConn;
 use crate::conn::options::SessionOptions;
-use crate::conn::{CLOSE_TIMEOUT, Conn as _, Pending, Responder};
+use crate::conn::{CLOSE_TIMEOUT, Conn, Pending, Responder};
 use crate::model::{Error, ErrorKind, Hosts, Op, Reply, Request, Result, Version, ZkPath};
 use crate::runtime::background::{self, SESSION_IO};
 
@@ -116,8 +116,13 @@ impl SharedSession {
         true
     }
 
-    /// Ends the watches and leases in `region`, and deletes the ephemeral nodes that `listing` returns.
-    async fn clear(&self, region: &ZkPath, listing: Pending<Reply>, ended: &watch::Sender<bool>) {
+    /// Ends the watches and leases in `region`, and sends the deletes that `listing` returns.
+    async fn clear(
+        &self,
+        region: &ZkPath,
+        listing: Pending<Vec<Request>>,
+        ended: &watch::Sender<bool>,
+    ) {
         let found = listing.await;
         self.conn.queue.end_region(region.clone());
         ended.send_replace(true);
@@ -126,11 +131,9 @@ impl SharedSession {
         }
     }
 
-    /// Deletes the nodes in `listing`, which is an error on servers without `getEphemerals`.
-    async fn delete_listed(&self, listing: Result<Reply>) -> Result<()> {
-        let Reply::Paths(paths) = listing? else { return Err(ErrorKind::Unexpected.into()) };
-        let delete = |path| cleanup_request(Op::Delete { version: Version::Any }, path);
-        let deleted = join_all(paths.into_iter().map(|path| self.conn.call(delete(path)))).await;
+    /// Sends `deletes`, which is an error on servers without `getEphemerals`.
+    async fn delete_listed(&self, deletes: Result<Vec<Request>>) -> Result<()> {
+        let deleted = join_all(deletes?.into_iter().map(|delete| self.conn.call(delete))).await;
         let mut errors = deleted.into_iter().filter_map(Result::err);
         errors.find(|err| err.kind() != ErrorKind::NoNode).map_or(Ok(()), Err)
     }
@@ -190,9 +193,7 @@ impl CellMembership {
     }
 
     fn clear(&self, responder: Responder<()>) {
-        // As a release that is queued before this returns, it comes after the calls of all tasks to this cell.
-        let list = cleanup_request(Op::Ephemerals, self.region.clone());
-        let listing = self.shared.conn.call(Request { is_release: true, ..list });
+        let listing = list_deletes(&self.shared.conn, &self.region);
         let shared = self.shared.clone();
         let region = self.region.clone();
         let ended = self.ended.clone();
@@ -214,6 +215,48 @@ impl Drop for CellMembership {
     }
 }
 
+/// Returns the requests that delete the session's ephemeral nodes in `region`.
+fn list_deletes(conn: &dyn Conn, region: &ZkPath) -> Pending<Vec<Request>> {
+    // As releases that are queued before this returns, they come after the calls of all tasks to this cell.
+    let ask = |op| conn.call(Request { is_release: true, ..cleanup_request(op, region.clone()) });
+    let session = ask(Op::Session);
+    let paths = ask(Op::Ephemerals);
+    Pending::new(async move {
+        let (Reply::Session(session), Reply::Paths(paths)) = (session.await?, paths.await?) else {
+            return Err(ErrorKind::Unexpected.into());
+        };
+        // In a later session, a node of the same name belongs to another client.
+        let delete = |path| Request {
+            session: Some(session.id()),
+            ..cleanup_request(Op::Delete { version: Version::Any }, path)
+        };
+        Ok(paths.into_iter().map(delete).collect())
+    })
+}
+
 fn cleanup_request(op: Op, path: ZkPath) -> Request {
     Request::new(op, path).with_timeout(CLEANUP_TIMEOUT).reorderable()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::{ConnExt as _, MemoryConn};
+    use crate::model::Mode;
+
+    #[tokio::test]
+    async fn a_closed_cell_deletes_no_node_of_its_successor() {
+        for has_expired in [false, true] {
+            let conn = MemoryConn::new();
+            let other = conn.ensemble().connect();
+            conn.create("/leader", "", Mode::Ephemeral).await.unwrap();
+            let delete = list_deletes(&conn, &ZkPath::root()).await.unwrap().remove(0);
+            if has_expired {
+                conn.ensemble().expire(conn.session("/").await.unwrap().id());
+                other.create("/leader", "", Mode::Ephemeral).await.unwrap();
+            }
+            assert_eq!(conn.call(delete).await.is_err(), has_expired);
+            assert_eq!(other.exists("/leader").await.unwrap().is_some(), has_expired);
+        }
+    }
 }
