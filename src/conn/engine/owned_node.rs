@@ -161,26 +161,21 @@ impl OwnedNode {
         path: &ZkPath,
         stat: &Stat,
     ) -> Self {
-        let path = path.clone();
-        let stat = *stat;
-        let lease = None;
-        let release_write = None;
-        let denied = Arc::default();
         OwnedNode(Some(Owned {
             conn,
             session,
-            path,
-            stat,
-            lease,
-            release_write,
-            denied,
+            path: path.clone(),
+            stat: *stat,
+            lease: None,
+            release_write: None,
+            denied: Arc::default(),
             unbound_conn: None,
             _cleanup: None,
         }))
     }
 
     /// Records the `stat` of the node once it is known.
-    pub(crate) fn with_stat(mut self, stat: &Stat) -> Self {
+    fn with_stat(mut self, stat: &Stat) -> Self {
         if let Some(node) = &mut self.0 {
             node.stat = *stat;
         }

@@ -108,7 +108,7 @@ impl<S> Default for UnsentCalls<S> {
 impl<S> UnsentCalls<S> {
     /// Removes the abandoned calls at the front. Fails with `NotSent` if the queue then has no room for `request`.
     pub(crate) fn check_room(&mut self, request: &Request) -> Result<()> {
-        while self.first().is_some_and(Job::is_withdrawn) {
+        while self.calls.values().next().is_some_and(Job::is_withdrawn) {
             self.pop();
         }
         if self.calls.len() >= MAX_CALLS {
@@ -164,10 +164,6 @@ impl<S> UnsentCalls<S> {
         for position in positions {
             self.remove(position);
         }
-    }
-
-    fn first(&self) -> Option<&Job<S>> {
-        self.calls.values().next()
     }
 
     pub(crate) fn get(&self, position: u64) -> Option<&Job<S>> {
@@ -237,15 +233,6 @@ impl<S> UnsentCalls<S> {
     /// The calls before `position`.
     pub(crate) fn before(&mut self, position: u64) -> impl Iterator<Item = &mut Job<S>> {
         self.calls.range_mut(..position).map(|(_, call)| call)
-    }
-
-    /// Removes the call at `position`, if there is one and it matches.
-    pub(crate) fn remove_if(
-        &mut self,
-        position: u64,
-        matches: impl FnOnce(&Job<S>) -> bool,
-    ) -> Option<Job<S>> {
-        if matches(self.get(position)?) { self.remove(position) } else { None }
     }
 
     pub(crate) fn remove(&mut self, position: u64) -> Option<Job<S>> {

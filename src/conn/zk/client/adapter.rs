@@ -190,12 +190,12 @@ fn run<T: 'static>(
             result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
         Op::Set { data, version } if *version != Version::MINUS_ONE => {
-            let result = client.set_data(path, data, expected_version(version.number()));
+            let result = client.set_data(path, data, Some(version.number()));
             let reply = |stat| Reply::Stat(convert::stat(&stat));
             result.map(move |result| finish(reply_to(result, reply))).boxed()
         }
         Op::Delete { version } if *version != Version::MINUS_ONE => {
-            let result = client.delete(path, expected_version(version.number()));
+            let result = client.delete(path, Some(version.number()));
             result.map(move |result| finish(reply_to(result, |()| Reply::Done))).boxed()
         }
         _ => {
@@ -256,10 +256,7 @@ async fn run_other(
         }
         Op::SetAcl { acl, version } => {
             let acl = convert::acl_to_crate(acl);
-            let stat = client
-                .set_acl(path, &acl, expected_version(version.number()))
-                .await
-                .map_err(error)?;
+            let stat = client.set_acl(path, &acl, Some(version.number())).await.map_err(error)?;
             Ok(Reply::Stat(convert::stat(&stat)).into())
         }
         Op::Ephemerals => {
@@ -439,10 +436,10 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Vec<MultiReply>> 
                 writer.add_create(path, data, &mode).map_err(at)?;
             }
             MultiOp::Set { data, version, .. } => {
-                writer.add_set_data(path, data, expected_version(version.number())).map_err(at)?;
+                writer.add_set_data(path, data, Some(version.number())).map_err(at)?;
             }
             MultiOp::Delete { version, .. } => {
-                writer.add_delete(path, expected_version(version.number())).map_err(at)?;
+                writer.add_delete(path, Some(version.number())).map_err(at)?;
             }
             MultiOp::Check { version, .. } => {
                 writer.add_check_version(path, version.number()).map_err(at)?;
@@ -497,10 +494,6 @@ fn node(data: Vec<u8>, stat: &zk::Stat) -> Node {
 
 fn children(names: Vec<String>, stat: &zk::Stat) -> Children {
     Children { names: convert::sorted(names), stat: convert::stat(stat) }
-}
-
-fn expected_version(version: i32) -> Option<i32> {
-    (version != -1).then_some(version)
 }
 
 /// Parses a path that the server returned.

@@ -25,7 +25,7 @@ impl Driver {
     pub(super) fn accept(&mut self, mut job: Job) {
         if self.closing.has_started() {
             job.refuse();
-        } else if let Err(err) = self.sessions.check_id(&job.request) {
+        } else if let Err(err) = job.request.check_session(self.sessions.id()) {
             job.respond(Err(err));
         } else if let Some(lease) = self.local_lease(&job.request) {
             job.respond(Ok(lease));

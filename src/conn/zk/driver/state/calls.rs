@@ -275,7 +275,9 @@ impl Calls {
     /// Fails the repeated calls that had to precede `write`, the call `seq`, which may have been applied.
     fn fail_overtaken(&mut self, seq: u64, write: &Job) {
         for earlier in self.throttle.repeated_before(seq) {
-            if let Some(mut job) = self.unsent.remove_if(earlier, |job| job.must_precede(write)) {
+            if self.unsent.get(earlier).is_some_and(|job| job.must_precede(write))
+                && let Some(mut job) = self.unsent.remove(earlier)
+            {
                 let why = "the server is throttling requests, and a later write has overtaken this one; send it again";
                 job.fail(ErrorKind::NotSent, why);
             }

@@ -105,14 +105,9 @@ impl Sessions {
         }
     }
 
-    /// Rejects a request for a session that has ended.
-    pub(crate) fn check_id(&self, request: &Request) -> Result<()> {
-        request.check_session(self.id())
-    }
-
     /// Rejects a request that the current session or its server cannot execute.
     pub(crate) fn check(&self, request: &Request) -> Result<()> {
-        self.check_id(request)?;
+        request.check_session(self.id())?;
         let Some(LiveSession { session, keeper, .. }) = &self.live else { return Ok(()) };
         let needs_quorum =
             request.op.is_write() || matches!(request.op, Op::Sync | Op::Lease { .. });
