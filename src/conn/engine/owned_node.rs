@@ -442,7 +442,11 @@ pub(crate) fn unclaimed(
         }
         _ => return result,
     };
-    let conn: Arc<dyn Conn> = Arc::new(CallbackConn(call.clone()));
+    let call = call.clone();
+    // If the session ends between the read and the delete, the name may already belong to another client's node.
+    let session = request.session.filter(|_| request.op.creates_ephemeral());
+    let in_session = move |request| call(Request { session, ..request });
+    let conn: Arc<dyn Conn> = Arc::new(CallbackConn(Arc::new(in_session)));
     let abandon = move || {
         for (path, stat) in created {
             drop(OwnedNode::from_parts(conn.clone(), None, &path, &stat));
@@ -473,5 +477,26 @@ impl fmt::Display for CallbackConn {
 impl fmt::Debug for CallbackConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Caller")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Mode;
+
+    #[tokio::test]
+    async fn an_abandoned_node_is_deleted_only_in_its_own_session() {
+        let (sender, mut sessions) = tokio::sync::mpsc::unbounded_channel();
+        let call: Call = Arc::new(move |request| {
+            // The test ends after the first request.
+            let _ = sender.send(request.session);
+            Pending::ready(Err(request.error(ErrorKind::SessionExpired)))
+        });
+        let path = ZkPath::new("/leader").unwrap();
+        let create = Op::Create { data: Bytes::new(), options: Mode::Ephemeral.into() };
+        let request = Request { session: Some(7), ..Request::new(create, path.clone()) };
+        drop(unclaimed(Ok(Reply::Created(path, owner_only_stat(7))), &request, Some(&call)));
+        assert_eq!(sessions.recv().await, Some(Some(7)));
     }
 }
