@@ -141,6 +141,22 @@ async fn the_links_of_a_gateway_share_one_probe_of_a_silent_server() {
 }
 
 #[tokio::test]
+async fn a_silent_member_does_not_hide_why_the_others_fail() {
+    let server = bind(Server::memory()).await;
+    server.lose_quorum();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent = listener.local_addr().unwrap();
+    let hosts = format!("{},{silent}", server.address());
+    let servers = Servers::new(&hosts.parse().unwrap(), None);
+    let reasons = ["has no quorum", &format!("{silent}: no response")].map(String::from);
+    let has_reasons = || async {
+        let survey = servers.survey(zkcells::Moment::now(), Duration::from_millis(300)).await;
+        reasons.iter().all(|reason| survey.failures.contains(reason.as_str()))
+    };
+    until("the reason of each member", has_reasons).await;
+}
+
+#[tokio::test]
 async fn the_configuration_can_force_a_tunnel() {
     for tunnel in [false, true] {
         let server = bind(Server::memory().with_version([3, 9, 5])).await;

@@ -33,7 +33,7 @@ use crate::conn::options::SessionOptions;
 use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use crate::runtime::helpers::HELPERS;
-use probe::{Avoided, Candidate, HostFailures, ProbeSummary, probe_address, survey};
+use probe::{Avoided, Candidate, HostFailures, ProbeSummary, probe_server, survey};
 use probe_result::ProbeResult;
 use resolve::HostResolver;
 use rounds::{DialEffort, DialStep, Rounds};
@@ -275,11 +275,8 @@ impl Dial<'_> {
 
     async fn survey(&mut self) -> ProbeSummary {
         let wait = if self.is_rejected().await { LAST_SURVEY_TIMEOUT } else { SURVEY_TIMEOUT };
-        let found = survey(self.resolver, self.encryption.as_ref(), self.avoided, &self.rejecting);
-        let found = timeout(wait, found).await.unwrap_or_else(|_| ProbeSummary {
-            failures: HostFailures::all_silent(self.resolver),
-            ..ProbeSummary::default()
-        });
+        let encryption = self.encryption.as_ref();
+        let found = survey(self.resolver, encryption, self.avoided, &self.rejecting, wait).await;
         self.needs_tunnel |= match found.mix {
             VersionMix::Unseen => false,
             // In a sandbox that forbids tunnels, one member that is down must not keep the client from the others.
@@ -319,10 +316,8 @@ impl Dial<'_> {
         if dialled.is_shortened || matches!(self.wanted, WantedSession::First) {
             return dialled;
         }
-        let Candidate { address, host, .. } = &dialled.server;
-        let probe = probe_address(self.resolver, *address, host, self.encryption.as_ref());
-        let probed = timeout(DIAGNOSIS_TIMEOUT, probe).await;
-        if let Ok((ProbeResult::Serves(_, kind), _)) = probed {
+        let probe = probe_server(self.resolver, dialled.server.clone(), self.encryption.as_ref());
+        if let Ok((_, ProbeResult::Serves(_, kind))) = timeout(DIAGNOSIS_TIMEOUT, probe).await {
             dialled.server.kind = kind;
         }
         dialled
@@ -420,7 +415,7 @@ impl Dial<'_> {
             let advice = "calls continue when authentication works again";
             return DialError { advice, ..err.transient_unless_first(&self.wanted) };
         }
-        failures.add_rejections(&self.rejections);
+        failures.extend(&self.rejections);
         let mut err = DialError::not_sent(&failures).transient_unless_first(&self.wanted);
         if !self.rejecting.is_empty() {
             err.has_rejecting_server = true;
@@ -475,17 +470,22 @@ pub(super) fn explain_rejection(
     }
 }
 
+/// Probes all servers outside of a dial. Finds nothing if the TLS files cannot be loaded.
+async fn survey_all(
+    resolver: &HostResolver,
+    options: &SessionOptions,
+    limit: Duration,
+) -> ProbeSummary {
+    let Ok(encryption) = encryption(options).await else { return ProbeSummary::default() };
+    survey(resolver, encryption.as_ref(), &Avoided::default(), &[], limit).await
+}
+
 /// Probes the servers until one of them has a quorum.
 pub(super) async fn until_writable(resolver: &HostResolver, options: &SessionOptions) {
     let (pause, limit) = WRITABLE_SEARCH;
     loop {
         sleep(pause).await;
-        if let Ok(encryption) = encryption(options).await
-            && let Ok(found) =
-                timeout(limit, survey(resolver, encryption.as_ref(), &Avoided::default(), &[]))
-                    .await
-            && found.is_serving
-        {
+        if survey_all(resolver, options, limit).await.is_serving {
             return;
         }
     }
@@ -510,8 +510,7 @@ pub(super) async fn diagnose(
 ) -> Diagnosis {
     let Ok(encryption) = encryption(options).await else { return Diagnosis::Unknown };
     let responds = async {
-        let (result, _) =
-            probe_address(resolver, server.address, &server.host, encryption.as_ref()).await;
+        let (_, result) = probe_server(resolver, server.clone(), encryption.as_ref()).await;
         // The host is down or unreachable.
         if let ProbeResult::Refused(_) = result {
             std::future::pending().await
@@ -521,7 +520,8 @@ pub(super) async fn diagnose(
         if resolver.only_address().await.is_some_and(|(_, only)| only == server.address) {
             return None;
         }
-        let found = survey(resolver, encryption.as_ref(), &Avoided::default(), &[]).await;
+        let avoided = Avoided::default();
+        let found = survey(resolver, encryption.as_ref(), &avoided, &[], DIAGNOSIS_TIMEOUT).await;
         let other = found.candidates.iter().find(|other| other.address != server.address)?;
         sleep(grace + other.round_trips()).await;
         Some(())
@@ -541,16 +541,9 @@ pub(super) async fn version(
 ) -> Option<String> {
     let (sender, version) = oneshot::channel();
     let ask = async move {
-        if let Ok(encryption) = encryption(&options).await
-            && let Ok(found) = timeout(
-                VERSION_TIMEOUT,
-                survey(&resolver, encryption.as_ref(), &Avoided::default(), &[]),
-            )
-            .await
-        {
-            // Fails if the caller is gone.
-            let _ = sender.send(found.version);
-        }
+        let found = survey_all(&resolver, &options, VERSION_TIMEOUT).await;
+        // Fails if the caller is gone.
+        let _ = sender.send(found.version);
     };
     SESSION_IO.spawn(ask).ok()?;
     version.await.ok()?

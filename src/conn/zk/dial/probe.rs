@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zkcells_wire::SrvrReply;
 
 use super::handshakes::Contact;
@@ -45,11 +45,6 @@ const AVOID_FOR: Duration = Duration::from_secs(60);
 pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
 
 impl HostFailures {
-    /// The result of a survey or dial that ran out of time.
-    pub(super) fn all_silent(resolver: &HostResolver) -> Self {
-        HostFailures(resolver.hosts().into_iter().map(|host| (host, ProbeResult::Silent)).collect())
-    }
-
     pub(super) fn add(&mut self, host: &str, result: ProbeResult) {
         let failure = (host.to_string(), result);
         if !self.0.contains(&failure) {
@@ -57,12 +52,8 @@ impl HostFailures {
         }
     }
 
-    /// Adds `rejections`. A survey that has timed out lists their hosts as silent, although it has skipped them.
-    pub(super) fn add_rejections(&mut self, rejections: &HostFailures) {
-        for (host, result) in &rejections.0 {
-            self.0.retain(|(other, result)| other != host || *result != ProbeResult::Silent);
-            self.add(host, result.clone());
-        }
+    pub(super) fn extend(&mut self, others: &HostFailures) {
+        self.0.extend_from_slice(&others.0);
     }
 
     /// Whether every host refuses connections or has no address. Then the address may have a typo, or the servers
@@ -194,7 +185,7 @@ pub(super) struct ProbeSummary {
     pub(super) mix: VersionMix,
 }
 
-/// Probes every address of every host at once, except those in `skipped`.
+/// Probes every address of every host at once, except those in `skipped`, for up to `limit`.
 ///
 /// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
 /// It waits longer for others if a server responds that is `avoided` or has rejected the credentials, and lists
@@ -204,76 +195,80 @@ pub(super) async fn survey(
     encryption: Option<&Encryption>,
     avoided: &Avoided,
     skipped: &[SocketAddr],
+    limit: Duration,
 ) -> ProbeSummary {
     let has_rejected =
         |server: &Candidate| resolver.handshakes.with(server.address, &server.host).has_rejected();
     resolver.survey_started();
-    let mut looked_up: FuturesUnordered<_> = resolver.addresses().await.collect();
-    let host_count = looked_up.len();
-    let mut hosts = Vec::new();
-    let start = Instant::now();
+    // Unlike a sum, this cannot overflow.
+    let deadline = sleep(limit).deadline();
+    let mut stop_at = deadline;
+    let lookups = timeout_at(deadline, resolver.addresses()).await.unwrap_or_default();
+    let mut lookups: FuturesUnordered<_> = lookups.into_iter().collect();
+    let mut resolved: Vec<(String, Vec<SocketAddr>)> = Vec::new();
     let mut probes = FuturesUnordered::new();
     let mut known = HashSet::new();
-    let mut results = Vec::new();
-    let mut is_serving = false;
-    let mut stop_at = None;
+    let mut results: Vec<(Candidate, ProbeResult)> = Vec::new();
     let mut failures = HostFailures::default();
     let mut recovering = FuturesUnordered::new();
-    while !(looked_up.is_empty() && probes.is_empty()) {
-        tokio::select! {
-            Some((host, found)) = looked_up.next() => match found {
-                Ok(addresses) => {
-                    hosts.push(addresses.clone());
+    while !(lookups.is_empty() && probes.is_empty()) {
+        let (found, result): (Candidate, ProbeResult) = tokio::select! {
+            Some((host, found)) = lookups.next() => {
+                let addresses = found.unwrap_or_else(|why| {
+                    failures.add(&host, ProbeResult::Unresolved(why));
+                    Vec::new()
+                });
+                for &address in &addresses {
                     // Several names may have the same address, but not the same certificate.
-                    for address in addresses.into_iter().filter(|at| {
-                        !skipped.contains(at) && known.insert((*at, encryption.map(|_| host.clone())))
-                    }) {
-                        let host = host.clone();
-                        probes.push(async move {
-                            let (result, took) = probe_address(resolver, address, &host, encryption).await;
-                            (Candidate { took, ..Candidate::new(host, address) }, result)
-                        });
+                    if !skipped.contains(&address) && known.insert((address, encryption.map(|_| host.clone()))) {
+                        probes.push(probe_server(resolver, Candidate::new(host.clone(), address), encryption));
                     }
                 }
-                Err(why) => failures.add(&host, ProbeResult::Unresolved(why)),
-            },
-            Some((found, result)) = probes.next() => {
-                if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
-                    resolver.responded(&found.host);
-                }
-                match result {
-                    ProbeResult::Serves(..) if avoided.contains(&found) || has_rejected(&found) => {
-                        is_serving = true;
-                        stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
-                    }
-                    ProbeResult::Serves(..) => {
-                        is_serving = true;
-                        stop_at = Some(Instant::now() + SERVING_GRACE);
-                    }
-                    ProbeResult::Listens | ProbeResult::HungUp | ProbeResult::ReadOnly if !is_serving => {
-                        stop_at = stop_at.or(Some(Instant::now() + LISTENING_GRACE));
-                    }
-                    ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                        recovering.push(probe_until_up(resolver, found.clone(), encryption));
-                    }
-                    _ => {}
-                }
-                results.push((found, result));
+                resolved.push((host, addresses));
+                continue;
             }
-            Some((found, result)) = recovering.next() => {
-                is_serving |= matches!(result, ProbeResult::Serves(..));
-                stop_at = Some(Instant::now() + SERVING_GRACE);
-                results.retain(|(earlier, _)| earlier.address != found.address);
-                results.push((found, result));
+            Some(probed) = probes.next() => probed,
+            Some(probed) = recovering.next() => probed,
+            () = sleep_until(stop_at) => break,
+        };
+        if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
+            resolver.responded(&found.host);
+        }
+        match result {
+            ProbeResult::Serves(..) if !avoided.contains(&found) && !has_rejected(&found) => {
+                stop_at = deadline.min(Instant::now() + SERVING_GRACE);
             }
-            () = sleep_until(stop_at.unwrap_or(start)), if stop_at.is_some() => break,
+            ProbeResult::Serves(..)
+            | ProbeResult::Listens
+            | ProbeResult::HungUp
+            | ProbeResult::ReadOnly => {
+                stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
+            }
+            ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
+                recovering.push(probe_until_up(resolver, found.clone(), encryption));
+            }
+            _ => {}
+        }
+        results.retain(|(old, _)| old.address != found.address || old.host != found.host);
+        results.push((found, result));
+    }
+    // Before the deadline, a host without a result may only be far away.
+    if Instant::now() >= deadline {
+        let is_done = |address: &SocketAddr| {
+            skipped.contains(address) || results.iter().any(|(found, _)| found.address == *address)
+        };
+        for host in resolver.hosts() {
+            if !resolved.iter().any(|(name, all)| *name == host && all.iter().all(is_done)) {
+                failures.add(&host, ProbeResult::Silent);
+            }
         }
     }
-    // The other lookups have failed, or are still pending.
-    hosts.resize(host_count, Vec::new());
+    let mut hosts: Vec<_> = resolved.into_iter().map(|(_, addresses)| addresses).collect();
+    hosts.extend(vec![Vec::<SocketAddr>::new(); lookups.len()]);
     let mix = resolver
         .versions
         .update(&hosts, results.iter().map(|(found, result)| (found.address, result)));
+    let is_serving = results.iter().any(|(_, result)| matches!(result, ProbeResult::Serves(..)));
     let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
     let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
     let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
@@ -317,32 +312,31 @@ async fn probe_until_up(
     loop {
         let pause = resolver.backoff.lock().pause(Moment::now());
         sleep(pause.max(PROBE_INTERVAL)).await;
-        let (result, took) = probe_address(resolver, found.address, &found.host, encryption).await;
+        let (found, result) = probe_server(resolver, found.clone(), encryption).await;
         if matches!(result, ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly)
         {
-            return (Candidate { took, ..found }, result);
+            return (found, result);
         }
     }
 }
 
 /// Probes one address, on one connection after another while it is silent. Never returns if it stays silent; the
-/// caller has a deadline. Also returns the duration of the successful probe.
+/// caller has a deadline. Also returns `server` with the duration of the successful probe.
 ///
 /// Callers share the probe that is pending.
-pub(super) async fn probe_address(
+pub(super) async fn probe_server(
     resolver: &HostResolver,
-    address: SocketAddr,
-    host: &str,
+    server: Candidate,
     encryption: Option<&Encryption>,
-) -> (ProbeResult, Duration) {
+) -> (Candidate, ProbeResult) {
     loop {
-        let contact = resolver.handshakes.with(address, host);
-        let probe = timed_probe(contact.clone(), address, host.to_string(), encryption.cloned());
+        let contact = resolver.handshakes.with(server.address, &server.host);
+        let probe = timed_probe(contact.clone(), server.clone(), encryption.cloned());
         match contact.join_probe(probe).await {
             None | Some((ProbeResult::Silent, _)) => {}
             Some((result, took)) => {
                 resolver.backoff.lock().record(&result, Moment::now());
-                return (result, took);
+                return (Candidate { took, ..server }, result);
             }
         }
     }
@@ -351,8 +345,7 @@ pub(super) async fn probe_address(
 /// Probes an address for as long as its `contact` allows.
 async fn timed_probe(
     contact: Arc<Contact>,
-    address: SocketAddr,
-    host: String,
+    Candidate { address, host, .. }: Candidate,
     encryption: Option<Encryption>,
 ) -> (ProbeResult, Duration) {
     if encryption.is_none() && contact.may_be_foreign() {

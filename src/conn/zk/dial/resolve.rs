@@ -153,14 +153,14 @@ impl HostResolver {
     }
 
     /// Looks up the SRV records, if they list the hosts. Returns one lookup for each host.
-    pub(super) async fn addresses(&self) -> impl Iterator<Item = BoxFuture<'_, Resolved>> {
+    pub(super) async fn addresses(&self) -> Vec<BoxFuture<'_, Resolved>> {
         let failed = self.update_hosts().await.err();
         let failed = failed.map(|(name, why)| ready((name, Err(why))).boxed());
         let hosts = self.current();
         let resolve = move |host: Arc<ResolvedName<SocketAddr>>| {
             async move { (host.name.clone(), self.resolve(&host).await) }.boxed()
         };
-        failed.into_iter().chain(hosts.into_iter().map(resolve))
+        failed.into_iter().chain(hosts.into_iter().map(resolve)).collect()
     }
 
     /// The only address, and its host. `None` if there are several or none, or if SRV records list the hosts.
@@ -355,7 +355,7 @@ mod tests {
     }
 
     async fn look_up(resolver: &HostResolver) -> Result<Vec<SocketAddr>, String> {
-        resolver.addresses().await.next().unwrap().await.1
+        resolver.addresses().await.remove(0).await.1
     }
 
     fn address(n: u8) -> Vec<SocketAddr> {

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
-use super::probe::{Avoided, Candidate, HostFailures, survey};
+use super::probe::{Avoided, Candidate, survey};
 use super::probe_result::ProbeResult;
 use super::resolve::{self, HostResolver};
 use super::rounds::{DialEffort, DialStep, Rounds};
@@ -90,10 +90,7 @@ impl Servers {
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
         }
-        let probed = timeout(wait, self.probe())
-            .await
-            .unwrap_or_else(|_| Err(HostFailures::all_silent(&self.resolver).to_string()));
-        let surveyed = probed.unwrap_or_else(|failures| ProbedEnsemble {
+        let surveyed = self.probe(wait).await.unwrap_or_else(|failures| ProbedEnsemble {
             finished: Moment::now(),
             servers: Vec::new(),
             read_only: Vec::new(),
@@ -209,9 +206,13 @@ impl Servers {
         }
     }
 
-    async fn probe(&self) -> Result<ProbedEnsemble, String> {
-        let encryption = self.encryption().await?;
-        let mut found = survey(&self.resolver, encryption.as_ref(), &Avoided::default(), &[]).await;
+    async fn probe(&self, wait: Duration) -> Result<ProbedEnsemble, String> {
+        let start = Moment::now();
+        let loaded = timeout(wait, self.encryption()).await;
+        let encryption = loaded.map_err(|_| "reading the TLS files has timed out")??;
+        let left = wait.saturating_sub(start.elapsed());
+        let mut found =
+            survey(&self.resolver, encryption.as_ref(), &Avoided::default(), &[], left).await;
         // A session of a read-only server cannot move to a writable one, so a dial does not use it.
         let read_only: Vec<_> = found.candidates.extract_if(.., |it| it.is_read_only).collect();
         for server in &read_only {
