@@ -18,7 +18,13 @@ use rustix::process::setrlimit;
 pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
     /// Clock ticks per second in `/proc`, on all architectures that Rust supports.
     const USER_HZ: u64 = 100;
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let process = rustix::process::Pid::from_raw(pid.try_into().unwrap_or(0));
+    let is_gone = |it| rustix::process::test_kill_process(it) == Err(rustix::io::Errno::SRCH);
+    let stat = match std::fs::read(format!("/proc/{pid}/stat")) {
+        // The error alone proves nothing, because `/proc` may hide the processes of other users.
+        Err(_) if process.is_none_or(is_gone) => return Ok(None),
+        stat => String::from_utf8_lossy(&stat?).into_owned(),
+    };
     // The name in parentheses may hold anything; the start is the 20th field after it.
     let start = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(19));
     let start = start.and_then(|ticks| ticks.parse::<u64>().ok());
@@ -188,6 +194,18 @@ pub fn with_main_stack<T: Send>(main: fn() -> T) -> T {
 #[cfg(all(unix, test))]
 mod tests {
     use super::*;
+
+    /// Linux cuts a name after 15 bytes, and shows a thread like a process.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_process_whose_name_is_not_utf8_has_not_exited() {
+        let thread = std::thread::Builder::new().name("é".repeat(8)).spawn(|| {
+            let path = std::fs::read_link("/proc/thread-self").unwrap();
+            age(path.file_name().unwrap().to_str().unwrap().parse().unwrap())
+        });
+        assert!(thread.unwrap().join().unwrap().unwrap().is_some());
+        assert_eq!(age(i32::MAX.unsigned_abs()).unwrap(), None);
+    }
 
     #[test]
     fn elapsed_times_have_up_to_four_parts() {
