@@ -94,14 +94,12 @@ pub(super) struct DialError {
 
 impl DialError {
     fn not_sent(failures: &HostFailures) -> Self {
+        let kind = if failures.are_final() { ErrorKind::AuthFailed } else { ErrorKind::NotSent };
         DialError {
-            kind: if failures.are_final() { ErrorKind::AuthFailed } else { ErrorKind::NotSent },
-            why: failures.to_string(),
             advice: failures.advice(),
             is_refusal: failures.are_all_refused(),
             has_read_only: failures.has_read_only(),
-            is_about_credentials: failures.are_final(),
-            has_rejecting_server: false,
+            ..DialError::of_session(kind, failures.to_string())
         }
     }
 

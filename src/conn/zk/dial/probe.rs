@@ -59,9 +59,7 @@ impl HostFailures {
     /// Whether every host refuses connections or has no address. Then the address may have a typo, or the servers
     /// are down.
     pub(super) fn are_all_refused(&self) -> bool {
-        self.0.iter().all(|(_, result)| {
-            matches!(result, ProbeResult::Refused(_) | ProbeResult::Unresolved(_))
-        })
+        self.0.iter().all(|(_, result)| matches!(result, ProbeResult::Refused(_)))
     }
 
     /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
@@ -215,7 +213,7 @@ pub(super) async fn survey(
         let (found, result): (Candidate, ProbeResult) = tokio::select! {
             Some((host, found)) = lookups.next() => {
                 let addresses = found.unwrap_or_else(|why| {
-                    failures.add(&host, ProbeResult::Unresolved(why));
+                    failures.add(&host, ProbeResult::Refused(why));
                     Vec::new()
                 });
                 for &address in &addresses {

@@ -27,10 +27,8 @@ pub(super) enum ProbeResult {
     TlsFailed(String),
     /// Speaks another protocol. The text specifies which.
     Foreign(&'static str),
-    /// Cannot be connected to.
+    /// Cannot be connected to, or the name has no address.
     Refused(String),
-    /// The name has no address.
-    Unresolved(String),
     /// Another error.
     Failed(String),
 }
@@ -50,12 +48,12 @@ impl fmt::Display for ProbeResult {
             ProbeResult::Silent => f.write_str("no response"),
             ProbeResult::NoQuorum => f.write_str("has no quorum"),
             ProbeResult::ReadOnly => f.write_str("has no quorum, and is in read-only mode"),
-            ProbeResult::Rejected(why) | ProbeResult::Unauthenticated(why) => f.write_str(why),
             ProbeResult::Foreign(what) => f.write_str(what),
-            ProbeResult::TlsFailed(why) => f.write_str(why),
-            ProbeResult::Refused(why) | ProbeResult::Unresolved(why) | ProbeResult::Failed(why) => {
-                f.write_str(why)
-            }
+            ProbeResult::Rejected(why)
+            | ProbeResult::Unauthenticated(why)
+            | ProbeResult::TlsFailed(why)
+            | ProbeResult::Refused(why)
+            | ProbeResult::Failed(why) => f.write_str(why),
         }
     }
 }

@@ -109,20 +109,14 @@ impl HostResolver {
         };
         let addresses: Option<Vec<String>> = membership.members.iter().map(address).collect();
         let mut members = self.members.lock();
-        let known_or_new = |name: String| {
-            let known = members.iter().find(|member| member.name == name).cloned();
-            known.unwrap_or_else(|| ResolvedName::new(name))
-        };
-        *members = addresses.unwrap_or_default().into_iter().map(known_or_new).collect();
+        replace_hosts(&mut members, addresses.unwrap_or_default());
         self.failed_surveys.store(0, Ordering::Relaxed);
         !members.is_empty()
     }
 
     /// Counts a survey, until [`responded`](Self::responded) reports that it has reached a member.
     pub(super) fn survey_started(&self) {
-        let count = |surveys: u32| surveys.checked_add(1);
-        // At the highest number, it stays there.
-        let _ = self.failed_surveys.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+        self.failed_surveys.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that `host` has responded as a ZooKeeper server, with or without a quorum.
@@ -201,12 +195,7 @@ impl HostResolver {
             srv::targets(name.clone()).map_err(keep).boxed()
         };
         let targets = records.resolve(start).await.map_err(|why| (name.to_string(), why))?;
-        let mut hosts = self.hosts.lock();
-        let known_or_new = |target: String| {
-            let known = hosts.iter().find(|host| host.name == target).cloned();
-            known.unwrap_or_else(|| ResolvedName::new(target))
-        };
-        *hosts = targets.into_iter().map(known_or_new).collect();
+        replace_hosts(&mut self.hosts.lock(), targets);
         Ok(())
     }
 
@@ -239,6 +228,15 @@ impl HostResolver {
     }
 }
 
+/// Replaces `hosts` by `names`. A host that stays keeps its last lookup.
+fn replace_hosts(hosts: &mut Vec<Arc<ResolvedName<SocketAddr>>>, names: Vec<String>) {
+    let known_or_new = |name: String| {
+        let known = hosts.iter().find(|host| host.name == name).cloned();
+        known.unwrap_or_else(|| ResolvedName::new(name))
+    };
+    *hosts = names.into_iter().map(known_or_new).collect();
+}
+
 /// Why a lookup has failed.
 pub(super) struct LookupError {
     pub(super) why: String,
@@ -251,20 +249,13 @@ pub(super) struct LookupError {
 struct ResolvedName<T> {
     name: String,
     is_resolving: AtomicBool,
-    last_lookup: watch::Sender<LastLookup<T>>,
-}
-
-/// The last result of the resolver for a name.
-#[derive(Clone)]
-struct LastLookup<T> {
-    found: Vec<T>,
-    /// Why the last lookup failed.
-    error: Option<String>,
+    /// The usable results, at least one, or why there are none.
+    last_lookup: watch::Sender<Result<Vec<T>, String>>,
 }
 
 impl<T: Clone + Send + Sync + 'static> ResolvedName<T> {
     fn new(name: String) -> Arc<Self> {
-        let last_lookup = watch::Sender::new(LastLookup { found: Vec::new(), error: None });
+        let last_lookup = watch::Sender::new(Err(String::new()));
         Arc::new(ResolvedName { name, is_resolving: AtomicBool::new(false), last_lookup })
     }
 
@@ -277,7 +268,7 @@ impl<T: Clone + Send + Sync + 'static> ResolvedName<T> {
         start: impl FnOnce() -> BoxFuture<'static, Result<Vec<T>, LookupError>>,
     ) -> Result<Vec<T>, String> {
         let mut last_lookup = self.last_lookup.subscribe();
-        let before = last_lookup.borrow_and_update().found.clone();
+        let has_previous = last_lookup.borrow_and_update().is_ok();
         let is_running = self.is_resolving.swap(true, Ordering::SeqCst);
         if !is_running {
             let name = self.clone();
@@ -288,39 +279,22 @@ impl<T: Clone + Send + Sync + 'static> ResolvedName<T> {
                 });
                 // Cleared first, so that a dial that starts after the result asks again.
                 name.is_resolving.store(false, Ordering::SeqCst);
-                name.last_lookup.send_modify(|last_lookup| last_lookup.update(found));
+                name.last_lookup.send_modify(|last| match found {
+                    Ok(found) if found.is_empty() => *last = Err("the name has no address".into()),
+                    Err(err) if err.keeps_previous && last.is_ok() => {}
+                    found => *last = found.map_err(|err| err.why),
+                });
             });
         }
         // Invariant: the sender lives as long as `self`.
         let finished = async { drop(last_lookup.changed().await) };
-        if before.is_empty() {
+        if !has_previous {
             finished.await;
-        } else if is_running || timeout(LOOKUP_TIMEOUT, finished).await.is_err() {
-            return Ok(before);
+        } else if !is_running {
+            // After a timeout, the previous result is used.
+            let _ = timeout(LOOKUP_TIMEOUT, finished).await;
         }
-        let LastLookup { found, error } = self.last_lookup.borrow().clone();
-        match error {
-            Some(error) if found.is_empty() => Err(error),
-            _ => Ok(found),
-        }
-    }
-}
-
-impl<T> LastLookup<T> {
-    fn update(&mut self, result: Result<Vec<T>, LookupError>) {
-        self.error = match result {
-            Ok(found) => {
-                let error = found.is_empty().then(|| "the name has no address".to_string());
-                self.found = found;
-                error
-            }
-            Err(LookupError { why, keeps_previous }) => {
-                if !keeps_previous {
-                    self.found.clear();
-                }
-                Some(why)
-            }
-        };
+        self.last_lookup.borrow().clone()
     }
 }
 
