@@ -1,9 +1,10 @@
 //! The first payload in each direction, which opens or resumes a session.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use super::error::WireError;
-use super::jute::{Hidden, JuteRecord, expect_end};
+use super::jute::{Hidden, JuteRecord, decode_whole};
+use super::records::field_order;
 
 /// The first payload of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,33 +39,23 @@ pub struct ConnectResponse {
     pub read_only: Option<bool>,
 }
 
+field_order! { ConnectRequest: protocol_version, last_zxid_seen, timeout, session_id, passwd, read_only }
+field_order! { ConnectResponse: protocol_version, timeout, session_id, passwd, read_only }
+
 impl ConnectRequest {
     /// Decodes a payload.
     ///
     /// # Errors
     ///
     /// A [`WireError`] if the bytes are invalid.
-    pub fn decode(mut payload: Bytes) -> Result<Self, WireError> {
-        let from = &mut payload;
-        Ok(ConnectRequest {
-            protocol_version: JuteRecord::read(from)?,
-            last_zxid_seen: JuteRecord::read(from)?,
-            timeout: JuteRecord::read(from)?,
-            session_id: JuteRecord::read(from)?,
-            passwd: JuteRecord::read(from)?,
-            read_only: read_only(from)?,
-        })
+    pub fn decode(payload: Bytes) -> Result<Self, WireError> {
+        decode_whole(payload)
     }
 
     /// Encodes the payload.
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
-        self.protocol_version.write(&mut to);
-        self.last_zxid_seen.write(&mut to);
-        self.timeout.write(&mut to);
-        self.session_id.write(&mut to);
-        self.passwd.write(&mut to);
-        write_read_only(self.read_only, &mut to);
+        self.write(&mut to);
         to.freeze()
     }
 }
@@ -86,41 +77,27 @@ impl ConnectResponse {
     /// # Errors
     ///
     /// A [`WireError`] if the bytes are invalid.
-    pub fn decode(mut payload: Bytes) -> Result<Self, WireError> {
-        let from = &mut payload;
-        Ok(ConnectResponse {
-            protocol_version: JuteRecord::read(from)?,
-            timeout: JuteRecord::read(from)?,
-            session_id: JuteRecord::read(from)?,
-            passwd: JuteRecord::read(from)?,
-            read_only: read_only(from)?,
-        })
+    pub fn decode(payload: Bytes) -> Result<Self, WireError> {
+        decode_whole(payload)
     }
 
     /// Encodes the payload.
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
-        self.protocol_version.write(&mut to);
-        self.timeout.write(&mut to);
-        self.session_id.write(&mut to);
-        self.passwd.write(&mut to);
-        write_read_only(self.read_only, &mut to);
+        self.write(&mut to);
         to.freeze()
     }
 }
 
 /// The last byte, which old versions omit.
-fn read_only(from: &mut Bytes) -> Result<Option<bool>, WireError> {
-    if !from.has_remaining() {
-        return Ok(None);
+impl JuteRecord for Option<bool> {
+    fn read(from: &mut Bytes) -> Result<Self, WireError> {
+        if from.is_empty() { Ok(None) } else { bool::read(from).map(Some) }
     }
-    let read_only = bool::read(from)?;
-    expect_end(from)?;
-    Ok(Some(read_only))
-}
 
-fn write_read_only(read_only: Option<bool>, to: &mut BytesMut) {
-    if let Some(read_only) = read_only {
-        to.put_u8(read_only.into());
+    fn write(&self, to: &mut BytesMut) {
+        if let Some(flag) = self {
+            flag.write(to);
+        }
     }
 }

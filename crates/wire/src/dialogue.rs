@@ -9,6 +9,7 @@ use super::connect::{ConnectRequest, ConnectResponse};
 use super::error::WireError;
 use super::event::WatchEvent;
 use super::jute::{JuteRecord, decode_whole, expect_end};
+use super::raw::{RawReply, split_request};
 use super::request::Request;
 use super::response::Response;
 
@@ -121,14 +122,13 @@ impl Dialogue {
     ///
     /// A [`WireError`] if the bytes are invalid. If the header was valid, the reply can still be
     /// decoded.
-    pub fn client(&mut self, mut payload: Bytes) -> Result<ClientFrame, WireError> {
+    pub fn client(&mut self, payload: Bytes) -> Result<ClientFrame, WireError> {
         if !std::mem::replace(&mut self.client_connected, true) {
             return ConnectRequest::decode(payload).map(ClientFrame::Connect);
         }
-        let xid = i32::read(&mut payload)?;
-        let op = i32::read(&mut payload)?;
+        let (xid, op, body) = split_request(payload)?;
         self.pending.push_back((xid, op));
-        let request = Request::decode(OpCode::try_from(op)?, payload)?;
+        let request = Request::decode(OpCode::try_from(op)?, body)?;
         Ok(ClientFrame::Request { xid, request })
     }
 
@@ -137,24 +137,22 @@ impl Dialogue {
     /// # Errors
     ///
     /// A [`WireError`] if the bytes are invalid; `Xid` for a reply without a request.
-    pub fn server(&mut self, mut payload: Bytes) -> Result<ServerFrame, WireError> {
+    pub fn server(&mut self, payload: Bytes) -> Result<ServerFrame, WireError> {
         if !std::mem::replace(&mut self.server_connected, true) {
             return ConnectResponse::decode(payload).map(ServerFrame::Connected);
         }
-        let xid = i32::read(&mut payload)?;
-        let zxid = i64::read(&mut payload)?;
-        let error = ErrorCode::read(&mut payload)?;
+        let RawReply { xid, zxid, code, body } = RawReply::split(payload)?;
         if xid == xid::EVENT {
-            return Ok(ServerFrame::Event { zxid, event: decode_whole(payload)? });
+            return Ok(ServerFrame::Event { zxid, event: decode_whole(body)? });
         }
         let index = self.pending.iter().position(|(pending, _)| *pending == xid);
         let (_, op) =
             index.and_then(|index| self.pending.remove(index)).ok_or(WireError::Xid(xid))?;
-        let result = if error == ErrorCode::OK {
-            Ok(Response::decode(OpCode::try_from(op)?, payload)?)
+        let result = if code == ErrorCode::OK {
+            Ok(Response::decode(OpCode::try_from(op)?, body)?)
         } else {
-            expect_end(&payload)?;
-            Err(error)
+            expect_end(&body)?;
+            Err(code)
         };
         Ok(ServerFrame::Reply { xid, zxid, result })
     }

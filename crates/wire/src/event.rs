@@ -1,9 +1,6 @@
 //! The watch notification of ZooKeeper's wire protocol.
 
-use bytes::{Bytes, BytesMut};
-
-use super::error::WireError;
-use super::jute::JuteRecord;
+use super::records::field_order;
 
 /// The kind of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,18 +51,4 @@ impl WatchEvent {
     }
 }
 
-impl JuteRecord for WatchEvent {
-    fn read(from: &mut Bytes) -> Result<Self, WireError> {
-        Ok(WatchEvent {
-            kind: JuteRecord::read(from)?,
-            state: JuteRecord::read(from)?,
-            path: JuteRecord::read(from)?,
-        })
-    }
-
-    fn write(&self, to: &mut BytesMut) {
-        self.kind.write(to);
-        self.state.write(to);
-        self.path.write(to);
-    }
-}
+field_order! { WatchEvent: kind, state, path }

@@ -1,10 +1,10 @@
 //! The bodies of requests in ZooKeeper's wire protocol, one variant per operation.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::code::OpCode;
 use super::error::WireError;
-use super::jute::{Hidden, expect_end};
+use super::jute::Hidden;
 use super::multi::MultiRequest;
 use super::records::{Acl, records};
 
@@ -231,39 +231,13 @@ records! {
 }
 
 impl Request {
-    /// Decodes the body of a request for `op`.
-    ///
-    /// # Errors
-    ///
-    /// A [`WireError`] if the bytes are invalid.
-    pub fn decode(op: OpCode, mut body: Bytes) -> Result<Self, WireError> {
-        let request = Request::read_fields(op, &mut body)?;
-        expect_end(&body)?;
-        Ok(request)
-    }
-
     /// Decodes the body of a request for `op` as servers do: bytes after the last field are ignored.
     ///
     /// # Errors
     ///
     /// A [`WireError`] if the bytes are invalid.
     pub fn decode_start(op: OpCode, mut body: Bytes) -> Result<Self, WireError> {
-        Request::read_fields(op, &mut body)
-    }
-
-    /// Encodes the body, without the header.
-    pub fn encode(&self) -> Bytes {
-        let mut to = BytesMut::new();
-        self.write(&mut to);
-        to.freeze()
-    }
-
-    pub(super) fn write(&self, to: &mut BytesMut) {
-        self.write_fields(to);
-    }
-
-    pub(super) fn read(op: OpCode, from: &mut Bytes) -> Result<Self, WireError> {
-        Request::read_fields(op, from)
+        Request::read(op, &mut body)
     }
 
     /// Whether the servers commit this request as a transaction on nodes.

@@ -1,10 +1,8 @@
 //! The bodies of successful replies in ZooKeeper's wire protocol, one variant per operation.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
-use super::code::OpCode;
-use super::error::WireError;
-use super::jute::{Hidden, expect_end};
+use super::jute::Hidden;
 use super::multi::MultiResult;
 use super::records::{Acl, ClientInfo, records};
 use crate::Stat;
@@ -148,33 +146,5 @@ records! {
         },
         /// The session has ended. The server closes the connection.
         CloseSession {},
-    }
-}
-
-impl Response {
-    /// Decodes the body of a successful reply to a request for `op`.
-    ///
-    /// # Errors
-    ///
-    /// A [`WireError`] if the bytes are invalid.
-    pub fn decode(op: OpCode, mut body: Bytes) -> Result<Self, WireError> {
-        let response = Response::read_fields(op, &mut body)?;
-        expect_end(&body)?;
-        Ok(response)
-    }
-
-    /// Encodes the body, without the header.
-    pub fn encode(&self) -> Bytes {
-        let mut to = BytesMut::new();
-        self.write(&mut to);
-        to.freeze()
-    }
-
-    pub(super) fn write(&self, to: &mut BytesMut) {
-        self.write_fields(to);
-    }
-
-    pub(super) fn read(op: OpCode, from: &mut Bytes) -> Result<Self, WireError> {
-        Response::read_fields(op, from)
     }
 }
