@@ -229,20 +229,6 @@ impl TrustStore {
             }
         })
     }
-
-    fn verify_tls12(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let found = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
-        let (_, algorithms) = found.ok_or_else(unsupported_algorithm)?;
-        if !is_signed(&public_key(leaf)?, algorithms, message, signed.signature()) {
-            return Err(CertificateError::BadSignature.into());
-        }
-        Ok(HandshakeSignatureValid::assertion())
-    }
 }
 
 impl ServerCertVerifier for TrustStore {
@@ -272,7 +258,12 @@ impl ServerCertVerifier for TrustStore {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verify_tls12(message, leaf, signed)
+        let found = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+        let (_, algorithms) = found.ok_or_else(unsupported_algorithm)?;
+        if !is_signed(&public_key(leaf)?, algorithms, message, signed.signature()) {
+            return Err(CertificateError::BadSignature.into());
+        }
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
@@ -310,7 +301,7 @@ impl ClientCertVerifier for TrustStore {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verify_tls12(message, leaf, signed)
+        ServerCertVerifier::verify_tls12_signature(self, message, leaf, signed)
     }
 
     fn verify_tls13_signature(
