@@ -81,7 +81,7 @@ use self::progress::CellProgress;
 pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
 pub(crate) use self::send::{operations, send_ops};
-use crate::openness::is_open;
+use crate::openness::{is_open, reveals};
 
 const OPERATION: &str = "rollout";
 
@@ -395,10 +395,20 @@ impl Rollout {
     /// Whether this is a partly applied change to one cell that is safe to leave as it is.
     fn may_stay_partial(&self) -> bool {
         let [progress] = &self.progress[..] else { return false };
-        // A protected node must not keep a temporary ACL that opens it to all clients.
-        let opens_node = |edit: Edit| {
-            edit.is_later_acl()
-                && matches!(&edit, Edit::SetAcl { before, acl } if is_open(&before.acl) && !is_open(acl))
+        // A protected node must not keep a temporary ACL that opens it to all clients, nor new data under its old ACL.
+        let mut with_new_data: HashSet<u64> = HashSet::new();
+        let opens_node = |edit: Edit| match &edit {
+            Edit::SetAcl { before, acl } if edit.is_later_acl() => {
+                is_open(&before.acl) && !is_open(acl)
+            }
+            Edit::SetAcl { before, acl } => {
+                with_new_data.contains(&key_of(&before.path)) && reveals(&before.acl, acl)
+            }
+            Edit::Set { before, .. } => {
+                with_new_data.insert(key_of(&before.path));
+                false
+            }
+            _ => false,
         };
         progress.states.contains(&EditState::Applied)
             && !self.plan.is_move

@@ -353,7 +353,7 @@ async fn a_node_that_is_created_again_between_two_transactions_is_not_overwritte
 #[tokio::test]
 async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
     let mut found = Vec::new();
-    for case in ["plain", "waves", "move", "two cells", "opened"] {
+    for case in ["plain", "waves", "move", "two cells", "opened", "hidden last"] {
         let conn = fleet().await;
         let mut plan = Plan::default();
         for node in ["config", "jobs/kept"] {
@@ -366,6 +366,10 @@ async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
             "move" => plan.is_move = true,
             "two cells" => plan.push(create(path("b", "new"), Acl::open())),
             "opened" => plan.push(Edit::later_acl(path("a", "config"), Acl::open(), 0, read_only)),
+            "hidden last" => {
+                let before = super::read_with_acl(&conn, &path("a", "config")).await.unwrap();
+                plan.push(Edit::SetAcl { before, acl: vec![Acl::world(Perms::WRITE)] });
+            }
             _ => {}
         }
         let rival = conn.ensemble().connect();
@@ -379,7 +383,10 @@ async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
         assert_eq!(report.failure.unwrap().kind(), ErrorKind::BadVersion, "{case}");
         found.push(report.cells[0].outcome.name());
     }
-    assert_eq!(found, ["changed", "rolled back", "rolled back", "rolled back", "rolled back"]);
+    assert_eq!(
+        found,
+        ["changed", "rolled back", "rolled back", "rolled back", "rolled back", "rolled back"]
+    );
 }
 
 #[tokio::test]
