@@ -167,6 +167,7 @@ async fn a_rollout_asks_between_waves_on_a_terminal() {
         ("set '/zk/*/app/x' 4 --waves 2 --check true", vec![yes, (CONTINUE, "y\n")], "444"),
         ("set '/zk/*/app/x' 5 --first b --yes", vec![], "555"),
         ("set '/zk/*/app/x' 6", vec![yes], "666"),
+        ("rm -r --no-undo '/zk/*/app/x' --first b", vec![yes, (CONTINUE, "n\n")], "666"),
     ] {
         let shown = fleet.on_terminal(&format!("timeout --foreground 120 zk {command}"), &keys);
         let values = fleet.ok("zk cat '/zk/*/app/x'").replace(|c: char| !c.is_ascii_digit(), "");

@@ -56,7 +56,7 @@ pub(crate) struct PlanArgs {
     /// Leave out cells that are down and nodes that cannot be changed; the exit code is then 3
     #[arg(long, help_heading = HEADING)]
     pub(crate) partial: bool,
-    /// Cells per wave, such as 1,5,20; the last number repeats [default: all; 1 with --check or --pause]
+    /// Cells per wave, such as 1,5,20; the last number repeats [default: all; 1 with --check, --first or --pause]
     #[arg(long, value_name = "SIZES", value_delimiter = ',', help_heading = HEADING)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     waves: Vec<u32>,
@@ -109,7 +109,7 @@ impl PlanArgs {
 
     /// Whether an option asks for a rollout, even if there is only one cell.
     pub(crate) fn is_rollout(&self) -> bool {
-        !self.waves.is_empty() || self.pause.is_some() || self.check.is_some()
+        self.orders_cells() || self.pause.is_some() || self.check.is_some()
     }
 
     /// Whether an option specifies in which order cells are changed.
@@ -119,7 +119,7 @@ impl PlanArgs {
 
     /// Whether an option is given that only a change to nodes can follow.
     pub(crate) fn needs_plan(&self) -> bool {
-        self.is_rollout() || self.save.is_some() || self.partial || !self.first.is_empty()
+        self.is_rollout() || self.save.is_some() || self.partial
     }
 
     pub(crate) fn recording(&self) -> Recording {
@@ -128,7 +128,7 @@ impl PlanArgs {
 
     fn schedule(&self) -> Schedule {
         let mut waves: Vec<usize> = self.waves.iter().map(|size| *size as usize).collect();
-        if waves.is_empty() && (self.is_rollout() || !self.first.is_empty()) {
+        if waves.is_empty() && self.is_rollout() {
             waves.push(1);
         }
         Schedule {
