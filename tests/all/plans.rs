@@ -13,7 +13,7 @@ const CONTINUE: &str = "continue? [y/N] ";
 /// The cells `a`, `b` and `c`. New nodes in `c` are private by default.
 struct Fleet {
     workdir: Workdir,
-    _server: Server,
+    server: Server,
 }
 
 impl Fleet {
@@ -23,7 +23,7 @@ impl Fleet {
         let cell = |root: &str| json!({"addrs": server.connect_string(), "root": root});
         let mut config = json!({"a": cell("/a"), "b": cell("/b"), "c": cell("/c")});
         config["c"]["acl"] = json!(["ip:127.0.0.1:cdrwa"]);
-        Fleet { workdir: Workdir::new(&config.to_string()), _server: server }
+        Fleet { workdir: Workdir::new(&config.to_string()), server }
     }
 
     fn script(&self, commands: &str) -> String {
@@ -203,4 +203,14 @@ async fn every_difference_is_drift_unless_its_field_is_ignored() {
         }
     }
     assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_node_is_drift_even_without_a_list_of_cells() {
+    let fleet = Fleet::start().await;
+    let zk = format!("zk --server {}", fleet.server.connect_string());
+    fleet.ok(&format!("{zk} touch -p /zk/a/x; {zk} touch -p /zk/b/x; {zk} touch -p /zk/c/y"));
+    let patterns = ["'/zk/*/x'", "-r '/zk/{a,c}/x'", "'/zk/{a,b}/x'"];
+    let codes = patterns.map(|pattern| fleet.sh(&format!("{zk} diff {pattern}")).0);
+    assert_eq!(codes, [Some(3), Some(3), Some(0)]);
 }

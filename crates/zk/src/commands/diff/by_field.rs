@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, HashMap};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
+use zkcells::internal::if_exists;
 use zkcells::internal::tree::{self, Entry, ScanOptions, Source as _};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use zkcells_data::inspect::item::Item;
 
 use super::DiffArgs;
-use crate::change::targets::{cell_of, has_cell_wildcard};
+use crate::change::targets::has_cell_wildcard;
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -158,13 +159,12 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     } else {
         fleet.read_nodes(context, &targets).await?;
     }
-    // With --server, as for a gateway, only the matches show which cells there are.
+    // With --server, as for a gateway, the configuration does not list the cells.
     let mut cells: Vec<String> = if context.is_single_ensemble {
-        targets.iter().map(|it| cell_of(it.path.as_str()).to_owned()).collect()
+        if_exists(context.conn.children(Cells::PREFIX).await)?.unwrap_or_default().names
     } else {
         context.cells.listed().iter().map(ToString::to_string).collect()
     };
-    cells.dedup();
     cells.retain(|it| pattern.matches_name(1, it));
     let paths = fleet.comparison.path_count();
     let is_one_node = paths == 1;
