@@ -7,12 +7,12 @@
 //!
 //! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-//! use zkcells_change::executor::{Approval, Proposal, Recording};
+//! use zkcells_change::executor::{Approval, Proposal};
 //! use zkcells_change::journal::Change;
 //! use zkcells_change::rollout::{Unsupervised, plan_removal};
 //! let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
 //! let plan = plan_removal(&conn, &"/app".parse()?).await?;
-//! let proposal = Proposal::new(Change::new("rm /app".into(), plan), Recording::Whole);
+//! let proposal = Proposal::new(Change::new("rm /app".into(), plan));
 //! let assessed = proposal.assess(&conn).await?;
 //! assert!(assessed.needs_confirmation, "it deletes a top node");
 //! let mut execution = assessed.begin(&conn, Approval::InAdvance).await?;
@@ -50,15 +50,6 @@ pub struct Consent {
     pub accepts_no_journal: bool,
 }
 
-/// What the journal gets of a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recording {
-    /// The plan and its progress, unless the journal is [turned off](Journal::from_env).
-    Whole,
-    /// The title and the paths, so that an undo neither passes over the change nor reverts its writes.
-    WithoutData,
-}
-
 /// Whether the user has confirmed a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Approval {
@@ -86,8 +77,7 @@ pub struct Proposal {
 
 impl Proposal {
     /// Returns the proposal to make `change`.
-    pub fn new(mut change: Change, recording: Recording) -> Proposal {
-        change.header.no_undo = recording == Recording::WithoutData;
+    pub fn new(change: Change) -> Proposal {
         Proposal { change, consent: Consent::default(), age: PlanAge::Unknown, cell_depth: 2 }
     }
 

@@ -94,7 +94,7 @@ pub struct Header {
     pub copied_by: Option<ChangeId>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
-    /// Whether its data must stay out of the journal.
+    /// Whether the journal gets only its title and paths, so that an undo neither passes over it nor reverts its writes.
     pub no_undo: bool,
     /// Whether the plan leaves out a part of what the user has asked for.
     pub is_partial: bool,

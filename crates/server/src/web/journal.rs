@@ -10,7 +10,7 @@ use zkcells::conn::plumbing::{Reply, Request};
 use zkcells::internal::tree::TreePin;
 use zkcells::internal::{Backoff, Rebase};
 use zkcells::{Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Stat, Version, ZkPath};
-use zkcells_change::executor::{Approval, Execution, Proposal, Recording};
+use zkcells_change::executor::{Approval, Execution, Proposal};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal_of_at_most,
@@ -181,7 +181,7 @@ impl Job {
         let mut change = Change::new(format!("ui {} {path}", self.operation().1), plan);
         change.trees.insert(cell.into(), tree);
         change.rollout.set_pin(cell, pin);
-        let mut proposal = Proposal::new(change, Recording::Whole);
+        let mut proposal = Proposal::new(change);
         proposal.cell_depth = cell_depth;
         proposal.age = age;
         let begun = proposal.assess(conn).await?.begin(conn, Approval::InAdvance).await;

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use zkcells::Error;
 use zkcells::internal::tree::Entry;
-use zkcells_change::executor::Recording;
 use zkcells_change::fields::check_json;
 use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::Edit;
@@ -103,8 +102,8 @@ impl JsonArgs {
 
 impl PlanArgs {
     /// Returns the options for a plan that brings its own waves.
-    pub(crate) fn confirming(confirm: ConfirmArgs, no_undo: bool) -> Self {
-        PlanArgs { confirm, no_undo, ..PlanArgs::default() }
+    pub(crate) fn confirming(confirm: ConfirmArgs) -> Self {
+        PlanArgs { confirm, ..PlanArgs::default() }
     }
 
     /// Whether an option asks for a rollout, even if there is only one cell.
@@ -120,10 +119,6 @@ impl PlanArgs {
     /// Whether an option is given that only a change to nodes can follow.
     pub(crate) fn needs_plan(&self) -> bool {
         self.is_rollout() || self.save.is_some() || self.partial
-    }
-
-    pub(crate) fn recording(&self) -> Recording {
-        if self.no_undo { Recording::WithoutData } else { Recording::Whole }
     }
 
     fn schedule(&self) -> Schedule {

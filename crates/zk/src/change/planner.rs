@@ -437,6 +437,7 @@ impl<'a> Planner<'a> {
         change.header.schedule = schedule;
         change.header.is_for_quotas = self.is_for_quotas;
         change.header.is_partial = context.exit_code() == PARTIAL;
+        change.header.no_undo = self.args.no_undo;
         change.reads = reads;
         if !self.args.confirm.dry_run && (self.args.save.is_some() || !self.args.no_undo) {
             change.trees =
@@ -446,7 +447,7 @@ impl<'a> Planner<'a> {
         for cell in firsts.iter().map(|path| cell_of(path.as_str())) {
             change.rollout.set_pin(cell, self.pins.get(cell).cloned().unwrap_or_default());
         }
-        let mut proposal = Proposal::new(change, self.args.recording());
+        let mut proposal = Proposal::new(change);
         proposal.consent = self.consent;
         proposal.consent.accepts_no_journal = view.is_routine;
         proposal.cell_depth = self.cell_depth();

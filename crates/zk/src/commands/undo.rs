@@ -331,10 +331,11 @@ async fn roll_back(
     context.count_success();
     let mut run = None;
     if !plan.is_empty() || args.confirm.dry_run {
-        let plan_args = PlanArgs::confirming(args.confirm, args.no_undo);
-        let change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
+        let plan_args = PlanArgs::confirming(args.confirm);
+        let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
+        change.header.no_undo = args.no_undo;
         quotas::check_plan(context, &change).await?;
-        let mut proposal = Proposal::new(change, plan_args.recording());
+        let mut proposal = Proposal::new(change);
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
         let approved = terminal::approve(context, &*conn, proposal, View::default(), &plan_args);
@@ -467,14 +468,15 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     change.header = Header::new(title, kind);
     change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
     change.header.is_for_quotas = is_for_quotas;
+    change.header.no_undo = args.no_undo || no_undo;
     if is_partial {
         print_message(
             "this plan leaves out the nodes or cells that were reported when it was saved",
         );
         context.count_difference();
     }
-    let plan_args = PlanArgs::confirming(args.confirm, args.no_undo || no_undo);
-    let mut proposal = Proposal::new(change, plan_args.recording());
+    let plan_args = PlanArgs::confirming(args.confirm);
+    let mut proposal = Proposal::new(change);
     proposal.consent.always_asks = true;
     proposal.cell_depth = cell_depth();
     terminal::execute(context, &conn, proposal, View::default(), &plan_args).await.map(drop)
