@@ -426,7 +426,8 @@ impl Journal {
         self.prune(&numbers);
         let id = ChangeId { number, tag: change.header.tag };
         let kind = if change.header.no_undo { Kind::Irreversible } else { change.header.kind };
-        let mut file = JournalFile::new(id, self.path(number), file, kind);
+        let mut file =
+            JournalFile { id, kind, path: self.path(number), writer: BufWriter::new(file) };
         match locked.and_then(|()| change.write_entry(&mut file.writer)) {
             Ok(()) => Ok(file),
             Err(err) => {
@@ -540,7 +541,7 @@ impl Journal {
                 self.note_plan(later, &mut change.rollout)?;
             }
         }
-        let file = JournalFile::new(id, path, file, change.header.kind);
+        let file = JournalFile { id, kind: change.header.kind, path, writer: BufWriter::new(file) };
         Ok((change, file))
     }
 
@@ -688,17 +689,13 @@ pub struct JournalFile {
 }
 
 impl JournalFile {
-    fn new(id: ChangeId, path: PathBuf, file: File, kind: Kind) -> Self {
-        JournalFile { id, kind, path, writer: BufWriter::new(file) }
-    }
-
     fn add(&mut self, line: Line) -> Result<()> {
         let written = write_line(&mut self.writer, &line);
         written.and_then(|()| self.writer.flush()).map_err(|err| file_error(&self.path, err))
     }
 
     /// Waits until the lines so far would survive a power loss.
-    pub fn sync(&self) -> Result<()> {
+    pub(crate) fn sync(&self) -> Result<()> {
         self.writer.get_ref().sync_all().map_err(|err| file_error(&self.path, err))
     }
 
@@ -717,7 +714,7 @@ impl JournalFile {
     }
 
     /// Deletes the file of a change that has written nothing. The next change may get its number.
-    pub fn discard(self) {
+    pub(crate) fn discard(self) {
         // If it stays, it is listed as interrupted, and is pruned later.
         let _ = fs::remove_file(&self.path);
     }

@@ -255,7 +255,7 @@ impl Edits {
     }
 
     /// Returns all edits except creates. That is faster than a filter, because it skips whole pages.
-    pub fn without_creates(&self) -> impl Iterator<Item = Result<Edit>> + Send {
+    pub(crate) fn without_creates(&self) -> impl Iterator<Item = Result<Edit>> + Send {
         let is_needed =
             |number: &usize| self.spooled.get(*number).is_none_or(|page| page.created_in.is_none());
         let pages = (0..=self.spooled.len()).filter(is_needed).map(|number| self.page(number));

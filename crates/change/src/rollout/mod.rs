@@ -108,13 +108,6 @@ pub enum PlanAge {
     JustRead,
 }
 
-impl RolloutOptions {
-    /// Returns the positions of the cells of each wave, for a plan with this many `cells`.
-    pub fn divide(&self, cells: usize) -> Vec<Range<usize>> {
-        waves(&self.waves, cells, 0)
-    }
-}
-
 /// Keeps the journal of a rollout, and decides whether it continues.
 pub trait Supervisor: Send + Sync {
     /// Stores an event, so that [`Rollout::replay`] can restore the state after a crash.
@@ -614,7 +607,7 @@ enum Stage {
 }
 
 /// Divides `total` cells into waves of `sizes`, and returns the parts from the cell `start` on.
-fn waves(sizes: &[usize], total: usize, start: usize) -> Vec<Range<usize>> {
+pub fn waves(sizes: &[usize], total: usize, start: usize) -> Vec<Range<usize>> {
     let mut waves = Vec::new();
     let mut sizes = sizes.iter().copied();
     let mut size = total;

@@ -163,7 +163,7 @@ impl Edit {
     }
 
     /// Returns why this edit cannot be rolled back completely, or `None` if it can.
-    pub fn irreversibility(&self) -> Option<Error> {
+    pub(crate) fn irreversibility(&self) -> Option<Error> {
         match self {
             Edit::Delete(node) => unrestorable(node).or_else(|| counter_too_high(node)),
             Edit::SetAcl { before, .. } => before.hidden_acl().map(|_| hash_is_hidden(before)),

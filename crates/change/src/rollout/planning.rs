@@ -213,16 +213,11 @@ async fn add_acls_to_page(conn: &dyn Conn, edits: &mut [Edit]) {
     }
     let found = read_acls(conn, &lacking).await;
     for (node, found) in lacking.into_iter().zip(found) {
-        adopt_acl(node, found);
-    }
-}
-
-/// Gives `node` the ACL that a separate read has `found`, unless the ACL changed between the two reads.
-fn adopt_acl(node: &mut Entry, found: Result<Entry>) {
-    if let Ok(found) = found
-        && node.stat.has_acl_version_of(&found.stat)
-    {
-        node.acl = found.acl;
+        if let Ok(found) = found
+            && node.stat.has_acl_version_of(&found.stat)
+        {
+            node.acl = found.acl;
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use zkcells::{Error, ZkPath};
 use zkcells_change::journal::{ChangeId, Schedule};
 use zkcells_change::plans::{self, Group, Length, Masking};
 use zkcells_change::rollout::{
-    CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, RolloutOptions,
+    CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, waves,
 };
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::quota::LIMITS_NODE;
@@ -70,9 +70,7 @@ impl View {
 /// Returns lines about the waves of `plan`, and about what follows each.
 pub(crate) fn describe(schedule: &Schedule, plan: &Plan) -> Vec<String> {
     let cells = plan.cells();
-    let mut options = RolloutOptions::default();
-    options.waves = schedule.waves.clone();
-    let waves = options.divide(cells.len());
+    let waves = waves(&schedule.waves, cells.len(), 0);
     let mut lines = Vec::new();
     for (number, wave) in (1..).zip(&waves).take(MAX_WAVES).filter(|_| waves.len() > 1) {
         let names: Vec<_> =
