@@ -631,7 +631,8 @@ async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
         "set /zk/$cell/app/config []",
         "acl add ip:10.0.0.1:r /zk/$cell/app/config",
     ] {
-        for (cell, flag) in [("a", ""), ("a", "--no-undo"), ("local", "")] {
+        let evicted = "; zk touch /zk/b/app; rm journal/2.jsonl";
+        for (cell, flag) in [("a", ""), ("a", "--no-undo"), ("local", ""), ("local", evicted)] {
             let fleet = Fleet::start().await;
             // This leaves the entry of a process that was killed just before it sent its first request.
             fleet.ok(&format!(

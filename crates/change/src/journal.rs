@@ -534,6 +534,9 @@ impl Journal {
         let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
         let has_unconfirmed_writes = change.rollout.has_unconfirmed_writes();
+        if later.first().is_some_and(|newest| newest.id.number - id.number > later.len() as u64) {
+            change.rollout.note_missing_plan();
+        }
         for later in later.iter().rev() {
             self.adopt_rollback(later, &mut change);
             // An undo of this change or of a later one only brings back what was there.

@@ -342,6 +342,13 @@ impl Rollout {
         }
     }
 
+    /// Notes that the plan of a later change is unknown.
+    pub(crate) fn note_missing_plan(&mut self) {
+        for progress in &mut self.progress {
+            progress.lacks_later_plan = true;
+        }
+    }
+
     /// Whether a write may have been sent, and has no reply.
     pub(crate) fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))

@@ -118,10 +118,9 @@ impl Receipt {
         }
     }
 
-    /// Returns a key that does not depend on the name of the cell.
+    /// Returns a key with only the name of the node, because another command may reach it by another path.
     pub(super) fn key_in_cell(&self) -> u64 {
-        let below = self.path.strip_prefix("/zk/").and_then(|it| it.strip_prefix(self.cell()));
-        key_of((below.unwrap_or(&self.path), self.czxid, self.version))
+        key_of((self.path.rsplit('/').next(), self.czxid, self.version))
     }
 
     /// Returns the keys of the writes that this receipt confirms.
@@ -156,6 +155,8 @@ pub(super) struct CellProgress {
     later_receipts: HashSet<u64>,
     /// The [keys](Receipt::key_in_cell) of the writes that later changes have planned.
     pub(super) later_plans: HashSet<u64>,
+    /// Whether a later change is no longer in the journal, so that it may have planned any write.
+    pub(super) lacks_later_plan: bool,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
@@ -189,6 +190,7 @@ impl CellProgress {
             receipts: HashSet::new(),
             later_receipts: HashSet::new(),
             later_plans: HashSet::new(),
+            lacks_later_plan: false,
             is_move,
             names: Vec::new(),
             pin: TreePin::default(),
@@ -231,7 +233,8 @@ impl CellProgress {
 
     /// Whether a later change has planned `edit` again, so that its result in a node does not show who has written it.
     pub(super) fn is_replanned(&self, edit: &Edit) -> bool {
-        Receipt::expected(edit).is_some_and(|it| self.later_plans.contains(&it.key_in_cell()))
+        Receipt::expected(edit)
+            .is_some_and(|it| self.lacks_later_plan || self.later_plans.contains(&it.key_in_cell()))
     }
 
     fn has(&self, receipt: Receipt) -> bool {
