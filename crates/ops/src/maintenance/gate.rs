@@ -563,6 +563,20 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_that_fails_this_client_may_still_lead() {
+        let mut wrong = Vec::new();
+        for fault in ["ok", "slow", "throttled", "silent", "off", "stopped"] {
+            let surveyed =
+                Surveyed { survey: with_faults(["ok", "ok", fault]), probers: Vec::new() };
+            let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
+            if [1, 2, 3].map(|id| proof.may_lead(id)) != [false, false, true] {
+                wrong.push(fault);
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
     fn the_gate_relies_on_no_voter_whose_log_it_cannot_see() {
         for metrics in [None, Some(Default::default())] {
             let mut survey = recorded("healthy");

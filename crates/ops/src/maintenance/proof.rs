@@ -114,7 +114,7 @@ pub(super) struct Proof {
     surveyed: Surveyed,
     pub(super) report: Report,
     pub(super) membership: Membership,
-    /// `None` if it cannot be reached.
+    /// `None` if it cannot be reached, or has not committed.
     pub(super) leader: Option<u64>,
     pub(super) epoch: i64,
     /// The index in the survey of the leader, or else of another server that commits.
@@ -419,7 +419,7 @@ impl Proof {
     ///
     /// If the leader is unknown, even a voter that refuses this machine's connections may be the one.
     pub(super) fn may_lead(&self, id: u64) -> bool {
-        let is_possible = |it: &MemberStatus| it.role == Some(Role::Voter);
+        let is_possible = |it: &MemberStatus| matches!(it.role, Some(Role::Voter | Role::Leader));
         self.leader
             .map_or_else(|| self.report.member(id).is_some_and(is_possible), |leader| leader == id)
     }
