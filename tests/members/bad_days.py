@@ -149,6 +149,9 @@ def the_leader_stops_only_after_the_checks_that_are_possible():
     port = ("127.0.0.1", proxy.port)
     with socket.create_server(port, backlog=0), socket.create_connection(port, timeout=10):
         assert "its election port cannot be reached" in can_stop(code=5)
+        assert "its election port cannot be reached" in zk(ensemble.address, "member", "can-stop", 1, code=5)
+        plan = zk(ensemble.address, "member", "restart", "--dry-run", "--", "true")
+        assert plan.index("restart member 2") < plan.index("restart member 1"), plan
 
 
 @test

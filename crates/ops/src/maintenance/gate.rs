@@ -76,7 +76,8 @@ impl Permit {
 /// - A reservation never expires. A status report shows its holder, and warns after an hour.
 /// - A member that is already down may be stopped. After frequent elections, the gate refuses. With `leaderServes=no`,
 ///   only the leader may stop. No member may stop while the dynamic configuration has a host such as `0.0.0.0`.
-/// - Before the leader stops, the gate checks the other voters' ports and addresses, and refuses if one of their
+/// - No running voter may stop while another voter's election or quorum port is seen to be closed.
+/// - Before the leader stops, the gate checks the other voters' addresses, and refuses if one of their
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
 /// - Before the leader stops, only digests from `hash` replace the comparison of trees. For other
@@ -141,10 +142,12 @@ async fn try_to_reserve(
         let evidence =
             if proof.may_lead(id) { TreeEvidence::Certain } else { TreeEvidence::NoAlarm };
         let mut proof = proof.with_trees(evidence, target, options).await?;
+        // Even a follower needs the others' election ports, to find the leader after its restart.
+        proof.probe_ports(options).await;
         let others = other_voters(&proof, id);
         check_spare(&proof, id, options)?;
         if proof.may_lead(id) {
-            proof.check_election(id, &others, options).await?;
+            proof.check_election(id, &others, options)?;
         }
         proof.confirm(&others, target, options).await?;
         check_spare(&proof, id, options)?;
@@ -493,6 +496,7 @@ pub async fn release(
 mod tests {
     use super::*;
     use crate::members::Survey;
+    use crate::members::observed::{PeerPorts, PortState};
     use crate::members::survey::Surveyed;
     use crate::members::tests::{recorded, with_faults};
     use crate::model::{MemberState, Role};
@@ -574,6 +578,20 @@ mod tests {
             }
         }
         assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
+    fn with_one_closed_election_port_only_its_member_may_stop() {
+        use PortState::{Filtered, Open, Refused};
+        let rows = [[Filtered, Open, Open], [Open, Open, Refused], [Filtered, Filtered, Filtered]];
+        let approved = rows.map(|ports| {
+            let mut survey = recorded("healthy");
+            let ports = ports.map(|election| PeerPorts { election, quorum: None });
+            survey.peer_ports = (1..).zip(ports).collect();
+            spare_in(survey).into_iter().map(|(_, role)| role).collect::<Vec<_>>()
+        });
+        let all = vec![Role::Follower, Role::Follower, Role::Leader];
+        assert_eq!(approved, [vec![Role::Follower], vec![Role::Leader], all]);
     }
 
     #[test]

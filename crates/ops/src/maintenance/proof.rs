@@ -35,13 +35,8 @@ const OF_EACH_MEMBER: [Check; 5] = [
     Check::FrequentElections,
 ];
 /// The checks of the voters that must elect the next leader.
-const BEFORE_ELECTION: [Check; 5] = [
-    Check::AddressesDiffer,
-    Check::PeerPort,
-    Check::NextElection,
-    Check::CertificateExpires,
-    Check::DiskFull,
-];
+const BEFORE_ELECTION: [Check; 4] =
+    [Check::AddressesDiffer, Check::NextElection, Check::CertificateExpires, Check::DiskFull];
 
 /// No election is caused while a voter's certificate has less time left, because it may be the quorum's, too.
 const MIN_CERTIFICATE_TIME: Duration = Duration::from_secs(600);
@@ -424,11 +419,25 @@ impl Proof {
             .map_or_else(|| self.report.member(id).is_some_and(is_possible), |leader| leader == id)
     }
 
-    /// Fails if a member other than `leaving` keeps looking for a leader, or has a wrong tree.
+    /// Adds the election and quorum ports of the voters that commit to the report.
+    pub(super) async fn probe_ports(&mut self, options: &GateOptions) {
+        if options.checks.wants(Check::PeerPort) {
+            self.surveyed.survey.add_peer_ports().await;
+            self.report = self.surveyed.survey.judge(&options.checks);
+            let committing: Vec<_> = self.indexes.keys().copied().collect();
+            self.checks.require(&[Check::PeerPort], &options.checks);
+            self.record(Check::PeerPort, &committing);
+        }
+    }
+
+    /// Fails if a member other than `leaving` keeps looking for a leader, or has a closed port or a wrong tree.
     ///
     /// No majority makes up for such a tree: its member can win the next election, and copy it to the others.
     pub(super) fn check_others(&self, leaving: u64) -> Result<(), MemberError> {
-        self.check_findings(&[Check::FrequentElections, Check::TreesDiffer], leaving)
+        self.check_findings(
+            &[Check::FrequentElections, Check::PeerPort, Check::TreesDiffer],
+            leaving,
+        )
     }
 
     /// Fails if a member other than `leaving` has a wrong tree.
@@ -449,7 +458,7 @@ impl Proof {
     }
 
     /// Fails if `voters` could not elect a leader after `leaving` has stopped, as far as that shows from here.
-    pub(super) async fn check_election(
+    pub(super) fn check_election(
         &mut self,
         leaving: u64,
         voters: &[u64],
@@ -461,9 +470,6 @@ impl Proof {
             return Err(MemberError::Unsafe(format!(
                 "the others may not elect a leader: {problem}; correct that, or use --skip addresses-differ if all these addresses work"
             )));
-        }
-        if options.checks.wants(Check::PeerPort) {
-            self.surveyed.survey.add_peer_ports().await;
         }
         let report = self.surveyed.survey.judge(&options.checks);
         let is_obstacle = |it: &&Finding| {

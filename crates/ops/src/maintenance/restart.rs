@@ -53,10 +53,13 @@ impl<'a> RollingRestart<'a> {
             }
             remaining.push(status.clone());
         }
+        proof.probe_ports(options).await;
         let is_observer = |it: &MemberStatus| it.role == Some(Role::Observer);
         remaining.sort_by_key(|it| {
             let is_healthy = it.id.is_some_and(|id| proof.problem(id).is_none());
-            (it.id == proof.leader, is_healthy, !is_observer(it), it.id)
+            // A member with a closed port blocks the stop of the other voters.
+            let is_blocked = it.id.is_some_and(|id| proof.check_others(id).is_err());
+            (it.id == proof.leader, is_healthy, is_blocked, !is_observer(it), it.id)
         });
         remaining.dedup();
         if let Some(first) = remaining.first().and_then(|it| it.id) {
@@ -71,14 +74,14 @@ impl<'a> RollingRestart<'a> {
         if let Some(last) = remaining.last().and_then(|it| it.id).filter(|id| proof.may_lead(*id)) {
             proof = proof.with_trees(TreeEvidence::Certain, target, options).await?;
             proof.check_trees(last)?;
-            // A restart is the cure for a closed port or an old certificate, so those count only at the leader's turn.
+            // A restart is the cure for a closed port or an old certificate, so those may be gone by the leader's turn.
             let mut early = options.clone();
             early.checks.skipped.extend([
                 Check::PeerPort,
                 Check::CertificateExpires,
                 Check::AddressesDiffer,
             ]);
-            proof.check_election(last, &other_voters(&proof, last), &early).await?;
+            proof.check_election(last, &other_voters(&proof, last), &early)?;
             proof.rely_on(&other_voters(&proof, last), &early);
             proof.unchecked(&early)?;
         }

@@ -95,7 +95,7 @@ checks! {
     StaleConnectString, "stale-connect-string", Warning, "The connect string does not match the members.",
         "list the current members in the configuration";
     PeerPort, "peer-port", Warning, "The election port or the quorum port of a voter is closed.",
-        "this shows only at the next election, as an outage; check its firewall and its log, and restart it before the leader stops";
+        "this shows only at the next election, as an outage; check its firewall and its log, and restart it before any other voter";
     NextElection, "next-election", Warning, "The voters could not elect a leader. No client can check this.",
         "check the firewalls between the voters, their quorum certificates, and initLimit";
     FrequentElections, "frequent-elections", Warning, "A member has entered leader election several times, including just now.",
