@@ -560,7 +560,8 @@ impl Proof {
 
     async fn open_at(&self, index: usize, target: &Target) -> Result<ServerSession, Error> {
         let options = target.config.session_options(None).with_session_timeout(SESSION_TIMEOUT);
-        self.surveyed.open(index, &options).await
+        // Reservations are created in a `multi`, often during an upgrade, and this session does not look at versions.
+        self.surveyed.open(index, &options.with_tunnel()).await
     }
 
     /// Records what cannot be checked about the servers in `ids` that may be healthy.
