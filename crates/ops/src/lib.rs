@@ -13,7 +13,7 @@
 //! each member must commit a transaction through its own session. `members::survey` records the servers' replies, and
 //! `members::judge` draws conclusions without I/O, so that recorded [`Survey`]s can be replayed.
 //!
-//! Every check is passed, failed, or unchecked with a reason: see [`CheckResult`]. A server that cannot be reached, does
+//! Every check is passed, failed, or unchecked with a reason: see [`Report`]. A server that cannot be reached, does
 //! not let this client in, or replies in an unknown format is unchecked, and never down or healthy.
 //!
 //! ```
@@ -38,6 +38,6 @@ pub use maintenance::{
 };
 pub use members::{ClientTraffic, Survey, Traffic, TrafficMeter, check_readiness, status};
 pub use model::{
-    Check, CheckOptions, CheckResult, Finding, Lag, MemberState, MemberStatus, Report, Role,
-    Severity, Target, Unchecked, Verdict,
+    Check, CheckOptions, Finding, Lag, MemberState, MemberStatus, Report, Role, Severity, Target,
+    Unchecked, Verdict,
 };

@@ -35,9 +35,7 @@ use crate::members::survey::{Surveyed, survey};
 use crate::members::words::{Numbers, Prober};
 use crate::members::{Survey, by_servers, in_memory, in_order, max_concurrent_surveys};
 use crate::model::text::{exact, grouped, share};
-use crate::model::{
-    Check, CheckOptions, CheckResult, Finding, MemberState, Report, Role, Severity, Target,
-};
+use crate::model::{Check, CheckOptions, Finding, MemberState, Report, Role, Severity, Target};
 
 /// The checks that need a server's files.
 const NEED_FILES: [Check; 2] = [Check::LogsOnlyGrow, Check::DiskFull];
@@ -280,10 +278,9 @@ impl<'a> Exam<'a> {
 
     /// Reads the trees of all members, if there is a sign that they differ or if asked to.
     async fn compare_trees(&mut self, target: &Target, pace: &mut Pace<'_>) {
-        let result = self.surveyed.survey.judge(self.options).result(Check::TreesDiffer);
-        let is_wanted =
-            result.is_some_and(|it| it == CheckResult::Failed || self.options.compares_trees);
-        if is_wanted {
+        let findings = self.surveyed.survey.judge(self.options).findings;
+        let is_asked = self.options.compares_trees && self.options.wants(Check::TreesDiffer);
+        if is_asked || findings.iter().any(|it| it.check == Check::TreesDiffer) {
             let trees = self.surveyed.compare_trees(target, self.options, pace).await;
             self.surveyed.survey.trees = Some(trees);
         }

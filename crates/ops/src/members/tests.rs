@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Survey;
 use super::observed::{Observed, PeerPorts, PortState, Source, WriteTest};
 use super::words::{QUEUED, WordReply};
-use crate::model::{Check, CheckOptions, CheckResult, MemberState, Verdict};
+use crate::model::{Check, CheckOptions, MemberState, Verdict};
 
 fn recordings() -> &'static Path {
     Path::new(concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/surveys"))
@@ -131,10 +131,13 @@ fn a_closed_election_port_is_a_finding_if_another_one_is_open() {
         let mut survey = recorded("healthy");
         let ports = ports.map(|election| PeerPorts { election, quorum: None });
         survey.peer_ports = (1..).zip(ports).collect();
-        match survey.judge(&CheckOptions::default()).result(Check::PeerPort).unwrap() {
-            CheckResult::Passed => "passed",
-            CheckResult::Failed => "failed",
-            CheckResult::Unchecked(_) => "unchecked",
+        let report = survey.judge(&CheckOptions::default());
+        if report.findings.iter().any(|it| it.check == Check::PeerPort) {
+            "failed"
+        } else if report.unchecked().iter().any(|it| it.check == Check::PeerPort) {
+            "unchecked"
+        } else {
+            "passed"
         }
     });
     assert_eq!(results, ["passed", "failed", "failed", "unchecked", "unchecked"]);

@@ -9,17 +9,6 @@ use serde::{Serialize, Serializer};
 use super::finding::Check;
 use super::target::CheckOptions;
 
-/// The result of one check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CheckResult {
-    /// It ran in full, and found nothing.
-    Passed,
-    /// It has a finding.
-    Failed,
-    /// It found nothing, but could not run in full, for this reason.
-    Unchecked(String),
-}
-
 /// A check that could not be run, wholly or in part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -75,21 +64,16 @@ impl Checklist {
         }
     }
 
-    /// Returns the result of `check`, if it has no finding; `None` if it is not on the list.
-    pub(crate) fn result(&self, check: Check) -> Option<CheckResult> {
-        Some(match self.0.get(&check)? {
-            Progress::Complete => CheckResult::Passed,
-            Progress::Due => CheckResult::Unchecked("it was not run".into()),
-            Progress::Prevented(reason) => CheckResult::Unchecked(reason.clone()),
-        })
-    }
-
     pub(crate) fn unchecked(&self) -> Vec<Unchecked> {
-        let unchecked = |check: &Check| match self.result(*check)? {
-            CheckResult::Unchecked(reason) => Some(Unchecked { check: *check, reason }),
-            CheckResult::Passed | CheckResult::Failed => None,
-        };
-        self.0.keys().filter_map(unchecked).collect()
+        let unchecked = self.0.iter().filter_map(|(check, progress)| {
+            let reason = match progress {
+                Progress::Complete => return None,
+                Progress::Due => "it was not run".to_string(),
+                Progress::Prevented(reason) => reason.clone(),
+            };
+            Some(Unchecked { check: *check, reason })
+        });
+        unchecked.collect()
     }
 }
 

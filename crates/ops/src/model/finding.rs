@@ -207,7 +207,7 @@ impl Finding {
     }
 
     /// Whether it is about the state of the members, which the [`Verdict`](crate::Verdict) sums up.
-    pub fn decides_verdict(&self) -> bool {
+    pub(crate) fn decides_verdict(&self) -> bool {
         self.check.decides_verdict() && self.severity > Severity::Notice
     }
 

@@ -7,7 +7,7 @@ mod target;
 pub(crate) mod text;
 
 pub(crate) use checklist::Checklist;
-pub use checklist::{CheckResult, Unchecked};
+pub use checklist::Unchecked;
 pub use finding::{Check, Finding, Severity};
 pub use report::{Lag, MemberState, MemberStatus, Report, Role, Verdict};
 pub use target::{CheckOptions, Target};

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::checklist::{CheckResult, Checklist, Unchecked};
+use super::checklist::{Checklist, Unchecked};
 use super::finding::{Check, Finding, Severity};
 use super::target::{CheckOptions, Target};
 
@@ -243,12 +243,6 @@ impl Report {
         } else {
             *self.omitted.entry(finding.check).or_default() += 1;
         }
-    }
-
-    /// Returns the result of `check`; `None` if it was skipped, or is not one for this kind of report.
-    pub fn result(&self, check: Check) -> Option<CheckResult> {
-        let has_failed = self.findings.iter().any(|finding| finding.check == check);
-        if has_failed { Some(CheckResult::Failed) } else { self.checks.result(check) }
     }
 
     /// Returns the checks that could not be run in full. One of them may have a finding, too.
