@@ -18,7 +18,7 @@ use crate::members::observed::{Observed, has_opened, parse};
 use crate::members::pace::Pace;
 use crate::members::roster::Roster;
 use crate::members::survey::{Surveyed, survey};
-use crate::members::words::{FLUSHES, Prober, WordReply};
+use crate::members::words::{FLUSHES, WordReply};
 use crate::model::text::{grouped, listed};
 use crate::model::{
     Check, CheckOptions, Checklist, Finding, MemberState, MemberStatus, Report, Role, Severity,
@@ -440,12 +440,8 @@ impl Proof {
         )
     }
 
-    /// Fails if a member other than `leaving` has a wrong tree.
-    pub(super) fn check_trees(&self, leaving: u64) -> Result<(), MemberError> {
-        self.check_findings(&[Check::TreesDiffer], leaving)
-    }
-
-    fn check_findings(&self, checks: &[Check], leaving: u64) -> Result<(), MemberError> {
+    /// Fails if one of `checks` has a finding about a member other than `leaving`.
+    pub(super) fn check_findings(&self, checks: &[Check], leaving: u64) -> Result<(), MemberError> {
         let is_obstacle = |it: &&Finding| checks.contains(&it.check) && it.member != Some(leaving);
         self.report.findings.iter().find(is_obstacle).map_or(Ok(()), |it| Err(refusal(it)))
     }
@@ -549,10 +545,6 @@ impl Proof {
             .collect()
     }
 
-    fn reference_prober(&self) -> Result<&Prober, Error> {
-        self.surveyed.prober(self.reference).ok_or_else(|| ErrorKind::NotSent.into())
-    }
-
     /// Opens a session on the leader, or else on another member.
     pub(super) async fn open(&self, target: &Target) -> Result<ServerSession, Error> {
         self.open_at(self.reference, target).await
@@ -593,7 +585,8 @@ impl Proof {
         let commits: Vec<_> = ids.iter().map(|id| self.commit_through(*id, target)).collect();
         let problems: Vec<_> = join_all(commits).await.into_iter().flatten().collect();
         self.problems.extend(problems);
-        let reply = self.reference_prober()?.srvr().await;
+        let prober = self.surveyed.prober(self.reference).ok_or(Error::from(ErrorKind::NotSent))?;
+        let reply = prober.srvr().await;
         let now = parse(&reply);
         let has_resigned = self.leader.is_some() && now.mode != Some("leader");
         if has_resigned || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {

@@ -73,7 +73,7 @@ impl<'a> RollingRestart<'a> {
         // What would refuse the leader's stop should do so before the first restart.
         if let Some(last) = remaining.last().and_then(|it| it.id).filter(|id| proof.may_lead(*id)) {
             proof = proof.with_trees(TreeEvidence::Certain, target, options).await?;
-            proof.check_trees(last)?;
+            proof.check_findings(&[Check::TreesDiffer], last)?;
             // A restart is the cure for a closed port or an old certificate, so those may be gone by the leader's turn.
             let mut early = options.clone();
             early.checks.skipped.extend([

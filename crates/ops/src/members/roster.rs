@@ -3,7 +3,7 @@
 use zkcells_wire::membership::{Member, Membership};
 
 use super::observed::{Observed, Resumption, Source, Survey, WriteTest, has_opened, opener_of};
-use super::words::{FLUSHES, Numbers, QUEUED, WordReply};
+use super::words::{FLUSHES, QUEUED, WordReply};
 use crate::model::text::{counted, exact, printable};
 use crate::model::{MemberState, MemberStatus, Role};
 
@@ -13,8 +13,6 @@ pub(crate) struct Roster<'a> {
     pub(crate) rows: Vec<Row<'a>>,
     /// An address that may lead to several servers, unless each member was also tried at its own.
     balancer: Option<&'a Observed>,
-    /// How many voters follow the leader, by its own count.
-    pub(crate) synced_followers: Option<u64>,
 }
 
 /// One server.
@@ -54,8 +52,7 @@ impl<'a> Row<'a> {
 impl<'a> Roster<'a> {
     pub(crate) fn of(survey: &'a Survey) -> Self {
         let membership = survey.membership();
-        let mut roster =
-            Roster { membership, rows: Vec::new(), balancer: None, synced_followers: None };
+        let mut roster = Roster { membership, rows: Vec::new(), balancer: None };
         let mut unattributed = Vec::new();
         for (index, server) in survey.servers.iter().enumerate() {
             // Behind a load balancer, the leader's words and another member's timeout would pass for a second leader.
@@ -86,8 +83,6 @@ impl<'a> Roster<'a> {
             row.status.real_host = real_host(row, roster.membership.as_ref());
         }
         roster.find_silent_leader();
-        let metrics = roster.leader().and_then(Row::observed).and_then(|it| it.metrics.as_ref());
-        roster.synced_followers = metrics.and_then(|(_, later)| voting_followers(later));
         roster.reconcile();
         let is_outside =
             |row: &Row<'_>| row.status.id.is_none() || row.status.role == Some(Role::NonMember);
@@ -274,7 +269,9 @@ impl<'a> Roster<'a> {
 
     /// Returns how many voters do not follow the leader, by its own count.
     pub(crate) fn lost_followers(&self) -> Option<usize> {
-        let synced = usize::try_from(self.synced_followers?).ok()?;
+        let leader = self.leader()?.observed()?;
+        let non_voting = leader.metric("synced_non_voting_followers")?;
+        let synced = leader.metric("synced_followers")?.checked_sub(non_voting)? as usize;
         Some(self.voters().count().checked_sub(1)?.saturating_sub(synced))
     }
 
@@ -346,11 +343,6 @@ impl<'a> Roster<'a> {
 
 fn is_standalone(row: &Row<'_>) -> bool {
     row.observed().is_some_and(|it| it.first().mode == Some("standalone") && !it.is_gateway())
-}
-
-/// Returns how many voters follow the leader that has these `metrics`.
-fn voting_followers(metrics: &Numbers) -> Option<u64> {
-    metrics.get("synced_followers")?.checked_sub(*metrics.get("synced_non_voting_followers")?)
 }
 
 /// Whether `server` is an address from a configuration that leads nowhere from here, and may be fine elsewhere.
