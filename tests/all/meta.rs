@@ -92,6 +92,18 @@ fn nyc() -> CellName {
 // --- sessions ---------------------------------------------------------------------------------
 
 #[tokio::test]
+async fn a_read_server_does_not_bypass_a_custom_dialer() {
+    let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let direct = server.ensemble().connect();
+    tree::create_all(&direct, "/zk/nyc/private", "", Mode::Persistent).await.unwrap();
+    let cells = Cells::builder().cell("nyc", "memory:").cell("nyc:_zkocc", server.connect_string());
+    // The HTTP API has such a dialer, which removes the configured credentials.
+    let dialer = Arc::<Memories>::default();
+    let conn = MetaConn::with_dialers(cells.build().unwrap(), vec![dialer]);
+    assert_eq!(conn.exists("/zk/nyc/private").await.unwrap(), None);
+}
+
+#[tokio::test]
 async fn local_and_the_name_of_the_cell_share_one_session() {
     let (dialer, conn) = meta();
     let at = path("/zk/local/a");

@@ -20,6 +20,11 @@ pub trait Dialer: Debug + Send + Sync + 'static {
     ///
     /// Does no network I/O: the connection dials when it is first used.
     fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>>;
+
+    /// Whether reads may go to read servers. Their sessions bypass `dial`, and have the configured credentials.
+    fn allows_read_servers(&self) -> bool {
+        false
+    }
 }
 
 /// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
@@ -86,6 +91,10 @@ impl Dialer for CellDialer {
                 .map(movable),
             Address::Memory(_) => in_memory(cell),
         })
+    }
+
+    fn allows_read_servers(&self) -> bool {
+        true
     }
 }
 

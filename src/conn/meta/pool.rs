@@ -293,7 +293,10 @@ impl Pool {
         cell: &CellConfig,
     ) -> Result<Arc<dyn Conn>> {
         let read_server = state.cells.read_server_of(&cell.name)?.map(String::from);
-        let read_server = read_server.filter(|_| !state.supplied.contains_key(&cell.name));
+        let read_server = read_server.filter(|_| {
+            self.dialers.iter().all(|it| it.allows_read_servers())
+                && !state.supplied.contains_key(&cell.name)
+        });
         let ensemble = self.conn(state, cell.clone())?;
         let Some(slot) = state.slots.as_mut().and_then(|slots| slots.get_mut(&cell.name)) else {
             return Err(Error::new("cell", cell.name.as_str(), ErrorKind::Closed));
