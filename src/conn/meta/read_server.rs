@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending};
-use crate::model::{ErrorKind, LeaveWatch, Moment, Op, Rebase, Reply, Request, Result};
+use crate::model::{Error, ErrorKind, LeaveWatch, Moment, Op, Rebase, Reply, Request, Result};
 
 /// How long reads go to the ensemble after the read server has failed.
 const FALLBACK_DURATION: Duration = Duration::from_secs(10);
@@ -161,6 +161,14 @@ impl ReadRouter {
     }
 }
 
+/// Whether a server was unavailable. A `read_many` reports that in its results.
+fn shows_outage(reply: &Result<Reply>) -> bool {
+    match reply {
+        Ok(Reply::Many(all)) => all.iter().any(|it| it.as_ref().is_err_and(Error::is_unavailable)),
+        reply => reply.as_ref().is_err_and(Error::is_unavailable),
+    }
+}
+
 impl Conn for ReadServer {
     fn call(&self, request: Request) -> Pending<Reply> {
         let state = self.0.state.lock().choose(&request);
@@ -174,13 +182,12 @@ impl Conn for ReadServer {
         let reply = self.0.read(request.clone().with_timeout(timeout), state);
         let router = self.0.clone();
         Pending::new(async move {
-            match reply.await {
-                Err(err) if err.is_unavailable() => {
-                    let state = router.state.lock().fall_back();
-                    router.read(request, state).await
-                }
-                reply => reply,
+            let reply = reply.await;
+            if !shows_outage(&reply) {
+                return reply;
             }
+            let state = router.state.lock().fall_back();
+            router.read(request, state).await
         })
     }
 
