@@ -11,7 +11,7 @@
 //! | `\*`, `[*]` | the character `*` |
 //! | `{a,b*}` | a name that matches `a` or `b*` |
 //!
-//! Wildcards do not match a `/`, and `**` is an error. [`resolve`] returns the matching nodes. In `/zk/*/app`,
+//! Wildcards do not match a `/`. `**` and `[!a]` are errors. [`resolve`] returns the matching nodes. In `/zk/*/app`,
 //! the star stands for all known cells. [`escape`] returns the pattern that matches only a given path.
 //!
 //! ```

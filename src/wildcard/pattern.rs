@@ -503,6 +503,7 @@ mod tests {
             match first {
                 // Unlike in Go.
                 '*' if rest.first() == Some(&'*') => None,
+                '[' if rest.first() == Some(&'!') => None,
                 '*' => {
                     let ends = (0..=name.len()).map(|skip| matches(rest, &name[skip..]));
                     ends.reduce(|one, other| Some(one? | other?)).unwrap_or(Some(false))

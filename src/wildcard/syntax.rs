@@ -100,6 +100,10 @@ fn character(c: char, rest: &mut Peekable<Chars<'_>>) -> Result<Alternative, Str
             return Err("** is not supported, because a wildcard matches within one name; write * for each level".into());
         }
         '*' | '?' => Alternative::wildcard(c),
+        // Shells negate with `!` and Go does not, so either meaning could delete the wrong nodes.
+        '[' if rest.peek() == Some(&'!') => {
+            return Err("[! is ambiguous; write [^ to negate, or [\\! for the character".into());
+        }
         '[' => class(rest)?,
         '\\' => Alternative::literal(escaped(rest)?),
         _ => Alternative::literal(c),
@@ -164,6 +168,7 @@ mod tests {
         for (text, why) in [
             ("**", "** is not"),
             ("{a,b**}", "** is not"),
+            ("[!a]*", "write [^"),
             ("[", "[ has no ]"),
             ("[^", "[ has no ]"),
             ("[a", "[ has no ]"),
