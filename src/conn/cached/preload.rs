@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 
-use super::CacheState;
-use crate::conn::ConnExt as _;
-use crate::model::{Op, Read, ReadReply, Reply, Request, ZkPath};
+use super::entry::ReadKind;
+use super::{CacheState, Reuse};
+use crate::conn::Pending;
+use crate::model::{LeaveWatch, Op, Read, ReadReply, Reply, Request, ZkPath};
 use crate::runtime::background::{BACKGROUND, sleep};
 
 /// The limit for nodes that one `read_many` reads.
@@ -45,7 +46,7 @@ async fn keep_loaded(cache: Weak<CacheState>, path: ZkPath) {
 
 impl CacheState {
     /// Reads all nodes at and below `top`, unless they were read a short time ago.
-    async fn preload(self: &Arc<Self>, top: ZkPath) {
+    pub(super) async fn preload(self: &Arc<Self>, top: ZkPath) {
         let max_age = self.options.acl_bound / 4;
         let mut level = vec![top];
         while !level.is_empty() {
@@ -64,15 +65,18 @@ impl CacheState {
                 }));
             }
             level.clear();
-            let conn = super::CachedConn(self.clone());
             let lists = parents.into_iter().map(|path| {
-                let children = conn.children(&path);
+                let request = Request::new(Op::Children(LeaveWatch::No), path.clone());
+                let children = match self.find(&request, ReadKind::Children, max_age) {
+                    Some(hit) => Pending::ready(hit.reply),
+                    None => self.fetch(request, ReadKind::Children, Reuse::Nothing),
+                };
                 async move { (path, children.await) }
             });
             let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_LISTS);
             while let Some((path, children)) = lists.next().await {
-                let names = children.map(|children| children.names).unwrap_or_default();
-                level.extend(names.iter().map(|name| path.child(name)));
+                let Ok(Reply::Children(children, _)) = children else { continue };
+                level.extend(children.names.iter().map(|name| path.child(name)));
             }
         }
     }

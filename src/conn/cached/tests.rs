@@ -183,6 +183,18 @@ async fn a_subtree_can_be_read_in_advance() {
 }
 
 #[tokio::test]
+async fn a_preload_reads_a_list_again_before_it_expires() {
+    let (conn, other, _) = cached().await;
+    other.create("/a/b", "", Mode::Persistent).await.unwrap();
+    let path = ZkPath::new("/a").unwrap();
+    let list = CachedValue::Children(other.children("/a").await.unwrap());
+    let sent = Moment::now().minus(conn.0.options.acl_bound / 2);
+    conn.0.store(&path, list, conn.0.subtrees.ticket(&path).unwrap(), sent);
+    conn.0.preload(path.clone()).await;
+    assert!(conn.0.entries.get(&Key { path, kind: ReadKind::Children }).unwrap().sent > sent);
+}
+
+#[tokio::test]
 async fn a_dropped_cache_ends_its_session() {
     for abandoned_reads in 0..3 {
         let (conn, other, _) = cached().await;
