@@ -403,10 +403,11 @@ impl CacheState {
         let response = joined.unwrap_or_else(|| {
             let id = fastrand::u64(..);
             let deadline = request.deadline();
-            let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let stored = ticket.clone();
             let sent = Moment::now();
             let read = self.conn.call(request.clone());
+            // If that call panicked, an earlier guard would deadlock on `fills`.
+            let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             // The read of a scan waits behind that scan and can outlast its deadline, so no other read may join it.
             let is_scan = request.is_bulk || request.has_timeout_per_reply;
