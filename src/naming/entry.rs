@@ -40,7 +40,7 @@ pub struct ServiceEntry {
     /// Clients use entries with the lowest priority first.
     pub priority: u16,
     /// How often clients use this entry, compared to others of the same priority. Constructors and the parser
-    /// default to 1; `Entry::default()` has 0.
+    /// default to 1; `ServiceEntry::default()` has 0.
     pub weight: u16,
     /// The TTL in seconds. `None` uses the zone's default.
     pub ttl: Option<u32>,

@@ -139,6 +139,8 @@ pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>> {
 
 /// Puts targets into the order in which a client tries them.
 fn order_targets(mut remaining: Vec<ServiceTarget>) -> Vec<ServiceTarget> {
+    // If all weights are 0, only this spreads the load.
+    fastrand::shuffle(&mut remaining);
     // Targets with weight 0 come first, so that they are chosen only by the number 0.
     remaining.sort_by_key(|target| (target.priority, target.weight));
     let mut chosen = Vec::with_capacity(remaining.len());
