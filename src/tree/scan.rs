@@ -31,7 +31,7 @@ use crate::model::{
 const MAX_ROUND_NODES: usize = 8000;
 /// The maximum number of lists of children in one round.
 const MAX_ROUND_LISTS: usize = 1000;
-/// The most requests for ACLs and lists that wait together. Those of 32 scans fit into the queue of a session.
+/// The most requests for ACLs and lists that wait together. A session's queue has room for 32 such scans.
 const MAX_STEP_REQUESTS: usize = 2000;
 /// With this much data, a round without ACLs cancels its other reads.
 const MAX_ROUND_BYTES: usize = 2 * MAX_PENDING_BYTES;
@@ -303,7 +303,7 @@ struct Scan<'a> {
     conn: &'a dyn Conn,
     options: ScanOptions,
     queue: VecDeque<ScanItem>,
-    /// The scans of the cells, whose nodes come before those of `queue`.
+    /// The scans of the cells, whose nodes come before the nodes in `queue`.
     cells: Option<Entries<'a>>,
     /// The number of nodes in the next round.
     window: usize,
