@@ -8,7 +8,7 @@ pub use crate::cells::missing_root::TopLevel;
 #[cfg(feature = "cache")]
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::memory::{LocalSessions, MemorySnapshot};
-pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialers};
+pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialer};
 pub use crate::mirror::nodes::MIRROR_SUFFIX;
 pub use crate::model::if_exists;
 pub use crate::model::limits::largest_request;

@@ -158,15 +158,15 @@ struct Dials {
 }
 
 impl Dialer for Dials {
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
+    fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
         let options = options(&self.auth);
-        Some(match &cell.address {
+        match &cell.address {
             Address::Memory(_) => Ok(CellConnection::new(self.memory.connect_with(options))),
             Address::Zk(hosts) => {
                 ZkConn::with_hosts(hosts.clone(), options).map(CellConnection::new)
             }
-            _ => return None,
-        })
+            other => panic!("cannot dial {other}"),
+        }
     }
 }
 
@@ -193,7 +193,7 @@ impl Subject for Meta {
         Pending::new(async move {
             zkcells::tree::ensure_path(&memory.connect(), "/zk/nyc").await?;
             let dialer = Arc::new(Dials { memory, auth });
-            Ok(Arc::new(MetaConn::with_dialers(cells, vec![dialer])) as Arc<dyn Conn>)
+            Ok(Arc::new(MetaConn::with_dialer(cells, dialer)) as Arc<dyn Conn>)
         })
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::internal::default_dialers;
+use zkcells::internal::default_dialer;
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 use crate::read_port::ReadPortAdvice;
@@ -19,12 +19,12 @@ pub(super) fn open(
     is_single_ensemble: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    let dialers = default_dialers(give_up_after);
+    let dialer = default_dialer(give_up_after);
     if !is_single_ensemble {
-        return Ok(Arc::new(MetaConn::with_dialers(cells, dialers)));
+        return Ok(Arc::new(MetaConn::with_dialer(cells, dialer)));
     }
     let cell = cells.cell(&CellName::local())?;
-    let conn = ConnCache::with_dialers(cells, dialers).conn(&CellName::local())?;
+    let conn = ConnCache::with_dialer(cells, dialer).conn(&CellName::local())?;
     Ok(match cell.address {
         Address::Zk(hosts) => Arc::new(ReadPortAdvice::new(conn, hosts, cell.tls)),
         _ => conn,

@@ -2,7 +2,7 @@
 //!
 //! `CellDialer` is the default. It supports ZooKeeper servers and in-memory ensembles.
 
-use std::fmt::{self, Debug};
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::conn::zk::shared_session::SharedSessions;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Result, Version, ZkPath};
 
-/// Creates connections to cells with one kind of address.
+/// Creates the connections to cells.
 pub trait Dialer: Debug + Send + Sync + 'static {
-    /// Returns a connection to `cell`, or `None` if the dialer does not support its address.
+    /// Returns a connection to `cell`.
     ///
     /// Does no network I/O: the connection dials when it is first used.
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>>;
+    fn dial(&self, cell: &CellConfig) -> Result<CellConnection>;
 
     /// Whether reads may go to read servers. Their sessions bypass `dial`, and have the configured credentials.
     fn allows_read_servers(&self) -> bool {
@@ -27,52 +27,37 @@ pub trait Dialer: Debug + Send + Sync + 'static {
     }
 }
 
-/// Moves a connection to the new address of its cell. Returns `false` if that is not possible.
-type MoveFn = Box<dyn Fn(&CellConfig) -> bool + Send + Sync>;
-
 /// A connection to a cell, which may be able to move to another address.
+#[derive(Debug)]
 pub struct CellConnection {
     conn: Arc<dyn Conn>,
-    moves: Option<MoveFn>,
+    /// The same connection, if it can move.
+    movable: Option<ZkConn>,
 }
 
 impl CellConnection {
     /// A connection that cannot move. If the address of the cell changes, a new connection is
     /// created.
     pub fn new(conn: impl Conn) -> Self {
-        CellConnection { conn: Arc::new(conn), moves: None }
-    }
-
-    /// Sets the function that moves the connection when only the address of the cell has changed.
-    ///
-    /// `moves` returns `false` if that is not possible.
-    #[must_use]
-    pub fn on_address_change(
-        mut self,
-        moves: impl Fn(&CellConfig) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        self.moves = Some(Box::new(moves));
-        self
+        CellConnection { conn: Arc::new(conn), movable: None }
     }
 
     pub(crate) fn conn(&self) -> &Arc<dyn Conn> {
         &self.conn
     }
 
+    /// Moves the connection to the address of `cell`. Returns `false` if that is not possible.
     pub(crate) fn change_address(&self, cell: &CellConfig) -> bool {
-        self.moves.as_ref().is_some_and(|moves| moves(cell))
+        match (&self.movable, &cell.address) {
+            (Some(conn), Address::Zk(hosts)) => conn.move_to(hosts.clone()),
+            _ => false,
+        }
     }
 }
 
-impl fmt::Debug for CellConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CellConnection").field("conn", &self.conn).finish_non_exhaustive()
-    }
-}
-
-/// Returns the default list of dialers. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
-pub fn default_dialers(give_up_after: Option<Duration>) -> Vec<Arc<dyn Dialer>> {
-    vec![Arc::new(CellDialer { sessions: SharedSessions::default(), give_up_after })]
+/// Returns the default dialer. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
+pub fn default_dialer(give_up_after: Option<Duration>) -> Arc<dyn Dialer> {
+    Arc::new(CellDialer { sessions: SharedSessions::default(), give_up_after })
 }
 
 /// Connects to cells with any address. Cells on the same servers share a session.
@@ -83,14 +68,14 @@ struct CellDialer {
 }
 
 impl Dialer for CellDialer {
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection>> {
-        Some(match &cell.address {
+    fn dial(&self, cell: &CellConfig) -> Result<CellConnection> {
+        match &cell.address {
             Address::Zk(hosts) => self
                 .sessions
                 .conn(hosts, cell.mount().to(), cell.session_options(self.give_up_after))
-                .map(movable),
+                .map(|conn| CellConnection { conn: Arc::new(conn.clone()), movable: Some(conn) }),
             Address::Memory(_) => in_memory(cell),
-        })
+        }
     }
 
     fn allows_read_servers(&self) -> bool {
@@ -110,14 +95,6 @@ fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<A
 
 fn in_memory(cell: &CellConfig) -> Result<CellConnection> {
     Ok(CellConnection::new(cell.memory_ensemble()?.connect_with(cell.session_options(None))))
-}
-
-fn movable(conn: ZkConn) -> CellConnection {
-    let moved = conn.clone();
-    CellConnection::new(conn).on_address_change(move |cell| match &cell.address {
-        Address::Zk(hosts) => moved.move_to(hosts.clone()),
-        Address::Memory(_) => false,
-    })
 }
 
 /// Whether connections to both cells may share a session.

@@ -79,10 +79,10 @@ impl MetaConn {
         Self::from_cache(ConnCache::new(cells))
     }
 
-    /// A tree of `cells` that uses the first of `dialers` that supports the address of a cell.
+    /// A tree of `cells` that connects with `dialer`.
     #[doc(hidden)]
-    pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
-        Self::from_cache(ConnCache::with_dialers(cells, dialers))
+    pub fn with_dialer(cells: Cells, dialer: Arc<dyn Dialer>) -> Self {
+        Self::from_cache(ConnCache::with_dialer(cells, dialer))
     }
 
     /// A tree that shares its connections with other users of `cache`.

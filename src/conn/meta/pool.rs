@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::binding::{Binding, BoundConn};
 use super::cell_list::CellList;
-use super::dialer::{self, CellConnection, Dialer, default_dialers};
+use super::dialer::{self, CellConnection, Dialer, default_dialer};
 use super::read_server::{ReadServer, ReadState};
 use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
@@ -42,7 +42,7 @@ use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request, Result};
 pub struct ConnCache(Arc<Pool>);
 
 struct Pool {
-    dialers: Vec<Arc<dyn Dialer>>,
+    dialer: Arc<dyn Dialer>,
     state: Mutex<PoolState>,
 }
 
@@ -81,15 +81,15 @@ struct Slot {
 }
 
 impl ConnCache {
-    /// Returns a pool for `cells` with the default dialers. Does no I/O.
+    /// Returns a pool for `cells`. Does no I/O.
     #[doc(alias = "NewConnCache")]
     pub fn new(cells: Cells) -> Self {
-        Self::with_dialers(cells, default_dialers(None))
+        Self::with_dialer(cells, default_dialer(None))
     }
 
-    /// Returns a pool that uses the first of `dialers` that supports the address of a cell.
+    /// Returns a pool that connects with `dialer`.
     #[doc(hidden)]
-    pub fn with_dialers(cells: Cells, dialers: Vec<Arc<dyn Dialer>>) -> Self {
+    pub fn with_dialer(cells: Cells, dialer: Arc<dyn Dialer>) -> Self {
         let state = PoolState {
             cells,
             reload_error: None,
@@ -100,7 +100,7 @@ impl ConnCache {
             read_targets: HashMap::new(),
             supplied: HashMap::new(),
         };
-        ConnCache(Arc::new(Pool { dialers, state: Mutex::new(state) }))
+        ConnCache(Arc::new(Pool { dialer, state: Mutex::new(state) }))
     }
 
     /// The current cells.
@@ -167,8 +167,7 @@ impl ConnCache {
     ///
     /// # Errors
     ///
-    /// `UnknownCell`, `Closed` after [`close`](Self::close), `Unsupported` if no dialer supports
-    /// the address, and errors of the dialer.
+    /// `UnknownCell`, `Closed` after [`close`](Self::close), and the errors of creating a connection.
     #[doc(alias = "ConnForPath")]
     pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>> {
         let state = &mut *self.0.state.lock();
@@ -294,8 +293,7 @@ impl Pool {
     ) -> Result<Arc<dyn Conn>> {
         let read_server = state.cells.read_server_of(&cell.name)?.map(String::from);
         let read_server = read_server.filter(|_| {
-            self.dialers.iter().all(|it| it.allows_read_servers())
-                && !state.supplied.contains_key(&cell.name)
+            self.dialer.allows_read_servers() && !state.supplied.contains_key(&cell.name)
         });
         let ensemble = self.conn(state, cell.clone())?;
         let Some(slot) = state.slots.as_mut().and_then(|slots| slots.get_mut(&cell.name)) else {
@@ -334,7 +332,7 @@ impl Pool {
                 let dialled = match state.supplied.get(&name) {
                     // It was closed. A test must not reach the configured servers instead.
                     Some(conn) => CellConnection::new(conn.clone()),
-                    None => self.dial(&cell)?,
+                    None => self.dialer.dial(&cell)?,
                 };
                 place.insert(Slot::new(cell, dialled))
             }
@@ -357,14 +355,6 @@ impl Pool {
             slots.remove(cell);
             state.routes.clear();
         }
-    }
-
-    fn dial(&self, config: &CellConfig) -> Result<CellConnection> {
-        let dialled = self.dialers.iter().find_map(|dialer| dialer.dial(config));
-        dialled.unwrap_or_else(|| {
-            Err(Error::new("cell", config.name.as_str(), ErrorKind::Unsupported)
-                .with_detail(format!("this build cannot connect to {}", config.address)))
-        })
     }
 }
 

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::internal::servers::Servers;
-use zkcells::internal::{CellConfig, default_dialers, if_exists, tree};
+use zkcells::internal::{CellConfig, default_dialer, if_exists, tree};
 use zkcells::{
     Acl, Address, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn, Moment,
     Tls, ZkPath,
@@ -37,7 +37,7 @@ pub(super) enum AclScope {
 
 /// Returns the problems of the cells `names`.
 pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) -> Vec<Error> {
-    let conn = MetaConn::with_dialers(cells.clone(), default_dialers(Some(Duration::ZERO)));
+    let conn = MetaConn::with_dialer(cells.clone(), default_dialer(Some(Duration::ZERO)));
     let check_one = async |cell: &CellName| {
         let mut problems = Vec::new();
         let checked = check_cell(&conn, cells, cell, scope, &mut problems).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
-use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialers};
+use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialer};
 use zkcells::{Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ZkPath};
 
 /// How long the connection stays open after the last request.
@@ -44,7 +44,7 @@ pub(super) struct SessionSettings {
 }
 
 impl Dialer for UserDialer {
-    fn dial(&self, cell: &CellConfig) -> Option<Result<CellConnection, Error>> {
+    fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
         let mut cell = cell.clone();
         cell.auth = self.settings.auth.iter().cloned().collect();
         cell.null_data |= self.settings.null_data;
@@ -155,10 +155,9 @@ impl HttpSource {
         settings: SessionSettings,
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> HttpSource {
-        let of_user =
-            |inner| Arc::new(UserDialer { inner, settings: settings.clone() }) as Arc<dyn Dialer>;
-        let dialers = default_dialers(None).into_iter().map(of_user).collect();
-        let uncached = Arc::new(MetaConn::with_dialers(cells, dialers));
+        let dialer =
+            Arc::new(UserDialer { inner: default_dialer(None), settings: settings.clone() });
+        let uncached = Arc::new(MetaConn::with_dialer(cells, dialer));
         let auth = settings.auth;
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
