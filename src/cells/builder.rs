@@ -347,9 +347,7 @@ impl CellsBuilder {
         let system_file = self.named_file().is_none().then_some(&self.environment.default_file);
         let target = self.file_to_edit()?;
         for file in system_file.into_iter().chain([&target]).filter(|file| file.exists()) {
-            if file.metadata().is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES)
-                && std::fs::read(file).is_ok_and(|text| text.trim_ascii().is_empty())
-            {
+            if file.is_file() && read_bounded(file).is_ok_and(|text| text.trim_ascii().is_empty()) {
                 continue;
             }
             let (entries, _) = self.clone().config_file(file).read(&mut FileStamps::new())?;
@@ -415,7 +413,7 @@ pub(super) fn config_error(place: &str, why: impl Into<String>) -> Error {
     Error::new("config", escaped, ErrorKind::Config).with_detail(why)
 }
 
-fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
+pub(super) fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
     let mut text = Vec::new();
     File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)?;
     if text.len() as u64 > MAX_FILE_BYTES {

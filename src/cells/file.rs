@@ -192,19 +192,8 @@ fn read_cell(
         return Err(format!("replicas: a cell cannot have several ensembles; {advice}"));
     }
     let mut address = None;
-    let mut root = None;
-    let mut auth = Vec::new();
-    let mut tls = None;
-    let mut acl = None;
-    let mut session_timeout = None;
-    let mut max_request = None;
-    let mut allow_read_only = false;
-    let mut follow_members = false;
-    let mut local_sessions = true;
-    let mut merge_reads = true;
-    let mut tunnel = false;
-    let mut max_read_bytes = None;
-    let mut gateway_port = None;
+    // The address is replaced at the end.
+    let mut cell = CellConfig::new(name, Address::Memory(None));
     for (key, value) in fields {
         match key.as_str() {
             "addrs" => {
@@ -213,18 +202,18 @@ fn read_cell(
             }
             "root" => {
                 let text = read_string("root", value, "a path such as \"/app\"")?;
-                root = Some(ZkPath::new(&text).map_err(|err| {
+                cell.root = Some(ZkPath::new(&text).map_err(|err| {
                     let why = err.detail().unwrap_or_default();
                     format!("root: found {text:?}, but {why}; expected a path such as \"/app\"")
                 })?);
             }
             "session_timeout" => {
                 let text = read_string("session_timeout", value, "a duration such as \"15s\"")?;
-                session_timeout = Some(parse_timeout(&text)?);
+                cell.session_timeout = Some(parse_timeout(&text)?);
             }
             "max_request" => {
                 let bytes = read_size(&value).ok_or_else(|| bad_max_request(value.describe()))?;
-                max_request = Some(check_max_request(bytes)?);
+                cell.max_request = Some(check_max_request(bytes)?);
             }
             "auth" => {
                 let ConfigValue::Array(items) = value else {
@@ -235,50 +224,34 @@ fn read_cell(
                 };
                 for (index, item) in items.into_iter().enumerate() {
                     let one = read_auth(item, context);
-                    auth.push(one.map_err(|why| format!("auth[{index}]: {why}"))?);
+                    cell.auth.push(one.map_err(|why| format!("auth[{index}]: {why}"))?);
                 }
             }
-            "allow_read_only" => allow_read_only = read_bool(&key, &value)?,
-            "follow_members" => follow_members = read_bool(&key, &value)?,
-            "local_sessions" => local_sessions = read_bool(&key, &value)?,
-            "merge_reads" => merge_reads = read_bool(&key, &value)?,
-            "tunnel" => tunnel = read_bool(&key, &value)?,
+            "allow_read_only" => cell.allow_read_only = read_bool(&key, &value)?,
+            "follow_members" => cell.follow_members = read_bool(&key, &value)?,
+            "local_sessions" => cell.local_sessions = read_bool(&key, &value)?,
+            "merge_reads" => cell.merge_reads = read_bool(&key, &value)?,
+            "tunnel" => cell.tunnel = read_bool(&key, &value)?,
             "max_read_bytes" => {
                 let found = value.describe();
                 let why = format!("max_read_bytes: found {found}; expected a number of bytes");
-                max_read_bytes = Some(read_size(&value).ok_or(why)?);
+                cell.max_read_bytes = Some(read_size(&value).ok_or(why)?);
             }
             "gateway_port" => {
                 let found = value.describe();
                 let why = format!("gateway_port: found {found}; expected a number from 1 to 65535");
                 let port = read_size(&value).and_then(|number| u16::try_from(number).ok());
-                gateway_port = Some(port.filter(|port| *port != 0).ok_or(why)?);
+                cell.gateway_port = Some(port.filter(|port| *port != 0).ok_or(why)?);
             }
-            "acl" => acl = Some(read_acl(value)?),
-            "tls" => tls = read_tls(value, context)?,
+            "acl" => cell.acl = Some(read_acl(value)?),
+            "tls" => cell.tls = read_tls(value, context)?,
             other => {
                 return Err(format!("unknown key \"{}\"; {EXPECTED_FIELDS}", display_key(other)));
             }
         }
     }
     let address = address.ok_or_else(|| format!("addrs is missing; {EXPECTED_CELL}"))?;
-    let cell = CellConfig::new(name, address);
-    Ok(CellConfig {
-        root,
-        auth,
-        tls,
-        acl,
-        session_timeout,
-        max_request,
-        allow_read_only,
-        follow_members,
-        local_sessions,
-        merge_reads,
-        tunnel,
-        max_read_bytes,
-        gateway_port,
-        ..cell
-    })
+    Ok(CellConfig { address, ..cell })
 }
 
 fn read_size(value: &ConfigValue) -> Option<usize> {

@@ -93,10 +93,6 @@ impl<'de> Visitor<'de> for ConfigValueVisitor {
         Ok(ConfigValue::Text(value.to_string()))
     }
 
-    fn visit_string<E>(self, value: String) -> Result<ConfigValue, E> {
-        Ok(ConfigValue::Text(value))
-    }
-
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<ConfigValue, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = seq.next_element()? {

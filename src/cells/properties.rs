@@ -1,15 +1,11 @@
 //! Reads the TLS settings of a Java client or of Kafka from a properties file.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 use zkcells_wire::properties::parse;
 
+use super::builder::read_bounded;
 use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
-
-/// A larger file is not a configuration.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 impl Tls {
     /// Reads the settings `zookeeper.ssl.*` from the properties file of a Java client or of Kafka.
@@ -40,13 +36,7 @@ impl Tls {
 
 /// As [`Tls::from_properties`]. The error is one line that quotes no value.
 pub(super) fn read(file: &Path) -> Result<Tls, String> {
-    let mut bytes = Vec::new();
-    File::open(file)
-        .and_then(|open| open.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|err| format!("the file cannot be read: {err}"))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err("the file is larger than 1 MiB".into());
-    }
+    let bytes = read_bounded(file).map_err(|err| format!("the file cannot be read: {err}"))?;
     // Java reads Latin-1.
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     settings(&bytes.iter().copied().map(char::from).collect::<String>())
