@@ -196,9 +196,6 @@ fn failure(root: &ZkPath, state: &State) -> Option<Failed> {
     Some(Failed { prefix: root.clone(), error })
 }
 
-/// The subtrees with matching nodes. Each item replaces the previous item.
-type Roots = BoxStream<'static, Result<Vec<ZkPath>>>;
-
 /// Keeps one view in `sender` for each subtree with matching nodes.
 async fn follow_cells(
     conn: Arc<dyn Conn>,
@@ -206,27 +203,30 @@ async fn follow_cells(
     options: ViewOptions,
     sender: watch::Sender<CellViews>,
 ) {
-    let mut listings = roots(conn.clone(), pattern.clone());
-    let options = options.with_pattern(pattern);
-    while let Some(listing) = listings.next().await {
-        sender.send_modify(|cells| match listing {
-            Ok(roots) => {
-                let mut old = cells.views.take().unwrap_or_default();
-                let view = |root: ZkPath| {
-                    // The view of an unknown cell has ended, but that cell may have been added now.
-                    let running =
-                        old.remove(&root).filter(|it| !matches!(it.state(), State::Ended(_)));
-                    let view = running.unwrap_or_else(|| {
-                        TreeView::at(conn.clone(), root.clone(), options.clone())
-                    });
-                    (root, view)
-                };
-                cells.views = Some(roots.into_iter().map(view).collect());
-            }
-            Err(err) => cells.error = Some(err),
+    let options = options.with_pattern(pattern.clone());
+    let error = loop {
+        let (roots, reloaded) = match roots(&*conn, &pattern).await {
+            Ok(listing) => listing,
+            Err(err) => break Some(err),
+        };
+        sender.send_modify(|cells| {
+            let mut old = cells.views.take().unwrap_or_default();
+            let view = |root: ZkPath| {
+                // The view of an unknown cell has ended, but that cell may have been added now.
+                let running = old.remove(&root).filter(|it| !matches!(it.state(), State::Ended(_)));
+                let view = running
+                    .unwrap_or_else(|| TreeView::at(conn.clone(), root.clone(), options.clone()));
+                (root, view)
+            };
+            cells.views = Some(roots.into_iter().map(view).collect());
         });
-    }
-    sender.send_modify(|cells| cells.is_final = true);
+        let Some(reloaded) = reloaded else { break None };
+        drop(reloaded.await);
+    };
+    sender.send_modify(|cells| {
+        cells.error = error;
+        cells.is_final = true;
+    });
 }
 
 /// Merges the changes of all cells.
@@ -292,55 +292,22 @@ impl MergedChanges {
     }
 }
 
-/// Returns one subtree for each cell, or a single subtree if `conn` has no cells.
-fn roots(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
+/// Returns one subtree for each matching cell and a watch on the list of cells, or else a single subtree.
+async fn roots(conn: &dyn Conn, pattern: &Pattern) -> Result<(Vec<ZkPath>, Option<Watch>)> {
     let start = pattern.extend_to_wildcard(ZkPath::root());
-    let roots = async move {
-        // Only a connection to several cells, with paths below `/zk`, returns `UnknownCell` for `/`.
-        let is_above_cells = start.components().count() < 2
-            && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell);
-        if !is_above_cells {
-            stream::iter([Ok(vec![start])]).boxed()
-        } else if pattern.matches_name(0, "zk") {
-            cells(conn, pattern)
-        } else {
-            let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
-            stream::iter([Err(err.with_detail("expected /zk/<cell>/…"))]).boxed()
-        }
-    };
-    stream::once(roots).flatten().boxed()
-}
-
-/// Returns the subtrees of all matching cells, again after each change of the configuration.
-fn cells(conn: Arc<dyn Conn>, pattern: Pattern) -> Roots {
-    /// When to list the cells again.
-    enum NextListing {
-        Now,
-        AfterChange(Watch),
-        Never,
+    // Only a connection to several cells, with paths below `/zk`, returns `UnknownCell` for `/`.
+    let is_above_cells = start.components().count() < 2
+        && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell);
+    if !is_above_cells {
+        return Ok((vec![start], None));
     }
-    stream::unfold(NextListing::Now, move |next| {
-        let conn = conn.clone();
-        let pattern = pattern.clone();
-        async move {
-            match next {
-                NextListing::Now => {}
-                NextListing::AfterChange(watch) => drop(watch.await),
-                NextListing::Never => return None,
-            }
-            let top = ZkPath::root().child("zk");
-            match conn.children_watch(&top).await {
-                Ok((cells, watch)) => {
-                    let names = pattern.cells(cells.names);
-                    let roots = names
-                        .iter()
-                        .map(|name| pattern.extend_to_wildcard(top.child(name)))
-                        .collect();
-                    Some((Ok(roots), NextListing::AfterChange(watch)))
-                }
-                Err(err) => Some((Err(err), NextListing::Never)),
-            }
-        }
-    })
-    .boxed()
+    let top = ZkPath::root().child("zk");
+    if !pattern.matches_name(0, "zk") {
+        let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
+        return Err(err.with_detail("expected /zk/<cell>/…"));
+    }
+    let (cells, watch) = conn.children_watch(&top).await?;
+    let names = pattern.cells(cells.names);
+    let roots = names.iter().map(|name| pattern.extend_to_wildcard(top.child(name))).collect();
+    Ok((roots, Some(watch)))
 }
