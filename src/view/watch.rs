@@ -302,7 +302,7 @@ async fn roots(conn: &dyn Conn, pattern: &Pattern) -> Result<(Vec<ZkPath>, Optio
         return Ok((vec![start], None));
     }
     let top = ZkPath::root().child("zk");
-    if !pattern.matches_name(0, "zk") {
+    if !pattern.matches_below(&top) {
         let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
         return Err(err.with_detail("expected /zk/<cell>/…"));
     }
