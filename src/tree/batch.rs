@@ -46,21 +46,9 @@ impl Batch {
         }
     }
 
-    /// Adds `op`, or returns it if the batch is full.
-    fn push(&mut self, op: MultiOp) -> Option<MultiOp> {
-        let size = op.wire_size();
-        let full = self.ops.len() >= MAX_BATCH_OPS || self.bytes + size > MAX_BATCH_BYTES;
-        if full && !self.ops.is_empty() {
-            return Some(op);
-        }
-        self.bytes += size;
-        self.ops.push(op);
-        None
-    }
-
-    fn has_room_for(&self, other: &Batch) -> bool {
-        self.ops.len() + other.ops.len() <= MAX_BATCH_OPS
-            && self.bytes + other.bytes <= MAX_BATCH_BYTES
+    /// Whether a batch of a `Wave` can take `count` more operations with a total of `bytes`.
+    fn has_room_for(&self, count: usize, bytes: usize) -> bool {
+        self.ops.len() + count <= MAX_BATCH_OPS && self.bytes + bytes <= MAX_BATCH_BYTES
     }
 }
 
@@ -106,9 +94,8 @@ fn waves(mut ops: Vec<MultiOp>) -> Vec<Wave> {
     let mut waves: Vec<Wave> = Vec::new();
     for (_, mut level) in levels {
         match (waves.last_mut().map(Vec::as_mut_slice), level.as_mut_slice()) {
-            (Some([last]), [only]) if last.has_room_for(only) => {
-                last.bytes += only.bytes;
-                last.ops.append(&mut only.ops);
+            (Some([last]), [only]) if last.has_room_for(only.ops.len(), only.bytes) => {
+                last.extend(only.ops.drain(..));
             }
             _ => waves.push(level),
         }
@@ -118,14 +105,10 @@ fn waves(mut ops: Vec<MultiOp>) -> Vec<Wave> {
 
 /// Adds `op` to the last batch of `wave`, or to a new batch if the last one is full.
 fn add(wave: &mut Wave, op: MultiOp) {
-    let left = match wave.last_mut() {
-        Some(last) => last.push(op),
-        None => Some(op),
-    };
-    if let Some(op) = left {
-        let mut batch = Batch::default();
-        batch.push(op);
-        wave.push(batch);
+    let bytes = op.wire_size();
+    match wave.last_mut() {
+        Some(last) if last.has_room_for(1, bytes) => last.extend([op]),
+        _ => wave.push(Batch { ops: vec![op], bytes }),
     }
 }
 

@@ -175,9 +175,7 @@ async fn create_or_set(
 ) -> Result<Created> {
     let data: HashMap<ZkPath, Bytes> = nodes.iter().cloned().collect();
     // Readers must never see the earlier data of a repeated path.
-    let with_last_data =
-        |(path, _): (ZkPath, Bytes)| data.get(&path).map(|last| (path, last.clone()));
-    let nodes = nodes.into_iter().filter_map(with_last_data).collect();
+    let nodes = nodes.into_iter().rev().collect();
     let created = create_missing(conn, nodes, options, operation).await?;
     let sets = created.existed.iter().filter_map(|path| {
         let data = data.get(path)?.clone();

@@ -42,7 +42,7 @@ use super::scan::{Entry, get_all};
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Result, Stat, TreeEvent,
-    ZkPath,
+    ZkPath, if_exists,
 };
 
 /// How many rounds one cut may take.
@@ -509,7 +509,7 @@ impl Tracker {
     async fn read(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Option<Value>>> {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;
-        let values = get_all(conn, paths).await.into_iter().map(value).collect();
+        let values = get_all(conn, paths).await.into_iter().map(if_exists).collect();
         with_acls(values, acls).await
     }
 
@@ -652,10 +652,6 @@ fn is_about_node(err: &Error) -> bool {
     matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth)
 }
 
-fn value(read: Result<Entry>) -> Value {
-    crate::model::if_exists(read)
-}
-
 fn size(value: &Value) -> usize {
     if let Ok(Some(entry)) = value { entry.data.len() } else { 0 }
 }
@@ -712,7 +708,7 @@ impl AtomicRead {
                 (Read::Get(path), Ok(ReadReply::Node(node))) => {
                     found.values.push(Ok(Some(Entry::without_acl(path, node))));
                 }
-                (Read::Get(_), Err(err)) => found.values.push(value(Err(err))),
+                (Read::Get(_), Err(err)) => found.values.push(if_exists(Err(err))),
                 (Read::Children(path), Ok(ReadReply::Children(names))) => {
                     found.lists.insert(path, names.into_iter().collect());
                 }
