@@ -35,7 +35,6 @@ pub(super) struct CallQueue {
 }
 
 /// A message from a `ZkConn` handle to its driver.
-#[expect(clippy::large_enum_variant, reason = "a box would cost each call an allocation")]
 pub(super) enum Command {
     Call(Job),
     Move(Arc<Hosts>),
