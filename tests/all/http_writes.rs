@@ -318,3 +318,14 @@ async fn a_delete_that_is_denied_halfway_says_what_has_become_of_the_nodes() {
     let (status, reply) = ui.send("DELETE /v1/zk/nyc/app/config?nodes=101", "").await;
     assert!(status == 403 && reply.to_string().contains("rolled back"), "{reply}");
 }
+
+#[tokio::test]
+async fn a_misspelled_condition_stops_the_write() {
+    let ui = Ui::start().await;
+    let mut statuses = Vec::new();
+    for (method, query) in [("PUT", "version=any&cxid=1"), ("DELETE", "Version=7")] {
+        statuses.push(ui.send(&format!("{method} /v1/zk/nyc/app/config?{query}"), "").await.0);
+    }
+    assert_eq!(statuses, [400, 400]);
+    assert_eq!(ui.data("/zk/nyc/app/config").await, "old");
+}

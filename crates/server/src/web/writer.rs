@@ -15,8 +15,9 @@ use crate::gateway::observe::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
 /// How many nodes of a subtree are deleted, and audited, in one step.
 const NODES_PER_DELETE: usize = 500;
 
-/// The query parameters that specify which `Stat` the node must have.
+/// The query parameters that specify which `Stat` the node must have. A misspelled one must not drop its condition.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct Expected {
     #[serde(default, deserialize_with = "parse_version")]
     pub(super) version: Option<Version>,
