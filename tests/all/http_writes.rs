@@ -329,3 +329,16 @@ async fn a_misspelled_condition_stops_the_write() {
     assert_eq!(statuses, [400, 400]);
     assert_eq!(ui.data("/zk/nyc/app/config").await, "old");
 }
+
+#[tokio::test]
+async fn a_stat_that_fails_is_not_a_missing_node() {
+    let ui = Ui::start().await;
+    for path in ["/zk/sjc/app", "/zk/sjc"] {
+        ui.admin.delete(path, Version::Any).await.unwrap();
+    }
+    let mut statuses = Vec::new();
+    for path in ["/zk/nyc/none", "/zk/sjc/app", "/zk/typo/app"] {
+        statuses.push(ui.send("POST /v1/stat", &json!({ "paths": [path] }).to_string()).await.0);
+    }
+    assert_eq!(statuses, [200, 503, 404]);
+}

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
-use zkcells::{Acl, Cells, ConnExt as _, Read, ReadReply, ZkPath};
+use zkcells::{Acl, Cells, ConnExt as _, ErrorKind, Read, ReadReply, ZkPath};
 use zkcells_data::decode::Decoded;
 use zkcells_data::inspect::item::Item;
 use zkcells_data::inspect::who::{self, Finding, WhoReport, shards_item};
@@ -118,7 +118,9 @@ pub(super) async fn stats(Source(source): Source, Json(paths): Json<Paths>) -> R
     let replies = source.uncached.read_many(reads).await.map_err(|err| error_reply(&err))?;
     let stats = replies.into_iter().map(|reply| match reply {
         Ok(ReadReply::Exists(stat)) => Ok(stat),
-        Err(err) if err.is_unavailable() => Err(error_reply(&err)),
+        Err(err) if !matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::NoNode) => {
+            Err(error_reply(&err))
+        }
         _ => Ok(None),
     });
     Ok(Json(stats.collect::<Reply<Vec<_>>>()?).into_response())
