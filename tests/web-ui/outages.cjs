@@ -13,14 +13,14 @@ const until = async (page, cell, state) => {
 };
 
 module.exports = {
-  async a_cell_is_shown_as_down_within_two_seconds(browser) {
+  async an_outage_is_shown_within_two_seconds(browser) {
     const page = await open(browser, (await gateway()).url);
     const times = [];
     for (const pause of [1500, 1800, 2100, 2400]) {
       await until(page, "global", "up");
       await sleep(pause);
       const thaw = freeze("global", pause % 600 ? [1, 2, 3] : [3, 2, 1]);
-      times.push(await until(page, "global", "down"));
+      times.push(await until(page, "global", "unknown"));
       thaw();
     }
     await until(page, "global", "up");
@@ -30,7 +30,7 @@ module.exports = {
     signal("sjc", 1, "SIGKILL");
     cleanups.push(() => void execFileSync("up", { stdio: "ignore" }));
     times.push(await until(page, "sjc", "down"));
-    console.log(`        three frozen servers, four times, and a killed one: down after ${times.join(", ")} ms`);
+    console.log(`        three frozen servers, four times, and a killed one: shown after ${times.join(", ")} ms`);
     await page.locator(".fleet tbody tr").first().filter({ hasText: /sjc.*no server responds/ }).waitFor();
     await inspect(page, "outage");
     assert.ok(Math.max(...times) < 2000);
@@ -45,7 +45,7 @@ module.exports = {
     await page.locator("h1", { hasText: "/zk/sjc/same/node" }).waitFor();
     assert.doesNotMatch(await page.view.innerText(), /nyc|Edit|Delete/);
     assert.notEqual(await page.locator("#live").textContent(), "live");
-    await page.says("sjc is down");
+    await page.says("no reply from sjc");
     // The late reply of sjc must not appear here.
     await page.enter("/zk/nyc/same/node");
     await page.shows("data of nyc");
@@ -61,7 +61,7 @@ module.exports = {
     const page = await open(browser, `${served.url}#/zk/nyc/frozen`);
     await page.says("live");
     const thaw = freeze("nyc");
-    await page.says("nyc is down");
+    await page.says("no reply from nyc");
     await page.getByRole("alert").getByText("may be out of date").waitFor();
     thaw();
     await page.says("live");

@@ -35,7 +35,7 @@ use crate::served::Served;
 const POLL_INTERVAL: Duration = Duration::from_millis(1300);
 /// After this time without a reply, the other servers are asked. A distant server gets longer.
 const LATE: Duration = Duration::from_millis(150);
-/// After this time without a reply, a server counts as down. A distant server gets longer.
+/// After this time without a reply, a server counts as silent. A distant server gets longer.
 const SILENT: Duration = Duration::from_millis(450);
 /// When a poll or a name lookup is given up.
 const GIVE_UP: Duration = Duration::from_secs(5);
@@ -49,6 +49,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// The role of a server that responds, but not to `srvr`, such as one that has too many connections.
 const UNKNOWN_ROLE: &str = "unknown";
 const NO_QUORUM: &str = "no quorum";
+/// The error of a silent server, which may be slow, frozen or cut off.
+const NO_REPLY: &str = "no reply";
 
 /// What a server reports about itself.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -127,6 +129,8 @@ pub(super) enum CellState {
     Up,
     /// Some servers are down, or the doctor has found a fault of the members.
     Degraded,
+    /// No server is known to serve, but too many are silent to conclude that none does.
+    Unknown,
     Down,
 }
 
@@ -143,8 +147,11 @@ impl EnsembleHealth {
         let failing = self.servers.iter().filter(has_result).count() - serving;
         let responds =
             |server: &ServerHealth| matches!(server.role(), Some(NO_QUORUM | "read-only"));
+        let silent = self.servers.iter().filter(|it| it.error.as_deref() == Some(NO_REPLY)).count();
+        let silence = format!("no reply in time from {silent} of {all} servers");
         match (serving, failing) {
             (0, _) if all == 0 || failing < all => (CellState::Checking, None),
+            (0, _) if 2 * silent >= all => (CellState::Unknown, Some(silence)),
             (0, _) if self.servers.iter().any(responds) => {
                 (CellState::Down, Some(NO_QUORUM.into()))
             }
@@ -155,6 +162,7 @@ impl EnsembleHealth {
                 }
                 _ => (CellState::Up, None),
             },
+            _ if silent == failing => (CellState::Degraded, Some(silence)),
             _ => (CellState::Degraded, Some(format!("only {serving} of {all} servers serve"))),
         }
     }
@@ -417,7 +425,7 @@ impl Poller {
             let id = server.id;
             let target = server.target.clone();
             self.polls.push(Box::pin(async move {
-                (id, timeout(GIVE_UP, target.srvr()).await.unwrap_or(Err("no reply".into())))
+                (id, timeout(GIVE_UP, target.srvr()).await.unwrap_or(Err(NO_REPLY.into())))
             }));
         }
     }
@@ -443,7 +451,7 @@ impl Poller {
         let mut suspect = None;
         for server in self.servers.iter_mut().filter(|it| it.alarm().is_some_and(|at| at <= now)) {
             if std::mem::replace(&mut server.is_late, true) {
-                server.record(Err("no reply".into()));
+                server.record(Err(NO_REPLY.into()));
             } else {
                 suspect = server.asked;
             }
@@ -536,13 +544,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frozen_ensemble_is_down_within_two_seconds() {
+    async fn a_frozen_ensemble_is_unknown_within_two_seconds() {
         for millis in (0..5000).step_by(50) {
             let (fake, health, _tasks) = start();
             sleep(Duration::from_millis(millis + 1)).await;
             fake.is_frozen.store(true, Ordering::Relaxed);
             sleep(Duration::from_millis(1910)).await;
-            assert_eq!(health.lock().state(true).0, CellState::Down, "frozen at {millis} ms");
+            assert_eq!(health.lock().state(true).0, CellState::Unknown, "frozen at {millis} ms");
             fake.is_frozen.store(false, Ordering::Relaxed);
             sleep(GIVE_UP + POLL_INTERVAL).await;
             assert_eq!(health.lock().state(true).0, CellState::Up);

@@ -4,7 +4,7 @@ import { isTransient } from "./api.js";
 import { diff, diffElement } from "./diff.js";
 import { age, badge, counted, faint, input, labelled, link, make, size, update, warning } from "./dom.js";
 import { driftReport, fieldTable, loadDrift } from "./drift.js";
-import { RECHECK, Refresher, follow, isDown, loadCells } from "./fleet.js";
+import { RECHECK, Refresher, follow, isDown, isSilent, loadCells } from "./fleet.js";
 import { TOP, address, addressOfNode, belowCell, cellOf, currentRoute, literal, setParameters } from "./paths.js";
 
 /** With more cells than this, cells with equal data share a column by default. */
@@ -19,7 +19,7 @@ const variants = (nodes) => [...Map.groupBy(nodes, ({ sha256 }) => sha256).value
 
 /** Explains why a cell has no nodes. */
 const absence = (cell, result) => {
-  if (isDown(cell)) return badge("down", "down");
+  if (isDown(cell)) return isSilent(cell) ? badge("no reply", "degraded") : badge("down", "down");
   if (!result) return badge("loading", "");
   return result.errors.length > 0 ? badge("unknown", "degraded") : badge("missing", "degraded");
 };

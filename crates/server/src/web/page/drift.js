@@ -2,7 +2,7 @@
 
 import { stream } from "./api.js";
 import { badge, counted, faint, link, make, table, visible, warning } from "./dom.js";
-import { fleet, isDown } from "./fleet.js";
+import { fleet, isDown, isSilent } from "./fleet.js";
 import { TOP, address, addressOfNode, escape, isIn } from "./paths.js";
 
 /** With more cells than this, a list names only the first ones. */
@@ -121,7 +121,8 @@ const cellTable = (result, drifts, top) => {
   });
   const reachable = absent.filter((cell) => !isDown(cell));
   return table("Groups of equal cells", ["Cells", "Verdict", "Differences"], [
-    row([...absent, ...cells].filter(isDown), badge("down", "down")),
+    row([...absent, ...cells].filter((cell) => isDown(cell) && !isSilent(cell)), badge("down", "down")),
+    row([...absent, ...cells].filter(isSilent), badge("no reply", "degraded")),
     row(reachable.filter(hasErrors), badge("not compared", "degraded")),
     row(reachable.filter((cell) => !hasErrors(cell)), badge("loading", "")),
     ...rows,

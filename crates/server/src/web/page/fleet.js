@@ -42,7 +42,9 @@ export const refreshers = new Set();
 
 export const cellNamed = (name) =>
   (name === "local" ? [...fleet.cells.values()].find(({ local }) => local) : fleet.cells.get(name));
-export const isDown = (name) => cellNamed(name)?.state === "down";
+/** Whether views do not wait for the cell: it is down, or it is silent, which they must not call down. */
+export const isDown = (name) => ["down", "unknown"].includes(cellNamed(name)?.state);
+export const isSilent = (name) => cellNamed(name)?.state === "unknown";
 export const hasEvents = () => performance.now() - fleet.heardAt < SILENCE;
 export const isConnecting = () => performance.now() - fleet.openedAt < SILENCE;
 

@@ -75,7 +75,7 @@ const ensemble = ({ servers, history, report, changed_at: changedAt }) => [
 const verdictOf = ({ state, ensemble: { report } }) => {
   const verdict = report?.verdict ?? "checking";
   // While the gateway reaches the cell, it is not down.
-  const all = [verdict === "down" ? "degraded" : verdict, state];
+  const all = [verdict === "down" && state !== "unknown" ? "degraded" : verdict, state];
   return VERDICTS.find((one) => all.includes(one));
 };
 

@@ -7,7 +7,7 @@ import { currentUser, setCredentials } from "./api.js";
 import { clientsView } from "./clients.js";
 import { compareView } from "./compare.js";
 import { ask, button, byId, dialog, faint, fill, input, labelled, link, make, table, update, visible, warning } from "./dom.js";
-import { POLL_INTERVAL, cellNamed, fleet, hasEvents, isConnecting, isDown, reconnect, refreshers, startPolling } from "./fleet.js";
+import { POLL_INTERVAL, cellNamed, fleet, hasEvents, isConnecting, isDown, isSilent, reconnect, refreshers, startPolling } from "./fleet.js";
 import { locksView } from "./locks.js";
 import { forgetDirectory, nodeView } from "./node.js";
 import { overview } from "./overview.js";
@@ -80,6 +80,7 @@ const liveness = () => {
   const down = cells.filter(isDown);
   if (!fleet.hasGateway) return "no connection to the gateway";
   if (view.status?.()) return view.status();
+  if (down.some(isSilent)) return `no reply from ${down.length === 1 ? down : `${down.length} cells`}`;
   if (down.length > 0) return down.length === 1 ? `${down} is down` : `${down.length} cells are down`;
   if (!hasEvents() || !cells.every((name) => fleet.watched.has(name))) {
     return isConnecting() ? "loading" : `no events; reloading every ${POLL_INTERVAL / 1000} s`;
@@ -92,7 +93,7 @@ const drawStatus = () => {
   update(byId("live"), text);
   byId("live").className = text === "live" ? "live" : /down|^no /.test(text) ? "lost" : "";
   byId("writable").hidden = !fleet.writable;
-  const down = (view.cells?.() ?? []).filter(isDown).map((name) => `${name} is down: ${cellNamed(name).error}.`);
+  const down = (view.cells?.() ?? []).filter(isDown).map((name) => `${name}${isSilent(name) ? "" : " is down"}: ${cellNamed(name).error}.`);
   const problems = fleet.hasGateway ? down : ["The gateway does not respond."];
   update(byId("outage"), problems.length > 0 && visible(`${problems.join(" ")} What is shown may be out of date.`));
   byId("outage").hidden = problems.length === 0;
