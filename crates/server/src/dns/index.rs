@@ -9,7 +9,7 @@ use tracing::{Level, warn};
 use zkcells::internal::naming::{is_label, is_member};
 use zkcells::internal::telemetry;
 use zkcells::naming::{Service, ServiceEntry};
-use zkcells::{Failed, Node, ZkPath};
+use zkcells::{Node, ZkPath};
 
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
@@ -123,18 +123,15 @@ pub(super) struct UnreadableNames {
 }
 
 impl UnreadableNames {
-    pub(super) fn new(root: &ZkPath, unreadable: &[Failed]) -> Self {
-        let mut all = UnreadableNames::default();
-        for failed in unreadable {
-            let mut names = names_of(root, &failed.prefix).into_iter();
-            let depth = failed.prefix.components().skip(root.components().count()).count();
-            if let Some(name) = names.next() {
-                let known = all.own.entry(name).or_default();
-                *known = depth.max(*known);
-            }
-            all.above.extend(names);
+    /// Adds the unreadable node at `path` of the zone at `root`.
+    pub(super) fn add(&mut self, root: &ZkPath, path: &ZkPath) {
+        let mut names = names_of(root, path).into_iter();
+        let depth = path.components().skip(root.components().count()).count();
+        if let Some(name) = names.next() {
+            let known = self.own.entry(name).or_default();
+            *known = depth.max(*known);
         }
-        all
+        self.above.extend(names);
     }
 
     pub(super) fn contains(&self, name: &str) -> bool {

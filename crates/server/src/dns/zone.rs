@@ -299,7 +299,13 @@ impl ZoneData {
             Change::Created(path, node) | Change::Updated(path, node) => {
                 names.index.set(cell, names.cells[cell].generation, root, &path, &node);
             }
-            Change::Deleted(path) => names.index.remove(cell, root, &path),
+            Change::Deleted(path) => {
+                names.index.remove(cell, root, &path);
+                // The state reports a revoked permission only later. Until then, a rival would get the name.
+                if view.unreadable().iter().any(|unreadable| path.is_in(unreadable)) {
+                    names.cells[cell].unreadable.add(root, &path);
+                }
+            }
             Change::State(_, state) => {
                 let known = &mut names.cells[cell];
                 let is_live = matches!(state, State::Live | State::Partial(_));
@@ -309,10 +315,10 @@ impl ZoneData {
                 known.is_live = is_live;
                 if is_live {
                     names.index.keep_generation(cell, known.generation);
-                    known.unreadable = match &state {
-                        State::Partial(unreadable) => UnreadableNames::new(root, unreadable),
-                        _ => UnreadableNames::default(),
-                    };
+                    known.unreadable = UnreadableNames::default();
+                }
+                if let State::Partial(unreadable) = &state {
+                    unreadable.iter().for_each(|it| known.unreadable.add(root, &it.prefix));
                 }
                 if let Some(reason) = state.failure().cloned() {
                     let root = root.clone();
@@ -467,4 +473,36 @@ fn choose_alias<'a>(
         return None;
     }
     entries.min_by_key(|entry| (entry.priority, fastrand::u32(..)))
+}
+
+#[cfg(test)]
+mod tests {
+    use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Node, Perms, Version};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_rival_never_gets_the_name_of_a_node_that_becomes_unreadable() {
+        let conn = MemoryConn::new();
+        for path in ["/ns", "/ns/prod"] {
+            conn.create(path, "", Mode::Persistent).await.unwrap();
+        }
+        conn.set_acl("/ns/prod", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let zone = Zone::new(conn, &cells, "zk", "/ns", ZoneOptions::default()).unwrap();
+        zone.ready().await;
+
+        // Replays the changes up to the moment before `State::Partial`.
+        let root = ZkPath::root().child("ns");
+        let apply = |change| zone.0.shared.apply(0, &root, &zone.0.views[0], change);
+        apply(Change::State(root.clone(), State::Live));
+        let node = Node { data: "".into(), stat: Default::default() };
+        for (parent, expected) in [("test", Answer::NoRecords), ("prod", Answer::Unknown)] {
+            let owner = root.child(parent).child("db");
+            apply(Change::Created(owner.clone(), node.clone()));
+            apply(Change::Created(root.child(&format!("db.{parent}")), node.clone()));
+            apply(Change::Deleted(owner));
+            assert_eq!(zone.answer(&format!("db.{parent}.zk"), Kind::A), expected);
+        }
+    }
 }
