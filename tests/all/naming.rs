@@ -177,6 +177,39 @@ fn query(name: &str, kind: RecordType) -> Message {
     message
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn the_names_of_a_gateway_follow_a_reload() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let configure = async |tree: &str| {
+        let server = zkcells_server::Server::memory().with_tree(tree).unwrap();
+        let server = server.bind("127.0.0.1:0").await.unwrap();
+        let config = serde_json::json!({ "nyc": server.connect_string() });
+        std::fs::write(dir.path().join("cells"), config.to_string()).unwrap();
+        server
+    };
+    let _old = configure(r#"{"/zk/nyc/ns/old": ""}"#).await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
+    let arguments = "--config cells gateway --port 0 --dns 127.0.0.1:0 --dns-zone zk=/zk/nyc/ns";
+    command.env_clear().current_dir(&dir).args(arguments.split(' ')).stderr(Stdio::null());
+    let mut gateway = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(gateway.stdout.take().unwrap()).lines();
+    soon("the read port", lines.next_line()).await.unwrap();
+    let line = lines.next_line().await.unwrap().unwrap();
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    socket.connect(line.strip_prefix("dns on ").unwrap()).await.unwrap();
+    let exists = async |name: &str| {
+        socket.send(&query(name, RecordType::A).to_vec().unwrap()).await.unwrap();
+        let mut reply = [0; 4096];
+        let length = socket.recv(&mut reply).await.unwrap();
+        Message::from_vec(&reply[..length]).unwrap().metadata.response_code == ResponseCode::NoError
+    };
+    until("the old name", || exists("old.zk.")).await;
+    let _new = configure(r#"{"/zk/nyc/ns/new": ""}"#).await;
+    crate::support::command::signal(gateway.id().unwrap(), "-HUP");
+    until("the new name", || exists("new.zk.")).await;
+}
+
 #[tokio::test]
 async fn any_resolver_can_ask_by_udp_and_tcp() {
     let (conn, zone) = zone().await;

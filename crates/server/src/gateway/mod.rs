@@ -294,6 +294,11 @@ impl Gateway {
         first.map_or(Ok(()), Err)
     }
 
+    /// Returns the configuration in use, which a [reload](Self::reload) may have replaced.
+    pub fn cells(&self) -> Cells {
+        self.core.cells()
+    }
+
     /// Stops the gateway without failing requests in flight.
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in

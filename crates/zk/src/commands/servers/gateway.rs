@@ -2,11 +2,12 @@
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{Level, info};
 use zkcells::internal::telemetry;
-use zkcells::{CacheOptions, CellName, Cells, Error, ErrorKind};
+use zkcells::{CacheOptions, CellName, Cells, Conn, Error, ErrorKind, MetaConn};
 use zkcells_server::dns::{Dns, Zone, ZoneOptions};
 use zkcells_server::{Gateway, GatewayBuilder};
 
@@ -189,15 +190,20 @@ pub(super) async fn run(
         let address = gateway.bind_metrics(address, render).await.map_err(at(address))?;
         lines += &format!("metrics on {address}\n");
     }
-    let _dns = match args.dns {
+    let dns_tree = Arc::new(MetaConn::new(cells.clone()));
+    let dns = match args.dns {
         None => None,
         Some(address) => {
-            let conn = connect::open(cells.clone(), is_single_ensemble, None)?;
+            let conn: Arc<dyn Conn> = if is_single_ensemble {
+                connect::open(cells.clone(), is_single_ensemble, None)?
+            } else {
+                dns_tree.clone()
+            };
             let zones = args.dns_zone.iter().map(|(domain, path)| {
                 Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
             });
             let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
-            let dns = Dns::bind(address, zones).await?;
+            let dns = Dns::bind(address, zones).await.map_err(at(address))?;
             lines += &format!("dns on {}\n", dns.address());
             Some(dns)
         }
@@ -220,7 +226,12 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             () = &mut check => {}
-            _ = hangups.recv() => reload(&gateway),
+            _ = hangups.recv() => {
+                reload(&gateway);
+                if dns.is_some() {
+                    dns_tree.replace(gateway.cells());
+                }
+            }
             () = stop.recv() => break,
         }
     }
