@@ -3,13 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use serde_json::json;
 
+use super::failure;
 use super::listener::Addresses;
 use super::site::Site;
 use crate::allowed_hosts::name_of;
@@ -41,7 +40,7 @@ pub(super) async fn require_writer(
         return next.run(request).await;
     }
     let error = "this login is read-only; the gateway's --writers lists the logins that may write";
-    (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response()
+    failure(StatusCode::FORBIDDEN, error).into_response()
 }
 
 /// Whether a browser sent the request for a page of another site. It adds stored credentials to those, too.
@@ -73,7 +72,7 @@ pub(super) async fn check(
         let reason = "it is a cross-site request";
         log(reason);
         let error = format!("{reason}; if that site is this gateway, add --allow-host NAME");
-        return (StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response();
+        return failure(StatusCode::FORBIDDEN, error).into_response();
     }
     match site.login.identify(request.headers(), peer.ip()) {
         Ok(name) => {

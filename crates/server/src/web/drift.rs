@@ -28,7 +28,7 @@ use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use super::extract::{Params, Source};
 use super::searches::{CellSearch, events_of_cells, respond_in_slot};
 use super::sources::HttpClient;
-use super::{AppState, MAX_PATHS, Reply, failure, hex};
+use super::{AppState, MAX_PATHS, Reply, failure, sha256};
 
 /// The most bytes of paths and distinct data in one comparison.
 const MAX_BYTES: usize = 32 << 20;
@@ -270,8 +270,7 @@ fn split(data: &[u8]) -> Vec<(String, String)> {
 }
 
 fn hashed(data: &[u8]) -> Vec<(String, String)> {
-    let hash = ring::digest::digest(&ring::digest::SHA256, data);
-    vec![(HASH.into(), format!("{} bytes, SHA-256 {}", data.len(), hex(hash.as_ref())))]
+    vec![(HASH.into(), format!("{} bytes, SHA-256 {}", data.len(), sha256(data)))]
 }
 
 fn field(field: &FieldValues) -> Value {

@@ -231,8 +231,10 @@ fn data(bytes: &Bytes) -> (&'static str, String) {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns the hash of `bytes` in hexadecimal.
+fn sha256(bytes: &[u8]) -> String {
+    let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
+    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The query parameters of `GET /readyz`. A misspelled one must not turn the check of a cell into a weaker check.

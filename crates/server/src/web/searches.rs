@@ -26,7 +26,7 @@ use super::extract::{Params, Source};
 use super::slots::Slot;
 use super::sources::HttpClient;
 use super::streams::{cells_of, respond};
-use super::{AppState, MAX_PATHS, Reply, describe, error_reply, hex, nodes};
+use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes, sha256};
 
 /// How often a scan reports the number of nodes that it has read.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -137,16 +137,16 @@ impl CellSearch {
     }
 }
 
-/// Streams the events of `work` on each cell of `pattern`.
+/// The extractors of every search.
+type SearchRequest = (State<AppState>, HttpClient, Source, Params<SearchQuery>);
+
+/// Streams the events of `work` on each cell of the request's pattern.
 fn in_each_cell(
-    app: &AppState,
-    client: HttpClient,
-    source: Source,
-    pattern: &str,
+    (State(app), client, source, Params(query)): SearchRequest,
     work: impl Fn(&mut CellSearch) -> BoxFuture<'_, ()> + Send + Sync + 'static,
 ) -> Reply<Response> {
     let slot = app.searches.reserve(client)?;
-    Ok(respond_in_slot(slot, events_of_cells(app, source, pattern, work)?))
+    Ok(respond_in_slot(slot, events_of_cells(&app, source, &query.pattern, work)?))
 }
 
 /// Returns the response that sends `events`, and holds `slot` as long as it does.
@@ -172,20 +172,17 @@ pub(super) fn events_of_cells(
     let (events, received) = mpsc::channel(0);
     let all = async move {
         let each = cells.into_iter().map(|cell| async {
-            let conn = source.uncached.clone();
             let pattern = format!("/zk/{cell}{below}");
-            let events = events.clone();
-            let reported = Instant::now();
             let mut search = CellSearch {
-                conn,
+                conn: source.uncached.clone(),
                 cell,
                 roots: Vec::new(),
                 unresolved: Vec::new(),
                 is_literal: false,
-                events,
+                events: events.clone(),
                 errors: 0,
                 nodes: 0,
-                reported,
+                reported: Instant::now(),
             };
             match search.resolve(&pattern).await {
                 Ok(()) => work(&mut search).await,
@@ -202,13 +199,8 @@ pub(super) fn events_of_cells(
 }
 
 /// Sends the matching nodes with a hash of their data. If a cell can have only one, it also has its data as text.
-pub(super) async fn matching(
-    State(app): State<AppState>,
-    client: HttpClient,
-    source: Source,
-    Params(query): Params<SearchQuery>,
-) -> Reply<Response> {
-    in_each_cell(&app, client, source, &query.pattern, |search| send_matching(search).boxed())
+pub(super) async fn matching(request: SearchRequest) -> Reply<Response> {
+    in_each_cell(request, |search| send_matching(search).boxed())
 }
 
 async fn send_matching(search: &mut CellSearch) {
@@ -216,8 +208,7 @@ async fn send_matching(search: &mut CellSearch) {
         for found in get_all(&*search.conn, paths).await {
             let is_down = found.as_ref().is_err_and(Error::is_unavailable);
             if let Some(Entry { path, data, stat, .. }) = search.count(found).await {
-                let hash = ring::digest::digest(&ring::digest::SHA256, &data);
-                let hash = hex(hash.as_ref());
+                let hash = sha256(&data);
                 let mut node = json!({ "path": path.as_str(), "stat": stat, "sha256": hash });
                 if search.is_literal {
                     node["decoded"] = nodes::decoded(path, data).await.into();
@@ -231,13 +222,8 @@ async fn send_matching(search: &mut CellSearch) {
 }
 
 /// Sends the items of `zk who --json` for the subtrees of the matching nodes.
-pub(super) async fn locks(
-    State(app): State<AppState>,
-    client: HttpClient,
-    source: Source,
-    Params(query): Params<SearchQuery>,
-) -> Reply<Response> {
-    in_each_cell(&app, client, source, &query.pattern, |search| send_locks(search).boxed())
+pub(super) async fn locks(request: SearchRequest) -> Reply<Response> {
+    in_each_cell(request, |search| send_locks(search).boxed())
 }
 
 async fn send_locks(search: &mut CellSearch) {
@@ -260,12 +246,8 @@ async fn send_locks(search: &mut CellSearch) {
 }
 
 /// Sends the nodes in the subtrees of the matching nodes whose name and data contain the given texts, ignoring case.
-pub(super) async fn search(
-    State(app): State<AppState>,
-    client: HttpClient,
-    source: Source,
-    Params(query): Params<SearchQuery>,
-) -> Reply<Response> {
+pub(super) async fn search(request: SearchRequest) -> Reply<Response> {
+    let (.., Params(query)) = &request;
     let compile = |text: &str| {
         let text = Some(text).filter(|text| text.len() <= MAX_SEARCH_TEXT).map(regex::escape);
         text.and_then(|text| RegexBuilder::new(&text).case_insensitive(true).build().ok())
@@ -278,9 +260,7 @@ pub(super) async fn search(
             })
     };
     let texts = (compile(&query.name)?, compile(&query.data)?);
-    in_each_cell(&app, client, source, &query.pattern, move |it| {
-        send_found(it, texts.clone()).boxed()
-    })
+    in_each_cell(request, move |it| send_found(it, texts.clone()).boxed())
 }
 
 async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
@@ -308,13 +288,8 @@ async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
 }
 
 /// Sends the size of the subtrees of the matching nodes, with their largest parts.
-pub(super) async fn usage(
-    State(app): State<AppState>,
-    client: HttpClient,
-    source: Source,
-    Params(query): Params<SearchQuery>,
-) -> Reply<Response> {
-    in_each_cell(&app, client, source, &query.pattern, |search| send_usage(search).boxed())
+pub(super) async fn usage(request: SearchRequest) -> Reply<Response> {
+    in_each_cell(request, |search| send_usage(search).boxed())
 }
 
 /// A subtree with the size of its data, and its number of nodes.

@@ -156,14 +156,10 @@ impl Site {
         self.sources.get_or_open(settings, client, self.cells(), (cache, cached_bytes))
     }
 
-    fn anonymous(&self) -> Option<Arc<HttpSource>> {
-        // No limit applies to this connection, so the client does not matter.
-        self.source(None, HttpClient::Login(String::new()))
-    }
-
     /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
     pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
-        let source = self.anonymous();
+        // No limit applies to the anonymous connection, so the client does not matter.
+        let source = self.source(None, HttpClient::Login(String::new()));
         source.map(|source| self.fleet.look(&self.cells(), &source)).unwrap_or_default()
     }
 

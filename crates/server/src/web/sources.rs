@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 use tokio::sync::broadcast;
 use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialer};
 use zkcells::{Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ZkPath};
@@ -94,7 +93,7 @@ impl UsedSource {
 
 /// The open connections, by the hash of their credentials. So the time of a lookup reveals no password.
 #[derive(Default)]
-pub(super) struct HttpSources(Mutex<HashMap<Option<Vec<u8>>, UsedSource>>);
+pub(super) struct HttpSources(Mutex<HashMap<Option<String>, UsedSource>>);
 
 impl HttpSources {
     /// Returns the connection with the credentials of `settings`. Returns `None` if too many are in use, in all or by `client`.
@@ -105,7 +104,7 @@ impl HttpSources {
         cells: Cells,
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> Option<Arc<HttpSource>> {
-        let key = settings.auth.as_ref().map(hash);
+        let key = settings.auth.as_ref().map(|auth| super::sha256(auth.secret.expose().as_bytes()));
         let mut all = self.0.lock();
         if key.is_some() && !all.contains_key(&key) {
             let users = || all.iter().filter(|(key, _)| key.is_some());
@@ -143,10 +142,6 @@ impl HttpSources {
     pub(crate) fn close_if_idle(&self) {
         self.0.lock().retain(|_, it| it.is_in_use() || it.used.elapsed() <= IDLE_TIMEOUT);
     }
-}
-
-fn hash(auth: &Auth) -> Vec<u8> {
-    digest(&SHA256, auth.secret.expose().as_bytes()).as_ref().to_vec()
 }
 
 impl HttpSource {
