@@ -46,9 +46,7 @@ impl Served {
 
     /// Sets the share of requests that get `ThrottledOp`.
     pub(crate) fn set_throttled_percent(&self, percent: u8) {
-        self.locked(|state| {
-            state.served.throttled_percent = percent;
-        })
+        self.locked(|state| state.served.throttled_percent = percent)
     }
 
     /// Removes all planned faults.

@@ -93,7 +93,7 @@ impl Served {
                 MemberMode::ReadOnly | MemberMode::Looking | MemberMode::Stopped => return None,
             };
             let now = state.now();
-            let (min, max) = state.served.session_timeouts();
+            let (min, max) = state.served.settings.session_timeouts();
             let timeout = i64::from(request.timeout).max(min).min(max);
             let session = match request.session_id {
                 0 => {

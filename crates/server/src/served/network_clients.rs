@@ -87,7 +87,8 @@ pub(crate) struct ServedSettings {
 }
 
 impl ServedSettings {
-    fn session_timeouts(&self) -> (i64, i64) {
+    /// The shortest and the longest session timeout, in milliseconds.
+    pub(crate) fn session_timeouts(&self) -> (i64, i64) {
         let limit = |set: Option<Duration>, ticks| {
             positive_millis(set.unwrap_or(self.tick.saturating_mul(ticks)))
         };
@@ -226,11 +227,6 @@ impl NetworkClients {
     /// The tick in milliseconds.
     pub(crate) fn tick(&self) -> i64 {
         positive_millis(self.settings.tick)
-    }
-
-    /// The shortest and the longest session timeout, in milliseconds.
-    pub(crate) fn session_timeouts(&self) -> (i64, i64) {
-        self.settings.session_timeouts()
     }
 
     /// Counts a request of `attached` and its reply, which has `zxid`.

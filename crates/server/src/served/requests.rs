@@ -102,8 +102,10 @@ impl State<'_> {
             },
             Some(Ok(Request::CloseSession {})) => {
                 // Events for the session's ephemeral nodes come before the reply, and nothing after it.
-                let closed = self.close(&caller);
-                out.reply(xid, self.store().zxid(), &Ok(closed));
+                self.delete_ephemerals(caller.session);
+                self.served.watches.end(caller.session);
+                self.served.clients.remove(&caller.session);
+                out.reply(xid, self.store().zxid(), &Ok(Response::CloseSession {}));
                 out.end(ConnectionEnd::WhenSent);
             }
             Some(Ok(request)) => {
@@ -131,13 +133,6 @@ impl State<'_> {
         {
             self.skip_zxids(1);
         }
-    }
-
-    fn close(&mut self, caller: &Caller) -> Response {
-        self.delete_ephemerals(caller.session);
-        self.served.watches.end(caller.session);
-        self.served.clients.remove(&caller.session);
-        Response::CloseSession {}
     }
 
     fn authenticate(
@@ -288,23 +283,18 @@ impl State<'_> {
             }
             Request::Multi { ops } => self.multi_reply(caller, ops)?,
             Request::MultiRead { ops } => {
-                let is_read = |op: &Request| {
-                    matches!(op, Request::GetData { .. } | Request::GetChildren { .. })
-                };
-                if !ops.0.iter().all(is_read) {
-                    return Err(ErrorCode::MARSHALLING);
+                let mut results = Vec::new();
+                for mut read in ops.0 {
+                    match &mut read {
+                        // A read in a multi-read leaves no watch.
+                        Request::GetData { watch, .. } | Request::GetChildren { watch, .. } => {
+                            *watch = false
+                        }
+                        _ => return Err(ErrorCode::MARSHALLING),
+                    }
+                    results.push(self.reply(caller, read));
                 }
-                let reads = ops.0.into_iter().map(|op| match op {
-                    // A read in a multi-read leaves no watch.
-                    Request::GetData { path, .. } => {
-                        self.reply(caller, Request::GetData { path, watch: false })
-                    }
-                    Request::GetChildren { path, .. } => {
-                        self.reply(caller, Request::GetChildren { path, watch: false })
-                    }
-                    _ => Err(ErrorCode::MARSHALLING),
-                });
-                Response::MultiRead { results: MultiResult(reads.collect()) }
+                Response::MultiRead { results: MultiResult(results) }
             }
             Request::Reconfig { .. } => {
                 self.skip_zxids(1);

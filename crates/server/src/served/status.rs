@@ -46,7 +46,7 @@ impl Served {
                 received: own.received,
                 sent: own.sent,
                 tick: served.settings.tick,
-                session_timeouts: served.session_timeouts(),
+                session_timeouts: served.settings.session_timeouts(),
                 connections,
             }
         })

@@ -154,10 +154,7 @@ impl TestServerArgs {
         let options = if self.enforce_quota { options.with_enforced_quotas() } else { options };
         let options =
             tls.into_iter().fold(options, |it, tls| it.with_tls(tls, self.secure_port.clone()));
-        let options = match self.age {
-            Some(seed) => options.with_age(seed),
-            None => options,
-        };
+        let options = self.age.into_iter().fold(options, ServerBuilder::with_age);
         let local_sessions = match self.local_sessions {
             None => LocalSessions::Disabled,
             Some(LocalSessionsArg::Upgrading) => LocalSessions::Upgrading,
