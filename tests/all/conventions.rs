@@ -374,6 +374,24 @@ async fn a_likely_mistake_is_explained() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_partial_backup_never_looks_complete_offline() {
+    let fleet = Fleet::start().await;
+    assert_eq!(fleet.run("--config dead.json backup /zk -o part.zst").0, Some(3));
+    let mut wrong = Vec::new();
+    for (words, code, message) in [
+        ("cat -f /zk/dead/app/config", 1, "the backup is partial"),
+        ("cat /zk/*/app/config", 1, "the backup is partial"),
+        ("find -f /zk/dead/app", 1, "the backup is partial"),
+        ("backup /zk/*/app -o copy.zst", 1, "the backup is partial"),
+        // The control.
+        ("cat -f /zk/nyc/none/config", 0, ""),
+    ] {
+        wrong.extend(fleet.mismatch(&format!("--offline part.zst {words}"), code, message));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missing_data_is_no_silent_success() {
     let fleet = Fleet::start().await;
     let frame = Compression::Zstd.pack(&vec![b'a'; MAX_UNPACKED / 32]).unwrap();

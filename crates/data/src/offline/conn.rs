@@ -8,11 +8,23 @@ use zkcells::internal::tree::{Consistency, Entries, Entry, Origin, ScanOptions, 
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
-use super::store::{NodeId, UNREADABLE};
+use super::store::{NodeId, ROOT, UNREADABLE};
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {
-        self.readable(self.0.tree.store.find(path.as_str()).ok_or(ErrorKind::NoNode)?)
+        self.readable(self.lookup(path)?.ok_or(ErrorKind::NoNode)?)
+    }
+
+    /// Returns the node `path`, if it exists. Below an unreadable node, that is unknown, which is an error.
+    fn lookup(&self, path: &ZkPath) -> Result<Option<NodeId>, Error> {
+        let mut id = ROOT;
+        for name in path.components() {
+            let Some(child) = self.0.tree.store.child(self.readable(id)?, name) else {
+                return Ok(None);
+            };
+            id = child;
+        }
+        Ok(Some(id))
     }
 
     fn readable(&self, id: NodeId) -> Result<NodeId, Error> {
@@ -50,9 +62,7 @@ impl OfflineConn {
                 let names = tree.children(id).iter().map(|id| tree.store.name(*id).into());
                 Reply::Children(Children { names: names.collect(), stat: tree.stat(id) }, None)
             }
-            Op::Exists(_) => {
-                Reply::Exists(tree.store.find(path.as_str()).map(|id| tree.stat(id)), None)
-            }
+            Op::Exists(_) => Reply::Exists(self.lookup(path)?.map(|id| tree.stat(id)), None),
             Op::Acl => {
                 let id = self.find(path)?;
                 Reply::Acl(tree.store.acl(id).cloned().unwrap_or_default(), tree.stat(id))
@@ -95,7 +105,7 @@ impl OfflineConn {
             let tree = &self.0.tree;
             loop {
                 let (id, path) = match root.take() {
-                    Some(root) => (tree.store.find(root.as_str()), root),
+                    Some(root) => (self.find(&root), root),
                     None => {
                         let (path, parent, visited) = ancestors.last_mut()?;
                         let Some(id) = tree.children(*parent).get(*visited) else {
@@ -103,14 +113,15 @@ impl OfflineConn {
                             continue;
                         };
                         *visited += 1;
-                        (Some(*id), path.child(tree.store.name(*id)))
+                        (Ok(*id), path.child(tree.store.name(*id)))
                     }
                 };
                 if options.excludes(&path) {
                     continue;
                 }
-                let Some(id) = id else {
-                    return Some(Err(Error::new("scan", path, ErrorKind::NoNode)));
+                let id = match id {
+                    Ok(id) => id,
+                    Err(err) => return Some(Err(err.with_op("scan").at(&path))),
                 };
                 let entry = self.entry(id, &path, &options);
                 let entry = entry.map_err(|err| err.with_op("scan").at(&path));
