@@ -50,12 +50,11 @@ pub(crate) fn depth(text: &str) -> usize {
 /// the error `BadPattern`, because it would otherwise become part of a name.
 pub(crate) fn literal(text: &str) -> Result<ZkPath, Error> {
     let text = trimmed(text);
-    let as_typed = ZkPath::new(text).map_err(|err| err.at(text.escape_debug().to_string()))?;
-    let Some(unescaped) = pattern(text)?.literal_path() else {
+    ZkPath::new(text).map_err(|err| err.at(text.escape_debug().to_string()))?;
+    pattern(text)?.literal_path().ok_or_else(|| {
         let why = "wildcards are not allowed here; name one node, or use --literal if * ? [ { are part of its name";
-        return Err(Error::new("", text, ErrorKind::BadPattern).with_detail(why));
-    };
-    Ok(if escapes_a_letter(text) { as_typed } else { unescaped })
+        Error::new("", text, ErrorKind::BadPattern).with_detail(why)
+    })
 }
 
 /// Whether `text` has a backslash before a letter, as in `DOMAIN\user`. `zk` prints no such escape.
@@ -73,6 +72,10 @@ fn escapes_a_letter(text: &str) -> bool {
 pub(crate) fn pattern(text: &str) -> Result<Pattern, Error> {
     if names::are_literal() {
         return ZkPath::new(text)?.into_pattern();
+    }
+    if escapes_a_letter(text) {
+        let why = r"a backslash before a letter or digit is ambiguous; write \\ or use --literal if it is part of the name";
+        return Err(Error::new("", text, ErrorKind::BadPattern).with_detail(why));
     }
     Pattern::new(text).map_err(|err| {
         if text.contains(['*', '?', '[', '{', '\\']) {
@@ -219,7 +222,7 @@ mod tests {
             "[a]",
         ];
         for node in names.map(|name| format!("/zk/nyc/{name}")) {
-            if node.contains(['*', '?', '[', '{']) {
+            if node.contains(['*', '?', '[', '{', '\\']) {
                 assert_eq!(literal(&node).unwrap_err().kind(), ErrorKind::BadPattern);
             } else {
                 assert_eq!(literal(&node).unwrap(), *node);
