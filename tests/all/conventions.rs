@@ -394,6 +394,24 @@ async fn a_partial_backup_never_looks_complete_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_acl_change_never_silently_keeps_what_it_seems_to_revoke() {
+    let fleet = Fleet::start().await;
+    let old = "digest:al:UMDzbyyB00BwkEv9gvslUhd1584=:r";
+    let new = "digest:al:ZQqyg0525AdgcFBaMvGhO5unc4Q=:r";
+    let mut wrong = Vec::new();
+    for (words, code, message) in [
+        (format!("add {old},ip:10.0.0.1:r"), 0, ""),
+        (format!("add {new}"), 1, "another password"),
+        (format!("add {old},{new}"), 0, ""),
+        ("remove ip:10.0.0.1,digest:typo".into(), 1, "lacks an entry"),
+        ("remove ip:10.0.0.1,digest:al".into(), 0, ""),
+    ] {
+        wrong.extend(fleet.mismatch(&format!("acl {words} /zk/nyc/app"), code, message));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missing_data_is_no_silent_success() {
     let fleet = Fleet::start().await;
     let frame = Compression::Zstd.pack(&vec![b'a'; MAX_UNPACKED / 32]).unwrap();

@@ -313,17 +313,24 @@ impl AclEdit {
                 let is_same =
                     |old: &Acl, new: &Acl| (&new.scheme, &new.id) == (&old.scheme, &old.id);
                 list.retain(|old| !new.iter().any(|new| is_same(old, new)));
+                let has_same_user = |old: &Acl, new: &Acl| {
+                    let name = new.id.split(':').next().unwrap_or_default();
+                    new.scheme == "digest" && is_for_user(old, &format!("digest:{name}"))
+                };
+                if list.iter().any(|old| new.iter().any(|new| has_same_user(old, new))) {
+                    let why = "the user has another password, which would stay valid; replace it with zk acl set, or list both entries";
+                    return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
+                }
                 list.extend(new.iter().cloned());
             }
             AclEdit::Remove(users) => {
-                let before = list.len();
-                list.retain(|entry| {
-                    !users.iter().any(|user| is_for_user(entry, user) || entry.notation() == *user)
-                });
-                if list.len() == before {
-                    let err = Error::new("", path, ErrorKind::BadArguments);
-                    return Err(err.with_detail("the ACL has no entry for these users"));
+                let is_named =
+                    |entry: &Acl, user: &str| is_for_user(entry, user) || entry.notation() == user;
+                if !users.iter().all(|user| list.iter().any(|entry| is_named(entry, user))) {
+                    let why = "the ACL lacks an entry that is to be removed; see zk acl get";
+                    return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
                 }
+                list.retain(|entry| !users.iter().any(|user| is_named(entry, user)));
             }
             AclEdit::Perms(change) => {
                 let is_found = change.apply(&mut list);
