@@ -412,6 +412,23 @@ async fn an_acl_change_never_silently_keeps_what_it_seems_to_revoke() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_excludes_below_each_path_as_it_was_typed() {
+    let fleet = Fleet::start().await;
+    assert_eq!(fleet.run("backup /zk/*/app -o all.zst").0, Some(0));
+    let mut wrong = Vec::new();
+    for words in [
+        "backup /zk/nyc /zk/nyc/app --exclude config",
+        "--offline all.zst backup /zk --exclude nyc/app/config",
+        "--offline all.zst backup /zk --exclude nyc",
+    ] {
+        wrong.extend(fleet.mismatch(&format!("{words} -o less.zst"), 0, ""));
+        let found = fleet.mismatch("--offline less.zst cat /zk/nyc/app/config", 1, "no such node");
+        wrong.extend(found.map(|found| format!("{words}: {found}")));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missing_data_is_no_silent_success() {
     let fleet = Fleet::start().await;
     let frame = Compression::Zstd.pack(&vec![b'a'; MAX_UNPACKED / 32]).unwrap();

@@ -132,8 +132,8 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
         print_message("no backup was written");
         return Ok(());
     }
-    let mut source = Location::saved_nodes(context, roots);
-    source.exclude(&args.exclude)?;
+    let mut source = Location::saved_nodes(context, roots.clone());
+    source.exclude(&roots, &args.exclude)?;
     let output = NewFile::create(&args.output)?;
     let options =
         BackupOptions { format: args.format, ephemerals: args.ephemerals, no_acl: args.no_acl };

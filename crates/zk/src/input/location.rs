@@ -51,7 +51,8 @@ impl FilterArgs {
 
     /// Removes the excluded subtrees from `source`, and returns the properties to compare.
     pub(crate) fn apply(&self, source: &mut Location) -> Result<Aspects, Stop> {
-        source.exclude(&self.exclude)?;
+        let roots = source.scope.roots.clone();
+        source.exclude(&roots, &self.exclude)?;
         let versions = match (self.versions, self.no_counters) {
             (true, _) => Versions::All,
             (false, true) => Versions::Ignored,
@@ -230,8 +231,8 @@ impl Location {
         self.scope.roots = vec![root];
     }
 
-    /// Excludes the relative `paths` below each root.
-    pub(crate) fn exclude(&mut self, paths: &[String]) -> Result<(), Stop> {
+    /// Excludes the relative `paths` below each of `tops`.
+    pub(crate) fn exclude(&mut self, tops: &[ZkPath], paths: &[String]) -> Result<(), Stop> {
         for path in paths {
             let is_relative = !path.is_empty() && !path.starts_with('/');
             let Some(path) = target::literal(&format!("/{path}")).ok().filter(|_| is_relative)
@@ -243,7 +244,10 @@ impl Location {
             };
             let below =
                 |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
-            self.scope.excluded.extend(self.scope.roots.iter().map(below));
+            for excluded in tops.iter().map(below) {
+                self.scope.roots.retain(|root| !root.is_in(&excluded));
+                self.scope.excluded.push(excluded);
+            }
         }
         Ok(())
     }

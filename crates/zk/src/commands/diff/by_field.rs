@@ -86,7 +86,7 @@ impl Fleet {
         let mut rounds: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for target in targets {
             let mut location = Location::nodes(context, vec![target.path.clone()]);
-            location.exclude(excluded)?;
+            location.exclude(std::slice::from_ref(&target.path), excluded)?;
             let mut options = ScanOptions::default();
             options.excluded = location.scope().excluded.clone();
             let top = target.path.clone();
