@@ -434,8 +434,10 @@ async fn missing_data_is_no_silent_success() {
     let frame = Compression::Zstd.pack(&vec![b'a'; MAX_UNPACKED / 32]).unwrap();
     std::fs::write(fleet.workdir.dir.join("large"), frame.repeat(33)).unwrap();
     assert_eq!(fleet.run("create /zk/sjc/app/config/large --file large").0, Some(0));
+    assert_eq!(fleet.run("create --acl ip:10.0.0.1:cdrwa /zk/nyc/private").0, Some(0));
     let mut wrong = Vec::new();
     for (words, code, message) in [
+        ("edit -f /zk/*/private", 1, "permission denied"),
         ("grep needle /zk/nyc/app", 5, ""),
         ("grep needle /zk/sjc/app", 3, "not searched"),
         ("find --data needle /zk/sjc/app", 3, "not searched"),

@@ -74,7 +74,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
     let node = match &matches.paths[..] {
         [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
-        paths => first_node(&*conn, paths, &args.path).await,
+        _ => first_node(&*conn, &matches, &args.path).await,
     };
     let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
@@ -100,14 +100,18 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     Ok(())
 }
 
-/// Returns the first of `paths` that exists. Fails if the others differ from it, and it has no fields.
+/// Returns the first of `matches` that exists. Fails if the others differ from it, and it has no fields.
 async fn first_node(
     conn: &dyn Conn,
-    paths: &[ZkPath],
+    matches: &Matches,
     pattern: &str,
 ) -> Result<(ZkPath, Node), Error> {
-    let mut nodes = get_all(conn, paths).await.into_iter().flatten();
-    let first = nodes.next().ok_or_else(|| targets::nothing_matches(pattern))?;
+    let replies = get_all(conn, &matches.paths).await;
+    let errors = replies.iter().filter_map(|reply| reply.as_ref().err());
+    let failure =
+        errors.chain(&matches.failures).find(|err| err.kind() != ErrorKind::NoNode).cloned();
+    let mut nodes = replies.into_iter().flatten();
+    let first = nodes.next().ok_or_else(|| failure.unwrap_or(targets::nothing_matches(pattern)))?;
     let has_fields = edits_between(&first.data, &first.data).is_some();
     if let Some(other) = nodes.find(|other| !has_fields && other.data != first.data) {
         return Err(differs(&other.path, &first.path));
