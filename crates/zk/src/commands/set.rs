@@ -34,6 +34,7 @@ pub(crate) struct SetArgs {
     /// A node; wildcards are allowed
     path: String,
     /// The new data; - reads it from standard input
+    #[arg(allow_negative_numbers = true)]
     value: String,
     #[command(flatten)]
     plan: PlanArgs,
