@@ -378,8 +378,11 @@ mod real_time {
             points.filter(|point| (1..last).contains(point)).chain([last]).collect();
         for point in &points {
             let options = OfflineOptions::default().with_at(Point::Zxid(*point));
-            let expected =
-                saved(&open(empty.path(), options.clone().with_log_dir(&directory))).await;
+            let expected = saved(&open(
+                empty.path(),
+                OfflineOptions { log_dir: Some(directory.to_path_buf()), ..options.clone() },
+            ))
+            .await;
             assert_same(
                 &saved(&open(&directory, options)).await,
                 &expected,

@@ -4,15 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use zkcells::ZkPath;
-use zkcells::wildcard::Pattern;
 
-/// A rule that selects nodes by their paths: a [`Pattern`], or any function.
+/// A rule that selects nodes by their paths.
 ///
 /// ```
-/// use zkcells::wildcard::Pattern;
 /// use zkcells_data::PathFilter;
-/// let locks = PathFilter::from(Pattern::new("/app/locks/*")?);
-/// assert!(locks.matches(&"/app/locks/backup".parse()?));
 /// let epochs = PathFilter::new(|path| path.name() == "epoch");
 /// assert!(epochs.matches(&"/app/epoch".parse()?));
 /// # Ok::<(), zkcells::Error>(())
@@ -29,12 +25,6 @@ impl PathFilter {
     /// Whether `path` is selected.
     pub fn matches(&self, path: &ZkPath) -> bool {
         (self.0)(path)
-    }
-}
-
-impl From<Pattern> for PathFilter {
-    fn from(pattern: Pattern) -> Self {
-        PathFilter::new(move |path| pattern.matches(path))
     }
 }
 

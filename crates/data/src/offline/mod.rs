@@ -71,13 +71,6 @@ impl OfflineOptions {
         self.at = Some(point);
         self
     }
-
-    /// Sets [`log_dir`](Self::log_dir).
-    #[must_use]
-    pub fn with_log_dir(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.log_dir = Some(directory.into());
-        self
-    }
 }
 
 /// A read-only connection to the tree in a data directory, a snapshot or a backup.

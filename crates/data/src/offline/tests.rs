@@ -417,7 +417,7 @@ fn missing_logs_are_an_error() {
     let data = Dir::new().snapshot(0, &[]);
     let logs = Dir::new().log(1, &[create("/a", 1)]);
     assert_fails(data.open(), "", "--log-dir");
-    let options = OfflineOptions::default().with_log_dir(logs.0.path());
+    let options = OfflineOptions { at: None, log_dir: Some(logs.0.path().into()) };
     assert_eq!(listing(OfflineConn::open(data.0.path(), &options)), "/a=new");
 
     let fuzzy = Dir::new().snapshot(1, &[("/a", -1, 2)]);

@@ -1,7 +1,7 @@
 //! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use crate::child::signals::{self, Signals};
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::endpoint::Endpoint;
+use crate::input::new_file::file_error;
 use crate::sys::command;
 use crate::sys::signals::{Signal, forget_interrupt};
 use crate::term::output::print_message;
@@ -295,8 +296,4 @@ impl Drop for Draft {
             shlex::try_quote(&file).unwrap_or_default(),
         ));
     }
-}
-
-fn file_error(file: &Path, err: io::Error) -> Error {
-    Error::new("", file.display().to_string(), ErrorKind::Io).with_cause(err)
 }

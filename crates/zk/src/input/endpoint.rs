@@ -10,6 +10,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use zkcells::{Error, ErrorKind, ZkPath};
 
+use super::new_file::file_error;
 use super::{address, target};
 use crate::sys::directory::is_plain_name;
 use crate::term::names::{display_name, is_node};
@@ -111,7 +112,7 @@ async fn read<R: AsyncRead + Unpin>(
     from: io::Result<R>,
     max_bytes: usize,
 ) -> Result<Bytes, Error> {
-    let failed = |err| io_error(name, err);
+    let failed = |err| file_error(name.as_ref(), err);
     let mut data = Vec::new();
     from.map_err(failed)?
         .take(max_bytes as u64 + 1)
@@ -125,10 +126,6 @@ async fn read<R: AsyncRead + Unpin>(
         )));
     }
     Ok(data.into())
-}
-
-fn io_error(name: &str, err: io::Error) -> Error {
-    Error::new("", address::safe_file_name(name), ErrorKind::Io).with_cause(err)
 }
 
 #[cfg(test)]

@@ -91,15 +91,6 @@ pub(crate) fn pattern(text: &str) -> Result<Pattern, Error> {
 /// Reports bad paths, patterns without a match, and cells that did not respond.
 pub(crate) async fn resolve(context: &mut Context, nodes: &PathArgs) -> Vec<NodeTarget> {
     let conn = context.conn.clone();
-    resolve_on(context, &*conn, nodes).await
-}
-
-/// Like [`resolve`], but on `conn` instead of the connection of `context`.
-pub(crate) async fn resolve_on(
-    context: &mut Context,
-    conn: &dyn Conn,
-    nodes: &PathArgs,
-) -> Vec<NodeTarget> {
     let mut reported = HashSet::new();
     let report = |context: &mut Context, _: &Pattern, failed: Failed| {
         // An unreachable cell fails for every pattern, but is reported only once.
@@ -107,7 +98,7 @@ pub(crate) async fn resolve_on(
             context.report(failed.error.at(&failed.prefix));
         }
     };
-    resolve_with(context, conn, nodes, report).await
+    resolve_with(context, &*conn, nodes, report).await
 }
 
 /// Like [`resolve`], but returns the errors of the parts of the tree that could not be searched.
@@ -135,7 +126,7 @@ pub(crate) async fn resolve_all_on(
     (targets, failures)
 }
 
-/// Like [`resolve_on`], but `on_failed` gets the parts of the tree that could not be searched.
+/// Like [`resolve`], on `conn`, but `on_failed` gets the parts of the tree that could not be searched.
 pub(crate) async fn resolve_with(
     context: &mut Context,
     conn: &dyn Conn,

@@ -9,6 +9,7 @@ use std::io::{BufWriter, IsTerminal as _, Write};
 use clap::builder::styling::AnsiColor;
 use tracing::Level;
 use zkcells::{Error, ErrorKind};
+use zkcells_data::decode::escaped;
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
@@ -252,13 +253,7 @@ impl Drop for Output {
 fn escape_controls(data: &[u8]) -> String {
     let mut text = String::new();
     for chunk in data.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\n' | '\t' => text.push(c),
-                c if c.is_control() => text.extend(c.escape_default()),
-                c => text.push(c),
-            }
-        }
+        text.push_str(&escaped(chunk.valid()));
         for byte in chunk.invalid() {
             text.push_str(&format!("\\x{byte:02x}"));
         }

@@ -144,11 +144,7 @@ pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     find_with(conn, path, &CANDIDATE_DIRS).await
 }
 
-/// Like [`find`], but leaves candidates in subdirectories to the caller.
-async fn find_exactly(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
-    find_with(conn, path, &[]).await
-}
-
+/// Like [`find`], but looks for candidates only in the subdirectories `dirs`.
 async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Finding, Error> {
     let found = contenders_if_lock(conn, path).await?;
     if !found.is_empty() {

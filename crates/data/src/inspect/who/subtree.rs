@@ -13,7 +13,7 @@ use zkcells::{
 };
 
 use super::foreign::read_members;
-use super::{Finding, Foreign, WorkQueue, find, find_exactly, systems};
+use super::{Finding, Foreign, WorkQueue, find, find_with, systems};
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -78,7 +78,7 @@ impl WhoReport {
         let wants_all = matches!(first, Finding::Other(Foreign::Members(_) | Foreign::Unknown(_)));
         let mut places = vec![(top.clone(), first)];
         let reads = paths.into_iter().map(|path| async move {
-            let found = find_exactly(conn, &path).await;
+            let found = find_with(conn, &path, &[]).await;
             (path, found)
         });
         let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
