@@ -245,6 +245,11 @@ impl Report {
         }
     }
 
+    /// Lists each of `checks` as unchecked, unless it was run or `options` skip it.
+    pub fn require(&mut self, checks: &[Check], options: &CheckOptions) {
+        self.checks.require(checks, options);
+    }
+
     /// Returns the checks that could not be run in full. One of them may have a finding, too.
     pub fn unchecked(&self) -> Vec<Unchecked> {
         self.checks.unchecked()

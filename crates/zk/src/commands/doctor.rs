@@ -95,9 +95,17 @@ fn parse_percent(text: &str) -> Result<f64, &'static str> {
 }
 
 impl DoctorArgs {
+    /// Returns the checks that an option asks for.
+    fn requested(&self) -> Vec<Check> {
+        let mut checks = self.only.clone();
+        checks.extend(self.compare.then_some(Check::TreesDiffer));
+        checks.extend(self.gateway.then_some(Check::Gateway));
+        checks
+    }
+
     fn options(&self, context: &Context) -> CheckOptions {
         let is_skipped = |check: &Check| {
-            self.skip.contains(check) || !(self.only.is_empty() || self.only.contains(check))
+            self.skip.contains(check) || !(self.only.is_empty() || self.requested().contains(check))
         };
         let mut options = self.probe.options(context);
         options.skipped = Check::ALL.iter().copied().filter(is_skipped).collect();
@@ -130,13 +138,18 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
         }
         None => check_cells(context, places, &options).await?,
     };
-    if args.gateway || args.only.contains(&Check::Gateway) {
+    let mut requested = args.requested();
+    if requested.contains(&Check::Gateway) && args.offline_name.is_none() {
+        requested.retain(|check| *check != Check::Gateway);
         #[cfg(feature = "servers")]
         check_gateway(&context.cells, &mut results, &options).await;
         #[cfg(not(feature = "servers"))]
         return Err(Stop::Usage(Error::from(ErrorKind::Unsupported).with_detail(
             "this build has no gateway to check; build zk with the feature servers",
         )));
+    }
+    for (report, _) in &mut results {
+        report.require(&requested, &options);
     }
     let unusable = context.cells.wrong_local_cell().or_else(|| context.cells.unusable_global());
     if let Some((err, (report, _))) = unusable.zip(results.first_mut()) {
@@ -266,7 +279,7 @@ async fn check_gateway(
     options: &CheckOptions,
 ) {
     let gateway = Gateway::builder(cells.clone());
-    for (report, _) in results.iter_mut().filter(|(_, survey)| survey.is_some()) {
+    for (report, _) in results {
         let Ok(cell) = CellName::new(&report.cell) else { continue };
         for problem in gateway.check_cell(&cell).await {
             report.add(Finding::new(Check::Gateway, with_causes(&problem.with_op(""))), options);
