@@ -61,6 +61,19 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
     None
 }
 
+/// Whether `dir` exists, but its mode or its mount forbids this user to write. Root does not override a mode without
+/// any write permission. On Windows, the result is `false`.
+#[cfg_attr(windows, expect(unused_variables))]
+pub fn is_read_only(dir: &Path) -> bool {
+    #[cfg(unix)]
+    return dir.metadata().is_ok_and(|it| {
+        it.permissions().readonly()
+            || rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err()
+    });
+    #[cfg(windows)]
+    return false;
+}
+
 /// Creates `dir` and its missing ancestors, for their owner only.
 pub fn create_private_dirs(dir: &Path) -> io::Result<()> {
     let mut builder = DirBuilder::new();

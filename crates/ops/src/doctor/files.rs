@@ -41,6 +41,7 @@ pub struct SavedFiles<'a> {
 ///
 /// `disk-full` means less than 128 MiB, or no room for two more snapshots. The growth of logs is estimated from the
 /// last week. `will-not-start` finds a bad `myid`, `currentEpoch` or `acceptedEpoch`, and logs in the wrong directory.
+/// It is unchecked if a directory is read-only for this process, which should therefore run as the server's user.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -129,6 +129,8 @@ pub(super) fn check(
     let gap = config.and_then(|it| it.dynamic_problem.clone());
     let mut obstacles = Obstacles { findings: Vec::new(), gap };
     obstacles.check_places(directory, without_version(log_dir));
+    obstacles.check_writable(directory);
+    obstacles.check_writable(log_dir);
     if lacks(directory, "snapshot")
         && NumberedFile::list(log_dir, "log").is_ok_and(|logs| !logs.is_empty())
         && !config.is_some_and(|it| it.trusts_logs_alone)
@@ -172,6 +174,17 @@ impl Obstacles {
             self.add(format!("{} holds no number", file.display()), advice);
         }
         number
+    }
+
+    /// A read-only `directory` is only unchecked, because the server may have another user or another mount.
+    fn check_writable(&mut self, directory: &Path) {
+        let store = directory.join("version-2");
+        let store = if store.exists() { store.as_path() } else { directory };
+        if zkcells_os::files::is_read_only(store) {
+            let store = store.display();
+            self.gap =
+                Some(format!("{store} is read-only here; check that the server can write it"));
+        }
     }
 
     /// With a separate `dataLogDir`, ZooKeeper refuses files in the wrong directory.
