@@ -87,7 +87,8 @@ impl ReservationData {
 
     /// Whether it is for `member`, and has the name `holder`. Claims without a name belong to nobody.
     pub(crate) fn is_held_by(&self, member: u64, holder: Option<&str>) -> bool {
-        self.member == member && holder.is_some() && self.holder.as_deref() == holder
+        let has_name = holder.is_some_and(|name| !name.is_empty());
+        self.member == member && has_name && self.holder.as_deref() == holder
     }
 
     fn to_json(&self) -> Vec<u8> {
@@ -217,6 +218,13 @@ mod tests {
 
     async fn try_begin(conn: &dyn Conn, member: u64) -> Option<ZkPath> {
         begin(conn, &Acl::open(), &ReservationData::new(member, None)).await.unwrap().ok()
+    }
+
+    #[test]
+    fn only_a_name_lets_an_operator_reuse_a_reservation() {
+        let is_reused = [None, Some(""), Some("job")]
+            .map(|name| ReservationData::new(1, name.map(String::from)).is_held_by(1, name));
+        assert_eq!(is_reused, [false, false, true]);
     }
 
     #[tokio::test]
