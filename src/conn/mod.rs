@@ -73,6 +73,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   applied. A release deletes the node of a guard, or another ephemeral node of the session. It is sent after the
 ///   earlier writes of all tasks. Otherwise, the requests of different tasks have no order. This holds for each request: a
 ///   call of several requests, such as `retry_change`, makes new ones for as long as it is polled.
+///   Other releases, and the creates of contenders, [can still follow](crate::promises) a release.
 /// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels a request that
 ///   was not sent yet. A request that was sent continues.
 /// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its
