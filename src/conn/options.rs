@@ -264,6 +264,7 @@ impl SessionOptions {
     ///
     /// - Nodes that grow within a few round trips after their sizes were read. The first such reply voids all sizes.
     /// - Single reads on the read port of a gateway, which has its own limits.
+    /// - The lists that restore child watches after a reconnect, 256 at a time.
     /// - A list of children, which counts as 4 KiB for each name and at most as one node, although servers limit neither.
     ///   A queue lists up to 1,024 of its items in one request, because they have no children.
     /// - A consistent backup and a mirror read the nodes that have just changed in one request, of at most 8 MiB by
