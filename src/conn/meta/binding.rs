@@ -91,11 +91,16 @@ impl Conn for BoundConn {
         }
         let ended = self.binding.ended.clone();
         let binding = self.binding.clone();
-        let reply = reply.and_then(move |reply| Ok(watch_until(reply, &ended)));
-        reply.map_err(move |err| match err.kind() {
+        let convert = move |err: Error| match err.kind() {
             // That error would stop a view for good, although the tree is open.
             ErrorKind::Closed if binding.has_ended() => reloaded(name, err.path()),
             _ => err,
+        };
+        reply.map_err(convert.clone()).and_then(move |reply| match reply {
+            Reply::Many(all) => {
+                Ok(Reply::Many(all.into_iter().map(|one| one.map_err(&convert)).collect()))
+            }
+            reply => Ok(watch_until(reply, &ended)),
         })
     }
 
@@ -129,5 +134,37 @@ impl fmt::Display for BoundConn {
 impl fmt::Debug for BoundConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BoundConn").field("inner", &self.inner).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cells::Cells;
+    use crate::conn::scoped::ScopedConn;
+    use crate::conn::{ConnExt as _, Intercept, MemoryConn};
+    use crate::model::{Read, ZkPath};
+
+    #[tokio::test]
+    async fn reads_that_a_reload_interrupts_report_the_end_of_their_session() {
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let binding = Binding::new(&cells.cell(&CellName::new("nyc").unwrap()).unwrap());
+        let inner = Intercept::new(Arc::new(MemoryConn::new()));
+        let session = inner.session("/").await.unwrap();
+        inner.on(|request| {
+            let closed = request.error(ErrorKind::Closed);
+            Some(Pending::ready(match request.op {
+                Op::ReadMany(_) => Ok(Reply::Many(vec![Err(closed)])),
+                _ => Err(closed),
+            }))
+        });
+        let conn = BoundConn { inner, binding: binding.clone() };
+        let conn = ScopedConn::new(conn).with_session(&session);
+        for kind in [ErrorKind::Closed, ErrorKind::SessionExpired] {
+            assert_eq!(conn.get("/").await.unwrap_err().kind(), kind);
+            let replies = conn.read_many([Read::Get(ZkPath::root())]).await.unwrap();
+            assert_eq!(replies[0].as_ref().unwrap_err().kind(), kind);
+            binding.end();
+        }
     }
 }
