@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::internal::recipes::{SemaphoreState, contenders};
-use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore};
+use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore, ShardLock};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version,
     ZkPath, tree,
@@ -279,12 +279,16 @@ async fn with_hidden_holder() -> Arc<MemoryConn> {
 #[tokio::test]
 async fn a_lock_with_a_hidden_holder_does_not_look_free() {
     let conn = with_hidden_holder().await;
+    tree::create_all(&conn, "/s/group-0000000000", "\0\0\0\0", Mode::Persistent).await.unwrap();
+    conn.create("/s/group-0000000000/node-", "", unreadable()).await.unwrap();
     let errors = [
+        ShardLock::new(conn.clone(), "/s").contenders().await.err(),
+        who::find(&*conn, &ZkPath::new("/s").unwrap()).await.err(),
         Lock::new(conn.clone(), "/l").contenders().await.err(),
         RwLock::new(conn.clone(), "/l").contenders().await.err(),
         Election::new(conn, "/l").with_layout(Layout::Kazoo).leader().await.err(),
     ];
-    assert_eq!(errors.map(|err| err.map(|err| err.kind())), [Some(ErrorKind::NoAuth); 3]);
+    assert_eq!(errors.map(|err| err.map(|err| err.kind())), [Some(ErrorKind::NoAuth); 5]);
 }
 
 #[tokio::test(start_paused = true)]

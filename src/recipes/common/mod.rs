@@ -40,7 +40,7 @@ pub use node_names::LockMode;
 pub(crate) use node_names::{ContenderName, LOCK_LAYOUTS, LockRole, random_id};
 pub use owner::Owner;
 pub use read_nodes::PartyInfo;
-pub(crate) use read_nodes::read_nodes;
+pub(crate) use read_nodes::{NodeRead, read_nodes};
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{
     LONG_PAUSE, RETRY_PAUSE, acquire_with_retries, is_session_over, pause_after, pause_or_reopen,

@@ -3,8 +3,8 @@
 use super::groups::{GroupsView, ShardGroup};
 use super::shard::Range;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, IntoPath, Result, Session, Stat, ZkPath};
-use crate::recipes::common::{LockMode, Owner, Token, read_nodes};
+use crate::model::{Error, ErrorKind, IntoPath, Result, Session, Stat, ZkPath};
+use crate::recipes::common::{LockMode, NodeRead, Owner, Token, read_nodes};
 
 /// A worker that holds a range or waits for one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,9 +95,13 @@ async fn group_contenders(
     let found = read_nodes(conn, &paths).await?;
     let mut contenders = Vec::new();
     for (((_, number), path), found) in members.iter().zip(paths).zip(found) {
-        let Some((data, stat)) = found.into_parts() else { continue };
         let listed = group.members.as_deref().unwrap_or_default();
         let index = listed.iter().position(|other| other == number);
+        if index.is_some() && found == NodeRead::Hidden {
+            return Err(Error::new("", &path, ErrorKind::NoAuth)
+                .with_detail("this node holds a range, but this session may not read it"));
+        }
+        let Some((data, stat)) = found.into_parts() else { continue };
         contenders.push(ShardContender {
             path,
             group: group.path.clone(),

@@ -211,7 +211,7 @@ impl ShardLock {
     /// # Errors
     ///
     /// The errors of `children`, except `NoNode`: a missing path has no contenders. `BadData` if a group's data
-    /// is not a list. A worker whose data may not be read has no owner, and is left out if its stat is unreadable too.
+    /// is not a list. `NoAuth` if a holder's stat may not be read; such a waiter is left out.
     pub async fn contenders(&self) -> Result<Vec<ShardContender>> {
         let path = self.path.clone().map_err(|err| err.with_op("contenders"))?;
         shard_contenders(&self.conn, path).await

@@ -170,8 +170,11 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Find
     if let Some(barrier) = barrier? {
         return Ok(Finding::Barrier(barrier));
     }
-    // Errors such as missing permissions are ignored here; `zk shards` reports them.
-    let workers = workers.unwrap_or_default();
+    let workers = match workers {
+        Err(err) if err.kind() == ErrorKind::NoAuth => return Err(err),
+        // After other errors, such as bad data, it may not be a shard lock. `zk shards` reports them.
+        workers => workers.unwrap_or_default(),
+    };
     if !workers.is_empty() {
         return Ok(Finding::Shards(workers));
     }
