@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::internal::recipes::{SemaphoreState, contenders};
-use zkcells::recipes::{Election, Layout, Lock, RwLock, Semaphore, ShardLock};
+use zkcells::recipes::{DoubleBarrier, Election, Layout, Lock, RwLock, Semaphore, ShardLock};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version,
     ZkPath, tree,
@@ -296,6 +296,13 @@ async fn a_timeout_behind_a_hidden_holder_is_not_reported_as_an_outage() {
     let lock = Lock::new(with_hidden_holder().await, "/l");
     let err = lock.acquire().within(Duration::from_secs(5)).await.unwrap_err();
     assert!(err.to_string().contains("1 ahead"), "{err}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_double_barrier_does_not_take_a_hidden_member_for_absent() {
+    let barrier = DoubleBarrier::new(with_hidden_holder().await, "/l", "b", 2);
+    let err = barrier.enter().within(Duration::from_secs(5)).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoAuth, "{err}");
 }
 
 fn unreadable() -> CreateOptions {

@@ -7,8 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::READY;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Children, ErrorKind, Result, Stat, ZkPath, if_exists};
-use crate::recipes::common::{Hint, Json, Owner, pause_or_reopen, read_nodes, watched_read};
+use crate::model::{Children, Error, ErrorKind, Result, Stat, ZkPath, if_exists};
+use crate::recipes::common::{
+    Hint, Json, NodeRead, Owner, pause_or_reopen, read_nodes, watched_read,
+};
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,6 +83,11 @@ pub(super) async fn members(
     let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
     let mut members = Vec::new();
     for (name, found) in names.into_iter().zip(read_nodes(conn, &paths).await?) {
+        if found == NodeRead::Hidden {
+            let path = dir.child(name);
+            return Err(Error::new("", &path, ErrorKind::NoAuth)
+                .with_detail("it may be a member; let all parties read it"));
+        }
         if let Some((data, stat)) = found.into_parts()
             && stat.is_ephemeral()
         {
