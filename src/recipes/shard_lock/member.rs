@@ -191,6 +191,9 @@ impl<'a> GroupMember<'a> {
     /// Waits until the list is published or `predecessor` is deleted. So a deleted member wakes one waiter, and
     /// the publication wakes all of them.
     async fn follow(&self, predecessor: &ZkPath, ahead: usize) -> Result<MemberStep> {
+        let group = self.group.name();
+        let what = format!("{group} is not published yet, and {ahead} are ahead");
+        self.waiter.limit.set_wait_reason(what);
         let group_read = self.waiter.conn.get_watch(&self.group);
         let predecessor_read = self.waiter.conn.exists_watch(predecessor);
         let (node, published) = group_read.await?;
@@ -211,9 +214,6 @@ impl<'a> GroupMember<'a> {
                     _ = published => Ok(()),
                 }
             };
-            let group = self.group.name();
-            let what = format!("{group} is not published yet, and {ahead} are ahead");
-            self.waiter.limit.set_wait_reason(what);
             self.waiter.until(changed).await?;
         }
         self.read_published().await
