@@ -375,6 +375,15 @@ fn the_journal_is_private_bounded_and_for_the_same_servers_only() {
 }
 
 #[test]
+fn the_journal_deletes_only_its_own_files() {
+    let left = Fleet::new().ok(
+        "zk touch /zk/a/app; zk backup /zk/a/app --format jsonl -o journal/2.jsonl
+        touch -t 200001010000 journal/1.jsonl journal/2.jsonl journal/3.jsonl; zk touch /zk/a/app; ls journal",
+    );
+    assert_eq!(left, "2.jsonl\n4.jsonl\n");
+}
+
+#[test]
 fn json_stays_json_unless_the_user_says_otherwise() {
     let fleet = Fleet::new();
     fleet.ok("mkdir dir; echo '{' > dir/config; echo 'set /zk/a/app/config {' > ops");

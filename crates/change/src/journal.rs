@@ -445,8 +445,6 @@ impl Journal {
             let Ok(metadata) = fs::metadata(&path) else { continue };
             let age =
                 metadata.modified().ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
-            let is_unused =
-                || File::open(&path).and_then(|file| files::try_lock(&file)).unwrap_or(false);
             let max_bytes = if age < RECENT { MAX_RECENT_BYTES } else { MAX_BYTES };
             // A change may use the budget at `level` if it has that many deletes.
             let may_use = |level: usize| {
@@ -462,7 +460,7 @@ impl Journal {
             {
                 *count += 1;
                 *bytes += metadata.len();
-            } else if is_unused() {
+            } else if is_unused_change(&path).unwrap_or(false) {
                 // The next change tries again.
                 let _ = fs::remove_file(&path);
             }
@@ -590,6 +588,16 @@ impl Journal {
             _ => {}
         });
     }
+}
+
+/// Whether the file `path` is a change that no process works on. `ZK_JOURNAL` may name a directory with other files.
+fn is_unused_change(path: &Path) -> io::Result<bool> {
+    const START: &[u8] = br#"{"header":{"format":"#;
+    let file = File::open(path)?;
+    let mut start = Vec::new();
+    (&file).take(START.len() as u64).read_to_end(&mut start)?;
+    // A kill may have cut the header.
+    Ok(START.starts_with(&start) && files::try_lock(&file)?)
 }
 
 /// Passes the whole lines of `file`, whose name is `path`, to `add`. Returns their length.
