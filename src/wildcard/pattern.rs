@@ -137,7 +137,8 @@ impl Pattern {
     /// Returns the cells to search, sorted: those in `listed` that match, and those that the pattern spells out.
     ///
     /// `/zk` does not list `local`, and a cell that is named but unknown must be reported.
-    pub(crate) fn cells(&self, mut listed: Vec<String>) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn cells(&self, mut listed: Vec<String>) -> Vec<String> {
         listed.retain(|name| self.matches_name(1, name));
         listed.extend_from_slice(self.named_cells());
         listed.sort_unstable();

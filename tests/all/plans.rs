@@ -213,4 +213,6 @@ async fn a_missing_node_is_drift_even_without_a_list_of_cells() {
     let patterns = ["'/zk/*/x'", "-r '/zk/{a,c}/x'", "'/zk/{a,b}/x'"];
     let codes = patterns.map(|pattern| fleet.sh(&format!("{zk} diff {pattern}")).0);
     assert_eq!(codes, [Some(3), Some(3), Some(0)]);
+    let (code, shown) = fleet.sh("zk touch /zk/b/app/y; zk diff '/zk/{local,b}/app/y'");
+    assert!(code == Some(3) && shown.contains("missing in local"), "{shown}");
 }

@@ -160,12 +160,12 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
         fleet.read_nodes(context, &targets).await?;
     }
     // With --server, as for a gateway, the configuration does not list the cells.
-    let mut cells: Vec<String> = if context.is_single_ensemble {
+    let listed: Vec<String> = if context.is_single_ensemble {
         if_exists(context.conn.children(Cells::PREFIX).await)?.unwrap_or_default().names
     } else {
         context.cells.listed().iter().map(ToString::to_string).collect()
     };
-    cells.retain(|it| pattern.matches_name(1, it));
+    let cells = pattern.cells(listed);
     let paths = fleet.comparison.path_count();
     let is_one_node = paths == 1;
     let mut drifted = 0;
