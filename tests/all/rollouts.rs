@@ -452,6 +452,7 @@ fn a_directory_deletes_only_with_prune() {
     assert_eq!(fleet.ok("zk ls /zk/a; zk ls /zk/a/app"), "app\n.git\nconfig\ngone\nstays\n");
     assert_eq!(fleet.sh("zk sync dir:dir /zk/a/app -n --prune").0, Some(3));
     assert_eq!(fleet.ok("zk sync dir:dir /zk/a/app -y --prune; zk ls /zk/a/app"), ".git\nstays\n");
+    assert_eq!(fleet.ok("zk sync dir:dir /zk/a -y; zk ls /zk/a"), "app\nstays\n");
 }
 
 #[test]

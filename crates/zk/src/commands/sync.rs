@@ -246,13 +246,15 @@ async fn apply(
             check_not_inside(context, copy.source, path, on_servers).await?;
         }
     }
+    let deletes = !flags.keep && (copy.prune || copy.source.as_directory().is_none());
     if is_one_tree {
         check_top(copy.source, target, flags).await?;
-    } else if let Some(top) =
-        paths.iter().find(|path| is_top(path) && !flags.keep && !flags.force_top)
+    } else if let Some(top) = paths.iter().find(|path| is_top(path) && deletes && !flags.force_top)
     {
         let from = display_name(copy.source.scope().top());
-        return Err(refusal(top, format!("{from} would replace all of it; {TOP_ADVICE}")));
+        let advice =
+            if copy.prune { "name a node below it, or add --force-top" } else { TOP_ADVICE };
+        return Err(refusal(top, format!("{from} would replace all of it; {advice}")));
     }
     for path in paths.iter().filter(|_| !address::is_address(text)) {
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
