@@ -554,6 +554,7 @@ async fn the_id_of_a_change_is_not_valid_in_another_journal() {
         (format!("undo {foreign}"), "has no change"),
         (format!("apply {foreign}"), "has no change"),
         ("undo '1'".into(), "the whole id"),
+        ("apply '1'".into(), "the whole id"),
     ] {
         let (code, _, stderr) = fleet.sh(&format!("zk {words} --yes"));
         assert!(code != Some(0) && stderr.contains(why), "{words}: {stderr}");

@@ -457,6 +457,11 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
         }
         return resume(context, id, args.confirm).await;
     }
+    if args.plan.parse::<u64>().is_ok() && !Path::new(&args.plan).exists() {
+        return Err(Stop::Usage(refusal(
+            "expected a file, or the whole id of a change, such as 17-3fa9c1; see zk undo --list",
+        )));
+    }
     let mut change = Change::open(Path::new(&args.plan))?;
     introduce("plan", &change.header);
     let conn = identity::connect(context, &change);
