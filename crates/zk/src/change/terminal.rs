@@ -264,7 +264,7 @@ pub(crate) async fn write(
             let undo =
                 id.map(|id| format!(", or zk undo {id} to roll it back")).unwrap_or_default();
             format!(
-                "{change}stopped, and is partly applied; repeat the original command to continue{undo}"
+                "{change}stopped, and is partly applied; repeat the original command to continue (unless it appends){undo}"
             )
         }
         _ if any(CellOutcome::Changed) => {

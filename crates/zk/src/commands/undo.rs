@@ -529,7 +529,7 @@ async fn resume(context: &mut Context, id: ChangeId, args: ConfirmArgs) -> Resul
     context.count_success();
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
     let advice = format!(
-        "repeat the original command to continue, or run zk undo {id} to roll back what has been written"
+        "repeat the original command to continue (unless it appends), or run zk undo {id} to roll back what has been written"
     );
     let conn = identity::connect(context, &change);
     let stale = |err| cancelled(context, err, &advice);
