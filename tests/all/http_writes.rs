@@ -239,6 +239,16 @@ async fn a_refused_write_has_its_status_and_is_not_in_the_journal() {
 }
 
 #[tokio::test]
+async fn the_root_of_an_empty_cell_is_not_deleted() {
+    let ui = Ui::start().await;
+    let mut statuses = Vec::new();
+    for target in ["sjc/app", "sjc", "sjc?nodes=1&force_top=true"] {
+        statuses.push(ui.send(&format!("DELETE /v1/zk/{target}"), "").await.0);
+    }
+    assert_eq!(statuses, [200, 400, 400]);
+}
+
+#[tokio::test]
 async fn a_subtree_is_not_read_beyond_its_expected_size() {
     let ui = Ui::start().await;
     for path in ["/zk/nyc/app/y", "/zk/nyc/app/z"] {

@@ -38,12 +38,14 @@ impl Expected {
         self.nodes > Some(1)
     }
 
-    /// Fails if the subtree `top` must not be deleted.
+    /// Fails if the node or subtree `top` must not be deleted.
     pub(super) fn check_top(&self, top: &ZkPath) -> Result<(), Error> {
         let why = match top.components().skip(2).collect::<Vec<_>>()[..] {
             [] => "it is a whole cell; use zk rm --force-top",
             ["zookeeper"] | ["zookeeper", "quota"] => "it belongs to the servers",
-            [_] if !self.force_top => "it is directly below its cell; add force_top=true",
+            [_] if self.is_subtree() && !self.force_top => {
+                "it is directly below its cell; add force_top=true"
+            }
             _ => return Ok(()),
         };
         Err(Error::new("delete", top, ErrorKind::BadArguments).with_detail(why))

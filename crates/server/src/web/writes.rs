@@ -57,9 +57,7 @@ pub(super) async fn delete(
     Params(expected): Params<Expected>,
 ) -> Reply<Json<Value>> {
     let writer = Writer { site: app.site, user, source: source.clone() };
-    if expected.is_subtree() {
-        expected.check_top(&path).map_err(|err| error_reply(&err))?;
-    }
+    expected.check_top(&path).map_err(|err| error_reply(&err))?;
     if writer.site.options.journal.is_some() {
         let written = journal::write(writer, &path, Write::Delete, expected).await;
         let Written { nodes, undo, .. } = written.map_err(|err| error_reply(&err))?;
