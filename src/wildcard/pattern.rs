@@ -147,7 +147,8 @@ impl Pattern {
     }
 
     /// The cells that the pattern spells out, such as `local` in `/zk/{local,n*}/app`.
-    pub(super) fn named_cells(&self) -> &[String] {
+    #[doc(hidden)]
+    pub fn named_cells(&self) -> &[String] {
         match self.components.get(1) {
             Some(Component::Name(name)) => std::slice::from_ref(name),
             Some(Component::Names(names) | Component::Wild { names, .. }) => names.as_slice(),

@@ -295,6 +295,21 @@ async fn drift_leaves_out_the_ignored_fields() {
 }
 
 #[tokio::test]
+async fn a_misspelled_cell_is_not_left_out() {
+    let fleet = Fleet::new().await;
+    let mut wrong = Vec::new();
+    for route in ["match", "drift", "locks", "search", "usage", "changes"] {
+        for (cells, expected) in [("nyc,sjc", 200), ("nyc,scj", 404), ("n*,scj", 404)] {
+            let target = format!("/v1/{route}?pattern=/zk/%7B{cells}%7D/app");
+            if fleet.get(&target).await.status != expected {
+                wrong.push(target);
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[tokio::test]
 async fn drift_masks_secrets() {
     let fleet = Fleet::new().await;
     fleet.admin.set("/old", r#"{"password": "hunter2"}"#, Version::Any).await.unwrap();
