@@ -218,9 +218,13 @@ async fn each_example_of_the_description_gets_the_described_reply() {
         }
     }
     let schema = |name| &document["components"]["schemas"][name];
-    for (target, status) in
-        [("/v1/zk/nyc/none", 404), ("/v1/acl/nyc/app/private", 403), ("/v1/match", 400)]
-    {
+    for (target, status) in [
+        ("/v1/zk/nyc/none", 404),
+        ("/v1/acl/nyc/app/private", 403),
+        ("/v1/match", 400),
+        ("/v1/drift?pattern=/zk/*/app&descendant=true", 400),
+        ("/v1/zk/nyc/app?Sync=true", 400),
+    ] {
         let reply = fleet.get(target).await;
         assert_eq!(reply.status, status, "{target}");
         assert!(fits(&document, schema("Error"), &reply.json().await), "{target}");

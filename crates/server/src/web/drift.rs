@@ -50,6 +50,7 @@ const PRESENCE: &str = "(node)";
 const HASH: &str = "(hash)";
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct DriftQuery {
     pattern: String,
     #[serde(default)]

@@ -39,6 +39,7 @@ impl Paths {
 
 /// The query parameters of `GET /v1/zk/…`.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct NodeQuery {
     /// Whether to add the data as human-readable text.
     #[serde(default)]
