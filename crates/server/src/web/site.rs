@@ -153,7 +153,9 @@ impl Site {
             null_data: self.options.allows_writes && self.options.journal.is_some(),
             tunnel: self.options.allows_writes,
         };
-        self.sources.get_or_open(settings, client, self.cells(), (cache, cached_bytes))
+        // The lock is held, so that a new connection cannot miss a reload.
+        let cells = self.cells.lock();
+        self.sources.get_or_open(settings, client, cells.clone(), (cache, cached_bytes))
     }
 
     /// Returns the health of all cells, sorted by name. The first call starts to poll their servers.
