@@ -212,7 +212,7 @@ impl Zone {
     ///
     /// # Errors
     ///
-    /// `BadPath`, `UnknownCell`, or `BadArguments` for a bad domain.
+    /// `BadPath`, or `BadArguments` for a bad domain. An unknown cell is logged, and its names are [`Answer::Unknown`].
     ///
     /// # Panics
     ///
