@@ -430,6 +430,28 @@ async fn a_backup_excludes_below_each_path_as_it_was_typed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_exported_file_keeps_its_acl_however_it_is_copied_back() {
+    let fleet = Fleet::start().await;
+    assert_eq!(fleet.run("acl set ip:127.0.0.1:cdrwa /zk/nyc/app/config").0, Some(0));
+    assert_eq!(fleet.run("cp -r /zk/nyc/app out").0, Some(0));
+    let mut wrong = Vec::new();
+    for (source, node, expected) in [
+        ("out/config", "/zk/sjc/a", "ip:"),
+        ("-r out/config", "/zk/sjc/b", "ip:"),
+        ("--no-acl out/config", "/zk/sjc/c", "world:"),
+        ("out/name", "/zk/sjc/d", "world:"),
+    ] {
+        wrong.extend(fleet.mismatch(&format!("cp {source} {node}"), 0, ""));
+        let acl = fleet.run(&format!("acl get {node}")).1;
+        if !acl.starts_with(expected) {
+            wrong.push(format!("{source}: {acl}"));
+        }
+    }
+    wrong.extend(fleet.mismatch("cp out/config /zk/sjc/app/config", 1, "allows more"));
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missing_data_is_no_silent_success() {
     let fleet = Fleet::start().await;
     let frame = Compression::Zstd.pack(&vec![b'a'; MAX_UNPACKED / 32]).unwrap();

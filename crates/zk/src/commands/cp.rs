@@ -25,7 +25,7 @@ use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
-use crate::input::directory::DirectoryWriter;
+use crate::input::directory::{DirectoryWriter, stated_acl};
 use crate::input::endpoint::Endpoint;
 use crate::input::location::Location;
 use crate::input::new_file::{self, Readers, file_error};
@@ -422,9 +422,16 @@ impl<'a> SourceReader<'a> {
         }
         let Some(conn) = self.acls_from else { return batch };
         let is_offline = self.is_offline;
+        let max_bytes = self.max_bytes;
         let reads = batch.into_iter().map(|(order, content)| async move {
-            let content = match (order.from.path(), content) {
-                (Some(path), Ok(content)) => with_protection(conn, path, content, is_offline).await,
+            let content = match (&order.from, content) {
+                (Endpoint::Node(path), Ok(content)) => {
+                    with_protection(conn, path, content, is_offline).await
+                }
+                (Endpoint::File(file), Ok(content)) => stated_acl(file, max_bytes).map(|acl| {
+                    let protection = acl.filter(|acl| is_more_open(&Acl::open(), acl));
+                    Content { protection, ..content }
+                }),
                 (_, content) => content,
             };
             (order, content)

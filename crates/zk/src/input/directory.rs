@@ -78,6 +78,15 @@ fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
     Ok(None)
 }
 
+/// Returns the ACL that the tree around `file` states for it, if any.
+pub(crate) fn stated_acl(file: &Path, max_bytes: usize) -> Result<Option<Vec<Acl>>, Error> {
+    // A pipe or an unnamed file, such as `/dev/stdin`, is in no tree.
+    if file.canonicalize().is_err() {
+        return Ok(None);
+    }
+    Ok(Directory::open(file, max_bytes)?.acls.into_iter().next().map(|(_, acl)| acl))
+}
+
 /// Whether the tree of the ACL file `file` has the path `names`, in common or in one cell.
 fn is_beside(file: &Path, names: &[&str]) -> bool {
     let top = file.with_file_name("");
