@@ -59,7 +59,7 @@ const RECIPES: [&str; 7] = [
 /// Two cells with the node `/app/config`. In the file `dead.json`, a third cell fails at once, for lack of its root.
 struct Fleet {
     workdir: Workdir,
-    _servers: [Server; 2],
+    servers: [Server; 2],
 }
 
 impl Fleet {
@@ -70,7 +70,7 @@ impl Fleet {
         let workdir = Workdir::new(&config.to_string());
         config["dead"] = json!({"addrs": nyc.address(), "root": "/missing"});
         std::fs::write(workdir.dir.join("dead.json"), config.to_string()).unwrap();
-        let fleet = Fleet { workdir, _servers: [nyc, sjc] };
+        let fleet = Fleet { workdir, servers: [nyc, sjc] };
         for cell in ["nyc", "sjc"] {
             assert_eq!(
                 fleet.run(&format!(r#"create -p /zk/{cell}/app/config {{"x":1}}"#)).0,
@@ -448,6 +448,22 @@ async fn an_exported_file_keeps_its_acl_however_it_is_copied_back() {
         }
     }
     wrong.extend(fleet.mismatch("cp out/config /zk/sjc/app/config", 1, "allows more"));
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_without_a_wiped_cell_is_partial() {
+    let fleet = Fleet::start().await;
+    let wiped = Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let config = json!({"ams": wiped.address(), "nyc": fleet.servers[0].address()});
+    std::fs::write(fleet.workdir.dir.join("wiped.json"), config.to_string()).unwrap();
+    let mut wrong = Vec::new();
+    for words in
+        ["backup /zk -o all.zst", "zip /zk all.zip", "zip /zk/*/app app.zip", "cp -r /zk all"]
+    {
+        wrong.extend(fleet.mismatch(words, 0, ""));
+        wrong.extend(fleet.mismatch(&format!("--config wiped.json {words}"), 3, "/zk/ams"));
+    }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 

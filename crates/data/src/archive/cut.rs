@@ -169,7 +169,7 @@ async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bo
 }
 
 /// Whether the other roots are still read after this error of one root.
-pub(super) fn makes_partial(err: &Error) -> bool {
+pub fn makes_partial(err: &Error) -> bool {
     err.is_unavailable() || err.kind() == ErrorKind::NoAuth || err.is_misconfigured_cell()
 }
 

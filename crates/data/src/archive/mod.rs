@@ -39,7 +39,7 @@ use zkcells::internal::tree::{
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 
-pub use self::cut::{Cut, CutOptions};
+pub use self::cut::{Cut, CutOptions, makes_partial};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 
@@ -174,7 +174,7 @@ async fn write_lines(
                 Some(NodeLine::of(entry, &header))
             }
             // A cut has such errors only for whole subtrees.
-            Err(err) if cut::makes_partial(err) => {
+            Err(err) if makes_partial(err) => {
                 Some(NodeLine::unreadable(ZkPath::new(err.path())?, err.kind()))
             }
             Err(err) => return Err(err.clone().with_op("backup")),

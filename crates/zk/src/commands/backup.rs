@@ -65,14 +65,14 @@ pub(crate) struct BackupArgs {
 }
 
 /// The subtrees of a backup.
-struct Selection {
-    roots: Vec<ZkPath>,
+pub(super) struct Selection {
+    pub(super) roots: Vec<ZkPath>,
     /// The roots that stand for the unknown matches in a cell that is down or has no root node.
-    failed: Vec<(ZkPath, Error)>,
+    pub(super) failed: Vec<(ZkPath, Error)>,
 }
 
 /// Resolves `paths`, and reports the errors that a backup cannot record.
-async fn select(context: &mut Context, paths: Vec<String>) -> Result<Selection, Error> {
+pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<Selection, Error> {
     let conn = context.conn.clone();
     let nodes = PathArgs { force: false, paths };
     let mut failed = Vec::new();

@@ -13,7 +13,7 @@ use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_change::openness::{is_more_open, is_open, reveals};
 use zkcells_change::rollout::read_with_acl;
-use zkcells_data::archive::Cut;
+use zkcells_data::archive::{Cut, makes_partial};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
 
@@ -295,7 +295,7 @@ async fn write_directory(
                 continue;
             }
             Ok(entry) => entry,
-            Err(err) if err.kind() == ErrorKind::NoAuth || err.is_unavailable() => {
+            Err(err) if makes_partial(&err) => {
                 context.count_unavailable();
                 context.print(err);
                 continue;

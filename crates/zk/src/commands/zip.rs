@@ -7,17 +7,18 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
-use zkcells::internal::tree::{Entry, ScanOptions, Scope, Source as _};
+use zkcells::internal::tree::{CellList, Entry, ScanOptions, Scope, Source as _};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_open;
 use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::{check_root_identity, root_identity, scope_without_reserved};
 
+use super::backup::{Selection, select};
 use crate::change::data::{Put, PutRules, Puts};
 use crate::change::{JsonArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
-use crate::input::args::{AlwaysRecursive, PathArgs};
+use crate::input::args::AlwaysRecursive;
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
 use crate::input::{address, target};
@@ -82,11 +83,15 @@ fn parse_zip_name(name: &str) -> Result<PathBuf, &'static str> {
 }
 
 pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop> {
-    let found = target::resolve(context, &PathArgs { force: false, paths: args.paths }).await;
+    let Selection { mut roots, failed } = select(context, args.paths).await?;
+    for (unread, err) in failed {
+        roots.retain(|root| *root != unread);
+        context.report(err);
+    }
     if context.exit_code() == FAILED {
         return Ok(());
     }
-    let source = Location::nodes(context, found.into_iter().map(|target| target.path).collect());
+    let source = Location::nodes(context, roots);
     let Scope { roots, excluded } = scope_without_reserved(&source).await?;
     let identities = join_all(roots.iter().map(|root| root_identity(&source, root))).await;
     let mut options = ScanOptions::default();
@@ -133,6 +138,16 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     finished.map_err(|err| output.error(err))?;
     for (root, before) in roots.iter().zip(identities) {
         check_root_identity(&source, root, before?).await?;
+    }
+    // The scan takes a cell that has lost its root for an empty one.
+    if let Some(conn) = source.conn() {
+        let list = CellList::find(conn).await?;
+        for root in list.split(conn, source.scope()).await? {
+            if let Err(err) = list.check_root(conn, &root).await {
+                context.count_difference();
+                context.print(err);
+            }
+        }
     }
     if progress.count() == 0 {
         let why = "no node below PATH could be read, so no archive was written; zk backup also saves PATH";
