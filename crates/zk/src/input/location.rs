@@ -245,6 +245,11 @@ impl Location {
             let below =
                 |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
             for excluded in tops.iter().map(below) {
+                if let Some(top) = tops.iter().find(|top| top.is_in(&excluded)) {
+                    let why = "--exclude would leave out this PATH; omit one of the two";
+                    let err = Error::new("", top, ErrorKind::BadArguments);
+                    return Err(Stop::Usage(err.with_detail(why)));
+                }
                 self.scope.roots.retain(|root| !root.is_in(&excluded));
                 self.scope.excluded.push(excluded);
             }
