@@ -478,6 +478,7 @@ async fn missing_data_is_no_silent_success() {
     for (words, code, message) in [
         ("edit -f /zk/*/private", 1, "permission denied"),
         ("backup /zk/nyc /zk/nyc/app/name --exclude app -o a.zst", 2, "would leave out"),
+        ("--config dead.json who /zk", 3, "/zk/dead"),
         ("grep needle /zk/nyc/app", 5, ""),
         ("grep needle /zk/sjc/app", 3, "not searched"),
         ("find --data needle /zk/sjc/app", 3, "not searched"),

@@ -63,8 +63,11 @@ impl WhoReport {
             tokio::join!(find(conn, top), Search::run(conn, top, max_nodes, on_nodes));
         let Search { mut paths, systems, mut failed, .. } = search;
         let first = match first {
-            // The search reports that node.
-            Err(err) if err.kind() == ErrorKind::NoAuth && err.path() != top.as_str() => {
+            Err(err) if affects_one_subtree(&err, top) => {
+                // The search has usually reported it already.
+                if failed.is_empty() {
+                    failed.push(err);
+                }
                 Finding::Other(Foreign::Unknown(
                     "no known lock, election or barrier in the readable nodes",
                 ))
@@ -178,6 +181,11 @@ impl WhoReport {
             self.places.push((parent, Finding::Other(Foreign::Members(members))));
         }
     }
+}
+
+/// Whether `err` is about one descendant of `top`, so that the others can still be searched.
+fn affects_one_subtree(err: &Error, top: &ZkPath) -> bool {
+    err.path() != top.as_str() && (err.kind() == ErrorKind::NoAuth || top.as_str() == Cells::PREFIX)
 }
 
 /// Adds a finding for each semaphore that shares its path with a lock.
