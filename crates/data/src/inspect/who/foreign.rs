@@ -4,7 +4,7 @@ use crate::inspect::recipes::{is_group, member_id};
 use zkcells::internal::recipes::NodeKind;
 use zkcells::internal::tree::{read_batch, stats};
 use zkcells::recipes::Owner;
-use zkcells::{Children, Conn, ConnExt as _, Error, Read, ReadReply, Stat, ZkPath};
+use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 
 use super::{Holder, systems};
 use crate::inspect::item::Item;
@@ -116,6 +116,7 @@ async fn ephemeral_children(
 ) -> Result<Vec<Holder>, Error> {
     let paths: Vec<ZkPath> = names.iter().map(|name| path.child(name)).collect();
     let stats = stats(conn, &paths).await;
+    check_replies(&stats)?;
     let is_ephemeral =
         |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
     let paths =
@@ -129,10 +130,17 @@ pub(super) async fn read_members(
     paths: Vec<ZkPath>,
 ) -> Result<Vec<Holder>, Error> {
     let replies = read_batch(conn, paths.iter().cloned().map(Read::Get).collect()).await?;
-    // The search of the subtree reports unreadable children.
+    check_replies(&replies)?;
     let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
         Ok(ReadReply::Node(node)) if node.stat.is_ephemeral() => Some(Holder::new(path, node)),
         _ => None,
     });
     Ok(members.collect())
+}
+
+/// Fails if a read has failed, unless its node is gone or unreadable. A `WhoReport` finds unreadable nodes itself.
+fn check_replies(replies: &[Result<ReadReply, Error>]) -> Result<(), Error> {
+    let mut errors = replies.iter().filter_map(|reply| reply.as_ref().err());
+    let failure = errors.find(|err| !matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth));
+    failure.cloned().map_or(Ok(()), Err)
 }

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::internal::recipes::NodeKind;
-use zkcells::internal::tree::{read_batch, stats};
+use zkcells::internal::tree::{ScanOptions, read_batch, scan, stats};
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
 };
@@ -40,9 +40,20 @@ impl WhoReport {
     ///
     /// The same as for [`find`].
     pub async fn at(conn: &dyn Conn, top: &ZkPath) -> Result<WhoReport, Error> {
-        let mut places = vec![(top.clone(), find(conn, top).await?)];
+        let found = find(conn, top).await?;
+        let mut failed = Vec::new();
+        // An unreadable child may be one more member.
+        if matches!(found, Finding::Other(Foreign::Members(_) | Foreign::Group(_))) {
+            let mut options = ScanOptions::default().with_max_depth(1);
+            options.only_stats = true;
+            let mut children = scan(conn, top.clone(), options);
+            while let Some(child) = children.next().await {
+                failed.extend(child.err());
+            }
+        }
+        let mut places = vec![(top.clone(), found)];
         add_rival_semaphores(&mut places);
-        Ok(WhoReport { places, failed: Vec::new() })
+        Ok(WhoReport { places, failed })
     }
 
     /// Returns the report for the first `max_nodes` nodes of the subtree `top`.
@@ -458,6 +469,18 @@ mod tests {
             assert_eq!(listed(&report), [nodes[0]], "{top}");
             assert_eq!(Vec::from_iter(report.failed.iter().map(Error::path)), [nodes[1]]);
         }
+    }
+
+    #[tokio::test]
+    async fn a_report_for_one_path_names_its_unreadable_members() {
+        let conn = MemoryConn::new();
+        for path in ["/m/a", "/m/b"] {
+            tree::create_all(&conn, path, "", Mode::Ephemeral).await.unwrap();
+        }
+        conn.set_acl("/m/b", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+        let report = WhoReport::at(&conn, &ZkPath::new("/m").unwrap()).await.unwrap();
+        assert_eq!(listed(&report), ["/m/a"]);
+        assert_eq!(Vec::from_iter(report.failed.iter().map(Error::path)), ["/m/b"]);
     }
 
     #[tokio::test]
