@@ -83,7 +83,7 @@ pub trait Source: Send + Sync {
         &[]
     }
 
-    /// Whether entries have the whole [`Stat`](crate::Stat). Backups of format 1 only have sequence counters.
+    /// Whether entries have the whole [`Stat`](crate::Stat). Directories of files have none.
     fn has_stats(&self) -> bool {
         true
     }
@@ -106,7 +106,7 @@ pub trait Source: Send + Sync {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Nothing is known, as for a live tree or a backup of format 1.
+    /// Nothing is known, as for a live tree.
     Unknown,
     /// It is the state after this zxid. There is one entry for each ensemble, with its first root.
     At(Vec<(ZkPath, i64)>),

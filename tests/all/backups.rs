@@ -208,7 +208,7 @@ async fn containers_are_created_for_patterns_and_for_the_mark_of_keeper() {
     let conn = memory();
     let file = tempfile::NamedTempFile::new().unwrap();
     let lines = [
-        r#"{"zkcells_backup":1,"roots":["/a"]}"#,
+        r#"{"zkcells_backup":2,"roots":["/a"]}"#,
         r#"{"path":"/a"}"#,
         r#"{"path":"/a/keeper","next":1,"owner":"0x8000000000000000"}"#,
         r#"{"path":"/a/lock","next":1}"#,

@@ -281,11 +281,11 @@ async fn an_error_or_a_dropped_future_leaves_no_file() {
     assert!(is_empty());
 }
 
-/// Runs `zk restore` without a configuration, on a backup of format 1 with these nodes.
+/// Runs `zk restore` without a configuration, on a backup with these nodes.
 fn restore(work: &Workdir, header: &str, nodes: &[&str], args: &[&str]) -> Outcome {
     let lines = nodes.join("\n");
     let count = nodes.len();
-    let text = format!("{{\"zkcells_backup\":1,{header}}}\n{lines}\n{{\"end\":{count}}}\n");
+    let text = format!("{{\"zkcells_backup\":2,{header}}}\n{lines}\n{{\"end\":{count}}}\n");
     fs::write(work.dir.join("saved"), text).unwrap();
     let mut command = work.zk(&[&["restore", "saved"], args].concat());
     outcome(command.env("ZK_CLIENT_CONFIG", "missing.json").output().unwrap())
@@ -302,7 +302,7 @@ fn restore_refuses_a_directory_that_is_not_empty() {
     let run = || restore(&work, r#""roots":["/a"]"#, &[r#"{"path":"/a"}"#], &["--data-dir", "d"]);
     fs::create_dir_all(work.dir.join("d/lost+found")).unwrap();
     let (code, _, stderr) = run();
-    assert!(code == Some(0) && stderr.contains("has no versions"), "{stderr}");
+    assert_eq!(code, Some(0), "{stderr}");
     let (code, _, stderr) = run();
     assert!(
         code == Some(1) && stderr.contains("not empty") && stderr.lines().count() == 1,
@@ -393,7 +393,7 @@ fn restore_marks_the_containers_that_a_pattern_names() {
     assert_eq!(run(&["--data-dir", "plain", "--container", "/b"]).0, Some(0));
     assert_eq!(run(&["--data-dir", "marked", "--container", "/a"]).0, Some(0));
     // The owner of a container, and the `pzxid` after it.
-    let mark = [i64::MIN, 1].map(i64::to_be_bytes).concat();
+    let mark = [i64::MIN, 0].map(i64::to_be_bytes).concat();
     assert!(has(&work, "marked", &mark) && !has(&work, "plain", &mark));
 }
 

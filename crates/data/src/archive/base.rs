@@ -40,7 +40,7 @@ pub(super) fn scan_with_base<'a>(
 fn saved_acl(saved: &mut Peekable<impl Iterator<Item = Entry>>, node: &Entry) -> Vec<Acl> {
     while saved.next_if(|old| depth_first(&old.path, &node.path).is_lt()).is_some() {}
     let old = saved.next_if(|old| old.path == node.path).filter(|old| {
-        // Zxids repeat in unrelated ensembles, but not at the same time. Format 1 has neither.
+        // Zxids repeat in unrelated ensembles, but not at the same time.
         let is_same_node = old.stat.ctime == node.stat.ctime && old.stat.czxid != 0;
         // An ensemble that was restored may reach a later `aversion` again, with another ACL.
         is_same_node && old.stat.aversion == 0 && old.stat.has_acl_version_of(&node.stat)

@@ -19,8 +19,6 @@ use zkcells_wire::rules::MAX_TTL_MILLIS;
 use super::BackupOptions;
 
 const VERSION: u64 = 2;
-/// The version without stats, modes and zxids.
-const FIRST_VERSION: u64 = 1;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The size limit of a line in bytes. It exceeds the Base64 size of the largest possible node.
 const MAX_LINE_BYTES: u64 = 400 << 20;
@@ -67,13 +65,12 @@ impl HeaderLine {
             Consistency::Inconsistent(why) => (Vec::new(), Some(why)),
             _ => (Vec::new(), None),
         };
-        let zkcells_backup = if source.has_stats() { VERSION } else { FIRST_VERSION };
         let no_acl = options.no_acl || !source.has_acls();
         let Origin { time, places, ensembles, .. } = source.origin();
         let time = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         let time = time.and_then(|time| time.as_millis().try_into().ok());
         HeaderLine {
-            zkcells_backup,
+            zkcells_backup: VERSION,
             roots,
             time,
             places,
@@ -92,10 +89,6 @@ impl HeaderLine {
         origin.places = self.places.clone();
         origin.ensembles = self.ensembles.clone();
         origin
-    }
-
-    pub(super) fn has_stats(&self) -> bool {
-        self.zkcells_backup > FIRST_VERSION
     }
 
     pub(super) fn has_acls(&self) -> bool {
@@ -148,10 +141,7 @@ pub(super) struct NodeLine {
 }
 
 impl NodeLine {
-    pub(super) fn of(
-        Entry { path, data, stat, acl, mode, .. }: &Entry,
-        header: &HeaderLine,
-    ) -> Self {
+    pub(super) fn of(Entry { path, data, stat, acl, mode, .. }: &Entry) -> Self {
         let Stat { czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion, .. } = *stat;
         let fields =
             (czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion, stat.num_children);
@@ -163,8 +153,8 @@ impl NodeLine {
             data: text.filter(|_| !null::is_null(data)).map(String::from),
             base64: text.is_none().then(|| STANDARD.encode(data)),
             acl: acl.iter().map(|it| (it.scheme.clone(), it.id.clone(), it.perms.bits())).collect(),
-            stat: header.has_stats().then_some(fields),
-            next: if header.has_stats() { 0 } else { stat.next_sequence() },
+            stat: Some(fields),
+            next: 0,
             container: *mode == Some(Mode::Container),
             ttl: ttl.map(|ttl| ttl.as_millis().try_into().unwrap_or(i64::MAX)),
             owner: (stat.ephemeral_owner != 0).then(|| format!("{:#x}", stat.ephemeral_owner)),
@@ -273,7 +263,7 @@ impl<'a> BackupReader<'a> {
         };
         let header =
             match serde_json::from_slice(&first).ok().map(|it: VersionField| it.zkcells_backup) {
-                Some(FIRST_VERSION..=VERSION) => serde_json::from_slice(&first)?,
+                Some(VERSION) => serde_json::from_slice(&first)?,
                 Some(version) => {
                     return Err(io::Error::other(format!(
                         "its format has version {version}; update zkcells"

@@ -83,9 +83,7 @@ pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 /// | `container`, `ttl` | `true` for a container; the TTL in milliseconds | persistent, or unknown |
 /// | `unreadable` | why this subtree is missing | |
 ///
-/// Unknown keys are errors, so after the first release a new key needs a new version. Version 1 has `next` in place of
-/// `stat`, and no zxids. It can still be restored and compared, without versions: [`write_snapshot`] writes version 0,
-/// zxid 1 and the current time.
+/// Unknown keys are errors, so after the first release a new key needs a new version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Format {
@@ -167,11 +165,11 @@ async fn write_lines(
         let line = match &entry {
             // Readers need a line for each root.
             Ok(entry) if entry.stat.is_ephemeral() && !roots.contains(&entry.path) => {
-                options.ephemerals.then(|| NodeLine::of(entry, &header))
+                options.ephemerals.then(|| NodeLine::of(entry))
             }
             Ok(entry) => {
                 entry.hidden_acl().inspect(|err| report(Err(err)));
-                Some(NodeLine::of(entry, &header))
+                Some(NodeLine::of(entry))
             }
             // A cut has such errors only for whole subtrees.
             Err(err) if makes_partial(err) => {
@@ -324,10 +322,6 @@ impl Source for Archive {
 
     fn missing(&self) -> &[ZkPath] {
         &self.missing
-    }
-
-    fn has_stats(&self) -> bool {
-        self.header.has_stats()
     }
 
     fn has_acls(&self) -> bool {

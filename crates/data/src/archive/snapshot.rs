@@ -143,8 +143,7 @@ struct TreeWriter<'a> {
     dir: &'a Path,
     options: &'a SnapshotOptions,
     parts: Parts,
-    has_stats: bool,
-    /// The stat of a node that the source lacks, or has no stat for.
+    /// The stat of a node that the source lacks.
     new_stat: Stat,
     /// The new paths of the source's roots.
     roots: Vec<ZkPath>,
@@ -178,7 +177,6 @@ impl<'a> TreeWriter<'a> {
             dir,
             options,
             parts: parts.map_err(|err| file_error(dir, &err))?,
-            has_stats: source.has_stats(),
             new_stat: Stat { czxid, mzxid, pzxid, ctime: now, mtime: now, ..Stat::default() },
             roots,
             branch: Vec::new(),
@@ -218,13 +216,12 @@ impl<'a> TreeWriter<'a> {
             return self.write(path, &[], &[], stat);
         }
         let acl = if self.options.no_acl { &[] } else { checked_acl(entry)? };
-        let stat = if self.has_stats { entry.stat } else { self.new_stat };
         let stat = Stat {
             // A backup with a base takes an equal `aversion` for an equal ACL.
-            aversion: stat.aversion.wrapping_add(self.options.no_acl.into()),
+            aversion: entry.stat.aversion.wrapping_add(self.options.no_acl.into()),
             cversion: entry.stat.next_sequence().cast_signed(),
             ephemeral_owner: self.owner(&path, entry)?,
-            ..stat
+            ..entry.stat
         };
         self.written.nodes += 1;
         self.written.max_data_length = self.written.max_data_length.max(entry.data.len());

@@ -165,10 +165,6 @@ impl Source for OfflineConn {
         self.0.origin.clone()
     }
 
-    fn has_stats(&self) -> bool {
-        self.0.has_stats
-    }
-
     fn has_acls(&self) -> bool {
         self.0.has_acls
     }

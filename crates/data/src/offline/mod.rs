@@ -122,7 +122,6 @@ struct Saved {
     scope: Scope,
     origin: Origin,
     consistency: Consistency,
-    has_stats: bool,
     has_acls: bool,
     warnings: Vec<Error>,
     is_closed: AtomicBool,
@@ -189,7 +188,6 @@ impl Saved {
             scope: Scope { roots: vec![root.clone()], excluded: Scope::reserved(&root).into() },
             origin,
             consistency,
-            has_stats: true,
             has_acls: true,
             warnings: Vec::new(),
             is_closed: AtomicBool::new(false),
@@ -233,13 +231,7 @@ impl Saved {
         }
         count_children(&mut store);
         let saved = Saved::new(name, store, archive.consistency());
-        Ok(Saved {
-            scope,
-            origin: archive.origin(),
-            has_stats: archive.has_stats(),
-            has_acls: archive.has_acls(),
-            ..saved
-        })
+        Ok(Saved { scope, origin: archive.origin(), has_acls: archive.has_acls(), ..saved })
     }
 }
 

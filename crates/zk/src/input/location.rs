@@ -366,7 +366,7 @@ fn unsaved_ancestor(conn: &OfflineConn, path: &ZkPath) -> Option<Error> {
 /// Returns the error for a request for versions that a backup does not have.
 pub(crate) fn no_versions() -> Stop {
     let err = Error::new("", "--versions", ErrorKind::BadArguments);
-    Stop::Usage(err.with_detail("backups of format 1 and directories of files have no versions"))
+    Stop::Usage(err.with_detail("directories of files have no versions"))
 }
 
 /// Returns the file that the argument `text` names.

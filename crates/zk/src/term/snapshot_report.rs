@@ -61,9 +61,6 @@ pub(crate) async fn run(
         let top = display_name(source.scope().top());
         print_message(format!("{top} is {} on the new servers", display_name(target)));
     }
-    if !source.has_stats() {
-        print_message("this backup has no versions, zxids or times, so they are reset");
-    }
     if cells.len() > 1 {
         let cells = Vec::from_iter(cells).join(", ");
         print_message(format!("one ensemble will serve the cells {cells}; --only restores one"));
