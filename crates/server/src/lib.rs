@@ -545,10 +545,5 @@ impl std::fmt::Debug for Server {
 mod gateway_guide {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../etc/docs/test-server.md")]
-mod test_server_guide {}
-
-/// Here, because its example of `ZkConn` needs a server.
-#[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/library.md")]
 mod library_guide {}

@@ -1,6 +1,6 @@
 //! A connection to the read port: a state machine without I/O, and the task that drives it.
 //!
-//! `etc/docs/read-port.md` has the diagrams and the numbered rules. T is the client's session timeout.
+//! `etc/docs/read-port.md` has the numbered rules. T is the client's session timeout.
 //!
 //! ```text
 //!   client frames ──┐                 ┌──▶ frames for the client, and for its links
