@@ -547,3 +547,7 @@ mod gateway_guide {}
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/library.md")]
 mod library_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../etc/docs/tutorial.md")]
+mod tutorial {}
