@@ -1,5 +1,5 @@
 # Three gateways per cell, for Kubernetes 1.30 or later. etc/docs/compatibility.md says how this file was checked.
-# Set the image and the cells, and then run:
+# Set the image, the cells and ZK_CLIENT_LOCAL_CELL, and then run:
 #
 #   kubectl create secret tls zkcells-tls --cert gateway.pem --key gateway.key
 #   kubectl create secret generic zkcells-login --from-file passwords
