@@ -27,7 +27,7 @@ def program() -> str:
     for directory in (sysconfig.get_path("scripts"), str(Path(__file__).parents[1] / "bin"), None):
         if found := shutil.which("zk", path=directory):
             return found
-    raise FileNotFoundError("the zk binary is missing; install the package zkcells again")
+    raise FileNotFoundError("the zk binary is missing; put it on PATH, or install a wheel of zkcells that contains it")
 
 
 class Member(NamedTuple):
