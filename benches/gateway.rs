@@ -535,7 +535,7 @@ impl Bench {
     fn readers(&self) -> Result<(), Failure> {
         println!(
             "one change for {READERS} watchers that read it again \
-             (goal: 1 % of the requests, 8 KiB each, 2 sessions)"
+             (goal: 1 % of the requests, 8 KiB each, 2 sessions for each of 2 cells)"
         );
         let read = |_| get(&self.root, false);
         let mut readers = Crowd::connect(&self.server, READERS, read)?;
