@@ -171,6 +171,14 @@ def term_ends_all_processes(runner, job):
         assert not script.processes(), "a process has survived"
 
 
+def stopped_background_work_has_not_succeeded(kill):
+    job = "(while kill -0 $$; do sleep 0.02; done; sleep 1; exec sh work) &"
+    with Script(f"exec {LOCK}", job) as script:
+        script.up()
+        kill(script.shell.pid, signal.SIGTERM)
+        script.exits_with(143)
+
+
 def usr1_reaches_the_command(runner):
     with Script(f"exec {runner}", "trap 'echo rotated' USR1; echo ready; while :; do sleep 0.02; done") as script:
         script.expect("ready")
@@ -191,6 +199,8 @@ def signals():
     for runner in [*FORWARDERS, CHECK, LOCK.replace(" -- ", " --leave-daemons -- ")]:
         for job in ["timeout 1000 sh work; echo next", "setsid --fork sleep 1000; exec sh work"]:
             yield term_ends_all_processes, runner, job
+    for kill in [os.kill, os.killpg]:
+        yield stopped_background_work_has_not_succeeded, kill
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for victim in ["zk", "group", "supervisor"]:

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use zkcells::Moment;
 
-use super::signals::Signals;
+use super::signals::{self, Signals};
 use crate::exit::FAILED;
 use crate::sys::command::exit_code;
 use crate::sys::processes::{Processes, reap_daemons};
@@ -48,7 +48,8 @@ pub(crate) struct Job {
     stop: Option<Signal>,
     exited_at: Option<Moment>,
     kill_at: Option<Moment>,
-    was_killed: bool,
+    /// The exit code that replaces the command's success, because a signal has cut its other processes short.
+    cut_short: Option<u8>,
     last_report: &'static str,
 }
 
@@ -66,7 +67,7 @@ impl Job {
             stop: None,
             exited_at: None,
             kill_at: None,
-            was_killed: false,
+            cut_short: None,
             last_report: "",
         })
     }
@@ -97,6 +98,9 @@ impl Job {
         self.processes.signal(signal, origin);
         if signal.asks_to_stop() {
             self.stop = Some(signal);
+            if self.exited_at.is_some() {
+                self.cut_short = Some(signals::exit_code(signal));
+            }
             self.awaited = Awaited::AllProcesses;
             // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
             if origin == Origin::Process {
@@ -122,7 +126,7 @@ impl Job {
             }
             let mut pause = self.kill_at.map_or(MAX_TICK, Moment::remaining);
             if pause.is_zero() {
-                self.was_killed = true;
+                self.cut_short = Some(KILLED);
                 self.processes.kill();
                 if self.kill_at.is_some_and(|since| since.plus(REPORT_AFTER).is_past()) {
                     self.report("they could not be killed, and may belong to another user");
@@ -138,11 +142,12 @@ impl Job {
 
     /// Returns the exit code for the command's `status`. A job whose other processes were killed has not succeeded.
     pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
-        if status.success() && self.was_killed {
-            KILLED
-        } else {
-            exit_code(status).unwrap_or(FAILED)
-        }
+        self.cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
+    }
+
+    /// Whether processes have outlived the command by more than a moment, and were not asked to stop.
+    pub(super) fn ran_in_background(&self) -> bool {
+        self.stop.is_none() && self.exited_at.is_some_and(|it| it.elapsed() > MAX_TICK)
     }
 
     fn has_ended(&mut self) -> bool {

@@ -122,7 +122,18 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
                 Some(Message::Forward(signal, origin)) => job.forward(signal, origin),
                 None => break,
             },
-            status = job.wait() => return Ok(job.exit_code(status)),
+            status = job.wait() => {
+                // A signal to the whole group or service can end the job before `zk` forwards it. One deadline may
+                // still arrive before that signal.
+                for _ in 0..2 {
+                    if job.ran_in_background()
+                        && let Some(Message::Forward(signal, origin)) = messages.recv().await
+                    {
+                        job.forward(signal, origin);
+                    }
+                }
+                return Ok(job.exit_code(status));
+            }
             () = sleep(deadline.saturating_sub(since_boot()).min(MAX_TICK)) => {}
         }
     }
