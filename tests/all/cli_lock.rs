@@ -545,6 +545,21 @@ fn elock_keeps_its_node_until_a_signal_or_a_loss() {
 }
 
 #[test]
+fn elock_leaves_a_node_that_has_replaced_its_own() {
+    let zk = Site::new();
+    let path = zk.path("e");
+    assert_eq!(zk.run(&["touch", "-p", &zk.path("")]), done(""));
+    let mut child = zk.zk(&["elock", &path]).stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    signal(child.id(), "-STOP");
+    let replaced = [zk.run(&["rm", "-f", &path]), zk.run(&["touch", &path])];
+    signal(child.id(), "-TERM");
+    signal(child.id(), "-CONT");
+    assert!(!child.wait().unwrap().success(), "{replaced:?}");
+    assert_eq!(zk.run(&["stat", &path]).0, Some(0));
+}
+
+#[test]
 fn the_holder_of_a_semaphore_is_listed_beside_the_holder_of_a_lock() {
     let zk = Site::new();
     let lock = zk.path("l/lock-0000000000");

@@ -38,13 +38,13 @@ pub(crate) struct ElockArgs {
 
 pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let (conn, lease) = create(context, &path, args.timeout).await?;
+    let (conn, lease, czxid) = create(context, &path, args.timeout).await?;
     let mut signals = context.claim_signals().await?;
     context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
     context.out.flush()?;
     let loss = tokio::select! {
         biased;
-        _ = signals.recv() => match conn.delete(&path, Version::Any).await {
+        _ = signals.recv() => match delete(&conn, &path, czxid).await {
             Err(err) if err.kind() == ErrorKind::NoNode => Loss::Deleted,
             deleted => {
                 deleted?;
@@ -58,7 +58,15 @@ pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), St
     Ok(())
 }
 
-/// Creates the node. If another process holds it, waits up to `wait`.
+/// Deletes the node, unless it was replaced. A process that was stopped gets its signal before it learns of that.
+async fn delete(conn: &ScopedConn, path: &ZkPath, czxid: i64) -> Result<(), Error> {
+    match conn.exists(path).await? {
+        Some(stat) if stat.czxid == czxid => conn.delete(path, Version::Any).await,
+        _ => Err(ErrorKind::NoNode.into()),
+    }
+}
+
+/// Creates the node, and also returns its `czxid`. If another process holds it, waits up to `wait`.
 ///
 /// If that process ran on this host and has exited, waits up to two session timeouts instead. Servers delete
 /// the node when the old session expires, so a restarted service succeeds.
@@ -70,7 +78,7 @@ async fn create(
     context: &Context,
     path: &ZkPath,
     wait: Option<Duration>,
-) -> Result<(ScopedConn, Lease), Error> {
+) -> Result<(ScopedConn, Lease, i64), Error> {
     let deadline = Moment::after(wait.unwrap_or_default());
     let mut old_session_deadline = None;
     // Strings and numbers always convert to JSON.
@@ -83,7 +91,7 @@ async fn create(
         let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
                 let lease = conn.lease_seen(path, &stat).await?;
-                return Ok((conn, lease));
+                return Ok((conn, lease, stat.czxid));
             }
             Err(err) if err.kind() == ErrorKind::NodeExists => err,
             Err(err) => return Err(with_parent_hint(err, path)),
