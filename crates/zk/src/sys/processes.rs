@@ -154,6 +154,7 @@ impl Processes {
         let own = getpid();
         let is_orphan = |process: &Process| {
             process.group == Some(self.own_group)
+                || process.group == Some(self.command)
                 || self.found.iter().any(|it| it.pid == process.pid && it.group == process.group)
         };
         let mut rest = candidates();
