@@ -65,9 +65,7 @@ impl LastRun {
         // Strings and numbers always convert to JSON.
         serde_json::to_vec(self).unwrap_or_default()
     }
-}
 
-impl LastRun {
     /// The start of the period that is open at `time`.
     fn period_at(&self, time: i64, period: i64) -> i64 {
         let ahead = time.saturating_add(period / 10);

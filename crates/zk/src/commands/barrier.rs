@@ -49,17 +49,6 @@ Example:
     },
 }
 
-impl BarrierCommand {
-    /// Returns the name for errors.
-    fn name(&self) -> &'static str {
-        match self {
-            BarrierCommand::Set(_) => "barrier set",
-            BarrierCommand::Unset(_) => "barrier unset",
-            BarrierCommand::Wait { .. } => "barrier wait",
-        }
-    }
-}
-
 #[derive(Debug, clap::Args)]
 struct BarrierPath {
     /// The barrier node, without wildcards
@@ -75,10 +64,12 @@ impl BarrierArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: BarrierArgs) -> Result<(), Stop> {
-    context.named(args.action.name());
-    let (BarrierCommand::Set(node)
-    | BarrierCommand::Unset(node)
-    | BarrierCommand::Wait { node, .. }) = &args.action;
+    let (name, node) = match &args.action {
+        BarrierCommand::Set(node) => ("barrier set", node),
+        BarrierCommand::Unset(node) => ("barrier unset", node),
+        BarrierCommand::Wait { node, .. } => ("barrier wait", node),
+    };
+    context.named(name);
     let path = target::literal(&node.path)?;
     let barrier = recipes::Barrier::new(context.conn.clone(), &path);
     let done = match &args.action {

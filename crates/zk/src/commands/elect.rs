@@ -8,7 +8,7 @@ use crate::child::directories::DirectoryConn;
 use crate::child::guarded;
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::{RunArgs, lock_names, parse_timeout, with_timeout};
+use crate::input::args::{RunArgs, lock_names, with_timeout};
 use crate::input::target;
 
 /// The arguments of `zk elect`.
@@ -29,7 +29,7 @@ pub(crate) struct ElectArgs {
     #[command(flatten)]
     run: RunArgs,
     /// How long to wait for leadership; 0s tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
     /// Text to publish while this process is the leader, such as its address
     #[arg(long, value_name = "TEXT")]

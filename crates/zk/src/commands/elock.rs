@@ -9,7 +9,6 @@ use zkcells::{
 
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
-use crate::input::args::parse_timeout;
 use crate::input::target;
 use crate::term::names::{display_name, with_parent_hint};
 use crate::term::output::print_message;
@@ -30,7 +29,7 @@ Example:
   zk elock /zk/nyc/app/maintenance")]
 pub(crate) struct ElockArgs {
     /// How long to wait while another process holds the node [default: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
     /// The node to create, without wildcards; its parent must exist
     path: String,

@@ -9,7 +9,7 @@ use crate::child::directories::DirectoryConn;
 use crate::child::{guarded, once_per};
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::{RunArgs, lock_names, parse_timeout, with_timeout};
+use crate::input::args::{RunArgs, lock_names, with_timeout};
 use crate::input::target;
 
 /// The arguments of `zk lock`.
@@ -81,7 +81,7 @@ pub(crate) struct LockArgs {
     #[command(flatten)]
     run: RunArgs,
     /// How long to wait for the lock; 0s tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
     /// Take the read lock of a read-write lock, which several clients can hold at once
     #[arg(long, conflicts_with = "write")]

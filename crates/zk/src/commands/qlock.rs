@@ -6,7 +6,6 @@ use zkcells::recipes::QueueLock;
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::parse_timeout;
 use crate::input::target;
 use crate::term::names::display_name;
 
@@ -26,7 +25,7 @@ Example:
   zk qlock \"$(zk create -s /zk/nyc/app/actions/)\"")]
 pub(crate) struct QlockArgs {
     /// How long to wait; 0s checks once [default: 0s]
-    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
     /// An existing node of the queue, without wildcards
     path: String,

@@ -16,7 +16,7 @@ use crate::child::supervisor::report_spawn_error;
 use crate::child::{guarded, signals};
 use crate::context::Context;
 use crate::exit::{NOT_EXECUTABLE, NOT_FOUND, Stop};
-use crate::input::args::{RunArgs, parse_timeout, with_timeout};
+use crate::input::args::{RunArgs, with_timeout};
 use crate::input::endpoint::Endpoint;
 use crate::input::target;
 use crate::sys::command::{find_program, input_file};
@@ -95,7 +95,7 @@ pub(crate) struct PutArgs {
     max_len: Option<u32>,
     /// With --max-len, how long to wait for room; 0s tries once [default: no limit]. Otherwise the
     /// timeout for each operation [default: 10s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
     layout: LayoutArgs,
@@ -205,7 +205,7 @@ pub(crate) struct WorkArgs {
 }
 
 fn parse_retry_pause(text: &str) -> Result<Duration, String> {
-    let pause = parse_timeout(text).map_err(|err| err.to_string())?;
+    let pause = humantime::parse_duration(text).map_err(|err| err.to_string())?;
     if pause < MIN_RETRY_PAUSE { Err("it must be at least 10ms".into()) } else { Ok(pause) }
 }
 

@@ -68,11 +68,6 @@ pub(crate) fn lock_names() -> impl TypedValueParser<Value = Layout> {
         .try_map(|name| ALL.into_iter().find(|names| names.name() == name).ok_or("unknown names"))
 }
 
-/// Parses a duration; a plain `0` is allowed.
-pub(crate) fn parse_timeout(text: &str) -> Result<Duration, humantime::DurationError> {
-    if text == "0" { Ok(Duration::ZERO) } else { humantime::parse_duration(text) }
-}
-
 /// Limits `wait` to `--timeout`, if it was given.
 pub(crate) fn with_timeout<'a, T: Send + 'a>(
     wait: Wait<'a, T>,

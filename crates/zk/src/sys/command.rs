@@ -10,9 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 #[cfg(unix)]
-use rustix::fs::Access;
-#[cfg(unix)]
-use rustix::fs::access;
+use rustix::fs::{Access, access};
 
 /// The editor if the environment names none.
 pub(crate) const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
@@ -31,23 +29,14 @@ pub(crate) fn editor(editor: &str, file: &Path) -> Command {
     shell
 }
 
-/// Returns a command that runs `text` in the system's shell.
-fn shell(text: &str) -> Command {
+/// Returns a command that runs `text` in the system's shell, in a process group that Ctrl-C does not reach.
+pub(crate) fn shell_in_own_group(text: &str) -> Command {
     let mut shell = Command::new(if cfg!(windows) { "cmd" } else { "/bin/sh" });
     #[cfg(unix)]
-    shell.args(["-c", text]);
+    std::os::unix::process::CommandExt::process_group(shell.args(["-c", text]), 0);
     #[cfg(windows)]
     std::os::windows::process::CommandExt::raw_arg(&mut shell, format!(r#"/d /s /c "{text}""#));
     shell
-}
-
-/// Like [`shell`], in a process group of its own, which Ctrl-C does not reach.
-pub(crate) fn shell_in_own_group(text: &str) -> Command {
-    #[cfg_attr(not(unix), allow(unused_mut))]
-    let mut command = shell(text);
-    #[cfg(unix)]
-    std::os::unix::process::CommandExt::process_group(&mut command, 0);
-    command
 }
 
 /// Asks the desktop to open `url`. The user has seen it, so a failure is not reported.

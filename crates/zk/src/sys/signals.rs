@@ -8,11 +8,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 use signal_hook::iterator::{SignalsInfo, exfiltrator::WithRawSiginfo};
 #[cfg(unix)]
-use tokio::signal::unix;
-#[cfg(unix)]
-use tokio::signal::unix::SignalKind;
-#[cfg(unix)]
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{self, SignalKind, signal};
 #[cfg(windows)]
 use tokio::signal::windows;
 

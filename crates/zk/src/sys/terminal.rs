@@ -6,17 +6,9 @@ use std::io;
 #[cfg(unix)]
 use parking_lot::Mutex;
 #[cfg(unix)]
-use rustix::termios::LocalModes;
-#[cfg(unix)]
-use rustix::termios::OptionalActions;
-#[cfg(unix)]
-use rustix::termios::SpecialCodeIndex;
-#[cfg(unix)]
-use rustix::termios::Termios;
-#[cfg(unix)]
-use rustix::termios::tcgetattr;
-#[cfg(unix)]
-use rustix::termios::tcsetattr;
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
+};
 
 /// The terminal whose echo is off, and its previous settings.
 #[cfg(unix)]
