@@ -30,6 +30,8 @@ pub(crate) struct Processes {
     earlier: Vec<Pid>,
     /// The last listing. Parents come before their children.
     found: Vec<Process>,
+    /// Whether the last attempt to list has failed, as `ps` does at the limit of processes.
+    is_listing_stale: bool,
     has_children: bool,
     exits: unix::Signal,
 }
@@ -47,6 +49,9 @@ impl Processes {
         rustix::process::set_child_subreaper(Some(getpid()))?;
         let exits = unix::signal(unix::SignalKind::child())?;
         let before = candidates();
+        if !ADOPTS_ORPHANS && before.is_empty() {
+            return Err(io::Error::other("zk needs /bin/ps to find its processes, but ps failed"));
+        }
         let children = before.iter().filter(|it| it.parent == Some(getpid()));
         let earlier = children.map(|child| child.pid).collect();
         let command = Pid::from_child(&command.spawn()?);
@@ -57,6 +62,7 @@ impl Processes {
             own_group: command,
             earlier,
             found: Vec::new(),
+            is_listing_stale: false,
             has_children: true,
             exits,
         })
@@ -102,7 +108,7 @@ impl Processes {
         } else if ADOPTS_ORPHANS && self.earlier.is_empty() {
             !self.has_children
         } else {
-            self.list().is_empty()
+            self.list().is_empty() && !self.is_listing_stale
         }
     }
 
@@ -151,13 +157,17 @@ impl Processes {
     ///
     /// Parents come first, so that a script gets a signal before it sees its step fail and starts the next one.
     fn list(&mut self) -> Vec<Pid> {
+        let mut rest = candidates();
+        self.is_listing_stale = rest.is_empty();
+        if self.is_listing_stale {
+            return self.running_command();
+        }
         let own = getpid();
         let is_orphan = |process: &Process| {
             process.group == Some(self.own_group)
                 || process.group == Some(self.command)
                 || self.found.iter().any(|it| it.pid == process.pid && it.group == process.group)
         };
-        let mut rest = candidates();
         rest.retain(|it| it.pid != own && !self.earlier.contains(&it.pid));
         let (mut found, mut rest): (Vec<Process>, Vec<Process>) = rest
             .into_iter()
