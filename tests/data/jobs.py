@@ -17,7 +17,8 @@ FLOCK = "flock lockfile sh job"
 LOCK = "zk lock /zk/m/l -- sh job"
 WORKER = "zk queue work --kazoo --count 1 /zk/m/q -- sh job"
 HOLDERS = [LOCK, "zk elect /zk/m/l -- sh job", WORKER]
-FORWARDERS = [*HOLDERS, "zk watch /zk/m/a -- sh job", "zk dns register /zk/m/n 10.0.0.1 -- sh job"]
+SERVICE = "zk dns register /zk/m/n 10.0.0.1 -- sh job"
+FORWARDERS = [*HOLDERS, "zk watch /zk/m/a -- sh job", SERVICE]
 CHECK = "zk set /zk/m/a y --yes --no-undo --check 'sh job'"
 SLEEPER = 'echo "up $$ $PPID."; exec sleep 1000'
 
@@ -166,7 +167,7 @@ def term_ends_all_processes(runner, job):
         script.up()
         script.shell.terminate()
         script.exits_with(143)
-        if runner == CHECK:
+        if runner in [CHECK, SERVICE]:
             script.until("the end of the job", lambda: not script.processes())
         assert not script.processes(), "a process has survived"
 
@@ -186,6 +187,19 @@ def usr1_reaches_the_command(runner):
         script.expect("rotated")
 
 
+def a_service_ends_with_its_command(sent):
+    # The worker would report HUP before it reports the file.
+    work = """trap 'echo hangup' HUP; trap '' TERM; echo "up $$ $PPID."
+        until [ -e exited ]; do sleep 0.02; done; echo survived"""
+    with Script(f"exec {SERVICE}", "trap 'exit 7' HUP TERM; setsid sh work & wait", work) as script:
+        script.up()
+        script.shell.send_signal(sent)
+        script.exits_with(7)
+        (script.dir / "exited").touch()
+        script.expect("survived")
+        assert "hangup" not in script.shown, script.shown
+
+
 def kill_ends_all_processes(victim):
     with Script(f"exec {LOCK}", "setsid --fork sleep 1000; exec setsid sh work") as script:
         _, supervisor = script.up()
@@ -203,6 +217,8 @@ def signals():
         yield stopped_background_work_has_not_succeeded, kill
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
+    for sent in [signal.SIGHUP, signal.SIGTERM]:
+        yield a_service_ends_with_its_command, sent
     for victim in ["zk", "group", "supervisor"]:
         yield kill_ends_all_processes, victim
 

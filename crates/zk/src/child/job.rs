@@ -14,7 +14,7 @@ use super::signals::{self, Signals};
 use crate::exit::FAILED;
 use crate::sys::command::exit_code;
 use crate::sys::processes::{Processes, reap_daemons};
-use crate::sys::signals::{Origin, Signal};
+use crate::sys::signals::{Origin, Reach, Signal};
 use crate::term::output::print_message;
 
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
@@ -32,11 +32,14 @@ const DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The exit code after KILL, as in shells.
 const KILLED: u8 = 137;
 
-/// What a job waits for. A job that is being stopped always waits for all processes.
+/// What a job waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Awaited {
+    /// The command, or all processes once the job is being stopped.
     Command,
     AllProcesses,
+    /// Only the command, which is never killed after a signal. HUP asks it to reload, and reaches no other process.
+    Service,
 }
 
 /// A running command and its descendants. Dropping it before its end kills them.
@@ -95,8 +98,11 @@ impl Job {
     }
 
     pub(super) fn forward(&mut self, signal: Signal, origin: Origin) {
-        self.processes.signal(signal, origin);
-        if signal.asks_to_stop() {
+        let is_service = self.awaited == Awaited::Service;
+        let is_reload = is_service && signal == Signal::Hangup;
+        let stops = signal.asks_to_stop() && !is_reload;
+        self.processes.signal(signal, origin, if stops { Reach::All } else { Reach::Command });
+        if stops && !is_service {
             self.stop = Some(signal);
             if self.exited_at.is_some() {
                 self.cut_short = Some(signals::exit_code(signal));
@@ -152,7 +158,7 @@ impl Job {
 
     fn has_ended(&mut self) -> bool {
         match self.awaited {
-            Awaited::Command => self.processes.reap().is_some(),
+            Awaited::Command | Awaited::Service => self.processes.reap().is_some(),
             Awaited::AllProcesses => self.processes.have_exited(),
         }
     }

@@ -271,7 +271,7 @@ async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop>
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
     let mut child = Command::new(command::resolve(program));
     child.args(arguments);
-    let code = match Job::spawn(&mut child, Awaited::Command, Duration::MAX) {
+    let code = match Job::spawn(&mut child, Awaited::Service, Duration::MAX) {
         Err(err) => report_spawn_error(program, err),
         Ok(mut job) => {
             let (status, _) = job.run(&mut signals).await;

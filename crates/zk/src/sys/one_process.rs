@@ -3,7 +3,7 @@
 use std::io;
 use std::process::{Child, Command, ExitStatus};
 
-use super::signals::{Origin, Signal};
+use super::signals::{Origin, Reach, Signal};
 
 pub(crate) struct Processes(Child);
 
@@ -27,7 +27,7 @@ impl Processes {
     }
 
     /// The command gets its signals from the console.
-    pub(crate) fn signal(&mut self, _signal: Signal, _origin: Origin) {}
+    pub(crate) fn signal(&mut self, _signal: Signal, _origin: Origin, _reach: Reach) {}
 
     pub(crate) fn kill(&mut self) {
         // `have_exited` shows the result.

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, setsid, wait, waitpid};
 use tokio::signal::unix;
 
-use super::signals::{self, Origin};
+use super::signals::{self, Origin, Reach};
 
 const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
 
@@ -120,10 +120,10 @@ impl Processes {
         }
     }
 
-    /// Sends a signal that asks to stop to all processes, and any other signal only to the command.
-    pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin) {
+    /// Sends `signal` to the processes in `reach`, unless the terminal has already done so.
+    pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin, reach: Reach) {
         let all = self.list();
-        let targets = if signal.asks_to_stop() { all } else { self.running_command() };
+        let targets = if reach == Reach::All { all } else { self.running_command() };
         for pid in targets {
             let has_received = origin == Origin::Keyboard
                 && self.found.iter().any(|it| it.pid == pid && it.group == self.shared_group);

@@ -41,6 +41,13 @@ pub(crate) enum Origin {
     Process,
 }
 
+/// The processes of a job that get a signal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Command,
+    All,
+}
+
 /// Records the origin of one kind of signal, which Tokio does not report.
 #[cfg(unix)]
 struct Recorder {
