@@ -144,6 +144,9 @@ fn rejected_credentials_count_as_an_unavailable_cell() {
     };
     assert_eq!(zk.run(&["cat", "/zk/odd/x"]), failed(&line("cat /zk/odd/x")));
     assert_eq!(zk.run(&["watch", "/zk/odd/x"]).0, Some(1));
+    // The code 127 shows that zk has tried to run the command.
+    let watch = |path: &str| zk.run(&["watch", path, "--", "./none"]).0;
+    assert_eq!(["/zk/*/x", "/zk/nyc/x"].map(watch), [Some(1), Some(127)]);
     let (code, _, errors) = zk.run(&["ls", "-d", "/zk/nyc", "/zk/odd/*"]);
     assert_eq!(errors, format!("zk: {}\n", line("ls /zk/odd")));
     // 1 if nyc has no data yet: then there is no partial result.

@@ -46,10 +46,11 @@ Each line shows an event and a path:
   reset     forget the nodes at and below this path; the existing nodes follow
 With --json, each line is an object that includes the node's data.
 
-With a COMMAND, zk prints nothing. It runs the command once a cell's nodes have been
-read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change, and
-standard input receives all lines since the previous run. If zk finds a node that it
-may not read, it fails instead of running the command on an incomplete list.
+With a COMMAND, zk prints nothing. It runs the command once all reachable cells have
+been read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change,
+and standard input receives all lines since the previous run. After any error but an
+outage, such as an unreadable node or rejected credentials, zk fails instead of
+running the command on an incomplete list.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'
@@ -83,6 +84,7 @@ fn parse_debounce(text: &str) -> Result<Duration, &'static str> {
 }
 
 pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), Stop> {
+    let mut views = Vec::new();
     let mut changes = Vec::new();
     for text in &args.paths {
         let mut pattern = target::pattern(target::trimmed(text)).map_err(Stop::Usage)?;
@@ -97,7 +99,9 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         let mut subtrees = HashMap::new();
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
-        let each = view::watch(context.conn.clone(), pattern, options)?.changes();
+        let view = view::watch(context.conn.clone(), pattern, options)?;
+        let each = view.changes();
+        views.push(view);
         let each = if is_one_cell { until_rejected(each).boxed() } else { each.boxed() };
         changes.push(each.filter_map(move |change| ready(line(&mut subtrees, change))).boxed());
     }
@@ -105,6 +109,11 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
     if args.command.is_empty() {
         print(context, changes, &args).await
     } else {
+        // Otherwise a near cell would start the command before a distant one has failed.
+        for view in views {
+            // `changes` has the errors, too.
+            let _ = view.ready().await;
+        }
         run_after_changes(context, changes, &args).await
     }
 }
@@ -258,9 +267,8 @@ async fn run_after_changes(
                 Some(Ok(line)) => line,
                 Some(Err(err)) => {
                     context.report(err);
-                    continue;
+                    return Ok(());
                 }
-                None if last.is_some() => break,
                 None => return Ok(()),
             };
             if !line.unreadable.is_empty() {
