@@ -173,7 +173,7 @@ def term_ends_all_processes(runner, job):
 
 
 def stopped_background_work_has_not_succeeded(kill):
-    job = "(while kill -0 $$; do sleep 0.02; done; sleep 1; exec sh work) &"
+    job = "(while kill -0 $$; do sleep 0.02; done; exec sh work) &"
     with Script(f"exec {LOCK}", job) as script:
         script.up()
         kill(script.shell.pid, signal.SIGTERM)

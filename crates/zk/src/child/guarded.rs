@@ -259,8 +259,9 @@ impl Monitor<'_> {
 
     fn send_deadline(&mut self) {
         let deadline = self.lease_end.minus(SUPERVISOR_MARGIN.min(self.grace() / 2));
-        let since_boot = zkcells_os::since_boot().saturating_add(deadline.remaining());
-        self.feed.send(&Message::Deadline(since_boot));
+        let sent = zkcells_os::since_boot();
+        let until = sent.saturating_add(deadline.remaining());
+        self.feed.send(&Message::Deadline { until, sent });
     }
 
     /// Reports the loss, sends TERM to the job and sets the time of KILL.

@@ -104,7 +104,7 @@ impl Job {
         self.processes.signal(signal, origin, if stops { Reach::All } else { Reach::Command });
         if stops && !is_service {
             self.stop = Some(signal);
-            if self.exited_at.is_some() {
+            if self.exited_at.is_some() || self.processes.has_failed_orphan() {
                 self.cut_short = Some(signals::exit_code(signal));
             }
             self.awaited = Awaited::AllProcesses;
@@ -151,9 +151,10 @@ impl Job {
         self.cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
     }
 
-    /// Whether processes have outlived the command by more than a moment, and were not asked to stop.
-    pub(super) fn ran_in_background(&self) -> bool {
-        self.stop.is_none() && self.exited_at.is_some_and(|it| it.elapsed() > MAX_TICK)
+    /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.
+    pub(super) fn may_be_cut_short(&self) -> bool {
+        let ran_in_background = self.exited_at.is_some_and(|it| it.elapsed() > MAX_TICK);
+        self.stop.is_none() && (ran_in_background || self.processes.has_failed_orphan())
     }
 
     fn has_ended(&mut self) -> bool {

@@ -50,8 +50,11 @@ pub(crate) struct SuperviseArgs {
 /// A line of JSON in the pipe.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {
-    /// The job may run until this time since boot.
-    Deadline(Duration),
+    /// How long the job may run. Both times count from the boot.
+    Deadline {
+        until: Duration,
+        sent: Duration,
+    },
     Forward(Signal, Origin),
 }
 
@@ -100,10 +103,10 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
     while deadline <= since_boot() {
         // If the parent has exited, the file may belong to another process with its id.
         let message = if supervisor::is_parent(args.parent) { messages.recv().await } else { None };
-        let Some(Message::Deadline(next)) = message else {
+        let Some(Message::Deadline { until, .. }) = message else {
             return Err(io::Error::other("the job was stopped before its command had started"));
         };
-        deadline = next;
+        deadline = until;
     }
     // Invariant: clap requires at least one value.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(FAILED) };
@@ -118,18 +121,20 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
         tokio::select! {
             biased;
             message = messages.recv() => match message {
-                Some(Message::Deadline(next)) => deadline = next,
+                Some(Message::Deadline { until, .. }) => deadline = until,
                 Some(Message::Forward(signal, origin)) => job.forward(signal, origin),
                 None => break,
             },
             status = job.wait() => {
-                // A signal to the whole group or service can end the job before `zk` forwards it. One deadline may
-                // still arrive before that signal.
-                for _ in 0..2 {
-                    if job.ran_in_background()
-                        && let Some(Message::Forward(signal, origin)) = messages.recv().await
-                    {
-                        job.forward(signal, origin);
+                // A signal to the whole group or service can end the job before `zk` forwards it. Only messages
+                // that were sent later show that there was none, and the first of them may overtake the signal.
+                let ended = since_boot();
+                let mut later = 0;
+                while later < 2 && job.may_be_cut_short() {
+                    match messages.recv().await {
+                        Some(Message::Forward(signal, origin)) => job.forward(signal, origin),
+                        Some(Message::Deadline { sent, .. }) => later += u8::from(sent > ended),
+                        None => break,
                     }
                 }
                 return Ok(job.exit_code(status));

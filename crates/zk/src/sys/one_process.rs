@@ -18,6 +18,10 @@ impl Processes {
         self.0.try_wait().ok().flatten()
     }
 
+    pub(crate) fn has_failed_orphan(&self) -> bool {
+        false
+    }
+
     pub(crate) fn have_exited(&mut self) -> bool {
         self.reap().is_some()
     }

@@ -33,6 +33,7 @@ pub(crate) struct Processes {
     /// Whether the last attempt to list has failed, as `ps` does at the limit of processes.
     is_listing_stale: bool,
     has_children: bool,
+    has_failed_orphan: bool,
     exits: unix::Signal,
 }
 
@@ -64,6 +65,7 @@ impl Processes {
             found: Vec::new(),
             is_listing_stale: false,
             has_children: true,
+            has_failed_orphan: false,
             exits,
         })
     }
@@ -92,13 +94,21 @@ impl Processes {
                 Ok(Some((pid, status))) if pid == self.command && self.status.is_none() => {
                     self.status = Some(ExitStatus::from_raw(status.as_raw()));
                 }
-                Ok(Some((pid, _))) => self.earlier.retain(|child| *child != pid),
+                Ok(Some((pid, status))) => {
+                    self.has_failed_orphan |= self.status.is_some() && status.as_raw() != 0;
+                    self.earlier.retain(|child| *child != pid);
+                }
                 other => {
                     self.has_children = !matches!(other, Err(Errno::CHILD));
                     return self.status;
                 }
             }
         }
+    }
+
+    /// Whether a process has failed, or was killed, after the command had exited. Only Linux reports that.
+    pub(crate) fn has_failed_orphan(&self) -> bool {
+        self.has_failed_orphan
     }
 
     /// Whether all processes have exited, including those that may not be signalled.
