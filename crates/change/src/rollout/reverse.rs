@@ -403,7 +403,7 @@ impl CellReversal {
     }
 
     /// Gives the recreated `node` the ACL of the deleted node `before`. Returns `false` instead if a client would gain a
-    /// permission, or has set the present ACL on purpose.
+    /// permission or has set the present ACL on purpose, or if no client could then restore the data.
     fn protect(&mut self, before: &Entry, node: &Entry) -> bool {
         if node.stat.aversion != 0
             || unrestorable(before).is_some()
@@ -411,10 +411,18 @@ impl CellReversal {
         {
             return false;
         }
-        let mut acl = before.acl.clone();
-        if let Some(temporary) = temporary_acl(before) {
-            self.set_acl_last(&node.path, temporary.clone(), 1, acl);
-            acl = temporary;
+        let mut acl = temporary_acl(before).unwrap_or_else(|| before.acl.clone());
+        let grants = |perms: Perms| before.acl.iter().any(|entry| entry.perms.has(perms));
+        if !before.data.is_empty() && !grants(Perms::WRITE) {
+            if !grants(Perms::ADMIN) {
+                return false;
+            }
+            for entry in acl.iter_mut().filter(|entry| entry.perms.has(Perms::ADMIN)) {
+                entry.perms = entry.perms | Perms::WRITE;
+            }
+        }
+        if acl != before.acl {
+            self.set_acl_last(&node.path, acl.clone(), 1, before.acl.clone());
         }
         self.plan.push(Edit::SetAcl { before: node.clone(), acl });
         true
