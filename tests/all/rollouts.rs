@@ -489,6 +489,8 @@ fn an_empty_directory_deletes_nothing_and_a_config_map_is_a_source() {
     fleet.ok("mkdir -p map/..2026_12_29 empty; echo 1 > map/..2026_12_29/key
         ln -s ..2026_12_29 map/..data; ln -s ..data/key map/key; zk sync dir:map /zk/a/app --yes");
     fleet.fails("zk sync dir:empty /zk/a/app --yes --prune", 1, "--allow-empty");
+    fleet.ok("mkdir -p hollow/sub");
+    fleet.fails("zk sync dir:hollow /zk/a/app --yes --prune", 1, "--allow-empty");
     assert_eq!(fleet.ok("zk ls /zk/a/app"), "config\nkey\n");
     assert_eq!(
         fleet.ok("zk sync dir:empty /zk/a/app --yes --prune --allow-empty; zk ls /zk/a/app"),

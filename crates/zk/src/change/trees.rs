@@ -170,7 +170,7 @@ impl TreeCopy<'_> {
         options.deletable =
             Some(PathFilter::new(move |path| !path.components().skip(depth).any(is_git)));
         let copy = plan_sync(&directory, &target, &options, &mut check_json).await?;
-        if copy.edits.deletes() > 0 && directory.paths().nth(1).is_none() && !self.allows_empty {
+        if copy.edits.deletes() > 0 && !directory.has_files() && !self.allows_empty {
             let why = "the directory has no files, as after a failed checkout; add --allow-empty to delete its nodes";
             return Err(Error::new("", top, ErrorKind::BadArguments).with_detail(why));
         }

@@ -256,9 +256,9 @@ impl Directory {
         directory
     }
 
-    /// Returns the paths of the nodes that are not excluded.
-    pub(crate) fn paths(&self) -> impl Iterator<Item = &ZkPath> {
-        self.nodes.iter().map(|(path, _)| path).filter(|path| self.scope.contains(path))
+    /// Whether a node below the top has a file, and is not excluded.
+    pub(crate) fn has_files(&self) -> bool {
+        self.nodes.iter().skip(1).any(|(path, file)| file.is_some() && self.scope.contains(path))
     }
 
     /// Adds the children of the node `path` to `unread`, and returns the file with its data.
