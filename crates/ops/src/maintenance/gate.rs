@@ -1,6 +1,6 @@
 //! The gate around a restart: `can_stop` before it, and `wait_for` after it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -346,8 +346,8 @@ pub async fn wait_for(
 /// What a wait has seen in its earlier attempts.
 #[derive(Default)]
 struct Seen {
-    /// The addresses that have refused connections, so that any server there is a new process.
-    refusing: BTreeSet<SocketAddr>,
+    /// When each address last refused a connection. Any server there has started since.
+    refusing: BTreeMap<SocketAddr, Instant>,
     /// Since when no server has committed.
     outage_start: Option<Instant>,
     has_reported_outage: bool,
@@ -360,10 +360,11 @@ async fn try_to_readmit(
     seen: &mut Seen,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
+    let asked = Instant::now();
     let surveyed = Proof::survey(target, options).await?;
     let refusing =
         surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
-    seen.refusing.extend(refusing.filter_map(|it| it.address));
+    seen.refusing.extend(refusing.filter_map(|it| Some((it.address?, asked))));
     if surveyed.survey.reference().is_some() {
         seen.outage_start = None;
     } else if seen.outage_start.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
@@ -422,8 +423,10 @@ fn check_restart(
     let uptime = server.and_then(|it| it.metric("uptime")).map(Duration::from_millis);
     // A forwarded port or a load balancer refuses connections for reasons of its own.
     let address = server.filter(|it| it.expected_id == Some(id)).and_then(|it| it.address);
-    let was_down = address.is_some_and(|address| seen.refusing.contains(&address));
+    let refused = address.and_then(|address| seen.refusing.get(&address));
     for it in reservations {
+        // A reservation from after the refusal may be for the process that runs now.
+        let was_down = refused.is_some_and(|time| time.elapsed() <= it.age);
         let before = Run { was_down: was_down || it.claim.run.was_down, ..it.claim.run };
         let has_rejoined = uptime.map(|uptime| uptime <= it.age + CLOCK_SKEW);
         let problem = match has_restarted(before, run_of(proof, id), has_rejoined) {
@@ -648,6 +651,26 @@ mod tests {
         ] {
             assert_eq!(has_restarted(before, now, Some(true)), Restart::Yes, "{before:?} {now:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stop_before_the_reservation_is_no_restart() {
+        let mut survey = recorded("healthy");
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let server =
+            survey.servers.iter_mut().find(|it| it.setting("serverId") == Some(1)).unwrap();
+        server.address = Some(address);
+        server.expected_id = Some(1);
+        let surveyed = Surveyed { survey, probers: Vec::new() };
+        let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
+        let seen = Seen { refusing: [(address, Instant::now())].into(), ..Seen::default() };
+        sleep(Duration::from_secs(10)).await;
+        let is_cleared = [9, 11].map(Duration::from_secs).map(|age| {
+            let claim = ReservationData { run: run_of(&proof, 1), ..ReservationData::default() };
+            let reservation = Reservation { path: String::new(), claim, is_granted: true, age };
+            check_restart(&proof, 1, &[reservation], &seen).is_ok()
+        });
+        assert_eq!(is_cleared, [false, true]);
     }
 
     #[test]
