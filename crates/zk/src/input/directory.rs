@@ -78,6 +78,12 @@ fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
     Ok(None)
 }
 
+/// Resolves the symbolic links in `file`, except for its last component.
+fn with_real_parent(file: &Path) -> Option<PathBuf> {
+    let file = std::path::absolute(file).ok()?;
+    Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
+}
+
 /// Returns the ACL that the tree around `file` states for it, if any.
 pub(crate) fn stated_acl(file: &Path, max_bytes: usize) -> Result<Option<Vec<Acl>>, Error> {
     // A pipe or an unnamed file, such as `/dev/stdin`, is in no tree.
@@ -133,7 +139,11 @@ impl Directory {
         let real = top.canonicalize().map_err(|err| file_error(top, err))?;
         let name = real.file_name().and_then(|name| ZkPath::root().join(name.to_str()?).ok());
         let root = name.unwrap_or_else(|| ZkPath::root().child("dir"));
-        let outer_acls = outer_acl_file(&real);
+        let outer_acls = match (outer_acl_file(&real), with_real_parent(top)) {
+            // A symbolic link may lead out of the tree that states its ACL.
+            (Ok(None), Some(link)) if link != real => outer_acl_file(&link),
+            (found, _) => found,
+        };
         let volume = volume_files(&real);
         let top = volume.as_deref().unwrap_or(top);
         let scope = Scope::new([root.clone()]);
@@ -212,7 +222,8 @@ impl Directory {
             if names.iter().zip(outer).any(|(name, outer)| name != outer) {
                 continue;
             }
-            if nodes.any(|(node, _)| *node == path) {
+            // The top is not among the nodes if it is a FIFO or a device.
+            if path == *root || nodes.any(|(node, _)| *node == path) {
                 acls.push((names.len(), (path, parse_acl(entries).map_err(failed)?)));
             } else if prefix.is_none() || !is_beside(file, &names) {
                 return Err(failed(format!(
@@ -571,6 +582,27 @@ fn unusable(file: &Path, why: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(unix)]
+    #[test]
+    fn a_stated_acl_applies_to_every_kind_of_file() {
+        let sandbox = tempfile::tempdir().unwrap();
+        let at = |name: &str| sandbox.path().join(name);
+        fs::create_dir(at("tree")).unwrap();
+        fs::write(at("tree/zknode.acls"), ". ip:127.0.0.1:r").unwrap();
+        fs::write(at("tree/file"), "").unwrap();
+        fs::write(at("file"), "").unwrap();
+        for (link, target) in
+            [("link", "file"), ("inward", "tree/file"), ("tree/outward", "../file")]
+        {
+            std::os::unix::fs::symlink(target, at(link)).unwrap();
+        }
+        let created = std::process::Command::new("mkfifo").arg(at("tree/fifo")).status();
+        assert!(created.unwrap().success());
+        let mut names = vec!["file", "link", "/dev/null", "inward", "tree/outward", "tree/fifo"];
+        names.retain(|name| stated_acl(&at(name), 100).unwrap().is_some());
+        assert_eq!(names, ["inward", "tree/outward", "tree/fifo"]);
+    }
 
     #[test]
     fn a_name_in_another_case_overwrites_no_file() {
