@@ -171,7 +171,7 @@ async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Find
         return Ok(Finding::Barrier(barrier));
     }
     let workers = match workers {
-        Err(err) if err.kind() == ErrorKind::NoAuth => return Err(err),
+        Err(err) if err.kind() == ErrorKind::NoAuth || err.is_unavailable() => return Err(err),
         // After other errors, such as bad data, it may not be a shard lock. `zk shards` reports them.
         workers => workers.unwrap_or_default(),
     };

@@ -365,7 +365,7 @@ mod tests {
     use std::sync::Arc;
 
     use zkcells::conn::plumbing::Op;
-    use zkcells::{Acl, Intercept, MemoryConn, Mode, Perms, Version, tree};
+    use zkcells::{Acl, Intercept, MemoryConn, Mode, Pending, Perms, Version, tree};
 
     use super::*;
 
@@ -388,6 +388,19 @@ mod tests {
         let places: Vec<_> = report.places.iter().map(|(path, _)| path.as_str()).collect();
         assert_eq!(places, ["/a/locks/x"]);
         assert_eq!(report.failed.iter().map(Error::path).collect::<Vec<_>>(), ["/a/leader"]);
+    }
+
+    #[tokio::test]
+    async fn an_outage_does_not_hide_a_shard_lock() {
+        let conn = MemoryConn::new();
+        tree::ensure_path(&conn, "/s/group-0000000000").await.unwrap();
+        let conn = Intercept::new(Arc::new(conn)).on(|request| {
+            let is_group = |read: &Read| matches!(read, Read::Children(path) if path.name().starts_with("group-"));
+            matches!(&request.op, Op::ReadMany(reads) if reads.iter().any(is_group))
+                .then(|| Pending::ready(Err(ErrorKind::NotSent.into())))
+        });
+        let err = find(&*conn, &ZkPath::new("/s").unwrap()).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::NotSent);
     }
 
     async fn search(conn: &dyn Conn, top: &str) -> WhoReport {
