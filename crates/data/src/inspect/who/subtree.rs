@@ -44,8 +44,7 @@ impl WhoReport {
         let mut failed = Vec::new();
         // An unreadable child may be one more member.
         if matches!(found, Finding::Other(Foreign::Members(_) | Foreign::Group(_))) {
-            let mut options = ScanOptions::default().with_max_depth(1);
-            options.only_stats = true;
+            let options = ScanOptions::default().with_max_depth(1);
             let mut children = scan(conn, top.clone(), options);
             while let Some(child) = children.next().await {
                 failed.extend(child.err());
