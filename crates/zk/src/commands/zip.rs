@@ -42,7 +42,7 @@ Saves the data of all persistent nodes below each PATH. ACLs, sequence counters,
 data and the data of PATH itself are not saved; zk backup keeps them. Protected nodes
 get file mode 600, and a comment that zk unzip checks.
 
-An existing file is replaced only by a complete archive. If a subtree cannot be read,
+An existing file is replaced only by a complete archive. If you may not read a subtree,
 the exit code is 3; if FILE already exists, the rest is written to FILE.partial.")]
 pub(crate) struct ZipArgs {
     #[command(flatten)]
