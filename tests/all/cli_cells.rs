@@ -65,7 +65,7 @@ fn a_tree_on_two_ensembles_is_created_read_copied_and_removed() {
     assert_eq!(zk.run(&["cp", &two, "back"]), done(""));
     assert_eq!(std::fs::read(zk.dir.join("back")).unwrap(), b"\xff\0\n");
     // A name with glob characters and one that is not ASCII, in the local cell.
-    let star = at("/zk/local/{}/tablets/a*");
+    let star = at("/zk/local/{}/tablets/a[*]");
     let odd = at("/zk/local/{}/tablets/日 本");
     assert_eq!(zk.run(&["touch", &star, &odd]), done(""));
     assert_eq!(zk.run(&["rm", &at("/zk/nyc/{}/tablets/a\\*")]), done(""));

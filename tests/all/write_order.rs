@@ -521,7 +521,9 @@ async fn idempotent_calls_are_resent_in_order() {
     let created = conn.create("/data", "new", Mode::Persistent);
     memory.delay(Duration::ZERO);
     memory.cut();
-    tokio::try_join!(read, deleted, created).unwrap();
+    // The read is resent behind the delete, which was applied, and before the create, which has waited.
+    assert_eq!(failure(read.await), Some(ErrorKind::NoNode));
+    tokio::try_join!(deleted, created).unwrap();
     assert_eq!(conn.get("/data").await.unwrap().data, "new");
 }
 
