@@ -664,6 +664,7 @@ async fn undo_refills_only_a_parent_that_was_recreated_empty_and_shows_the_old_d
         ("auth::drwa", "touch $node", "old", false),
         ("auth::cdra", "touch $node", "old", false),
         ("auth::dra", "touch $node", "old", false),
+        ("auth::cdra", "create --acl auth::cdra $node", "old", false),
         (PRIVATE, "create $node new", "new", true),
         (OPEN, "create --acl auth::cdrwa $node", "", false),
     ] {

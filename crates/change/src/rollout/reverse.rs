@@ -166,17 +166,32 @@ async fn add_present_acls(
     add_acls(conn, unknown).await;
 }
 
-/// Returns the ACL under which the children of `node` can be created, if its own lets no client do that.
+fn grants(acl: &[Acl], perms: Perms) -> bool {
+    acl.iter().any(|entry| entry.perms.has(perms))
+}
+
+/// Returns the ACL under which the deleted `node` is restored, if its own lets no client create its children, or gives
+/// no client the `needed` permission.
 ///
 /// Only administrators gain permissions, which they could give themselves anyway.
-fn temporary_acl(node: &Entry) -> Option<Vec<Acl>> {
-    let forbids_children = !node.acl.iter().any(|entry| entry.perms.has(Perms::CREATE));
+fn temporary_acl(node: &Entry, needed: Perms) -> Option<Vec<Acl>> {
+    let mut added = if grants(&node.acl, needed) { Perms::NONE } else { needed };
+    // A node that has never had a child needs neither children nor a counter restored.
+    if !grants(&node.acl, Perms::CREATE) && node.stat.next_sequence() > 0 {
+        added = added | Perms::CREATE | Perms::DELETE;
+    }
     let mut acl = node.acl.clone();
     for entry in acl.iter_mut().filter(|entry| entry.perms.has(Perms::ADMIN)) {
-        entry.perms = entry.perms | Perms::CREATE | Perms::DELETE;
+        entry.perms = entry.perms | added;
     }
-    // A node that has never had a child needs neither children nor a counter restored.
-    (forbids_children && node.stat.next_sequence() > 0 && acl != node.acl).then_some(acl)
+    (acl != node.acl).then_some(acl)
+}
+
+/// Returns the temporary ACL under which a recreated node gets the data and the children of the deleted `node`.
+///
+/// The data cannot be written under the present ACL instead, because that may reveal it.
+fn refill_acl(node: &Entry) -> Option<Vec<Acl>> {
+    temporary_acl(node, if node.data.is_empty() { Perms::NONE } else { Perms::WRITE })
 }
 
 /// Returns the ACL that the inverse of `edit` sets, if `edit` replaces a temporary ACL.
@@ -370,29 +385,8 @@ impl CellReversal {
             Edit::Delete(before) if node.stat.czxid == before.stat.czxid => {}
             Edit::Delete(before) if before.stat.is_ephemeral() => {}
             Edit::Delete(before) => {
-                // The node was created again. If an earlier attempt did that, its remaining writes are added here.
-                let has_temporary_acl =
-                    node.stat.aversion == 0 && temporary_acl(before).as_ref() == Some(&node.acl);
-                let has_old_acl = has_temporary_acl
-                    || before.acl.is_empty()
-                    || is_stored_acl(&before.acl, &node.acl);
-                // Applications create their missing parents again, without data.
-                let is_parent = before.stat.num_children > 0 || node.stat.num_children > 0;
-                let may_fill = is_half_created(before, &node)
-                    || (is_placeholder(&node)
-                        && (is_parent || progress.evidence == Evidence::ReceiptsOrEmpty));
-                if may_fill && (has_old_acl || self.protect(before, &node)) {
-                    if !before.data.is_empty() {
-                        self.plan
-                            .push(Edit::Set { before: node.clone(), data: before.data.clone() });
-                    }
-                } else if !has_data(&node, &before.data) {
-                    self.leave(edit, state, "it has been created again, with other data");
-                } else if !has_old_acl {
-                    self.leave(edit, state, "it has been created again, with another ACL");
-                }
-                if has_temporary_acl {
-                    self.set_acl_last(path, node.acl.clone(), 0, before.acl.clone());
+                if let Some(why) = self.resume_restore(before, &node, progress) {
+                    self.leave(edit, state, &format!("it has been created again, with {why}"));
                 }
                 if !node.stat.is_ephemeral() {
                     self.raise_counters(edit, before, Some(&node));
@@ -402,30 +396,74 @@ impl CellReversal {
         }
     }
 
-    /// Gives the recreated `node` the ACL of the deleted node `before`. Returns `false` instead if a client would gain a
-    /// permission or has set the present ACL on purpose, or if no client could then restore the data.
-    fn protect(&mut self, before: &Entry, node: &Entry) -> bool {
-        if node.stat.aversion != 0
-            || unrestorable(before).is_some()
-            || !may_replace(&node.acl, &before.acl)
-        {
-            return false;
+    /// Adds the writes that turn `node` into the deleted node `before`, or returns what prevents that.
+    ///
+    /// An earlier attempt or another client has created `node`.
+    fn resume_restore(
+        &mut self,
+        before: &Entry,
+        node: &Entry,
+        progress: &CellProgress,
+    ) -> Option<&'static str> {
+        // Applications create their missing parents again, without data.
+        let is_parent = before.stat.num_children > 0 || node.stat.num_children > 0;
+        let may_fill = is_half_created(before, node)
+            || (is_placeholder(node)
+                && (is_parent || progress.evidence == Evidence::ReceiptsOrEmpty));
+        let has_old_data = has_data(node, &before.data);
+        let temporary = if node.stat.aversion == 0 {
+            temporary_acl(before, Perms::NONE)
+        } else {
+            refill_acl(before)
+                .filter(|_| may_fill || has_old_data || progress.has_acl_receipt(node))
+        };
+        let is_restorable = unrestorable(before).is_none();
+        let has_temporary_acl =
+            is_restorable && temporary.is_some_and(|acl| is_stored_acl(&acl, &node.acl));
+        if has_temporary_acl {
+            self.set_acl_last(&node.path, node.acl.clone(), node.stat.aversion, before.acl.clone());
         }
-        let mut acl = temporary_acl(before).unwrap_or_else(|| before.acl.clone());
-        let grants = |perms: Perms| before.acl.iter().any(|entry| entry.perms.has(perms));
-        if !before.data.is_empty() && !grants(Perms::WRITE) {
-            if !grants(Perms::ADMIN) {
-                return false;
+        let has_old_acl =
+            has_temporary_acl || before.acl.is_empty() || is_stored_acl(&before.acl, &node.acl);
+        if !may_fill && !has_old_data {
+            return Some("other data");
+        }
+        let lacks_children = node.stat.next_sequence() < before.stat.next_sequence();
+        if has_old_acl && has_old_data && !(may_fill && lacks_children) {
+            return None;
+        }
+        // No client may gain a permission, and an ACL that was set on purpose stays.
+        let may_protect =
+            node.stat.aversion == 0 && is_restorable && may_replace(&node.acl, &before.acl);
+        if may_fill && (has_old_acl || may_protect) {
+            self.refill(before, node)
+        } else {
+            Some("another ACL")
+        }
+    }
+
+    /// Gives the empty `node` the ACL and then the data of the deleted node `before`, or returns what prevents that.
+    fn refill(&mut self, before: &Entry, node: &Entry) -> Option<&'static str> {
+        if unrestorable(before).is_none() {
+            let acl = refill_acl(before).unwrap_or_else(|| before.acl.clone());
+            if !before.data.is_empty() && !grants(&acl, Perms::WRITE) {
+                return Some("no data, and its old ACL lets no client write");
             }
-            for entry in acl.iter_mut().filter(|entry| entry.perms.has(Perms::ADMIN)) {
-                entry.perms = entry.perms | Perms::WRITE;
+            let is_temporary = acl != before.acl;
+            // A later attempt would not recognize a temporary ACL that the node has had since its creation.
+            let is_unrecognized = is_temporary && !self.last_acls.contains_key(&node.path);
+            if is_unrecognized || !is_stored_acl(&acl, &node.acl) {
+                if is_temporary {
+                    let aversion = node.stat.aversion.wrapping_add(1);
+                    self.set_acl_last(&node.path, acl.clone(), aversion, before.acl.clone());
+                }
+                self.plan.push(Edit::SetAcl { before: node.clone(), acl });
             }
         }
-        if acl != before.acl {
-            self.set_acl_last(&node.path, acl.clone(), 1, before.acl.clone());
+        if !before.data.is_empty() {
+            self.plan.push(Edit::Set { before: node.clone(), data: before.data.clone() });
         }
-        self.plan.push(Edit::SetAcl { before: node.clone(), acl });
-        true
+        None
     }
 
     /// Whether the data of `before` would be restored to `node` under an ACL that this data has had.
@@ -556,7 +594,7 @@ impl CellReversal {
             *self.created_children.entry(key_of(parent)).or_default() += 1;
         }
         let mut node = before.clone();
-        if let Some(acl) = temporary_acl(before) {
+        if let Some(acl) = temporary_acl(before, Perms::NONE) {
             self.set_acl_last(&before.path, acl.clone(), 0, before.acl.clone());
             node.acl = acl;
         }

@@ -326,6 +326,48 @@ async fn removed(conn: &dyn Conn, top: &str) -> Rollout {
     applied(conn, plan.edits().map(Result::unwrap).collect()).await
 }
 
+#[tokio::test]
+async fn a_refill_that_is_killed_at_any_write_is_finished_by_the_next_attempt() {
+    let acl = |perms: &str| vec![format!("world:anyone:{perms}").parse::<Acl>().unwrap()];
+    let jobs = path("a", "jobs");
+    let mut wrong = Vec::new();
+    for (data, old, recreated) in [
+        ("old", "cdrwa", "cdrwa"),
+        ("old", "cdra", "cdrwa"),
+        ("old", "cdra", "cdra"),
+        ("old", "drwa", "cdrwa"),
+        ("old", "dra", "cdra"),
+        ("old", "dra", "dra"),
+        ("", "dra", "cdrwa"),
+        ("", "dra", "dra"),
+    ] {
+        for fault in [Fault::KilledBefore, Fault::KilledAfter] {
+            for number in 0.. {
+                let conn = fleet().await;
+                conn.set(&jobs, data, Version::Any).await.unwrap();
+                conn.set_acl(&jobs, acl(old), Version::Any).await.unwrap();
+                let before = state(&conn, "a").await;
+                let mut rollout = removed(&conn, "jobs").await;
+                let options = CreateOptions::default().with_acl(acl(recreated));
+                conn.create(&jobs, "", options).await.unwrap();
+                let (faulty, killed) = faulty(&conn, number, fault);
+                let was_killed = tokio::select! {
+                    _ = rollout.roll_back(&faulty, &Unsupervised) => false,
+                    () = killed.notified() => true,
+                };
+                let cells = rollout.roll_back(&conn, &Unsupervised).await;
+                if outcomes(&cells) != ["rolled back"] || state(&conn, "a").await != before {
+                    wrong.push(format!("{data:?} {old} {recreated} {fault:?} {number}: {cells:?}"));
+                }
+                if !was_killed {
+                    break;
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
 fn create_again(conn: &MemoryConn, path: &ZkPath, data: &str) {
     drop(conn.delete(path, Version::Any));
     drop(conn.create(path, data, Mode::Persistent));
