@@ -426,8 +426,13 @@ impl Journal {
         self.prune(&numbers);
         let id = ChangeId { number, tag: change.header.tag };
         let kind = if change.header.no_undo { Kind::Irreversible } else { change.header.kind };
-        let mut file =
-            JournalFile { id, kind, path: self.path(number), writer: BufWriter::new(file) };
+        let mut file = JournalFile {
+            id,
+            kind,
+            path: self.path(number),
+            writer: BufWriter::new(file),
+            state: Ok(()),
+        };
         match locked.and_then(|()| change.write_entry(&mut file.writer)) {
             Ok(()) => Ok(file),
             Err(err) => {
@@ -542,7 +547,13 @@ impl Journal {
                 self.note_plan(later, &mut change.rollout)?;
             }
         }
-        let file = JournalFile { id, kind: change.header.kind, path, writer: BufWriter::new(file) };
+        let file = JournalFile {
+            id,
+            kind: change.header.kind,
+            path,
+            writer: BufWriter::new(file),
+            state: Ok(()),
+        };
         Ok((change, file))
     }
 
@@ -697,12 +708,17 @@ pub struct JournalFile {
     pub kind: Kind,
     path: PathBuf,
     writer: BufWriter<File>,
+    /// The first failure. It may have cut a line, so a further line would make the whole file unreadable.
+    state: Result<()>,
 }
 
 impl JournalFile {
     fn add(&mut self, line: Line) -> Result<()> {
-        let written = write_line(&mut self.writer, &line);
-        written.and_then(|()| self.writer.flush()).map_err(|err| file_error(&self.path, err))
+        if self.state.is_ok() {
+            let written = write_line(&mut self.writer, &line).and_then(|()| self.writer.flush());
+            self.state = written.map_err(|err| file_error(&self.path, err));
+        }
+        self.state.clone()
     }
 
     /// Waits until the lines so far would survive a power loss.
@@ -728,5 +744,27 @@ impl JournalFile {
     pub(crate) fn discard(self) {
         // If it stays, it is listed as interrupted, and is pruned later.
         let _ = fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_stays_readable_if_the_disk_recovers_after_a_cut_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let journal = Journal(directory.path().join("journal"));
+        files::create_private_dirs(&journal.0).unwrap();
+        let mut file = journal.begin(&Change::new("rm".into(), Plan::default())).unwrap();
+        let id = file.id;
+        let read_only = File::open(&file.path).unwrap();
+        let writable = std::mem::replace(file.writer.get_mut(), read_only);
+        let edits = (0..100_000).collect();
+        file.add_event(&RolloutEvent::Edits { cell: 0, edits, state: EditState::Unknown })
+            .unwrap_err();
+        *file.writer.get_mut() = writable;
+        file.end(Ending::Unfinished);
+        journal.load(id).unwrap();
     }
 }
