@@ -1,21 +1,23 @@
 //! The cost of a shard lock, and unreachable servers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use zkcells::conn::plumbing::Op;
 use zkcells::fault::OpKind;
 use zkcells::internal::recipes::shard_contenders;
 use zkcells::recipes::{Released, ShardGuard, ShardLock};
-use zkcells::{ErrorKind, ZkConn};
+use zkcells::{ErrorKind, Intercept, MemoryEnsemble, ZkConn};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry};
 
 use crate::shard_lock::mixed::waiting_for_members;
 use crate::shard_lock::{WAIT, on_servers, soon};
 use crate::support::backends::until_children;
 use crate::support::clients::PATIENT;
-use crate::support::{clients, until};
+use crate::support::{clients, until, within};
 
 /// Connects with a session that also lasts on a busy machine.
 async fn connect(addrs: &str) -> Arc<ZkConn> {
@@ -70,6 +72,16 @@ async fn waiting(
     (proxies, tasks)
 }
 
+/// Waits until the server has replied to a read of `path`.
+async fn until_read(proxy: &FaultProxy, path: &str) {
+    let is_reply = |entry: &LogEntry| {
+        entry.direction == Direction::ToClient
+            && entry.kind == Some(OpKind::Read)
+            && entry.paths.iter().any(|read| read == path)
+    };
+    until(&format!("a read of {path}"), || async { proxy.log().iter().any(is_reply) }).await;
+}
+
 /// In the Node package, all followers watch their leader.
 #[tokio::test]
 async fn the_end_of_a_waiter_wakes_only_the_next_one() {
@@ -78,61 +90,71 @@ async fn the_end_of_a_waiter_wakes_only_the_next_one() {
     let held = ShardLock::new(healthy.clone(), &path).with_wait_time(WAIT).acquire().await.unwrap();
     let (proxies, mut tasks) = waiting(&addrs, &path, 8).await;
     // Each waiter watches its predecessor or the node of the holder, and later its own node.
-    let watching = async |(number, proxy): (usize, &FaultProxy)| {
-        let before = match number.checked_sub(1) {
-            Some(before) => format!("{path}/group-0000000001/node-{before:010}"),
-            None => held.path().to_string(),
-        };
-        let asked = |log: &[LogEntry], path: &String| {
-            let mut reads = log.iter().filter(|entry| entry.kind == Some(OpKind::Read));
-            let request = reads.find(|entry| entry.paths.contains(path)).map(|entry| entry.xid);
-            request.is_some_and(|xid| log.iter().filter(|entry| entry.xid == xid).count() > 1)
-        };
-        loop {
-            let log = proxy.log();
-            if asked(&log, &before) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    soon("their watches", join_all(proxies.iter().enumerate().map(watching))).await;
-    for proxy in &proxies {
-        proxy.clear_log();
-    }
-    tasks.remove(3).abort();
-    until("a read of the next one", || async {
-        proxies[4].log().iter().any(|entry| entry.is_request(OpKind::Read))
-    })
-    .await;
     let next = format!("{path}/group-0000000001");
-    until_children(&healthy, &next, |names| names.len() == 7).await;
-    for (number, proxy) in proxies.iter().enumerate().filter(|(number, _)| ![3, 4].contains(number))
-    {
-        let log = proxy.log();
-        let own = format!("{path}/group-0000000001/node-{number:010}");
-        let reads = log.iter().filter(|entry| entry.is_request(OpKind::Read));
-        let reads = reads.filter(|entry| !entry.paths.contains(&own)).count();
-        let events = log.iter().filter(|entry| entry.is_event()).count();
-        assert_eq!((events, reads), (0, 0), "{number} was woken: {log:?}");
+    let node = |number: usize| format!("{next}/node-{number:010}");
+    for (number, proxy) in proxies.iter().enumerate() {
+        let before = number.checked_sub(1).map_or_else(|| held.path().to_string(), node);
+        until_read(proxy, &before).await;
     }
+    // Timers cause requests, but no events. So only events are counted here.
+    let take_events = || {
+        let count = |proxy: &FaultProxy| proxy.log().iter().filter(|it| it.is_event()).count();
+        let mut events: Vec<usize> = proxies.iter().map(count).collect();
+        proxies.iter().for_each(FaultProxy::clear_log);
+        // The cancelled waiter may get events until its watches are removed.
+        events[3] = 0;
+        events
+    };
     proxies.iter().for_each(FaultProxy::clear_log);
+    tasks.remove(3).abort();
+    until_read(&proxies[4], &node(2)).await;
+    // A waiter that is just reading again finds a change without an event.
+    let events = take_events();
+    assert!(matches!(events[..], [0, 0, 0, 0, 0 | 1, 0, 0, 0]), "{events:?}");
     assert_eq!(held.release().await, Released::Released);
     let guards = soon("all ranges", join_all(tasks)).await;
     let guards: Vec<ShardGuard> = guards.into_iter().map(|task| task.unwrap().unwrap()).collect();
     assert!(guards.iter().all(|shard| shard.count() == 7));
     // The leader gets an event for the holder's node, and each other one for the list.
-    let log = proxies.iter().map(FaultProxy::log).collect::<Vec<_>>();
-    let events: Vec<usize> =
-        log.iter().map(|log| log.iter().filter(|entry| entry.is_event()).count()).collect();
-    let requests: Vec<usize> = log
-        .iter()
-        .map(|log| log.iter().filter(|entry| entry.direction == Direction::ToServer).count())
-        .collect();
-    println!("after the release, each: events {events:?}, requests {requests:?}");
-    assert!(events.iter().enumerate().all(|(number, count)| *count == usize::from(number != 3)));
-    assert!(requests.iter().all(|count| *count <= 12), "{requests:?}");
+    let events = take_events();
+    assert_eq!(events.iter().max(), Some(&1), "{events:?}");
     assert_eq!(shard_contenders(&healthy, &path).await.unwrap().len(), 7);
+}
+
+/// On the paused clock, each sleep ends when all workers are idle, and long before they read again by themselves.
+#[tokio::test(start_paused = true)]
+async fn waiters_make_few_calls_and_only_when_they_are_woken() {
+    let ensemble = MemoryEnsemble::new();
+    let held = ShardLock::new(ensemble.connect(), "/sys").acquire().await.unwrap();
+    let counts: [Arc<AtomicUsize>; 8] = Default::default();
+    let mut tasks = Vec::new();
+    for count in counts.clone() {
+        let conn = Intercept::new(Arc::new(ensemble.connect())).on(move |request| {
+            if !matches!(request.op, Op::Session) {
+                count.fetch_add(1, Ordering::SeqCst);
+            }
+            None
+        });
+        tasks.push(tokio::spawn(ShardLock::new(conn, "/sys").with_wait_time(WAIT).acquire()));
+        sleep(WAIT / 4).await;
+    }
+    let take_calls = || counts.each_ref().map(|count| count.swap(0, Ordering::SeqCst));
+    take_calls();
+    tasks.remove(3).abort();
+    sleep(WAIT).await;
+    // The next waiter reads the list and the members, and sets two watches.
+    let calls = take_calls();
+    assert!(matches!(calls, [0, 0, 0, _, 1..=4, 0, 0, 0]), "{calls:?}");
+
+    assert_eq!(held.release().await, Released::Released);
+    let guards = within(WAIT * 2, "all ranges", try_join_all(tasks)).await.unwrap();
+    assert!(guards.iter().all(|shard| shard.as_ref().unwrap().count() == 7));
+    let [leader, followers @ ..] = take_calls();
+    // Before its wait, the leader lists the members and the groups, and reads the old group if that still exists.
+    // Then it lists both again, reads the members' stats, publishes, takes a lease, and lists the groups.
+    assert!(leader <= 9, "{leader}");
+    // A follower reads the list, takes a lease, and lists the groups.
+    assert!(followers.iter().all(|calls| *calls <= 3), "{followers:?}");
 }
 
 mod real_time {
