@@ -272,17 +272,25 @@ async fn a_second_close_waits_for_the_first() {
 
 #[tokio::test]
 async fn close_is_short_without_a_server() {
-    let (relay, conn, _) = relayed().await;
-    let session = conn.session("/").await.unwrap();
-    relay.black_hole(Direction::Both);
-    let start = Instant::now();
-    // Close returns early, and the request continues in the background.
-    ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100)).close().await.unwrap();
-    let mut close = conn.close();
-    assert!((&mut close).now_or_never().is_none(), "the session still exists");
-    close.await.unwrap();
-    assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
-    assert_eq!(session.state(), SessionState::Closed);
+    let case = || async {
+        let (relay, conn, _) = relayed().await;
+        let session = conn.session("/").await.unwrap();
+        relay.black_hole(Direction::Both);
+        let start = Instant::now();
+        // Close returns early, and the request continues in the background.
+        ScopedConn::new(conn.clone())
+            .with_timeout(Duration::from_millis(100))
+            .close()
+            .await
+            .unwrap();
+        let mut close = conn.close();
+        assert!((&mut close).now_or_never().is_none(), "the session still exists");
+        close.await.unwrap();
+        assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
+        assert_eq!(session.state(), SessionState::Closed);
+    };
+    // In a stall, the close can finish before the second call.
+    again_after_stall(&addrs("nyc"), Duration::from_secs(2), case).await;
 }
 
 #[tokio::test]
@@ -343,31 +351,35 @@ async fn an_empty_multi_proves_nothing() {
 
 #[tokio::test]
 async fn deadlines_apply_to_a_silent_server() {
-    let (relay, conn, root) = relayed().await;
-    relay.black_hole(Direction::Both);
-    let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
-    let start = Instant::now();
-    let read = conn.get(&root);
-    let write = conn.set(&root, "x", Version::Any);
-    let more: Vec<_> = (0..300).map(|_| conn.set(&root, "y", Version::Any)).collect();
-    assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
-    assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
-    let more = soon("writes", futures::future::join_all(more)).await;
-    let not_sent = |result: &&zkcells::Result<_>| {
-        result.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent)
-    };
-    assert_eq!(more.iter().filter(not_sent).count(), 300 - 255, "256 writes are sent at once");
-    assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
-    relay.heal();
-    // A reply makes room for the next request.
-    let again = soon("room", async {
-        loop {
-            if let Ok(node) = conn.get(&root).await {
-                break node;
+    let case = || async {
+        let (relay, conn, root) = relayed().await;
+        relay.black_hole(Direction::Both);
+        let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
+        let start = Instant::now();
+        let read = conn.get(&root);
+        let write = conn.set(&root, "x", Version::Any);
+        let more: Vec<_> = (0..300).map(|_| conn.set(&root, "y", Version::Any)).collect();
+        assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
+        assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+        let more = soon("writes", futures::future::join_all(more)).await;
+        let not_sent = |result: &&zkcells::Result<_>| {
+            result.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent)
+        };
+        assert_eq!(more.iter().filter(not_sent).count(), 300 - 255, "256 writes are sent at once");
+        assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
+        relay.heal();
+        // A reply makes room for the next request.
+        let again = soon("room", async {
+            loop {
+                if let Ok(node) = conn.get(&root).await {
+                    break node;
+                }
             }
-        }
-    });
-    assert_eq!(again.await.stat.version, 256);
+        });
+        assert_eq!(again.await.stat.version, 256);
+    };
+    // In a stall, the deadline can pass before the requests are sent.
+    again_after_stall(&addrs("nyc"), Duration::from_secs(2), case).await;
 }
 
 #[tokio::test]

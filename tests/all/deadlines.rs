@@ -105,24 +105,28 @@ async fn late_and_cancelled_requests_are_never_sent() {
 
 #[tokio::test]
 async fn a_request_is_not_repeated_after_its_deadline() {
-    let (proxy, conn, _, root) = through(Duration::from_secs(60)).await;
-    proxy.black_hole(Direction::ToServer);
-    let brief = Duration::from_millis(1500);
-    let write = conn.call(create(&format!("{root}/x")).with_timeout(brief));
-    let read = conn.call(request(Op::Get(LeaveWatch::No), &root).with_timeout(brief));
-    assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
-    assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Timeout);
-    proxy.until(|counts| counts.held > 0).await;
-    // This discards the bytes in the black hole.
-    disconnect(&proxy, &conn).await;
-    proxy.heal();
-    proxy.clear_log();
-    proxy.accept();
-    soon("service", conn.sync("/")).await.unwrap();
-    let log = proxy.log();
-    let late = |kind| log.iter().filter(|entry| entry.is_request(kind)).count();
-    assert_eq!(late(OpKind::Create), 0, "{log:?}");
-    assert!(!asked(&proxy).contains(&root), "{log:?}");
+    let case = || async {
+        let (proxy, conn, _, root) = through(Duration::from_secs(60)).await;
+        proxy.black_hole(Direction::ToServer);
+        let brief = Duration::from_millis(1500);
+        let write = conn.call(create(&format!("{root}/x")).with_timeout(brief));
+        let read = conn.call(request(Op::Get(LeaveWatch::No), &root).with_timeout(brief));
+        assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+        assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Timeout);
+        proxy.until(|counts| counts.held > 0).await;
+        // This discards the bytes in the black hole.
+        disconnect(&proxy, &conn).await;
+        proxy.heal();
+        proxy.clear_log();
+        proxy.accept();
+        soon("service", conn.sync("/")).await.unwrap();
+        let log = proxy.log();
+        let late = |kind| log.iter().filter(|entry| entry.is_request(kind)).count();
+        assert_eq!(late(OpKind::Create), 0, "{log:?}");
+        assert!(!asked(&proxy).contains(&root), "{log:?}");
+    };
+    // In a stall, the deadline can pass before the requests are sent.
+    again_after_stall(&nyc(), Duration::from_secs(2), case).await;
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::{Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tracing::field::{Field, Visit};
@@ -330,6 +330,7 @@ fn metrics_have_labels_for_cell_and_operation_only() {
         // Metrics that are created by the first reply need the recorder of the whole process.
         recorder.install().unwrap();
         let options = SessionOptions::default().with_label("metered");
+        let start = Instant::now();
         let conn = ZkConn::connect(&relay.addr(), options).await.unwrap();
         let root = format!("/{}", fresh_root());
         conn.create(&root, "", Mode::Persistent).await.unwrap();
@@ -385,7 +386,8 @@ fn metrics_have_labels_for_cell_and_operation_only() {
         match meter("operation_seconds", "get") {
             DebugValue::Histogram(seconds) => {
                 assert_eq!(seconds.len(), 5);
-                assert!(seconds.iter().all(|took| (0.0..5.0).contains(&took.0)), "{seconds:?}");
+                let possible = 0.0..=start.elapsed().as_secs_f64();
+                assert!(seconds.iter().all(|took| possible.contains(&took.0)), "{seconds:?}");
             }
             other => panic!("{other:?}"),
         }

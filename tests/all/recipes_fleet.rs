@@ -1,7 +1,7 @@
 //! Locks with clients of other libraries, and with a hundred waiters.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use zkcells::recipes::{Layout, Released};
@@ -31,6 +31,8 @@ async fn wake(recipe: &dyn Recipe, conns: &[Arc<ZkConn>], proxy: &FaultProxy) ->
     let path = format!("{root}/it");
     recipe.prepare(healthy.clone(), &path).await;
     let mut holder = recipe.acquire(healthy.clone(), &path).await.unwrap();
+    // From then on, waiters also read without an event, in case they have lost a watch.
+    let first_recheck = Instant::now() + LONG * 3 / 4;
     let mut waiters = Vec::new();
     for conn in conns {
         waiters.push(tokio::spawn(recipe.acquire(conn.clone(), &path)));
@@ -51,7 +53,10 @@ async fn wake(recipe: &dyn Recipe, conns: &[Arc<ZkConn>], proxy: &FaultProxy) ->
         settle(conns, proxy).await;
         let log = if recipe.name() == "semaphore" { without_polls(proxy) } else { proxy.log() };
         let events = log.iter().filter(|entry| entry.is_event()).count();
-        let reads = log.iter().filter(|entry| entry.is_request(OpKind::Read)).count();
+        let is_woken =
+            |connection: u64| log.iter().any(|it| it.is_event() && it.connection == connection);
+        let reads = log.iter().filter(|entry| entry.is_request(OpKind::Read));
+        let reads = reads.filter(|it| it.at < first_recheck || is_woken(it.connection)).count();
         counts.push((events, reads));
     }
     let most = counts[1..].iter().map(|(events, _)| *events).max().unwrap();
