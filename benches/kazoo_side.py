@@ -19,8 +19,11 @@ clients = {}
 
 
 def connect(cells):
-    """One client for each cell, as in one process."""
+    """One client for each cell, as in one process. It replaces an earlier client of that cell."""
     for cell, hosts in cells.items():
+        if cell in clients:
+            clients[cell].stop()
+            clients[cell].close()
         clients[cell] = KazooClient(hosts=hosts, timeout=30)
         clients[cell].start(timeout=15)
     return len(clients)
@@ -108,13 +111,19 @@ def create_async(path, directories, leaves, data):
     return sum(1 for reply in made if reply.get())
 
 
-def pipelined(call, paths):
+def get(paths, window):
+    """Reads `paths` with `window` requests in flight."""
+    replies = pipelined(client_of(paths[0]).get_async, paths, window)
+    return sum(1 for reply in replies if reply.get())
+
+
+def pipelined(call, paths, window=AT_ONCE):
     replies = []
     for path in paths:
-        if len(replies) >= AT_ONCE:
-            replies[-AT_ONCE].wait()
+        if len(replies) >= window:
+            replies[-window].wait()
         replies.append(call(path))
-    for reply in replies[-AT_ONCE:]:
+    for reply in replies[-window:]:
         reply.wait()
     return replies
 
@@ -125,7 +134,7 @@ def version():
 
 COMMANDS = {
     command.__name__: command
-    for command in (version, connect, resolve, resolve_async, walk, walk_async, create, create_async, remove)
+    for command in (version, connect, resolve, resolve_async, walk, walk_async, create, create_async, remove, get)
 }
 
 for line in sys.stdin:
