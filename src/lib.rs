@@ -97,9 +97,9 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod cells;
-/// Updates a node that several clients write: read, compute, compare-and-set, and retry on conflict.
+/// The options and the result of [`ConnExt::retry_change`], which updates a node that several clients write.
 pub mod change {
-    pub use crate::conn::change::{ChangeOptions, Changed, retry_change};
+    pub use crate::conn::change::{ChangeOptions, Changed};
 }
 pub mod conn;
 #[doc(hidden)]

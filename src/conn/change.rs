@@ -11,7 +11,7 @@ use crate::model::{
 };
 use crate::runtime::backoff;
 
-/// The result of [`retry_change`].
+/// The result of [`retry_change`](crate::ConnExt::retry_change).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Changed {
@@ -38,7 +38,9 @@ impl Changed {
     }
 }
 
-/// How [`retry_change`] writes. A [`Mode`] or [`CreateOptions`] converts to it, and is used to create the node.
+/// How [`retry_change`](crate::ConnExt::retry_change) writes.
+///
+/// A [`Mode`] or [`CreateOptions`] converts to it, and is used to create the node.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeOptions {
     create: CreateOptions,
@@ -55,12 +57,12 @@ impl ChangeOptions {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::change::{ChangeOptions, retry_change};
+    /// use zkcells::change::ChangeOptions;
     /// use zkcells::{ConnExt, MemoryConn, Mode, fault::OpKind};
     /// let conn = MemoryConn::new();
     /// conn.create("/visits", "x", Mode::Persistent).await?;
     /// conn.swallow_reply(OpKind::Write);
-    /// retry_change(&conn, "/visits", ChangeOptions::default().exactly_once(), |node| {
+    /// conn.retry_change("/visits", ChangeOptions::default().exactly_once(), |node| {
     ///     Ok(Some("x".repeat(node.map_or(0, |node| node.data.len()) + 1)))
     /// })
     /// .await?;
@@ -108,48 +110,8 @@ impl From<Mode> for ChangeOptions {
     }
 }
 
-/// Replaces the data of a node by the result of `compute`, if its version has not changed meanwhile.
-///
-/// `compute` gets the current node, or `None` if it does not exist. It returns the new data, or `None`
-/// to write nothing. If another client writes at the same time, `compute` is called again with the new
-/// node. Data that has not changed is not written. The mode and the ACL in `options` are used to create
-/// the node; the ACL of an existing node stays. With [`ChangeOptions::exactly_once`], the receipt gets that ACL, too.
-///
-/// Servers compare only versions. So if another client deletes the node and creates it again between the read and
-/// the write, and the new node has the same version, its data is overwritten.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{ConnExt, ErrorKind, MemoryConn, Mode};
-/// let conn = MemoryConn::new();
-/// conn.create("/stock", "1", Mode::Persistent).await?;
-/// // It is also a method of every connection. `?` works on any error.
-/// let sell = || conn.retry_change("/stock", Mode::Persistent, |node| {
-///     let stock: u32 = serde_json::from_slice(&node.ok_or("not for sale")?.data)?;
-///     Ok(Some(stock.checked_sub(1).ok_or("sold out")?.to_string()))
-/// });
-/// assert_eq!(sell().await?.into_node().unwrap().data, "0");
-/// assert_eq!(sell().await.unwrap_err().kind(), ErrorKind::Aborted);
-/// # Ok(()) }
-/// ```
-///
-/// # Errors
-///
-/// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
-///   crate is returned as it is. Nothing is written then.
-/// - `Contended` if other clients change the node on every try for 10 s. A distant client never succeeds while
-///   others write more often than once in its round trip; then let all writers take a [`Lock`](crate::recipes::Lock).
-/// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
-///   [`ChangeOptions::exactly_once`].
-/// - `BadArguments` for a sequential mode, and with `exactly_once` for any mode but `Persistent`.
-/// - `NoNode` if the parent is missing, and all other errors of reads and writes.
-///
-/// # Cancel safety
-///
-/// If the future is dropped, the data may or may not be written.
-#[doc(alias = "RetryChange")]
-#[doc(alias = "ChangeFunc")]
-pub fn retry_change<D: Into<Bytes>>(
+/// `ConnExt::retry_change` for recipes, whose closures need not be `Send`.
+pub(crate) fn retry_change<D: Into<Bytes>>(
     conn: &dyn Conn,
     path: impl IntoPath,
     options: impl Into<ChangeOptions>,

@@ -206,10 +206,47 @@ pub trait ConnExt: Conn {
         send(self, op, path.into_path(), expect!(Reply::Stat(stat) => stat))
     }
 
-    /// Replaces the data of a node by the result of `compute`, and starts again after a conflict.
+    /// Replaces the data of a node by the result of `compute`, if its version has not changed meanwhile.
     ///
-    /// See [`change::retry_change`](crate::change::retry_change) for the errors. That function also accepts a closure
-    /// that is not `Send`.
+    /// `compute` gets the current node, or `None` if it does not exist. It returns the new data, or `None`
+    /// to write nothing. If another client writes at the same time, `compute` is called again with the new
+    /// node. Data that has not changed is not written. The mode and the ACL in `options` are used to create
+    /// the node; the ACL of an existing node stays. With [`ChangeOptions::exactly_once`], the receipt gets that ACL, too.
+    ///
+    /// Servers compare only versions. So if another client deletes the node and creates it again between the read and
+    /// the write, and the new node has the same version, its data is overwritten.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, ErrorKind, MemoryConn, Mode};
+    /// let conn = MemoryConn::new();
+    /// conn.create("/stock", "1", Mode::Persistent).await?;
+    /// // `?` works on any error.
+    /// let sell = || conn.retry_change("/stock", Mode::Persistent, |node| {
+    ///     let stock: u32 = serde_json::from_slice(&node.ok_or("not for sale")?.data)?;
+    ///     Ok(Some(stock.checked_sub(1).ok_or("sold out")?.to_string()))
+    /// });
+    /// assert_eq!(sell().await?.into_node().unwrap().data, "0");
+    /// assert_eq!(sell().await.unwrap_err().kind(), ErrorKind::Aborted);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
+    ///   crate is returned as it is. Nothing is written then.
+    /// - `Contended` if other clients change the node on every try for 10 s. A distant client never succeeds while
+    ///   others write more often than once in its round trip; then let all writers take a [`Lock`](crate::recipes::Lock).
+    /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
+    ///   [`ChangeOptions::exactly_once`].
+    /// - `BadArguments` for a sequential mode, and with `exactly_once` for any mode but `Persistent`.
+    /// - `NoNode` if the parent is missing, and all other errors of reads and writes.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the data may or may not be written.
+    #[doc(alias = "RetryChange")]
+    #[doc(alias = "ChangeFunc")]
     fn retry_change<D: Into<Bytes> + Send>(
         &self,
         path: impl IntoPath,

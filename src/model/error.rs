@@ -158,7 +158,7 @@ pub enum ErrorKind {
     Unexpected,
 }
 
-/// Any error returned by a caller's closure, for example in [`retry_change`](crate::change::retry_change).
+/// Any error returned by a caller's closure, for example in [`retry_change`](crate::ConnExt::retry_change).
 pub type BoxError = Box<dyn StdError + Send + Sync>;
 
 /// The error type of this crate.

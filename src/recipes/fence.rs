@@ -186,7 +186,7 @@ impl FencedRegister {
     ///
     /// # Errors
     ///
-    /// `NoNode`, and the errors of [`change::retry_change`](crate::change::retry_change).
+    /// `NoNode`, and the errors of [`retry_change`](crate::ConnExt::retry_change).
     pub async fn reset(&self) -> Result<()> {
         const OP: &str = "reset";
         let path = self.path(OP)?;

@@ -246,7 +246,7 @@ impl Semaphore {
     /// # Errors
     ///
     /// `BadArguments` with the layout of another library, whose clients would keep their own limit, and if the
-    /// path has another layout or other data. The errors of [`retry_change`].
+    /// path has another layout or other data. The errors of [`retry_change`](crate::ConnExt::retry_change).
     ///
     /// # Cancel safety
     ///

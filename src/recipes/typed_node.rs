@@ -4,7 +4,7 @@
 //! <path>    persistent; data: the value as JSON
 //! ```
 //!
-//! A conditional write is a [`retry_change`], and a `LiveValue` is a [`TreeView`] of one node.
+//! A conditional write is a `retry_change`, and a `LiveValue` is a [`TreeView`] of one node.
 
 use std::fmt;
 use std::pin::Pin;
@@ -238,7 +238,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `BadData` if `value` is not valid. Otherwise the errors of [`retry_change`]. After `OutcomeUnknown`,
+    /// `BadData` if `value` is not valid. Otherwise the errors of
+    /// [`retry_change`](crate::ConnExt::retry_change). After `OutcomeUnknown`,
     /// the value may or may not be written.
     ///
     /// # Cancel safety
@@ -286,7 +287,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// `compute` gets the current value, or `None` if the node does not exist. It is called again if another
     /// client writes at the same time. An update is never applied twice. It can overwrite a node that another client
-    /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with [`retry_change`],
+    /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with `retry_change`,
     /// frequent writers can starve a distant client.
     ///
     /// ```
@@ -299,7 +300,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// The errors of `compute`, as for [`retry_change`], and `BadData` if the current data is bad. Nothing is written
+    /// The errors of `compute`, as for [`retry_change`](crate::ConnExt::retry_change),
+    /// and `BadData` if the current data is bad. Nothing is written
     /// then. Otherwise the errors of [`set`](Self::set).
     ///
     /// # Cancel safety

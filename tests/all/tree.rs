@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, ScopedConn,
-    Version, ZkPath, change, tree, wildcard,
+    Version, ZkPath, tree, wildcard,
 };
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, fresh_root};
 
@@ -132,7 +132,7 @@ async fn eight_writers_lose_no_increment() {
             let path = path.clone();
             tokio::spawn(async move {
                 for _ in 0..25 {
-                    change::retry_change(&conn, &path, Mode::Persistent, |old| {
+                    conn.retry_change(&path, Mode::Persistent, |old| {
                         let count = old.map_or(0, |node| node.data.len());
                         Ok(Some("x".repeat(count + 1)))
                     })
