@@ -27,10 +27,9 @@ pub(crate) mod zk;
 ///
 /// Programs that only use connections do not need them.
 pub mod plumbing {
-    pub use super::pending::Responder;
     pub use crate::model::{
-        LeaseFrom, LeaseSender, LeaveWatch, MAX_REQUEST, Op, Reply, Request, SessionSender,
-        TreeSender, Unclaimed, WatchSender,
+        LeaseFrom, LeaseSender, LeaveWatch, Op, Reply, Request, SessionSender, TreeSender,
+        Unclaimed, WatchSender,
     };
 }
 

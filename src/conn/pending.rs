@@ -37,7 +37,7 @@ impl<T: Send + 'static> Pending<T> {
     }
 
     /// A reply and its sender. If the [`Responder`] is dropped, the reply is the error `gone`.
-    pub fn channel(gone: impl FnOnce() -> Error + Send + 'static) -> (Responder<T>, Self) {
+    pub(crate) fn channel(gone: impl FnOnce() -> Error + Send + 'static) -> (Responder<T>, Self) {
         let (sender, reply) = oneshot::channel();
         let pending = Pending::new(async move { reply.await.unwrap_or_else(|_| Err(gone())) });
         (Responder(sender), pending)
@@ -106,22 +106,22 @@ impl<T> fmt::Debug for Pending<T> {
 
 /// Sends the reply of a [`Pending`].
 #[derive(Debug)]
-pub struct Responder<T>(oneshot::Sender<Result<T>>);
+pub(crate) struct Responder<T>(oneshot::Sender<Result<T>>);
 
 impl<T> Responder<T> {
     /// Sends the reply. Does nothing if the [`Pending`] was dropped.
-    pub fn send(self, reply: Result<T>) {
+    pub(crate) fn send(self, reply: Result<T>) {
         // The caller may have dropped the `Pending`, and its waker may panic.
         contain(|| drop(self.0.send(reply)));
     }
 
     /// Whether the [`Pending`] was dropped.
-    pub fn is_withdrawn(&self) -> bool {
+    pub(crate) fn is_withdrawn(&self) -> bool {
         self.0.is_closed()
     }
 
     /// Resolves when the [`Pending`] is dropped.
-    pub async fn withdrawn(&mut self) {
+    pub(crate) async fn withdrawn(&mut self) {
         self.0.closed().await;
     }
 }

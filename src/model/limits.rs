@@ -40,7 +40,7 @@ fn create_size(path: &ZkPath, data: &Bytes, options: &CreateOptions) -> usize {
 
 impl Request {
     /// Checks that servers will accept the request. `largest` is their limit in bytes:
-    /// [`MAX_REQUEST`] with default settings.
+    /// 1,048,575 with default settings.
     ///
     /// # Errors
     ///

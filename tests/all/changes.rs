@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::fault::OpKind;
+use zkcells::internal::MAX_REQUEST;
 use zkcells_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 

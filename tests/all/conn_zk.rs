@@ -624,15 +624,13 @@ async fn too_large_values_are_refused_without_losing_the_session() {
     let root = format!("/{}", fresh_root());
     conn.create(&root, "", Mode::Persistent).await.unwrap();
     let id = conn.session("/").await.unwrap().id();
-    let most = zkcells::conn::plumbing::MAX_REQUEST - 64 - root.len();
+    let most = zkcells::internal::MAX_REQUEST - 64 - root.len();
     conn.set(&root, vec![7; most], Version::Any).await.unwrap();
     assert_eq!(conn.get(&root).await.unwrap().data.len(), most);
-    let err = conn
-        .set(&root, vec![7; zkcells::conn::plumbing::MAX_REQUEST], Version::Any)
-        .await
-        .unwrap_err();
+    let err =
+        conn.set(&root, vec![7; zkcells::internal::MAX_REQUEST], Version::Any).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::TooLarge);
-    let half = vec![7; zkcells::conn::plumbing::MAX_REQUEST / 2];
+    let half = vec![7; zkcells::internal::MAX_REQUEST / 2];
     let both = Multi::new().set(&root, &half, Version::Any).set(&root, &half, Version::Any);
     assert_eq!(conn.multi(both).await.unwrap_err().kind(), ErrorKind::TooLarge);
     let session = conn.session("/").await.unwrap();

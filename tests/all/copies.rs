@@ -399,7 +399,7 @@ async fn a_protected_node_that_is_too_large_for_a_create_is_copied_with_its_data
     });
     let options = CreateOptions::default().with_acl(vec![Acl::digest(Perms::ALL, "ann", "word")]);
     ann.create("/old", "", options).await.unwrap();
-    let data = vec![7; zkcells::conn::plumbing::MAX_REQUEST - 50];
+    let data = vec![7; zkcells::internal::MAX_REQUEST - 50];
     ann.set("/old", data.clone(), Version::Any).await.unwrap();
     assert!(sync((&ann, "/old"), (&bob, "/new")).await.unwrap().is_empty());
     assert!(ann.get("/new").await.unwrap().data == data);

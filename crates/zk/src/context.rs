@@ -5,10 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::conn::plumbing::MAX_REQUEST;
-use zkcells::internal::largest_request;
 use zkcells::internal::recipes::NO_RESPONSE;
 use zkcells::internal::tree::{BatchReader, Window};
+use zkcells::internal::{MAX_REQUEST, largest_request};
 use zkcells::wildcard::Pattern;
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath,

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
-use zkcells::conn::plumbing::{Op, Reply, Request, Responder};
+use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::fault::OpKind;
 use zkcells::mirror::{Mirror, State, Status};
 use zkcells::{
@@ -233,7 +233,7 @@ impl World {
 }
 
 /// A request with the time of its arrival.
-type InTransit = (Instant, Request, Responder<Reply>);
+type InTransit = (Instant, Request, oneshot::Sender<zkcells::Result<Reply>>);
 
 /// The network between a mirror and an ensemble.
 struct Link {
@@ -255,17 +255,19 @@ impl Link {
         let conn = Arc::new(conn);
         let frozen_until = Arc::new(Mutex::new(Instant::now()));
         let link = Link { conn: conn.clone(), frozen_until: frozen_until.clone(), cut_until: None };
-        let (in_transit, requests) = mpsc::unbounded_channel();
+        let (in_transit, requests) = mpsc::unbounded_channel::<InTransit>();
         tokio::spawn(deliver(world.clone(), conn.clone(), requests));
         let end = Intercept::new(conn).on(move |request| {
             if matches!(request.op, Op::Session) {
                 return None;
             }
             let arrival = (Instant::now() + one_way).max(*frozen_until.lock());
-            let (responder, reply) = Pending::channel(|| ErrorKind::OutcomeUnknown.into());
+            let (responder, reply) = oneshot::channel();
             // This fails only while the runtime shuts down.
             let _ = in_transit.send((arrival, request.clone(), responder));
-            Some(reply)
+            Some(Pending::new(async move {
+                reply.await.unwrap_or_else(|_| Err(ErrorKind::OutcomeUnknown.into()))
+            }))
         });
         (link, end)
     }
@@ -285,7 +287,7 @@ async fn deliver(
         if is_write {
             world.check();
         }
-        tokio::spawn(async move { responder.send(reply.await) });
+        tokio::spawn(async move { drop(responder.send(reply.await)) });
     }
 }
 

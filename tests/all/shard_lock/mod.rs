@@ -119,13 +119,12 @@ async fn the_example_works_with_slow_connections() {
         let far = Arc::new(ensemble.connect());
         let conn = Intercept::new(far.clone()).on(move |request| {
             let gone = request.error(ErrorKind::ConnectionLoss);
-            let (give, pending) = Pending::channel(|| gone);
             let reply = far.call(request.clone());
-            tokio::spawn(async move {
+            let late = tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(80)).await;
-                give.send(reply.await);
+                reply.await
             });
-            Some(pending)
+            Some(Pending::new(async move { late.await.unwrap_or(Err(gone)) }))
         });
         Box::pin(async move { Ok(conn as Arc<dyn Conn>) })
     });

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
-use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::internal::MAX_REQUEST;
 use zkcells::internal::tree::{Entry, TreePin};
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use futures::future::{OptionFuture, join_all};
-use zkcells::conn::plumbing::{MAX_REQUEST, Op, Reply, Request};
-use zkcells::internal::if_exists;
+use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::tree::{
     Batch, Entry, TreePin, attribute_error, counter_step, get_all, is_shared, parent_options,
 };
+use zkcells::internal::{MAX_REQUEST, if_exists};
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
     Read, ReadReply, Result, Version, ZkPath,

@@ -468,7 +468,7 @@ async fn a_deleted_node_that_is_back_with_another_acl_is_reported() {
 async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_any_lost_reply() {
     for number in 0..8 {
         let conn = fleet().await;
-        let large = vec![7; zkcells::conn::plumbing::MAX_REQUEST - 50];
+        let large = vec![7; zkcells::internal::MAX_REQUEST - 50];
         conn.set(path("a", "jobs/kept"), large, Version::Any).await.unwrap();
         let acl = vec![Acl::world(Perms::READ | Perms::DELETE | Perms::ADMIN)];
         conn.set_acl(path("a", "jobs"), acl, Version::Any).await.unwrap();

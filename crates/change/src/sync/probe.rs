@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::internal::MAX_REQUEST;
 use zkcells::internal::tree::{COUNTER_STEP, Entry, TreePin, counter_step, repeat_if_lost};
 use zkcells::{
     Acl, Conn, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Perms, Result, Version,

@@ -15,9 +15,8 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
-use zkcells::conn::plumbing::MAX_REQUEST;
 use zkcells::internal::tree::{ScanOptions, scan};
-use zkcells::internal::{Rebase, TopLevel};
+use zkcells::internal::{MAX_REQUEST, Rebase, TopLevel};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 use self::cliffs::SAMPLE;

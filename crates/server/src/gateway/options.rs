@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::internal::MAX_REQUEST;
 use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
 use zkcells_wire::frame;
 

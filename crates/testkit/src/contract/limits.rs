@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use zkcells::conn::plumbing::{LeaveWatch, MAX_REQUEST, Op, Request};
+use zkcells::conn::plumbing::{LeaveWatch, Op, Request};
+use zkcells::internal::MAX_REQUEST;
 use zkcells::{Acl, Conn as _, ConnExt as _, ErrorKind, Mode, Multi, Perms, Version, ZkPath};
 
 use super::Bench;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use zkcells::conn::plumbing::MAX_REQUEST;
+use zkcells::internal::MAX_REQUEST;
 use zkcells::{CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_ops::{
     Check, CheckOptions, Finding, Report, SavedFiles, ServerConfig, Severity, Survey, Target,
