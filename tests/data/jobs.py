@@ -180,6 +180,14 @@ def stopped_background_work_has_not_succeeded(kill):
         script.exits_with(143)
 
 
+def background_work_that_exits_with_0_on_term_has_not_succeeded(job):
+    # The work sends the signal itself, so that no time passes.
+    work = """trap 'exit 0' TERM; while kill -0 $1; do sleep 0.01; done
+        kill -TERM $2; while :; do sleep 0.01; done"""
+    with Script(f"export HOLDER=$$; exec {LOCK}", job, work) as script:
+        script.exits_with(143)
+
+
 def usr1_reaches_the_command(runner):
     with Script(f"exec {runner}", "trap 'echo rotated' USR1; echo ready; while :; do sleep 0.02; done") as script:
         script.expect("ready")
@@ -215,6 +223,12 @@ def signals():
             yield term_ends_all_processes, runner, job
     for kill in [os.kill, os.killpg]:
         yield stopped_background_work_has_not_succeeded, kill
+    for job in [
+        "sh work $$ $HOLDER &",
+        "sh work $$ 0 &",
+        "trap 'exit 0' TERM; sh -c 'sh work $$ $HOLDER &'; while :; do sleep 0.01; done",
+    ]:
+        yield background_work_that_exits_with_0_on_term_has_not_succeeded, job
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for sent in [signal.SIGHUP, signal.SIGTERM]:

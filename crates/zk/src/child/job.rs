@@ -51,8 +51,7 @@ pub(crate) struct Job {
     stop: Option<Signal>,
     exited_at: Option<Moment>,
     kill_at: Option<Moment>,
-    /// The exit code that replaces the command's success, because a signal has cut its other processes short.
-    cut_short: Option<u8>,
+    was_killed: bool,
     last_report: &'static str,
 }
 
@@ -70,7 +69,7 @@ impl Job {
             stop: None,
             exited_at: None,
             kill_at: None,
-            cut_short: None,
+            was_killed: false,
             last_report: "",
         })
     }
@@ -104,9 +103,6 @@ impl Job {
         self.processes.signal(signal, origin, if stops { Reach::All } else { Reach::Command });
         if stops && !is_service {
             self.stop = Some(signal);
-            if self.exited_at.is_some() || self.processes.has_failed_orphan() {
-                self.cut_short = Some(signals::exit_code(signal));
-            }
             self.awaited = Awaited::AllProcesses;
             // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
             if origin == Origin::Process {
@@ -132,7 +128,7 @@ impl Job {
             }
             let mut pause = self.kill_at.map_or(MAX_TICK, Moment::remaining);
             if pause.is_zero() {
-                self.cut_short = Some(KILLED);
+                self.was_killed = true;
                 self.processes.kill();
                 if self.kill_at.is_some_and(|since| since.plus(REPORT_AFTER).is_past()) {
                     self.report("they could not be killed, and may belong to another user");
@@ -146,15 +142,21 @@ impl Job {
         }
     }
 
-    /// Returns the exit code for the command's `status`. A job whose other processes were killed has not succeeded.
+    /// Returns the exit code for the command's `status`. A job whose background work was stopped has not succeeded.
     pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
-        self.cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
+        let stopped = self.stop.filter(|_| self.had_background_work()).map(signals::exit_code);
+        let cut_short = if self.was_killed { Some(KILLED) } else { stopped };
+        cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
     }
 
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.
     pub(super) fn may_be_cut_short(&self) -> bool {
-        let ran_in_background = self.exited_at.is_some_and(|it| it.elapsed() > MAX_TICK);
-        self.stop.is_none() && (ran_in_background || self.processes.has_failed_orphan())
+        self.stop.is_none() && self.had_background_work()
+    }
+
+    /// Whether there were processes that the command did not wait for, so that its exit status does not cover them.
+    fn had_background_work(&self) -> bool {
+        self.exited_at.is_some() || self.processes.had_orphans()
     }
 
     fn has_ended(&mut self) -> bool {

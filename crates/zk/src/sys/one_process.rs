@@ -18,7 +18,7 @@ impl Processes {
         self.0.try_wait().ok().flatten()
     }
 
-    pub(crate) fn has_failed_orphan(&self) -> bool {
+    pub(crate) fn had_orphans(&self) -> bool {
         false
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct Processes {
     /// Whether the last attempt to list has failed, as `ps` does at the limit of processes.
     is_listing_stale: bool,
     has_children: bool,
-    has_failed_orphan: bool,
+    had_orphans: bool,
     exits: unix::Signal,
 }
 
@@ -65,7 +65,7 @@ impl Processes {
             found: Vec::new(),
             is_listing_stale: false,
             has_children: true,
-            has_failed_orphan: false,
+            had_orphans: false,
             exits,
         })
     }
@@ -94,8 +94,8 @@ impl Processes {
                 Ok(Some((pid, status))) if pid == self.command && self.status.is_none() => {
                     self.status = Some(ExitStatus::from_raw(status.as_raw()));
                 }
-                Ok(Some((pid, status))) => {
-                    self.has_failed_orphan |= self.status.is_some() && status.as_raw() != 0;
+                Ok(Some((pid, _))) => {
+                    self.had_orphans |= self.status.is_some();
                     self.earlier.retain(|child| *child != pid);
                 }
                 other => {
@@ -106,9 +106,9 @@ impl Processes {
         }
     }
 
-    /// Whether a process has failed, or was killed, after the command had exited. Only Linux reports that.
-    pub(crate) fn has_failed_orphan(&self) -> bool {
-        self.has_failed_orphan
+    /// Whether a process was reaped after the command, or had lost its parent when it was asked to stop.
+    pub(crate) fn had_orphans(&self) -> bool {
+        self.had_orphans
     }
 
     /// Whether all processes have exited, including those that may not be signalled.
@@ -133,6 +133,9 @@ impl Processes {
     /// Sends `signal` to the processes in `reach`, unless the terminal has already done so.
     pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin, reach: Reach) {
         let all = self.list();
+        let has_parent = |process: &Process| process.parent.is_some_and(|it| all.contains(&it));
+        self.had_orphans |= reach == Reach::All
+            && self.found.iter().any(|it| it.pid != self.command && !has_parent(it));
         let targets = if reach == Reach::All { all } else { self.running_command() };
         for pid in targets {
             let has_received = origin == Origin::Keyboard
