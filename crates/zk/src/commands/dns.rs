@@ -163,9 +163,11 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
                         .with("priority", target.priority)
                         .with("weight", target.weight)
                 })?;
-                let port =
-                    if target.port > 0 { format!(":{}", target.port) } else { String::new() };
-                rows.push(vec![format!("{}{port}", target.host)]);
+                rows.push(vec![match target.port {
+                    0 => target.host,
+                    port if target.host.contains(':') => format!("[{}]:{port}", target.host),
+                    port => format!("{}:{port}", target.host),
+                }]);
             }
             table(&mut context.out, &rows)
         }

@@ -92,7 +92,9 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         if args.recursive {
             options = options.with_descendants();
             // The list of cells is on no server, so each cell is watched.
-            if !context.is_single_ensemble && pattern.matches(&ZkPath::root().child("zk")) {
+            let has_all_cells =
+                target::trimmed(text) == "/" || pattern.matches(&ZkPath::root().child("zk"));
+            if !context.is_single_ensemble && has_all_cells {
                 pattern = "/zk/*".parse()?;
             }
         }
