@@ -484,6 +484,44 @@ fn a_trip_through_git_keeps_acls_and_the_data_of_nodes_without_a_file() {
 }
 
 #[test]
+fn a_symbolic_link_never_loses_a_stated_acl() {
+    let fleet = Fleet::new();
+    fleet.ok("mkdir -p tree/sub out/sub other repo/.git map/..1/sub
+        touch tree/sub/key out/key out/sub/key other/key other/x repo/key map/..1/key map/..1/sub/key
+        state() { printf '%s world:anyone:cdrw\\n' $*; }
+        state . > tree/zknode.acls; state x alias > other/zknode.acls; state key sub > map/..1/zknode.acls
+        ln -s ../out ../other ../repo ../other/key tree; ln -s sub tree/inside; ln -s key other/alias
+        ln -s tree/out chain; ln -s tree whole
+        ln -s ..1 map/..data; ln -s ..data/key ..data/sub ..data/zknode.acls map");
+    let refused = [
+        "tree/out/key",
+        "-r tree/out/sub",
+        "-r tree/out/",
+        "tree/key",
+        "tree/other/key",
+        "-r tree/repo",
+        "chain/key",
+        "other/alias",
+    ];
+    let copied = ["tree/inside/key", "whole/sub/key", "map/key", "map/..data/key", "-r map/sub"];
+    let mut wrong = Vec::new();
+    for (row, source) in refused.iter().chain(&copied).enumerate() {
+        let node = format!("/zk/a/app/row{row}");
+        let output =
+            fleet.ok(&format!("zk cp {source} {node} 2>&1 || true; zk acl get {node} || true"));
+        let is_right = if refused.contains(source) {
+            output.contains("replace the link with a copy") && !output.contains("rwdc")
+        } else {
+            output.contains("rwdc") && !output.contains("rwdca")
+        };
+        if !is_right {
+            wrong.push(format!("{source}: {output}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
 fn an_empty_directory_deletes_nothing_and_a_config_map_is_a_source() {
     let fleet = Fleet::new();
     fleet.ok("mkdir -p map/..2026_12_29 empty; echo 1 > map/..2026_12_29/key
@@ -491,6 +529,8 @@ fn an_empty_directory_deletes_nothing_and_a_config_map_is_a_source() {
     fleet.fails("zk sync dir:empty /zk/a/app --yes --prune", 1, "--allow-empty");
     fleet.ok("mkdir -p hollow/sub");
     fleet.fails("zk sync dir:hollow /zk/a/app --yes --prune", 1, "--allow-empty");
+    fleet.ok("echo top > hollow/zknode.data");
+    fleet.fails("zk sync dir:hollow /zk/a/app --yes --prune", 1, "no file for any node below");
     assert_eq!(fleet.ok("zk ls /zk/a/app"), "config\nkey\n");
     assert_eq!(
         fleet.ok("zk sync dir:empty /zk/a/app --yes --prune --allow-empty; zk ls /zk/a/app"),

@@ -33,6 +33,8 @@ const ACL_FILE: &str = "zknode.acls";
 const CELLS_DIRECTORY: &str = "zknode.cells";
 /// The link to the current files of a mounted ConfigMap or Secret. The visible names are links through it.
 const VOLUME_LINK: &str = "..data";
+/// More symbolic links than any system follows in one path.
+const MAX_LINKS: usize = 64;
 
 /// Each node and the file with its data, in the order of `walk`.
 type Listing = Vec<(ZkPath, Option<PathBuf>)>;
@@ -55,11 +57,11 @@ pub(crate) struct Directory {
     max_bytes: usize,
 }
 
-/// Returns the ACL file of the tree that `top` is a part of, and the path of `top` in it.
+/// Returns the ACL file of the tree that `top` is a part of, and the path of `top/rest` in it.
 ///
 /// The search ends at the top of a Git repository. It fails for the file of another user, as in a shared directory.
-fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
-    let inner = top.ancestors().take_while(|directory| !directory.join(".git").exists());
+fn outer_acl_file(top: &Path, rest: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
+    let inner = top.ancestors().take_while(|it| it.is_symlink() || !it.join(".git").exists());
     for outer in inner.filter_map(Path::parent) {
         let file = outer.join(ACL_FILE);
         let Ok(metadata) = file.symlink_metadata() else { continue };
@@ -67,7 +69,7 @@ fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
             let why = "it may state ACLs of the source, but has another owner; give both the same owner, or add a zknode.acls to the source";
             return Err(unusable(&file, why));
         }
-        let names = top.iter().skip(outer.iter().count());
+        let names = top.iter().skip(outer.iter().count()).chain(rest);
         let mut names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         // The directory of a cell stands for the top.
         if names.len() >= 2 && names.first().is_some_and(|name| name == CELLS_DIRECTORY) {
@@ -78,10 +80,23 @@ fn outer_acl_file(top: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
     Ok(None)
 }
 
-/// Resolves the symbolic links in `file`, except for its last component.
-fn with_real_parent(file: &Path) -> Option<PathBuf> {
-    let file = std::path::absolute(file).ok()?;
-    Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
+/// Returns each symbolic link that is followed to reach `file`, with the rest of the path after it.
+fn links_to(file: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let mut links = Vec::new();
+    let mut path = std::path::absolute(file)?;
+    while links.len() < MAX_LINKS {
+        // A trailing slash would hide a link.
+        path = path.components().collect();
+        let Some(link) = path.ancestors().filter(|it| it.is_symlink()).last() else {
+            return Ok(links);
+        };
+        let parent = link.parent().unwrap_or(link).canonicalize()?;
+        let rest: PathBuf = path.iter().skip(link.iter().count()).collect();
+        let link = parent.join(link.file_name().unwrap_or_default());
+        path = parent.join(fs::read_link(&link)?).join(&rest);
+        links.push((link, rest));
+    }
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
 /// Returns the ACL that the tree around `file` states for it, if any.
@@ -139,11 +154,7 @@ impl Directory {
         let real = top.canonicalize().map_err(|err| file_error(top, err))?;
         let name = real.file_name().and_then(|name| ZkPath::root().join(name.to_str()?).ok());
         let root = name.unwrap_or_else(|| ZkPath::root().child("dir"));
-        let outer_acls = match (outer_acl_file(&real), with_real_parent(top)) {
-            // A symbolic link may lead out of the tree that states its ACL.
-            (Ok(None), Some(link)) if link != real => outer_acl_file(&link),
-            (found, _) => found,
-        };
+        let links = links_to(top).map_err(|err| file_error(top, err))?;
         let volume = volume_files(&real);
         let top = volume.as_deref().unwrap_or(top);
         let scope = Scope::new([root.clone()]);
@@ -156,7 +167,7 @@ impl Directory {
             max_bytes,
         };
         directory.nodes =
-            directory.list_tree(&root, if top.is_symlink() { real } else { top.into() });
+            directory.list_tree(&root, if top.is_symlink() { real.clone() } else { top.into() });
         let mut cells = BTreeMap::new();
         let folder = top.join(CELLS_DIRECTORY);
         if let Ok(metadata) = folder.symlink_metadata() {
@@ -178,10 +189,28 @@ impl Directory {
         directory.problems.sort_by(|one, other| depth_first(&one.0, &other.0));
         if top.join(ACL_FILE).symlink_metadata().is_ok() {
             directory.acls = directory.read_acls(&root, &top.join(ACL_FILE), None)?;
-        } else if let Some((file, prefix)) = outer_acls? {
+        } else if let Some((file, prefix)) = outer_acl_file(&real, Path::new(""))? {
             directory.acls = directory.read_acls(&root, &file, Some(&prefix))?;
         }
+        for (link, rest) in links {
+            // The links of a volume lead to the same names, under the same ACL file.
+            let files = link.parent().and_then(volume_files);
+            if !files.is_some_and(|it| real.starts_with(&it) && it.join(ACL_FILE).exists()) {
+                directory.check_link(&root, &link, &rest)?;
+            }
+        }
         Ok(directory)
+    }
+
+    /// Fails if the tree around `link` states ACLs for `link/rest`, another name of the top, that would be lost.
+    fn check_link(&self, root: &ZkPath, link: &Path, rest: &Path) -> Result<(), Error> {
+        let Some((file, prefix)) = outer_acl_file(link, rest)? else { return Ok(()) };
+        let stated = self.read_acls(root, &file, Some(&prefix))?;
+        if stated.is_empty() || stated == self.acls {
+            return Ok(());
+        }
+        let why = "zknode.acls states other ACLs for this symbolic link than for its target; replace the link with a copy";
+        Err(unusable(link, why))
     }
 
     fn list_tree(&mut self, root: &ZkPath, top: PathBuf) -> Listing {
@@ -592,16 +621,14 @@ mod tests {
         fs::write(at("tree/zknode.acls"), ". ip:127.0.0.1:r").unwrap();
         fs::write(at("tree/file"), "").unwrap();
         fs::write(at("file"), "").unwrap();
-        for (link, target) in
-            [("link", "file"), ("inward", "tree/file"), ("tree/outward", "../file")]
-        {
+        for (link, target) in [("link", "file"), ("inward", "tree/file")] {
             std::os::unix::fs::symlink(target, at(link)).unwrap();
         }
         let created = std::process::Command::new("mkfifo").arg(at("tree/fifo")).status();
         assert!(created.unwrap().success());
-        let mut names = vec!["file", "link", "/dev/null", "inward", "tree/outward", "tree/fifo"];
+        let mut names = vec!["file", "link", "/dev/null", "inward", "tree/fifo"];
         names.retain(|name| stated_acl(&at(name), 100).unwrap().is_some());
-        assert_eq!(names, ["inward", "tree/outward", "tree/fifo"]);
+        assert_eq!(names, ["inward", "tree/fifo"]);
     }
 
     #[test]
