@@ -104,8 +104,11 @@ pub(crate) struct Reservation {
     pub(crate) claim: ReservationData,
     /// Whether its operator has got approval.
     pub(crate) is_granted: bool,
-    /// Its age when it was read, by this machine's clock.
+    /// Its age when it was read, by this machine's clock. So it is only for messages.
     pub(crate) age: Duration,
+    /// When it was stored, in milliseconds by the leader's clock.
+    #[serde(default)]
+    pub(crate) mtime: i64,
 }
 
 impl fmt::Display for Reservation {
@@ -141,6 +144,7 @@ pub(crate) async fn list(conn: &dyn Conn) -> Result<Vec<Reservation>, Error> {
                 claim,
                 is_granted: !node.stat.is_ephemeral(),
                 age,
+                mtime: node.stat.mtime,
             });
         }
     }
@@ -199,6 +203,11 @@ pub(crate) async fn grant(
     }
     let path = directory.child(&format!("stop-{:032x}", fastrand::u128(..)));
     conn.multi(steps.create(path, claim.to_json(), Mode::Persistent)).await.map(drop)
+}
+
+/// Returns the leader's time in milliseconds, which only a write shows. Fails if nothing was ever reserved.
+pub(crate) async fn leader_time(conn: &dyn Conn) -> Result<i64, Error> {
+    Ok(conn.set(DIRECTORY, "", Version::Any).await?.mtime)
 }
 
 /// Deletes the node of a reservation, if it still exists.

@@ -1,6 +1,6 @@
 //! The gate around a restart: `can_stop` before it, and `wait_for` after it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, ZkPath};
 
 use super::proof::{GateOptions, MemberError, Proof, TreeEvidence, refusal};
+use crate::members::Survey;
 use crate::members::judge::wildcard_address;
 use crate::members::observed::Observed;
 use crate::members::survey::survey;
@@ -27,7 +28,7 @@ const ELECTION_TIME: Duration = Duration::from_secs(15);
 /// So if two session ids are nearer than this, it has not left the quorum between them, unless its machine has rebooted.
 const SAME_TERM: u64 = 1 << 24;
 
-/// How much the clocks of this machine and of the leader may differ.
+/// How much the clocks of two successive leaders may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// The approval of a gate. It says what is in sync now, and cannot promise that the next election succeeds.
@@ -346,12 +347,25 @@ pub async fn wait_for(
 /// What a wait has seen in its earlier attempts.
 #[derive(Default)]
 struct Seen {
-    /// When each address last refused a connection. Any server there has started since.
-    refusing: BTreeMap<SocketAddr, Instant>,
+    /// The paths of the reservations so far. A path is never reused.
+    reservations: BTreeSet<String>,
+    /// The reservations that existed before each address last refused a connection. Any server there is newer.
+    refusing: BTreeMap<SocketAddr, BTreeSet<String>>,
     /// Since when no server has committed.
     outage_start: Option<Instant>,
     has_reported_outage: bool,
     has_lacked_metrics: bool,
+}
+
+impl Seen {
+    fn record(&mut self, survey: &Survey) {
+        let refusing = survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
+        for address in refusing.filter_map(|it| it.address) {
+            self.refusing.insert(address, self.reservations.clone());
+        }
+        // A survey reads the reservations last, so they may be newer than its own refusals.
+        self.reservations.extend(survey.reservations.iter().flatten().map(|it| it.path.clone()));
+    }
 }
 
 async fn try_to_readmit(
@@ -360,11 +374,8 @@ async fn try_to_readmit(
     seen: &mut Seen,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
-    let asked = Instant::now();
     let surveyed = Proof::survey(target, options).await?;
-    let refusing =
-        surveyed.survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
-    seen.refusing.extend(refusing.filter_map(|it| Some((it.address?, asked))));
+    seen.record(&surveyed.survey);
     if surveyed.survey.reference().is_some() {
         seen.outage_start = None;
     } else if seen.outage_start.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
@@ -379,7 +390,7 @@ async fn try_to_readmit(
         }
         return Err(MemberError::Unsafe(remedy));
     }
-    let proof = Proof::of(surveyed, options)?;
+    let mut proof = Proof::of(surveyed, options)?;
     let metrics = proof.require_metrics();
     // An election that begins during the survey hides the metrics, too, but only once.
     if std::mem::replace(&mut seen.has_lacked_metrics, metrics.is_err()) {
@@ -393,7 +404,13 @@ async fn try_to_readmit(
     let session = proof.open(target).await?;
     let readmitted = async {
         let reservations = granted_for(&session, id).await?;
-        check_restart(&proof, id, &reservations, seen)?;
+        if !reservations.is_empty() {
+            // A proof from before a reservation may show an earlier process, which would look like a restart.
+            proof = Proof::start(target, options).await?;
+            check_healthy(&proof)?;
+            let leader_time = reservation::leader_time(&session).await?;
+            check_restart(&proof, id, &reservations, leader_time, seen)?;
+        }
         let mut proof = proof.with_trees(TreeEvidence::NoAlarm, target, options).await?;
         proof.confirm(&[id], target, options).await?;
         check_healthy(&proof)?;
@@ -417,6 +434,7 @@ fn check_restart(
     proof: &Proof,
     id: u64,
     reservations: &[Reservation],
+    leader_time: i64,
     seen: &Seen,
 ) -> Result<(), MemberError> {
     let server = proof.observed(id);
@@ -426,9 +444,11 @@ fn check_restart(
     let refused = address.and_then(|address| seen.refusing.get(&address));
     for it in reservations {
         // A reservation from after the refusal may be for the process that runs now.
-        let was_down = refused.is_some_and(|time| time.elapsed() <= it.age);
+        let was_down = refused.is_some_and(|earlier| earlier.contains(&it.path));
         let before = Run { was_down: was_down || it.claim.run.was_down, ..it.claim.run };
-        let has_rejoined = uptime.map(|uptime| uptime <= it.age + CLOCK_SKEW);
+        let age =
+            Duration::from_millis(leader_time.saturating_sub(it.mtime).max(0).cast_unsigned());
+        let has_rejoined = uptime.map(|uptime| uptime <= age + CLOCK_SKEW);
         let problem = match has_restarted(before, run_of(proof, id), has_rejoined) {
             Restart::Yes => continue,
             Restart::No => format!(
@@ -498,7 +518,6 @@ pub async fn release(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::Survey;
     use crate::members::observed::{PeerPorts, PortState};
     use crate::members::survey::Surveyed;
     use crate::members::tests::{recorded, with_faults};
@@ -653,24 +672,52 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_stop_before_the_reservation_is_no_restart() {
+    #[test]
+    fn only_a_stop_after_the_reservation_clears_it_whatever_the_local_clock_shows() {
         let mut survey = recorded("healthy");
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let server =
             survey.servers.iter_mut().find(|it| it.setting("serverId") == Some(1)).unwrap();
         server.address = Some(address);
         server.expected_id = Some(1);
+        let metrics = [("uptime", 60_000), ("looking_count", 1), ("cnt_dbinittime", 1)];
+        server
+            .metrics
+            .as_mut()
+            .unwrap()
+            .1
+            .extend(metrics.map(|(name, value)| (name.to_string(), value)));
+        let stopped = Observed { srvr: WordReply::Refused(String::new()), ..server.clone() };
         let surveyed = Surveyed { survey, probers: Vec::new() };
         let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
-        let seen = Seen { refusing: [(address, Instant::now())].into(), ..Seen::default() };
-        sleep(Duration::from_secs(10)).await;
-        let is_cleared = [9, 11].map(Duration::from_secs).map(|age| {
-            let claim = ReservationData { run: run_of(&proof, 1), ..ReservationData::default() };
-            let reservation = Reservation { path: String::new(), claim, is_granted: true, age };
-            check_restart(&proof, 1, &[reservation], &seen).is_ok()
-        });
-        assert_eq!(is_cleared, [false, true]);
+        let same = run_of(&proof, 1);
+        let mut wrong = Vec::new();
+        // The reserved process, what each survey has shown, and the true age of the reservation.
+        for (run, surveys, millis, is_cleared) in [
+            (same, "refused, reserved", 1000, false),
+            (same, "refused and reserved", 1000, false),
+            (same, "reserved, refused", 1000, true),
+            (Run::default(), "reserved", 1000, false),
+            (Run::default(), "reserved", 90_000, true),
+        ] {
+            for age in [0, 3600].map(Duration::from_secs) {
+                let claim = ReservationData { run, ..ReservationData::default() };
+                let all =
+                    [Reservation { path: "stop-1".into(), claim, is_granted: true, age, mtime: 0 }];
+                let mut seen = Seen::default();
+                for shown in surveys.split(',') {
+                    seen.record(&Survey {
+                        servers: Vec::from_iter(shown.contains("refused").then(|| stopped.clone())),
+                        reservations: shown.contains("reserved").then(|| all.to_vec()),
+                        ..Survey::default()
+                    });
+                }
+                if check_restart(&proof, 1, &all, millis, &seen).is_ok() != is_cleared {
+                    wrong.push((surveys, millis, age));
+                }
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]
