@@ -25,7 +25,7 @@ use self::nodes::{NEED_NODES, NodeChecks, TreeAge};
 pub use self::quotas::enforces_quotas;
 use self::quotas::{Enforcement, NEED_QUOTAS};
 pub use self::startup::ServerConfig;
-use crate::members::gaps::{NEEDS_FILES, WORD_REFUSED};
+use crate::members::gaps::{NEEDS_FILES, WORD_REFUSED, WORD_TIMED_OUT};
 use crate::members::judge::{MANY_WATCHES, NO_SERVER};
 use crate::members::observed::{WriteTest, parse};
 use crate::members::pace::{OnProgress, Pace};
@@ -171,6 +171,7 @@ impl<'a> Exam<'a> {
                     }
                     counts
                 });
+                observed.has_timed_out |= prober.take_timeout();
             }
         }
         Exam { options, surveyed, report: in_memory() }
@@ -356,7 +357,9 @@ impl<'a> Exam<'a> {
             && options.wants(Check::EphemeralWithoutSession)
             && check_sessions(&mut checks, leader).await.is_none()
         {
-            let reason = if leader.is_some() {
+            let reason = if leader.is_some_and(Prober::take_timeout) {
+                WORD_TIMED_OUT
+            } else if leader.is_some() {
                 WORD_REFUSED
             } else {
                 "only the leader lists the sessions; list its address"

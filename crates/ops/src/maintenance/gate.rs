@@ -635,6 +635,24 @@ mod tests {
         check("down-and-not-listed").unwrap();
     }
 
+    #[test]
+    fn a_timeout_of_mntr_is_retried_and_does_not_name_the_whitelist() {
+        let found = [false, true].map(|has_timed_out| {
+            let mut survey = recorded("healthy");
+            for server in &mut survey.servers {
+                server.metrics = None;
+                server.has_timed_out = has_timed_out;
+            }
+            let surveyed = Surveyed { survey, probers: Vec::new() };
+            let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
+            let err = proof.require_metrics().unwrap_err();
+            let unchecked = format!("{:?}", proof.report.unchecked());
+            let texts = [err.to_string(), proof.problem(1).unwrap(), unchecked];
+            (matches!(err, MemberError::Unsafe(_)), texts.map(|it| it.contains("whitelist")))
+        });
+        assert_eq!(found, [(false, [true; 3]), (true, [false; 3])]);
+    }
+
     fn run(term: i64, elections: u64, loads: u64, load_time: u64) -> Run {
         Run {
             session: Some(term << 16),

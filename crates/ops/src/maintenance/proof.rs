@@ -12,7 +12,7 @@ use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind};
 use zkcells_wire::membership::Membership;
 
-use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS};
+use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS, WORD_TIMED_OUT};
 use crate::members::judge::{NO_MEMBERSHIP, OUTNUMBERED, address_conflict};
 use crate::members::observed::{Observed, has_opened, parse};
 use crate::members::pace::Pace;
@@ -245,6 +245,11 @@ impl Proof {
             let why = "mntr lacks the metrics of ZooKeeper 3.6 and later; check metricsProvider.className, or restart the members by hand";
             return Err(MemberError::Invalid(why.into()));
         }
+        if servers.iter().any(|it| it.has_timed_out) {
+            return Err(MemberError::Unsafe(format!(
+                "no member replies to mntr: {WORD_TIMED_OUT}"
+            )));
+        }
         let admin = servers.iter().find_map(|it| it.admin_problem.as_ref());
         let admin =
             admin.map(|why| format!(" (no admin server was found; {why})")).unwrap_or_default();
@@ -377,7 +382,9 @@ impl Proof {
                 Some(format!("the leader could not confirm that {status} is in its ensemble"))
             }
             MemberState::Ok if self.observed(id).is_none_or(|it| it.metrics.is_none()) => {
-                Some(format!("{status} does not reply to mntr ({ALLOW_MNTR})"))
+                let is_late = self.observed(id).is_some_and(|it| it.has_timed_out);
+                let advice = if is_late { WORD_TIMED_OUT } else { ALLOW_MNTR };
+                Some(format!("{status} does not reply to mntr ({advice})"))
             }
             // An observer acknowledges nothing, and need not keep a log.
             MemberState::Ok if !writes_log && status.role != Some(Role::Observer) => {

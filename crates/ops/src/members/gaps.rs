@@ -8,6 +8,10 @@ use crate::model::{Check, MemberState};
 /// The reason for all checks that a refused word prevents. They share it, so that they share one line.
 pub(crate) const WORD_REFUSED: &str = "set 4lw.commands.whitelist=srvr,mntr,conf,cons,hash,dump,wchc on the servers, or pass --admin-port";
 
+/// Replaces [`WORD_REFUSED`] after a timeout, which says nothing about the whitelist.
+pub(crate) const WORD_TIMED_OUT: &str =
+    "a request has timed out; try again, or with a longer --probe-timeout";
+
 /// Why `Check::NextElection` is never made.
 pub(crate) const NO_VIEW_OF_PEERS: &str = "no client can see whether the voters reach each other, accept each other's \
     quorum certificates, and catch up within initLimit";
@@ -28,7 +32,8 @@ impl Survey {
         }
         let (index, server) = row.seen.filter(|_| row.commits())?;
         let is_alone = server.first().mode == Some("standalone");
-        let word = |is_known: bool| (!is_known).then(|| WORD_REFUSED.to_string());
+        let reason = if server.has_timed_out { WORD_TIMED_OUT } else { WORD_REFUSED };
+        let word = |is_known: bool| (!is_known).then(|| reason.to_string());
         let metric = |is_known: bool| match server.metrics {
             Some(_) if !is_known => {
                 Some("the reply to mntr lacks a metric that this check needs".into())
@@ -91,7 +96,12 @@ impl Survey {
         let has_alarm = server.growth("digest_mismatches_count").is_some();
         let has_common_digest =
             server.has_digests() == Some(true) && self.common_digests().is_some();
-        (!has_alarm && !has_common_digest).then(|| "use zk doctor --compare, or allow mntr".into())
+        let reason = if server.has_timed_out {
+            WORD_TIMED_OUT
+        } else {
+            "use zk doctor --compare, or allow mntr"
+        };
+        (!has_alarm && !has_common_digest).then(|| reason.into())
     }
 
     /// Returns the latest zxid after which all servers that compute digests have one.

@@ -126,6 +126,9 @@ pub(crate) struct Observed {
     pub(crate) properties: Option<BTreeMap<String, String>>,
     /// The metrics before the write test, and when the log was written or the time was up.
     pub(crate) metrics: Option<(Numbers, Numbers)>,
+    /// Whether a four-letter word or an admin command has timed out, so that a missing value proves no refusal.
+    #[serde(default)]
+    pub(crate) has_timed_out: bool,
     pub(crate) lag: Option<Lag>,
     /// A zxid, and the number of nodes while that zxid stood still.
     pub(crate) nodes_at: Option<(i64, u64)>,
@@ -207,6 +210,7 @@ impl Observed {
             certificate_expiry: None,
             properties: None,
             metrics: None,
+            has_timed_out: false,
             lag: None,
             nodes_at: None,
             digests: None,

@@ -230,7 +230,13 @@ impl<'a> Surveyor<'a> {
             }
         };
         let CheckOptions { probe_timeout, read_timeout, .. } = *self.options;
-        let mut prober = Prober { server, admin: None, probe_timeout, read_timeout };
+        let mut prober = Prober {
+            server,
+            admin: None,
+            probe_timeout,
+            read_timeout,
+            has_timed_out: false.into(),
+        };
         let (srvr, certificate_expiry) = prober.srvr_and_expiry().await;
         let mut observed = Observed { certificate_expiry, ..Observed::new(host, source, srvr) };
         observed.address = Some(prober.server.address());
@@ -265,6 +271,7 @@ impl<'a> Surveyor<'a> {
                 }
             }
         }
+        observed.has_timed_out = prober.take_timeout();
         // Closing a session that commits nothing would cost another timeout.
         let session = session.filter(|_| observed.session().is_some());
         Tried { observed, prober: Some(Arc::new(prober)), session }

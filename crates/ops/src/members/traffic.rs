@@ -161,6 +161,9 @@ async fn read(prober: &Prober) -> Result<Sample, &'static str> {
     };
     let (srvr, connections) = futures::try_join!(srvr, prober.connections().map(Ok::<_, &str>))?;
     let srvr = parse(&srvr);
+    if prober.take_timeout() && connections.is_none() {
+        return Err("it has not listed its connections in time");
+    }
     let connections = connections.ok_or(
         "it does not list its connections; add cons to 4lw.commands.whitelist and restart the server, or use zk top --admin-port",
     )?;

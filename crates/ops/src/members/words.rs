@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -106,9 +107,15 @@ pub(crate) struct Prober {
     pub(crate) admin: Option<ProbedServer>,
     pub(crate) probe_timeout: Duration,
     pub(crate) read_timeout: Duration,
+    pub(super) has_timed_out: AtomicBool,
 }
 
 impl Prober {
+    /// Returns whether a request for optional data has timed out since the last call. Its word may then be allowed.
+    pub(crate) fn take_timeout(&self) -> bool {
+        self.has_timed_out.swap(false, Ordering::Relaxed)
+    }
+
     pub(crate) async fn srvr(&self) -> WordReply {
         self.ask("srvr", SRVR_BYTES).await
     }
@@ -128,7 +135,10 @@ impl Prober {
 
     /// Returns the reply to `word`, if the server allows that word and serves.
     async fn word(&self, word: &str, limit: usize) -> Option<String> {
-        let WordReply::Text(text) = self.ask(word, limit).await else { return None };
+        let reply = self.ask(word, limit).await;
+        let is_late = matches!(reply, WordReply::Silent | WordReply::NoConnection);
+        self.has_timed_out.fetch_or(is_late, Ordering::Relaxed);
+        let WordReply::Text(text) = reply else { return None };
         let first = text.lines().next().unwrap_or_default();
         let is_refusal =
             first.contains("not in the whitelist") || first.contains("not currently serving");
@@ -136,7 +146,11 @@ impl Prober {
     }
 
     async fn command(&self, name: &str, limit: usize) -> Option<Value> {
-        admin_command(self.admin.as_ref()?, name, limit, self.timeout_for(limit)).await.ok()
+        let wait = self.timeout_for(limit);
+        let start = Instant::now();
+        let reply = admin_command(self.admin.as_ref()?, name, limit, wait).await;
+        self.has_timed_out.fetch_or(reply.is_err() && start.elapsed() >= wait, Ordering::Relaxed);
+        reply.ok()
     }
 
     /// Finds the admin server among `ports`, with HTTP or with `https`. The error explains why there is none.
