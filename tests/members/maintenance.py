@@ -1,8 +1,10 @@
 """Restarts the members of real ensembles with `zk member`, and replaces them with `reconfig`, while clients write and hold locks."""
 
 import json
+import signal
 import subprocess
 import time
+from pathlib import Path
 
 from servers import ALL_WORDS, MNTR, RECONFIG, WORK, Ensemble, free_port, until
 from support import Load, background, client, command, main, replace_member, restarter, test, zk
@@ -142,14 +144,20 @@ def clients_outlive_the_replacement_of_all_members():
     holders = [hold_lock(following, f"/zk/nyc/lock{number}") for number in range(3)]
     control = hold_lock(configuration(ensemble.address), "/zk/nyc/control")
     port = free_port()
-    background(*following, "gateway", "--port", "0", "--port", f"nyc={port}").stdout.readline()
+    gateway = background(*following, "gateway", "--port", "0", "--port", f"nyc={port}")
+    gateway.stdout.readline()
     load = Load(f"127.0.0.1:{port}")
     epoch = ensemble.epoch()
     for number, old in enumerate([*ensemble.followers(), ensemble.leader()], start=4):
         replace_member(ensemble, old, number)
     assert ensemble.epoch() == epoch + 1
     assert control.wait(60) == 4
+    # A reload must keep the members, because no listed host is left.
+    file = Path(following[2])
+    file.write_text(file.read_text().replace('"root"', '"session_timeout": "25s", "root"'))
+    gateway.send_signal(signal.SIGHUP)
     time.sleep(12)
+    client(f"127.0.0.1:{port}").create("/after-reload", ephemeral=True)
     load.check(client(ensemble.address))
     assert load.kazoo.client_id[0] == load.session and all(holder.poll() is None for holder in holders)
 

@@ -243,9 +243,12 @@ impl Upstream {
         Ok(upstream)
     }
 
-    /// Uses `config` from now on, which must describe the same tree. Open links stay as they are.
-    pub(super) fn reconfigure(&self, config: &CellConfig) {
-        self.root_acl.lock().clone_from(&config.acl);
+    pub(super) fn set_root_acl(&self, acl: Option<Vec<Acl>>) {
+        *self.root_acl.lock() = acl;
+    }
+
+    /// Dials the hosts of `config` from now on, which must lead to the same tree. Open links stay as they are.
+    pub(super) fn replace_dialer(&self, config: &CellConfig) {
         if let Address::Zk(hosts) = &config.address {
             let servers = Servers::new(hosts, config.tls.clone());
             *self.dialer.lock() = Arc::new(LinkDialer::Servers(servers));

@@ -53,9 +53,18 @@ impl RunningCell {
             return;
         }
         let upstream = &self.upstream;
-        upstream.reconfigure(&config);
-        self.dialer_task.abort();
-        self.dialer_task = upstream.settings.spawn(maintain(upstream.dialer(), config.clone()));
+        let old = &self.config;
+        upstream.set_root_acl(config.acl.clone());
+        // The dialer and its task know the current members, whereas all listed hosts may be gone.
+        let has_other_hosts =
+            old.address != config.address || old.follow_members != config.follow_members;
+        if has_other_hosts {
+            upstream.replace_dialer(&config);
+        }
+        if has_other_hosts || old.auth != config.auth {
+            self.dialer_task.abort();
+            self.dialer_task = upstream.settings.spawn(maintain(upstream.dialer(), config.clone()));
+        }
         self.config = config;
     }
 
