@@ -3,7 +3,7 @@
 //! `cargo bench --bench gateway`, or only some parts: `cargo bench --bench gateway -- cached readers`. The parts are
 //! `cached`, `rates`, `writes`, `misses`, `far`, `resume`, `readers`, `failover`, `tls`, `top` and `flood`.
 //!
-//! `ZKCELLS_GATEWAY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
+//! `ZKCELLS_BINARY` names the `zk` binary to measure, by default this build. `ZKCELLS_OLDER_GATEWAY` names a binary to
 //! compare it with. The server has one core for itself, so that the gateway and the clients do not slow it down. It
 //! needs `maxClientCnxns=0`, as in `cells/zoo.cfg`, and this process needs 11,000 open files.
 
@@ -713,7 +713,7 @@ impl Bench {
 fn builds() -> Vec<Build> {
     let older = std::env::var("ZKCELLS_OLDER_GATEWAY").ok();
     let older = older.map(|binary| Build { name: "older", binary });
-    let binary = std::env::var("ZKCELLS_GATEWAY").unwrap_or(env!("CARGO_BIN_EXE_zk").into());
+    let binary = std::env::var("ZKCELLS_BINARY").unwrap_or(env!("CARGO_BIN_EXE_zk").into());
     older.into_iter().chain([Build { name: "gateway", binary }]).collect()
 }
 

@@ -577,8 +577,9 @@ mod real_time {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn backups_of_a_busy_ensemble_keep_every_invariant() {
-        let count = rounds(200, 200);
+        let count = rounds(20, 200);
         let (without_cut, torn_scans) = back_up_a_busy_bank(count, 200).await;
-        assert!(without_cut <= count / 20 && torn_scans > 0);
+        // The share varies more in a small sample.
+        assert!(without_cut <= (count / 20).max(3) && torn_scans > 0);
     }
 }

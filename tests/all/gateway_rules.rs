@@ -1,6 +1,6 @@
 //! Scenarios on real sockets for rules of the read port, and for the sessions of a cell port.
 //!
-//! `tests/long.d/simulation controls` breaks rules in a copy of the source, and shows that the tests notice.
+//! `tests/long broken-rules` breaks rules in a copy of the source, and shows that the tests notice.
 #![allow(unreachable_pub, reason = "tests")]
 
 mod clients;

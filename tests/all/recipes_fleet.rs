@@ -12,7 +12,7 @@ use zkcells_wire::OpCode;
 
 use crate::support::clients::connect;
 use crate::support::flawed::{Flaw, FlawedLock};
-use crate::support::fleet::{libraries, mixed, mixed_latches, mixed_sides};
+use crate::support::fleet::{mixed, mixed_latches, mixed_sides};
 use crate::support::recipes::{Recipe, all};
 use crate::support::rig::acquired;
 use crate::support::servers::nyc;
@@ -106,11 +106,9 @@ mod real_time {
     #[tokio::test]
     async fn locks_exclude_clients_of_other_libraries() {
         mixed("kazoo", Layout::Kazoo, "").await;
-        if libraries().contains(&"curator") {
-            mixed("curator", Layout::Curator, "").await;
-            // Spark and Flink elect their leaders with latches.
-            mixed_latches().await;
-        }
+        mixed("curator", Layout::Curator, "").await;
+        // Spark and Flink elect their leaders with latches.
+        mixed_latches().await;
     }
 
     #[tokio::test]
@@ -121,8 +119,6 @@ mod real_time {
     #[tokio::test]
     async fn read_write_locks_exclude_clients_of_other_libraries() {
         mixed_sides("kazoo", Layout::Kazoo).await;
-        if libraries().contains(&"curator") {
-            mixed_sides("curator", Layout::Curator).await;
-        }
+        mixed_sides("curator", Layout::Curator).await;
     }
 }

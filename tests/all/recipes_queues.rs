@@ -11,7 +11,7 @@ use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::command::Workdir;
-use crate::support::fleet::{Side, install, libraries};
+use crate::support::fleet::{LIBRARIES, Side, install};
 use crate::support::intercept::count_requests;
 use crate::support::{soon, until};
 
@@ -279,14 +279,14 @@ mod real_time {
 
     #[tokio::test]
     async fn other_libraries_and_zkcells_share_a_queue() {
-        for library in libraries() {
+        for library in LIBRARIES {
             let mut peers = Peers::start(library).await;
             peers.we_take_their_items().await;
             peers.they_take_our_items().await;
             peers.they_take_by_the_priorities_of_both().await;
             peers.they_skip_our_claim_and_take_the_item_that_we_give_back().await;
             peers.both_share_the_items().await;
-            if *library == "curator" {
+            if library == "curator" {
                 peers.curator_misses_a_claim_that_is_only_deleted().await;
                 peers.we_share_a_node_of_several_items_with_curator().await;
             } else {
@@ -297,10 +297,10 @@ mod real_time {
 
     #[tokio::test]
     async fn other_libraries_and_zkcells_share_a_counter() {
-        for library in libraries() {
+        for library in LIBRARIES {
             let mut peers = Peers::start(library).await;
             peers.both_count("integer", Layout::CuratorInteger).await;
-            if *library == "curator" {
+            if library == "curator" {
                 peers.both_count("long", Layout::Curator).await;
                 peers.both_count("shared", Layout::CuratorInteger).await;
             } else {

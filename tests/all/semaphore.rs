@@ -19,7 +19,7 @@ use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::clients::connect;
 use crate::support::command::Workdir;
-use crate::support::fleet::{Side, install, libraries, now};
+use crate::support::fleet::{Side, install, now};
 use crate::support::random::{random, rounds};
 use crate::support::servers::nyc;
 use crate::support::{LIMIT, all_replied, soon, until, within};
@@ -604,8 +604,6 @@ mod real_time {
     #[tokio::test]
     async fn kazoo_2_11_and_curator_5_4_share_the_limit_with_this_crate() {
         share_with("kazoo", Kazoo).await;
-        if libraries().contains(&"curator") {
-            share_with("curator", Curator).await;
-        }
+        share_with("curator", Curator).await;
     }
 }

@@ -10,7 +10,7 @@ use zkcells::{ConnExt as _, Error, ErrorKind, Mode, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::clients::connect;
-use crate::support::fleet::{Side, install, libraries};
+use crate::support::fleet::{LIBRARIES, Side, install};
 use crate::support::{soon, until};
 
 const LONG: std::time::Duration = std::time::Duration::from_secs(30);
@@ -145,14 +145,14 @@ mod real_time {
 
     #[tokio::test]
     async fn other_libraries_and_zkcells_open_and_close_one_barrier() {
-        for library in libraries() {
+        for library in LIBRARIES {
             mixed_gate(library).await;
         }
     }
 
     #[tokio::test]
     async fn clients_of_other_libraries_and_zkcells_enter_and_leave_a_double_barrier_together() {
-        for library in libraries() {
+        for library in LIBRARIES {
             mixed_rounds(library).await;
         }
     }

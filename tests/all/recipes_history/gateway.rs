@@ -18,7 +18,7 @@ fn some() -> impl Iterator<Item = Arc<dyn Recipe>> {
     all().into_iter().filter(|recipe| ["lock", "queue", "election"].contains(&recipe.name()))
 }
 
-/// `zk gateway` as a process that is killed and started again. `ZKCELLS_GATEWAY` names another binary.
+/// `zk gateway` as a process that is killed and started again. `ZKCELLS_BINARY` names another binary.
 struct Process {
     child: Child,
     arguments: Vec<String>,
@@ -26,7 +26,7 @@ struct Process {
 
 impl Process {
     fn start(arguments: Vec<String>) -> Process {
-        let binary = std::env::var("ZKCELLS_GATEWAY");
+        let binary = std::env::var("ZKCELLS_BINARY");
         let mut command = Command::new(binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_zk")));
         let child = command.args(&arguments).stdout(Stdio::piped()).spawn().unwrap();
         let mut process = Process { child, arguments };

@@ -28,13 +28,8 @@ const TIMES: usize = 150;
 /// The longest session timeout of these clients.
 const LONG: Duration = Duration::from_secs(30);
 
-/// The other libraries. Curator needs a Java compiler, so only long runs use it.
-pub fn libraries() -> &'static [&'static str] {
-    match std::env::var_os("ZKCELLS_LONG") {
-        Some(_) => &["kazoo", "curator"],
-        None => &["kazoo"],
-    }
-}
+/// The other libraries. Curator needs a Java compiler, so only `real_time` modules use it.
+pub const LIBRARIES: [&str; 2] = ["kazoo", "curator"];
 
 /// Installs another library, and returns the command that starts a client of it.
 pub fn install(library: &str) -> String {

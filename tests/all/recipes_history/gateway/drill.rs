@@ -16,7 +16,7 @@ use zkcells::{Error, Version, tree};
 use super::clients::{Aspect, BACKOFF, Client, Prize, SESSION_TIMEOUT, command_of};
 use super::*;
 use crate::support::command::signal;
-use crate::support::fleet::{libraries, now};
+use crate::support::fleet::{LIBRARIES, now};
 use crate::support::recipes::boxed;
 use crate::support::within;
 
@@ -208,8 +208,8 @@ impl Drill {
             create(&path).await;
             prizes.push(Prize::new(path, move |conn, path| recipe.acquire(conn, path)));
         }
-        for library in libraries() {
-            let names = if *library == "kazoo" { Layout::Kazoo } else { Layout::Curator };
+        for library in LIBRARIES {
+            let names = if library == "kazoo" { Layout::Kazoo } else { Layout::Curator };
             let lock = Prize::new(format!("{root}/{library}"), move |conn, path| {
                 let lock = Lock::new(conn, path).with_layout(names);
                 async move { lock.acquire().await.map(boxed) }.boxed()

@@ -331,7 +331,7 @@ fn a_seed_repeats_its_run_exactly() {
     }
 }
 
-/// The control for the checks of locks. `tests/long.d/simulation` has controls that break the gateway's rules.
+/// The control for the checks of locks. `tests/long broken-rules` has controls that break the gateway's rules.
 #[test]
 fn holders_that_ignore_disconnects_are_caught() {
     let cut_off_in_turn = |plan: &mut RunPlan| {
