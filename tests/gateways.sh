@@ -1,9 +1,8 @@
 # For the scripts in tests/long.d that run an application through the cell ports of two gateways, and kill them.
 #
-# ZKCELLS_GATEWAY names another `zk` binary. Logs that explain a failure belong in $work/*.log.
+# Logs that explain a failure belong in $work/*.log.
 
-[[ -n ${ZKCELLS_GATEWAY:-} ]] || cargo build --quiet --bin zk
-zk=${ZKCELLS_GATEWAY:-$PWD/target/debug/zk}
+find_zk
 work=$ZKCELLS_RUN/${0##*/}
 mkdir -p "$work"
 # The application's session timeout, in seconds.

@@ -1,8 +1,8 @@
 # For the scripts in tests/long.d: their settings, their servers, `drill` and `use_zookeeper`.
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
-export ZKCELLS_LONG=${ZKCELLS_LONG:-1}
-[[ $ZKCELLS_LONG != 0 ]] || unset ZKCELLS_LONG
+source tests/build.sh
+[[ ${ZKCELLS_LONG:-0} != 0 ]] || unset ZKCELLS_LONG
 export ZKCELLS_AGE=${ZKCELLS_AGE:-$RANDOM}
 export RUST_BACKTRACE=0 CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-auto}
 
@@ -16,8 +16,8 @@ cells/up >/dev/null </dev/null
 # Runs the tests whose names contain one of the arguments. Prints their output: seeds and figures.
 drill() {
     local output=$ZKCELLS_RUN/output status=0
-    cargo test --quiet --profile "${ZKCELLS_PROFILE:-test}" --test all -- --nocapture "$@" |
-        tee "$output" || status=$?
+    build_tests
+    "$all" --quiet --nocapture "$@" | tee "$output" || status=$?
     # A name that matches no test passes, too.
     if ((status == 0)) && ! grep -q '^test result: ok\. [1-9]' "$output"; then
         printf '%s: no test is called %s\n' "$0" "$*" >&2

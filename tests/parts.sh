@@ -1,14 +1,11 @@
 # For tests/run and tests/long.d/real-time: runs parts concurrently, each with a log in target/test-logs.
 
+source tests/build.sh
 logs=target/test-logs
 
-# Builds the tests. Sets `all` to the binary of tests/all, and the array `units` to the unit tests of each crate.
-build_tests() {
-    local built
-    built=$(cargo test --no-run --message-format=json-render-diagnostics)
-    binary() { sed -n "s|.*\"executable\":\"\([^\"]*/deps/$1-[0-9a-f]*\)\".*|\1|p" <<<"$built"; }
-    all=$(binary all)
-    mapfile -t units < <(binary '[^/"]*' | grep -vxF "$all")
+# Builds the tests, and deletes the logs of the last run.
+prepare_tests() {
+    build_tests
     # Cargo does not look for tests there.
     if compgen -G 'tests/*.rs'; then
         echo "$0: put new tests into tests/all" >&2
@@ -21,7 +18,7 @@ build_tests() {
 part() {
     local name=$1 start=$SECONDS result=ok counts=''
     shift
-    timeout --foreground --verbose 60m "$@" >"$logs/$name" 2>&1 </dev/null &
+    timeout --foreground --verbose $((1 + 4 * ${ZKCELLS_LONG:-0}))h "$@" >"$logs/$name" 2>&1 </dev/null &
     trap 'kill $!; exit 143' TERM
     wait $! && touch "$ZKCELLS_RUN/$name.passed" || result=FAILED
     ! grep -q '^test result: ' "$logs/$name" || counts=$(count_tests "$logs/$name")

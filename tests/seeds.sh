@@ -1,16 +1,15 @@
 # For the simulations in tests/long.d.
 
+source tests/build.sh
 export RUST_BACKTRACE=0
-
-# Builds the unit tests of the package $1 with the other arguments, and prints the path of their binary.
-build_units() {
-    cargo test -p "$1" --lib --no-run --message-format=json-render-diagnostics "${@:2}" |
-        sed -n 's|.*"executable":"\([^"]*\)".*|\1|p'
-}
 
 # Runs the test $3 of the binary $1 with $2 seeds, on all cores. ZKCELLS_RUNS replaces that number.
 run_seeds() {
     local cores share first=${ZKCELLS_SEED:-$((RANDOM << 20))} pids=() pid status=0
+    [[ $("$1" --list "$3") == *': test'* ]] || {
+        echo "$0: no test is called $3" >&2
+        return 1
+    }
     cores=$(nproc)
     share=$(((${ZKCELLS_RUNS:-$2} + cores - 1) / cores))
     echo "seeds from $first"

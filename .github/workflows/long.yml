@@ -19,7 +19,9 @@ jobs:
       - uses: actions/checkout@v4
       - id: list
         run: |
-          commands=$(jq -cn '$ARGS.positional' --args tests/long.d/* 'tests/long.d/lints advisories')
+          commands=$(jq -cn '$ARGS.positional' --args tests/long.d/* 'tests/long.d/lints advisories' \
+            'etc/package && etc/check-packages' \
+            'tests/run cuts:: deadlines:: outcomes:: recipes_ reload:: semaphore:: views:: watch_recovery::')
           echo "commands=$commands" >>"$GITHUB_OUTPUT"
 
   long:
@@ -33,7 +35,9 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --init --privileged
-    timeout-minutes: 180
+    timeout-minutes: 360
+    env:
+      ZKCELLS_LONG: 1
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup

@@ -29,7 +29,7 @@ jobs:
           ZKCELLS_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
           DEBFULLNAME: ${{ vars.DEBFULLNAME }}
           DEBEMAIL: ${{ vars.DEBEMAIL }}
-      - run: tests/long packages
+      - run: etc/check-packages
       - name: Check that the tag is the version
         run: test "v$(target/package/bin/linux-x86_64/zk --version | cut -d' ' -f2)" = "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4

@@ -10,7 +10,7 @@ from pathlib import Path
 from kazoo.client import KazooClient
 
 TIMEOUT = 60
-MOVES = 2000
+MOVES = 2000 if os.environ.get("ZKCELLS_LONG") else 300
 SOURCE = f"/source-{os.getpid()}"
 COPY = f"/copy-{os.getpid()}"
 

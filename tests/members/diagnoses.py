@@ -322,9 +322,10 @@ def a_healthy_ensemble_under_load_has_no_finding():
     ensemble = Ensemble(settings=ALL_WORDS, observers=(4,)).start()
     loads = [Load(server.address) for server in ensemble.servers]
     start = time.monotonic()
-    for number in range(100):
+    checks = 100 if os.environ.get("ZKCELLS_LONG") else 15
+    for number in range(checks):
         expect(None, ensemble.address, "healthy", [], *["--compare"] * (number % 5 == 0))
-    print(f"100 checks at {sum(load.confirmed for load in loads) * 21 / (time.monotonic() - start):.0f} writes a second")
+    print(f"{checks} checks at {sum(load.confirmed for load in loads) * 21 / (time.monotonic() - start):.0f} writes a second")
 
 
 if __name__ == "__main__":

@@ -206,7 +206,7 @@ module.exports = {
     await page.enter(`${root}/group`);
     await page.locator("#who", { hasText: /Group.*web-7/ }).waitFor();
     // The example takes a second, so it is stopped while its workers hold their ranges.
-    const shards = background("target/debug/examples/shards");
+    const shards = background("shards");
     let output = "";
     while (!output.includes("rows due")) output += (await once(shards.stdout, "data"))[0];
     shards.kill("SIGSTOP");

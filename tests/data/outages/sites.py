@@ -21,7 +21,7 @@ from relay import Relay
 
 RUN = Path(os.environ["ZKCELLS_RUN"])
 LOGS = Path(os.environ["LOGS"])
-ZK = os.environ["ZKCELLS_GATEWAY"]
+ZK = os.environ["ZKCELLS_BINARY"]
 SERVERS = json.loads((RUN / "zk_client.json").read_text())
 
 # The time limit for each step before a fault. It is long, because Java starts slowly on a busy machine.
