@@ -188,6 +188,16 @@ def background_work_that_exits_with_0_on_term_has_not_succeeded(job):
         script.exits_with(143)
 
 
+def a_command_that_handles_term_keeps_its_exit_code():
+    # The child outlives the command, but only after the signal.
+    work = """trap 'while kill -0 $PPID; do sleep 0.01; done; exit' TERM
+        echo "up $$ $PPID."; while :; do sleep 0.01; done"""
+    with Script(f"exec {LOCK}", "trap 'exit 0' TERM; sh work & wait", work) as script:
+        script.up()
+        script.shell.terminate()
+        script.exits_with(0)
+
+
 def usr1_reaches_the_command(runner):
     with Script(f"exec {runner}", "trap 'echo rotated' USR1; echo ready; while :; do sleep 0.02; done") as script:
         script.expect("ready")
@@ -229,6 +239,7 @@ def signals():
         "trap 'exit 0' TERM; sh -c 'sh work $$ $HOLDER &'; while :; do sleep 0.01; done",
     ]:
         yield background_work_that_exits_with_0_on_term_has_not_succeeded, job
+    yield (a_command_that_handles_term_keeps_its_exit_code,)
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for sent in [signal.SIGHUP, signal.SIGTERM]:

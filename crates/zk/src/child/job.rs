@@ -51,7 +51,8 @@ pub(crate) struct Job {
     stop: Option<Signal>,
     exited_at: Option<Moment>,
     kill_at: Option<Moment>,
-    was_killed: bool,
+    /// The exit code that replaces the command's success, because a signal has cut its other processes short.
+    cut_short: Option<u8>,
     last_report: &'static str,
 }
 
@@ -69,7 +70,7 @@ impl Job {
             stop: None,
             exited_at: None,
             kill_at: None,
-            was_killed: false,
+            cut_short: None,
             last_report: "",
         })
     }
@@ -103,6 +104,10 @@ impl Job {
         self.processes.signal(signal, origin, if stops { Reach::All } else { Reach::Command });
         if stops && !is_service {
             self.stop = Some(signal);
+            // This is decided now, because chance decides whether a command exits before the children that stop with it.
+            if self.had_background_work() {
+                self.cut_short = Some(signals::exit_code(signal));
+            }
             self.awaited = Awaited::AllProcesses;
             // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
             if origin == Origin::Process {
@@ -128,7 +133,7 @@ impl Job {
             }
             let mut pause = self.kill_at.map_or(MAX_TICK, Moment::remaining);
             if pause.is_zero() {
-                self.was_killed = true;
+                self.cut_short = Some(KILLED);
                 self.processes.kill();
                 if self.kill_at.is_some_and(|since| since.plus(REPORT_AFTER).is_past()) {
                     self.report("they could not be killed, and may belong to another user");
@@ -144,9 +149,7 @@ impl Job {
 
     /// Returns the exit code for the command's `status`. A job whose background work was stopped has not succeeded.
     pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
-        let stopped = self.stop.filter(|_| self.had_background_work()).map(signals::exit_code);
-        let cut_short = if self.was_killed { Some(KILLED) } else { stopped };
-        cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
+        self.cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
     }
 
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.

@@ -176,7 +176,8 @@ more than once for an item, even after it has succeeded.
 
 As under `zk lock`, the claim is held until all processes of the command have exited,
 and signals are forwarded. After HUP, INT or TERM, the item is removed if the command
-still exits with 0, and otherwise released. Then zk exits.
+still exits with 0 and had left no process in the background, and otherwise released.
+Then zk exits.
 
 Exit codes:
   0    --until-empty or --count was reached
