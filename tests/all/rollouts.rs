@@ -489,7 +489,7 @@ fn a_symbolic_link_never_loses_a_stated_acl() {
     fleet.ok("mkdir -p tree/sub out/sub other repo/.git map/..1/sub
         touch tree/sub/key out/key out/sub/key other/key other/x repo/key map/..1/key map/..1/sub/key
         state() { printf '%s world:anyone:cdrw\\n' $*; }
-        state . > tree/zknode.acls; state x alias > other/zknode.acls; state key sub > map/..1/zknode.acls
+        state . sub > tree/zknode.acls; state x alias > other/zknode.acls; state key sub > map/..1/zknode.acls
         ln -s ../out ../other ../repo ../other/key tree; ln -s sub tree/inside; ln -s key other/alias
         ln -s tree/out chain; ln -s tree whole
         ln -s ..1 map/..data; ln -s ..data/key ..data/sub ..data/zknode.acls map");

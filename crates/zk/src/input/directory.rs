@@ -263,7 +263,10 @@ impl Directory {
         }
         // Of two lines for one path, the later one counts.
         acls.sort_by_key(|(depth, _)| *depth);
-        Ok(acls.into_iter().rev().map(|(_, stated)| stated).collect())
+        let mut acls: Vec<_> = acls.into_iter().rev().map(|(_, stated)| stated).collect();
+        // All lines above the top have its path now. The overridden ones must not count in a comparison.
+        acls.dedup_by(|one, other| one.0 == other.0);
+        Ok(acls)
     }
 
     /// Fails if a directory is named for a cell that the configuration lacks.
