@@ -779,11 +779,17 @@ fn line_fields(data: &[u8]) -> Option<Vec<(String, String)>> {
     Some(lines.into_iter().map(|line| (line.key.into(), part(text, line.value).into())).collect())
 }
 
-/// Whether `text` has `KEY=VALUE` lines. A single one counts unless its value could be the padding of Base64.
+/// Whether `text` has `KEY=VALUE` lines. A single one counts unless its value could be the padding of Base64, or could
+/// hold further fields, as in `count=5,bytes=100`.
 fn is_patchable(text: &str) -> bool {
+    let is_field = |item: &str| item.split_once('=').is_some_and(|(key, _)| is_key(key.trim()));
     match properties(text).as_deref() {
         None | Some([]) => false,
-        Some([only]) => !matches!(part(text, only.value.clone()), "" | "="),
+        Some([only]) => {
+            let value = part(text, only.value.clone());
+            let has_fields = |separator: char| value.split(separator).skip(1).any(is_field);
+            !matches!(value, "" | "=") && !",;&| \t".chars().any(has_fields)
+        }
         Some(_) => true,
     }
 }
@@ -905,6 +911,15 @@ mod tests {
         ] {
             assert!(patched(text, edit).unwrap_err().contains(why), "{edit}");
         }
+    }
+
+    #[test]
+    fn several_fields_in_a_single_line_are_refused() {
+        let refused = ["a=1,b=2", "a = 1, b = 2\n", "a=1;b=2", "a=1&b=2", "a=1 b=2"];
+        let accepted = ["a=1,2", "a=YQ==", "a=cn=x,dc=y\nb=2"];
+        let mut all = [&refused[..], &accepted[..]].concat();
+        all.retain(|text| patched(text, "a=5").is_ok());
+        assert_eq!(all, accepted);
     }
 
     #[test]
