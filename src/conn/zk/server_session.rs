@@ -8,9 +8,11 @@ use futures::FutureExt as _;
 use futures::future::{self, BoxFuture, Either, Shared};
 use parking_lot::Mutex;
 
-use super::client::{ClientHandle, ConnectError, ResumeToken, Sasl, Transport, Unprepared};
-use super::dial::servers::ProbedServer;
-use super::dial::{connect_once, explain_rejection};
+use super::client::{
+    ClientHandle, ConnectError, Handshake, ResumeToken, Sasl, Transport, Unprepared,
+};
+use super::dial::probed_server::ProbedServer;
+use super::dial::{connect, explain_rejection};
 use crate::conn::options::SessionOptions;
 use crate::conn::{CLOSE_TIMEOUT, Conn, Pending};
 use crate::model::{Error, ErrorKind, Reply, Request, Result};
@@ -57,8 +59,10 @@ impl ServerSession {
             Unprepared::Failed(why) => failed(ErrorKind::AuthFailed, why),
             Unprepared::TimedOut(why) => failed(ErrorKind::NotSent, why),
         })?;
-        let connected = connect_once(server, options, resume, sasl.as_ref()).await;
-        let transport = connected.map_err(|err| match err {
+        let timeout = options.session_timeout;
+        let handshake = Handshake { timeout, resume, sasl: sasl.as_ref(), allow_read_only: false };
+        let connected = connect(server, options, handshake).await;
+        let (transport, _) = connected.map_err(|err| match err {
             ConnectError::AuthFailed | ConnectError::Anonymous => {
                 failed(ErrorKind::AuthFailed, explain_rejection(host, sasl.as_ref(), options))
             }

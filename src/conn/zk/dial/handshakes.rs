@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::probe_result::ProbeResult;
+use super::probed_server::ProbedServer;
 use crate::model::Moment;
 
 /// How long the first connection to an address may be silent. A busy server needs seconds for a TLS handshake, and
@@ -69,12 +70,13 @@ enum Protocol {
 }
 
 impl Handshakes {
-    pub(super) fn with(&self, address: SocketAddr, host: &str) -> Arc<Contact> {
+    pub(super) fn with(&self, server: &ProbedServer) -> Arc<Contact> {
         let mut addresses = self.addresses.lock();
         if addresses.len() > MAX_ADDRESSES {
             addresses.retain(|_, contact| contact.history.lock().used.elapsed() < MEMORY);
         }
-        let contact = addresses.entry((address, host.into())).or_insert_with(Contact::new).clone();
+        let key = (server.address, server.host.clone());
+        let contact = addresses.entry(key).or_insert_with(Contact::new).clone();
         let mut history = contact.history.lock();
         if std::mem::replace(&mut history.used, Moment::now()).elapsed() > MEMORY {
             history.wait = FIRST_CONTACT_WAIT;

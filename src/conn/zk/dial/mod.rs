@@ -7,13 +7,13 @@ mod handshakes;
 mod preference;
 pub(super) mod probe;
 mod probe_result;
+pub(crate) mod probed_server;
 mod quorum;
 pub(super) mod resolve;
 mod rounds;
 pub(crate) mod servers;
 #[cfg_attr(not(feature = "dns-srv"), path = "no_srv.rs")]
 mod srv;
-pub(crate) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
 mod versions;
@@ -33,8 +33,9 @@ use crate::conn::options::SessionOptions;
 use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use crate::runtime::helpers::HELPERS;
-use probe::{Avoided, Candidate, HostFailures, ProbeSummary, probe_server, survey};
+use probe::{Avoided, HostFailures, ProbeSummary, probe_server, survey};
 use probe_result::ProbeResult;
+use probed_server::ProbedServer;
 use resolve::HostResolver;
 use rounds::{DialEffort, DialStep, Rounds};
 use tls::Encryption;
@@ -65,7 +66,7 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A session, and the connection to a server on which it was opened or resumed.
 pub(super) struct Dialled {
     pub(super) transport: Transport,
-    pub(super) server: Candidate,
+    pub(super) server: ProbedServer,
     /// The send time of the last request that the quorum has committed.
     pub(super) sent: Moment,
     /// Whether the server has shortened the session timeout. The driver must learn that without delay, so
@@ -189,16 +190,16 @@ pub(super) async fn dial(
     };
     if probing == Probing::AfterFailure
         && !resolver.versions.may_be_mixed()
-        && let Ok(Some((host, address))) = timeout(LOCAL_TIMEOUT, resolver.only_address()).await
+        && let Some(server) = dial.only_server().await
     {
-        let contact = resolver.handshakes.with(address, &host);
+        let contact = resolver.handshakes.with(&server);
         let wait = match dial.wanted {
             // A short session needs time for another connection.
             WantedSession::Resume(_, granted) => contact.wait().min(granted / 3),
             WantedSession::First | WantedSession::Next => contact.wait(),
         };
         let start = Moment::now();
-        let result = match dial.attempt(&Candidate::new(host, address), wait).await {
+        let result = match dial.attempt(&server, wait).await {
             Ok(dialled) => return Ok(dialled),
             Err(Failure::OfDial(err)) => return Err(err),
             Err(Failure::OfServer(result)) => result,
@@ -299,13 +300,15 @@ impl Dial<'_> {
         counts.is_ok_and(|(rejecting, others)| others == 0 || is_first && others < rejecting)
     }
 
+    async fn only_server(&self) -> Option<ProbedServer> {
+        let (host, address) = timeout(LOCAL_TIMEOUT, self.resolver.only_address()).await.ok()??;
+        Some(ProbedServer::new(host, address, self.encryption.clone()))
+    }
+
     /// Whether the only address may be a load balancer whose next server accepts the credentials.
     async fn may_reach_another_server(&self) -> bool {
-        let Ok(Some((host, address))) = timeout(LOCAL_TIMEOUT, self.resolver.only_address()).await
-        else {
-            return false;
-        };
-        self.resolver.handshakes.with(address, &host).rejections() < REJECTIONS_OF_ONLY_ADDRESS
+        let Some(server) = self.only_server().await else { return false };
+        self.resolver.handshakes.with(&server).rejections() < REJECTIONS_OF_ONLY_ADDRESS
     }
 
     /// Probes a server that has granted a session without having responded to its probe, because it may just have started.
@@ -314,7 +317,7 @@ impl Dial<'_> {
         if dialled.is_shortened || matches!(self.wanted, WantedSession::First) {
             return dialled;
         }
-        let probe = probe_server(self.resolver, dialled.server.clone(), self.encryption.as_ref());
+        let probe = probe_server(self.resolver, dialled.server.clone());
         if let Ok((_, ProbeResult::Serves(_, kind))) = timeout(DIAGNOSIS_TIMEOUT, probe).await {
             dialled.server.kind = kind;
         }
@@ -322,8 +325,8 @@ impl Dial<'_> {
     }
 
     /// Asks `server` for the session. Credentials from files are brought up to date.
-    async fn attempt(&mut self, server: &Candidate, wait: Duration) -> Result<Dialled, Failure> {
-        let contact = self.resolver.handshakes.with(server.address, &server.host);
+    async fn attempt(&mut self, server: &ProbedServer, wait: Duration) -> Result<Dialled, Failure> {
+        let contact = self.resolver.handshakes.with(server);
         let _turn = contact.take_turn().await;
         let accepted = self.resolver.accepted.lock().clone();
         // Servers accept any digest password, so no rejection would show that such a file has changed.
@@ -358,7 +361,7 @@ impl Dial<'_> {
     async fn attempt_with(
         &self,
         auth: &[Auth],
-        server: &Candidate,
+        server: &ProbedServer,
         wait: Duration,
     ) -> Result<Dialled, Failure> {
         let host = &server.host;
@@ -375,7 +378,7 @@ impl Dial<'_> {
             }),
         })?;
         let start = Moment::now();
-        let opening = open(server, self.encryption.as_ref(), sasl.as_ref(), options, &self.wanted);
+        let opening = open(server, sasl.as_ref(), options, &self.wanted);
         let Ok(opened) = timeout(wait, opening).await else {
             return Err(Failure::OfServer(ProbeResult::Silent));
         };
@@ -501,14 +504,16 @@ pub(super) enum Diagnosis {
 
 /// Probes `server` and the others. `server` may take `grace` longer to respond than the others.
 pub(super) async fn diagnose(
-    server: &Candidate,
+    server: &ProbedServer,
     resolver: &HostResolver,
     options: &SessionOptions,
     grace: Duration,
 ) -> Diagnosis {
     let Ok(encryption) = encryption(options).await else { return Diagnosis::Unknown };
     let responds = async {
-        let (_, result) = probe_server(resolver, server.clone(), encryption.as_ref()).await;
+        // The certificates may have been replaced since the dial.
+        let server = ProbedServer { encryption: encryption.clone(), ..server.clone() };
+        let (_, result) = probe_server(resolver, server).await;
         // The host is down or unreachable.
         if let ProbeResult::Refused(_) = result {
             std::future::pending().await
@@ -565,8 +570,7 @@ async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, Dial
 
 /// Opens or resumes a session on `server`.
 async fn open(
-    server: &Candidate,
-    encryption: Option<&Encryption>,
+    server: &ProbedServer,
     sasl: Option<&Sasl>,
     options: &SessionOptions,
     wanted: &WantedSession,
@@ -575,7 +579,7 @@ async fn open(
     let allow_read_only = options.accepts_stale_reads
         || (options.allow_read_only && server.is_read_only && resume.is_none());
     let handshake = Handshake { timeout: wanted.timeout(options), resume, sasl, allow_read_only };
-    let (mut transport, mut sent) = connect(server, encryption, options, handshake).await?;
+    let (mut transport, mut sent) = connect(server, options, handshake).await?;
     if sasl.is_some() && !wanted.is_shortened_by(&transport.client) {
         match transport.has_sasl_identity().await? {
             Some(true) => {}
@@ -591,7 +595,7 @@ async fn open(
                 let resume = (!transport.client.is_read_only()).then_some(&token);
                 drop(transport);
                 (transport, sent) =
-                    connect(server, encryption, options, Handshake { resume, ..handshake }).await?;
+                    connect(server, options, Handshake { resume, ..handshake }).await?;
             }
         }
     }
@@ -605,34 +609,24 @@ async fn open(
     Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
 }
 
-/// Makes one attempt to open or resume a session on `server`, and sends nothing else.
-pub(super) async fn connect_once(
-    server: &servers::ProbedServer,
-    options: &SessionOptions,
-    resume: Option<&ResumeToken>,
-    sasl: Option<&Sasl>,
-) -> Result<Transport, ConnectError> {
-    let timeout = options.session_timeout;
-    let handshake = Handshake { timeout, resume, sasl, allow_read_only: false };
-    Ok(connect(&server.candidate, server.encryption.as_ref(), options, handshake).await?.0)
-}
-
-/// Connects to `server`, through a tunnel if necessary. Also returns when the handshake began.
-async fn connect(
-    server: &Candidate,
-    encryption: Option<&Encryption>,
+/// Does one handshake with `server`, through a tunnel if necessary, and sends nothing else.
+/// Also returns when the handshake began.
+pub(super) async fn connect(
+    server: &ProbedServer,
     options: &SessionOptions,
     handshake: Handshake<'_>,
 ) -> Result<(Transport, Moment), ConnectError> {
     let mut tunnel = None;
-    if encryption.is_some()
+    if server.encryption.is_some()
         || options.needs_tunnel
         || options.null_data
         || handshake.sasl.is_some_and(Sasl::may_block)
     {
         let server = server.clone();
-        let encryption = encryption.cloned();
-        let connect = move || stream::connect(server.clone(), encryption.clone());
+        let connect = move || {
+            let server = server.clone();
+            async move { server.connect().await }
+        };
         tunnel = Some(Tunnel::open(connect, options.null_data).await?);
     }
     let sent = Moment::now();

@@ -18,6 +18,7 @@ use zkcells_wire::SrvrReply;
 
 use super::handshakes::Contact;
 use super::probe_result::ProbeResult;
+use super::probed_server::ProbedServer;
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
 use super::versions::VersionMix;
@@ -110,57 +111,27 @@ impl fmt::Display for HostFailures {
     }
 }
 
-/// An address to connect to.
-#[derive(Clone, Debug)]
-pub(crate) struct Candidate {
-    pub(crate) host: String,
-    pub(crate) address: SocketAddr,
-    /// How long the probe took.
-    pub(super) took: Duration,
-    /// Whether it reported read-only mode. Then no other server reported a quorum.
-    pub(super) is_read_only: bool,
-    pub(crate) kind: ServerKind,
-}
-
-impl Candidate {
-    /// The time that the round trips of a handshake with this server may take.
-    pub(super) fn round_trips(&self) -> Duration {
-        self.took * 4
-    }
-
-    /// Returns an address about which nothing is known.
-    pub(super) fn new(host: String, address: SocketAddr) -> Self {
-        Candidate {
-            host,
-            address,
-            took: Duration::ZERO,
-            is_read_only: false,
-            kind: ServerKind::Other,
-        }
-    }
-}
-
 /// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.
 ///
 /// A follower that is cut off from its leader forwards its pending writes later. The leader rejects such a write,
 /// because the session has moved. But if a request to resume the session follows it, the leader may handle that
 /// request first, and then apply the write.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Avoided(Vec<(Candidate, Moment)>);
+#[derive(Clone, Default)]
+pub(crate) struct Avoided(Vec<(ProbedServer, Moment)>);
 
 impl Avoided {
-    pub(crate) fn add(&mut self, server: &Candidate) {
+    pub(crate) fn add(&mut self, server: &ProbedServer) {
         self.0.retain(|(known, until)| known.address != server.address && !until.is_past());
         self.0.push((server.clone(), Moment::after(AVOID_FOR)));
     }
 
-    pub(super) fn contains(&self, server: &Candidate) -> bool {
+    pub(super) fn contains(&self, server: &ProbedServer) -> bool {
         self.rank(server).0.is_some()
     }
 
     /// Sorts other hosts first. Then come other addresses of avoided hosts, which may be the same servers.
-    pub(super) fn rank(&self, server: &Candidate) -> (Option<usize>, Option<usize>) {
-        let find = |is_same: &dyn Fn(&Candidate) -> bool| {
+    pub(super) fn rank(&self, server: &ProbedServer) -> (Option<usize>, Option<usize>) {
+        let find = |is_same: &dyn Fn(&ProbedServer) -> bool| {
             self.0.iter().rposition(|(known, until)| is_same(known) && !until.is_past())
         };
         (find(&|known| known.address == server.address), find(&|known| known.host == server.host))
@@ -172,7 +143,7 @@ impl Avoided {
 pub(super) struct ProbeSummary {
     /// Addresses to connect to, in the order in which to try them. If no server confirmed that it is serving, the
     /// addresses that accept connections.
-    pub(super) candidates: Vec<Candidate>,
+    pub(super) candidates: Vec<ProbedServer>,
     pub(super) failures: HostFailures,
     /// Whether a server confirmed that it has a quorum.
     pub(super) is_serving: bool,
@@ -195,8 +166,7 @@ pub(super) async fn survey(
     skipped: &[SocketAddr],
     limit: Duration,
 ) -> ProbeSummary {
-    let has_rejected =
-        |server: &Candidate| resolver.handshakes.with(server.address, &server.host).has_rejected();
+    let has_rejected = |server: &ProbedServer| resolver.handshakes.with(server).has_rejected();
     resolver.survey_started();
     // Unlike a sum, this cannot overflow.
     let deadline = sleep(limit).deadline();
@@ -206,11 +176,11 @@ pub(super) async fn survey(
     let mut resolved: Vec<(String, Vec<SocketAddr>)> = Vec::new();
     let mut probes = FuturesUnordered::new();
     let mut known = HashSet::new();
-    let mut results: Vec<(Candidate, ProbeResult)> = Vec::new();
+    let mut results: Vec<(ProbedServer, ProbeResult)> = Vec::new();
     let mut failures = HostFailures::default();
     let mut recovering = FuturesUnordered::new();
     while !(lookups.is_empty() && probes.is_empty()) {
-        let (found, result): (Candidate, ProbeResult) = tokio::select! {
+        let (found, result): (ProbedServer, ProbeResult) = tokio::select! {
             Some((host, found)) = lookups.next() => {
                 let addresses = found.unwrap_or_else(|why| {
                     failures.add(&host, ProbeResult::Refused(why));
@@ -219,7 +189,7 @@ pub(super) async fn survey(
                 for &address in &addresses {
                     // Several names may have the same address, but not the same certificate.
                     if !skipped.contains(&address) && known.insert((address, encryption.map(|_| host.clone()))) {
-                        probes.push(probe_server(resolver, Candidate::new(host.clone(), address), encryption));
+                        probes.push(probe_server(resolver, ProbedServer::new(host.clone(), address, encryption.cloned())));
                     }
                 }
                 resolved.push((host, addresses));
@@ -243,7 +213,7 @@ pub(super) async fn survey(
                 stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
             }
             ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                recovering.push(probe_until_up(resolver, found.clone(), encryption));
+                recovering.push(probe_until_up(resolver, found.clone()));
             }
             _ => {}
         }
@@ -275,12 +245,12 @@ pub(super) async fn survey(
     for (found, result) in results {
         match result {
             ProbeResult::Serves(version, kind) => {
-                candidates.push(Candidate { kind, ..found });
+                candidates.push(ProbedServer { kind, ..found });
                 versions.extend(version);
             }
             ProbeResult::Listens if !is_serving => candidates.push(found),
             ProbeResult::ReadOnly if !is_serving => {
-                candidates.push(Candidate { is_read_only: true, ..found });
+                candidates.push(ProbedServer { is_read_only: true, ..found });
             }
             // Some proxies do not forward the probe.
             ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
@@ -304,13 +274,12 @@ pub(super) async fn survey(
 /// Probes an address until its server has started, or has joined a quorum.
 async fn probe_until_up(
     resolver: &HostResolver,
-    found: Candidate,
-    encryption: Option<&Encryption>,
-) -> (Candidate, ProbeResult) {
+    found: ProbedServer,
+) -> (ProbedServer, ProbeResult) {
     loop {
         let pause = resolver.backoff.lock().pause(Moment::now());
         sleep(pause.max(PROBE_INTERVAL)).await;
-        let (found, result) = probe_server(resolver, found.clone(), encryption).await;
+        let (found, result) = probe_server(resolver, found.clone()).await;
         if matches!(result, ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly)
         {
             return (found, result);
@@ -324,60 +293,47 @@ async fn probe_until_up(
 /// Callers share the probe that is pending.
 pub(super) async fn probe_server(
     resolver: &HostResolver,
-    server: Candidate,
-    encryption: Option<&Encryption>,
-) -> (Candidate, ProbeResult) {
+    server: ProbedServer,
+) -> (ProbedServer, ProbeResult) {
     loop {
-        let contact = resolver.handshakes.with(server.address, &server.host);
-        let probe = timed_probe(contact.clone(), server.clone(), encryption.cloned());
+        let contact = resolver.handshakes.with(&server);
+        let probe = timed_probe(contact.clone(), server.clone());
         match contact.join_probe(probe).await {
             None | Some((ProbeResult::Silent, _)) => {}
             Some((result, took)) => {
                 resolver.backoff.lock().record(&result, Moment::now());
-                return (Candidate { took, ..server }, result);
+                return (ProbedServer { took, ..server }, result);
             }
         }
     }
 }
 
 /// Probes an address for as long as its `contact` allows.
-async fn timed_probe(
-    contact: Arc<Contact>,
-    Candidate { address, host, .. }: Candidate,
-    encryption: Option<Encryption>,
-) -> (ProbeResult, Duration) {
-    if encryption.is_none() && contact.may_be_foreign() {
-        if let Some(what) = identify(address).await {
+async fn timed_probe(contact: Arc<Contact>, server: ProbedServer) -> (ProbeResult, Duration) {
+    if server.encryption.is_none() && contact.may_be_foreign() {
+        if let Some(what) = identify(server.address).await {
             return (ProbeResult::Foreign(what), Duration::ZERO);
         }
         contact.mark_not_foreign();
     }
     let start = Instant::now();
-    let result = timeout(contact.wait(), probe_once(address, &host, encryption.as_ref())).await;
+    let result = timeout(contact.wait(), probe_once(&server)).await;
     result.unwrap_or_else(|_| (ProbeResult::Silent, start.elapsed()))
 }
 
 /// Returns the result of a probe, and its duration. Abandoned connects do not count, because they reveal nothing about
 /// the round-trip time.
-async fn probe_once(
-    address: SocketAddr,
-    host: &str,
-    encryption: Option<&Encryption>,
-) -> (ProbeResult, Duration) {
+async fn probe_once(server: &ProbedServer) -> (ProbeResult, Duration) {
     loop {
         let start = Instant::now();
-        if let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            let result = probe_connection(connected, host, encryption).await;
+        if let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(server.address)).await {
+            let result = probe_connection(connected, server).await;
             return (result, start.elapsed());
         }
     }
 }
 
-async fn probe_connection(
-    connected: io::Result<TcpStream>,
-    host: &str,
-    encryption: Option<&Encryption>,
-) -> ProbeResult {
+async fn probe_connection(connected: io::Result<TcpStream>, server: &ProbedServer) -> ProbeResult {
     let stream = match connected {
         Ok(stream) => stream,
         // The connection was accepted, and closed at once. A reset after a half-close is a broken pipe.
@@ -388,12 +344,12 @@ async fn probe_connection(
         }
         Err(err) => return ProbeResult::Refused(error_text(&err)),
     };
-    let (reply, ended) = match encryption {
-        None => exchange(stream, b"srvr").await,
-        Some(encryption) => match encryption.handshake(host, stream).await {
-            Ok(stream) => exchange(stream, b"srvr").await,
-            Err(err) => return tls_failure(encryption, &err),
-        },
+    let (reply, ended) = match server.handshake(stream).await {
+        Ok((stream, _)) => exchange(stream, b"srvr").await,
+        Err(err) if server.is_tls_failure(&err) => {
+            return ProbeResult::TlsFailed(server.explain(&err));
+        }
+        Err(err) => return ProbeResult::Refused(server.explain(&err)),
     };
     let srvr = SrvrReply::parse(&reply);
     if srvr.mode == Some("read-only") {
@@ -409,20 +365,12 @@ async fn probe_connection(
     } else if !reply.is_empty() {
         ProbeResult::Listens
     } else {
-        match (encryption, ended) {
+        match ended {
             // Servers reject a client certificate after the handshake.
-            (Some(encryption), Err(err)) if encryption.is_final(&err) => {
-                tls_failure(encryption, &err)
-            }
+            Err(err) if server.is_tls_failure(&err) => ProbeResult::TlsFailed(server.explain(&err)),
             _ => ProbeResult::HungUp,
         }
     }
-}
-
-/// The result of a probe whose encrypted connection failed.
-fn tls_failure(encryption: &Encryption, err: &io::Error) -> ProbeResult {
-    let why = encryption.explain(err);
-    if encryption.is_final(err) { ProbeResult::TlsFailed(why) } else { ProbeResult::Refused(why) }
 }
 
 /// Sends `request` and reads the reply, until it shows another protocol or the connection closes.
@@ -502,7 +450,8 @@ mod tests {
     #[tokio::test]
     async fn a_half_close_and_a_reset_during_the_connect_is_a_hang_up() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut probe = pin!(probe_once(listener.local_addr().unwrap(), "", None));
+        let server = ProbedServer::new(String::new(), listener.local_addr().unwrap(), None);
+        let mut probe = pin!(probe_once(&server));
         assert!(futures::poll!(&mut probe).is_pending());
         let (accepted, _) = listener.accept().unwrap();
         rustix::net::sockopt::set_socket_linger(&accepted, Some(Duration::ZERO)).unwrap();
@@ -513,7 +462,8 @@ mod tests {
 
     #[test]
     fn avoided_servers_come_last_and_other_addresses_of_their_hosts_before_them() {
-        let server = |host: &str, port| Candidate::new(host.into(), ([127, 0, 0, 1], port).into());
+        let server =
+            |host: &str, port| ProbedServer::new(host.into(), ([127, 0, 0, 1], port).into(), None);
         let mut servers = [server("a", 1), server("b", 2), server("a", 3), server("c", 4)];
         let mut avoided = Avoided::default();
         [0, 1, 0].into_iter().for_each(|n| avoided.add(&servers[n]));

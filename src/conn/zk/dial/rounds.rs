@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use super::handshakes::MAX_WAIT;
-use super::probe::{Avoided, Candidate};
+use super::probe::Avoided;
+use super::probed_server::ProbedServer;
 
 /// The shortest time for an attempt in the first two rounds, in addition to its round trips.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
@@ -31,14 +32,14 @@ pub(super) enum DialStep {
     /// Probe the servers, and pass the result to `surveyed`.
     Survey,
     /// Connect to `server`. Call `timed_out` if it is silent for `wait` and its round trips.
-    Attempt { server: Candidate, wait: Duration },
+    Attempt { server: ProbedServer, wait: Duration },
 }
 
 /// The progress of one dial.
 pub(super) struct Rounds {
     effort: DialEffort,
     avoided: Avoided,
-    candidates: Vec<Candidate>,
+    candidates: Vec<ProbedServer>,
     first_wait: Duration,
     surveys: u32,
     /// The current round, from 0.
@@ -53,7 +54,7 @@ pub(super) struct Rounds {
 
 impl Rounds {
     /// Starts with the `candidates` of a first survey, in the order in which to try them.
-    pub(super) fn new(effort: DialEffort, avoided: Avoided, candidates: Vec<Candidate>) -> Self {
+    pub(super) fn new(effort: DialEffort, avoided: Avoided, candidates: Vec<ProbedServer>) -> Self {
         Rounds {
             effort,
             avoided,
@@ -100,7 +101,7 @@ impl Rounds {
     }
 
     /// Takes the result of a new survey. Servers that the last round did not have come first.
-    pub(super) fn surveyed(&mut self, mut candidates: Vec<Candidate>) {
+    pub(super) fn surveyed(&mut self, mut candidates: Vec<ProbedServer>) {
         candidates.sort_by_key(|found| {
             let was_tried = self.candidates.iter().any(|tried| tried.address == found.address);
             (self.avoided.rank(found), was_tried)
@@ -117,7 +118,7 @@ impl Rounds {
         self.needs_another = true;
     }
 
-    pub(super) fn timed_out(&mut self, server: &Candidate) {
+    pub(super) fn timed_out(&mut self, server: &ProbedServer) {
         self.needs_another = true;
         self.is_avoiding |= self.round < AVOIDING_ROUNDS && !self.avoided.contains(server);
     }
@@ -129,10 +130,12 @@ mod tests {
     use super::*;
 
     /// Returns one server for each letter.
-    fn servers(hosts: &str) -> Vec<Candidate> {
+    fn servers(hosts: &str) -> Vec<ProbedServer> {
         hosts
             .bytes()
-            .map(|host| Candidate::new(char::from(host).into(), ([127, 0, 0, host], 1).into()))
+            .map(|host| {
+                ProbedServer::new(char::from(host).into(), ([127, 0, 0, host], 1).into(), None)
+            })
             .collect()
     }
 

@@ -4,28 +4,19 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::probe::{Avoided, Candidate, survey};
+use super::probe::{Avoided, survey};
 use super::probe_result::ProbeResult;
+use super::probed_server::{ProbedServer, ServerStream};
 use super::resolve::{self, HostResolver};
 use super::rounds::{DialEffort, DialStep, Rounds};
-use super::stream::{self, ServerStream};
 use super::tls::Encryption;
 use crate::model::{Hosts, Moment, Tls};
-
-/// How many connections to a server start at once. Its listen backlog is 50 by default, and a connection that does not
-/// fit waits for retransmissions, 1 s and longer. The connections of two surveys can overlap.
-const BURST: usize = 24;
-
-/// How long a connection counts towards [`BURST`] at most. So a distant or frozen server still gets 1,200 a second.
-const BURST_TIME: Duration = Duration::from_millis(20);
 
 /// How old a survey may be for the first round of a dial.
 const SURVEY_AGE: Duration = Duration::from_secs(3);
@@ -54,14 +45,6 @@ pub struct ProbedEnsemble {
     pub failures: String,
     /// The versions that the servers report, separated by commas.
     pub version: Option<String>,
-}
-
-/// One address of one host.
-pub struct ProbedServer {
-    pub(super) candidate: Candidate,
-    pub(super) encryption: Option<Encryption>,
-    /// Limits how fast connections to this server are opened.
-    pace: DialPace,
 }
 
 impl Servers {
@@ -135,12 +118,11 @@ impl Servers {
                 rounds.surveyed(self.candidates(&survey));
                 continue;
             };
-            let Some(probed) = survey.find(&server) else { continue };
-            let opening = async { handshake(probed.connect().await?).await };
+            let opening = async { handshake(server.connect().await?).await };
             // The time limit starts with the attempt, not with the wait for its turn.
             let attempt = async { timeout(wait + server.round_trips(), opening).await };
             let start = Moment::now();
-            match probed.pace.run(attempt).await {
+            match server.paced(attempt).await {
                 Ok(Ok(opened)) => {
                     handshakes.session_opened(start.elapsed());
                     return Ok((opened, server.address));
@@ -158,8 +140,8 @@ impl Servers {
     }
 
     /// Orders the servers anew, which spreads the callers that share `survey`.
-    fn candidates(&self, survey: &ProbedEnsemble) -> Vec<Candidate> {
-        let mut all: Vec<_> = survey.servers.iter().map(|it| it.candidate.clone()).collect();
+    fn candidates(&self, survey: &ProbedEnsemble) -> Vec<ProbedServer> {
+        let mut all = survey.servers.clone();
         self.resolver.preference.sort(&mut all, |found| (found.address, found.took));
         all
     }
@@ -185,10 +167,7 @@ impl Servers {
         let found = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
         let mut all = Vec::new();
         for (host, addresses) in found {
-            let server = |address| {
-                let candidate = Candidate::new(host.clone(), address);
-                ProbedServer { candidate, encryption: encryption.clone(), pace: DialPace::new() }
-            };
+            let server = |address| ProbedServer::new(host.clone(), address, encryption.clone());
             match addresses {
                 Ok(addresses) => {
                     all.extend(addresses.into_iter().map(|it| (host.clone(), Ok(server(it)))))
@@ -218,136 +197,13 @@ impl Servers {
         for server in &read_only {
             found.failures.add(&server.host, ProbeResult::ReadOnly);
         }
-        let server = |candidate| ProbedServer {
-            candidate,
-            encryption: encryption.clone(),
-            pace: DialPace::new(),
-        };
         Ok(ProbedEnsemble {
             finished: Moment::now(),
-            servers: found.candidates.into_iter().map(server).collect(),
-            read_only: read_only.into_iter().map(server).collect(),
+            servers: found.candidates,
+            read_only,
             full: found.hung_up,
             failures: found.failures.to_string(),
             version: found.version,
         })
-    }
-}
-
-impl ProbedEnsemble {
-    fn find(&self, wanted: &Candidate) -> Option<&ProbedServer> {
-        self.servers
-            .iter()
-            .find(|server| server.address() == wanted.address && server.host() == wanted.host)
-    }
-}
-
-impl ProbedServer {
-    /// Returns the host as it is configured.
-    pub fn host(&self) -> &str {
-        &self.candidate.host
-    }
-
-    /// Returns the resolved address.
-    pub fn address(&self) -> SocketAddr {
-        self.candidate.address
-    }
-
-    /// Returns the reason for an error of [`connect`](Self::connect).
-    pub fn explain(&self, err: &io::Error) -> String {
-        self.encryption.as_ref().map_or_else(|| resolve::error_text(err), |tls| tls.explain(err))
-    }
-
-    /// Opens a connection. It has no deadline of its own.
-    pub async fn connect(&self) -> io::Result<Box<dyn ServerStream>> {
-        stream::connect(self.candidate.clone(), self.encryption.clone()).await
-    }
-
-    /// Does the TLS handshake on `stream`, if this server has TLS. It has no deadline of its own.
-    ///
-    /// Also returns when the server's certificate expires, in seconds since 1970.
-    pub async fn handshake(
-        &self,
-        stream: TcpStream,
-    ) -> io::Result<(Box<dyn ServerStream>, Option<u64>)> {
-        let Some(tls) = &self.encryption else { return Ok((Box::new(stream), None)) };
-        let stream = tls.handshake(self.host(), stream).await?;
-        let expiry = tls.peer_expiry(&stream);
-        Ok((Box::new(stream), expiry))
-    }
-
-    /// Returns when the client certificate expires, in seconds since 1970.
-    pub fn client_certificate_expiry(&self) -> Option<u64> {
-        self.encryption.as_ref()?.own_expiry()
-    }
-
-    /// Whether `err` is a failure of TLS. With TLS 1.3, a server rejects a client only after the handshake.
-    pub fn is_tls_failure(&self, err: &io::Error) -> bool {
-        self.encryption.as_ref().is_some_and(|tls| tls.is_final(err))
-    }
-
-    /// Sends a four-letter command, and returns up to `limit` bytes of the reply. It has no deadline of its own.
-    pub async fn ask(&self, word: &str, limit: u64) -> io::Result<String> {
-        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-        let mut stream = self.connect().await?;
-        let mut reply = Vec::new();
-        // Servers close in many ways. Only the reply counts.
-        let _ = stream.write_all(word.as_bytes()).await;
-        let _ = stream.flush().await;
-        let _ = stream.take(limit).read_to_end(&mut reply).await;
-        Ok(String::from_utf8_lossy(&reply).into_owned())
-    }
-}
-
-/// Connects to `host`, which has a port and may speak any protocol. It has no deadline of its own.
-pub async fn connect_to_host(
-    host: &str,
-    tls: Option<Tls>,
-) -> Result<Box<dyn ServerStream>, String> {
-    let stream = TcpStream::connect(host).await;
-    let stream = stream.map_err(|err| resolve::error_text(&err))?;
-    let Some(tls) = tls else { return Ok(Box::new(stream)) };
-    let encryption = Encryption::load(tls).await?;
-    let encrypted = encryption.handshake(host, stream).await;
-    Ok(Box::new(encrypted.map_err(|err| encryption.explain(&err))?))
-}
-
-/// Spreads a burst of connections to one server over time.
-struct DialPace(Semaphore);
-
-impl DialPace {
-    fn new() -> Self {
-        DialPace(Semaphore::new(BURST))
-    }
-
-    /// Runs `attempt`, which connects and does the handshake, when its turn has come.
-    async fn run<T>(&self, attempt: impl Future<Output = T>) -> T {
-        let permit = self.0.acquire().await;
-        let mut attempt = pin!(attempt);
-        if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
-            return done;
-        }
-        drop(permit);
-        attempt.await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Instant;
-
-    use futures::future::join_all;
-    use tokio::sync::Barrier;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn slow_handshakes_are_spread_out_but_do_not_wait_for_each_other() {
-        let pace = DialPace::new();
-        let all_started = Barrier::new(5 * BURST);
-        let start = Instant::now();
-        let attempts = join_all((0..5 * BURST).map(|_| pace.run(all_started.wait())));
-        timeout(Duration::from_secs(60), attempts).await.unwrap();
-        assert!(start.elapsed() >= 4 * BURST_TIME);
     }
 }

@@ -35,7 +35,7 @@ impl Password for StorePassword {
 #[derive(Clone)]
 pub(super) struct Encryption {
     connector: TlsConnector,
-    settings: Tls,
+    settings: Arc<Tls>,
     /// When the client certificate expires, in seconds since 1970.
     own_expiry: Option<u64>,
 }
@@ -45,6 +45,7 @@ impl Encryption {
     pub(super) async fn load(settings: Tls) -> Result<Self, String> {
         let read = HELPERS.run(move || {
             let (config, own_expiry) = client_config(&settings)?;
+            let settings = Arc::new(settings);
             Ok(Encryption { connector: Arc::new(config).into(), settings, own_expiry })
         });
         read.await?

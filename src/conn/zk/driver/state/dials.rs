@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::client::ResumeToken;
-use crate::conn::zk::dial::probe::{Avoided, Candidate};
+use crate::conn::zk::dial::probe::Avoided;
+use crate::conn::zk::dial::probed_server::ProbedServer;
 use crate::conn::zk::dial::resolve::{HostResolver, Lookup};
 use crate::conn::zk::dial::{DialError, Dialled, Probing, WantedSession, dial};
 use crate::model::{ErrorKind, Hosts, Moment, Session};
@@ -37,7 +38,7 @@ pub(crate) struct Dials {
     failure: Option<DialError>,
     reach: Reachability,
     /// The current or last connection of the session; `None` without a session.
-    attachment: Option<(ResumeToken, Candidate)>,
+    attachment: Option<(ResumeToken, ProbedServer)>,
     avoided: Avoided,
 }
 
@@ -175,12 +176,12 @@ impl Dials {
     }
 
     /// Notes that the session is on `server` now.
-    pub(crate) fn attached(&mut self, token: ResumeToken, server: Candidate) {
+    pub(crate) fn attached(&mut self, token: ResumeToken, server: ProbedServer) {
         self.attachment = Some((token, server));
     }
 
     /// The server of the session's current or last connection.
-    pub(crate) fn server(&self) -> Option<&Candidate> {
+    pub(crate) fn server(&self) -> Option<&ProbedServer> {
         self.attachment.as_ref().map(|(_, server)| server)
     }
 
