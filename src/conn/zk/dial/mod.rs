@@ -4,8 +4,8 @@
 //! wait for a silent one for 2/5 of a session timeout.
 
 mod handshakes;
-mod preference;
-pub(super) mod probe;
+pub(super) mod preference;
+mod probe;
 mod probe_result;
 pub(crate) mod probed_server;
 mod quorum;
@@ -33,8 +33,9 @@ use crate::conn::options::SessionOptions;
 use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use crate::runtime::helpers::HELPERS;
-use probe::{Avoided, HostFailures, ProbeSummary, probe_server, survey};
-use probe_result::ProbeResult;
+use preference::Avoided;
+use probe::{ProbeSummary, probe_server, survey};
+use probe_result::{HostFailures, ProbeResult};
 use probed_server::ProbedServer;
 use resolve::HostResolver;
 use rounds::{DialEffort, DialStep, Rounds};

@@ -8,12 +8,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::probed_server::ProbedServer;
 use crate::model::Moment;
 
 /// How much the probes of one site may differ, in addition to half of their time. A probe takes at least two round trips.
 const PROBE_NOISE: Duration = Duration::from_millis(10);
 /// How long a demoted server comes last. It covers the timeouts of a few other servers.
 const DEMOTE_FOR: Duration = Duration::from_secs(30);
+/// How long a server that may hold a write is avoided. A leader drops a silent follower after `syncLimit`,
+/// usually 10 s.
+const AVOID_FOR: Duration = Duration::from_secs(60);
 
 /// The order of the servers of one ensemble.
 #[derive(Default)]
@@ -47,6 +51,33 @@ impl Preference {
             let (address, _) = probed(server);
             demoted.iter().position(|(known, until)| *known == address && !until.is_past())
         });
+    }
+}
+
+/// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.
+///
+/// A follower that is cut off from its leader forwards its pending writes later. The leader rejects such a write,
+/// because the session has moved. But if a request to resume the session follows it, the leader may handle that
+/// request first, and then apply the write.
+#[derive(Clone, Default)]
+pub(crate) struct Avoided(Vec<(ProbedServer, Moment)>);
+
+impl Avoided {
+    pub(crate) fn add(&mut self, server: &ProbedServer) {
+        self.0.retain(|(known, until)| known.address != server.address && !until.is_past());
+        self.0.push((server.clone(), Moment::after(AVOID_FOR)));
+    }
+
+    pub(super) fn contains(&self, server: &ProbedServer) -> bool {
+        self.rank(server).0.is_some()
+    }
+
+    /// Sorts other hosts first. Then come other addresses of avoided hosts, which may be the same servers.
+    pub(super) fn rank(&self, server: &ProbedServer) -> (Option<usize>, Option<usize>) {
+        let find = |is_same: &dyn Fn(&ProbedServer) -> bool| {
+            self.0.iter().rposition(|(known, until)| is_same(known) && !until.is_past())
+        };
+        (find(&|known| known.address == server.address), find(&|known| known.host == server.host))
     }
 }
 
@@ -86,5 +117,16 @@ mod tests {
             preference.demote(address(failing));
             assert_eq!(orders(&preference, [1, 40, 320]), [next]);
         }
+    }
+
+    #[test]
+    fn avoided_servers_come_last_and_other_addresses_of_their_hosts_before_them() {
+        let server =
+            |host: &str, port| ProbedServer::new(host.into(), ([127, 0, 0, 1], port).into(), None);
+        let mut servers = [server("a", 1), server("b", 2), server("a", 3), server("c", 4)];
+        let mut avoided = Avoided::default();
+        [0, 1, 0].into_iter().for_each(|n| avoided.add(&servers[n]));
+        servers.sort_by_key(|server| avoided.rank(server));
+        assert_eq!(servers.map(|server| server.address.port()), [4, 3, 2, 1]);
     }
 }

@@ -4,7 +4,6 @@
 //! has died. The probe is `srvr`, the only four-letter word that servers enable by default.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +16,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zkcells_wire::SrvrReply;
 
 use super::handshakes::Contact;
-use super::probe_result::ProbeResult;
+use super::preference::Avoided;
+use super::probe_result::{HostFailures, ProbeResult};
 use super::probed_server::ProbedServer;
 use super::resolve::{HostResolver, error_text};
 use super::tls::Encryption;
@@ -37,106 +37,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a silent server gets for each request in another protocol.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a server that may hold a write is avoided. A leader drops a silent follower after `syncLimit`,
-/// usually 10 s.
-const AVOID_FOR: Duration = Duration::from_secs(60);
-
-/// The hosts that could not be used, each with the reason.
-#[derive(Clone, Debug, Default)]
-pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
-
-impl HostFailures {
-    pub(super) fn add(&mut self, host: &str, result: ProbeResult) {
-        let failure = (host.to_string(), result);
-        if !self.0.contains(&failure) {
-            self.0.push(failure);
-        }
-    }
-
-    pub(super) fn extend(&mut self, others: &HostFailures) {
-        self.0.extend_from_slice(&others.0);
-    }
-
-    /// Whether every host refuses connections or has no address. Then the address may have a typo, or the servers
-    /// are down.
-    pub(super) fn are_all_refused(&self) -> bool {
-        self.0.iter().all(|(_, result)| matches!(result, ProbeResult::Refused(_)))
-    }
-
-    /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
-    /// protocol. A retry would fail in the same way.
-    pub(super) fn are_final(&self) -> bool {
-        let is_final = |result: &ProbeResult| {
-            matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
-        };
-        !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
-    }
-
-    pub(super) fn has_rejected(&self) -> bool {
-        self.0.iter().any(|(_, result)| matches!(result, ProbeResult::Rejected(_)))
-    }
-
-    pub(super) fn has_read_only(&self) -> bool {
-        self.0.iter().any(|(_, result)| *result == ProbeResult::ReadOnly)
-    }
-
-    /// Returns advice for the user that fits these failures.
-    pub(super) fn advice(&self) -> &'static str {
-        let any = |wanted| self.0.iter().any(|(_, result)| *result == wanted);
-        if self.has_read_only() {
-            "start more servers of this ensemble, or accept stale reads with \"allow_read_only\" in the configuration"
-        } else if any(ProbeResult::HungUp) {
-            "a connection limit (maxClientCnxns or maxCnxns) may be reached, or there is \
-             no quorum: open fewer connections, or raise the limit"
-        } else if any(ProbeResult::NoQuorum) {
-            "start more servers of this ensemble"
-        } else if self.are_final() {
-            ""
-        } else {
-            "check the address and that the servers run"
-        }
-    }
-}
-
-impl fmt::Display for HostFailures {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, (host, result)) in self.0.iter().enumerate() {
-            let separator = if index > 0 { "; " } else { "" };
-            match result {
-                ProbeResult::Rejected(why) => write!(f, "{separator}{why}")?,
-                _ => write!(f, "{separator}{host}: {result}")?,
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.
-///
-/// A follower that is cut off from its leader forwards its pending writes later. The leader rejects such a write,
-/// because the session has moved. But if a request to resume the session follows it, the leader may handle that
-/// request first, and then apply the write.
-#[derive(Clone, Default)]
-pub(crate) struct Avoided(Vec<(ProbedServer, Moment)>);
-
-impl Avoided {
-    pub(crate) fn add(&mut self, server: &ProbedServer) {
-        self.0.retain(|(known, until)| known.address != server.address && !until.is_past());
-        self.0.push((server.clone(), Moment::after(AVOID_FOR)));
-    }
-
-    pub(super) fn contains(&self, server: &ProbedServer) -> bool {
-        self.rank(server).0.is_some()
-    }
-
-    /// Sorts other hosts first. Then come other addresses of avoided hosts, which may be the same servers.
-    pub(super) fn rank(&self, server: &ProbedServer) -> (Option<usize>, Option<usize>) {
-        let find = |is_same: &dyn Fn(&ProbedServer) -> bool| {
-            self.0.iter().rposition(|(known, until)| is_same(known) && !until.is_past())
-        };
-        (find(&|known| known.address == server.address), find(&|known| known.host == server.host))
-    }
-}
 
 /// The results of all probes.
 #[derive(Default)]
@@ -458,16 +358,5 @@ mod tests {
         accepted.shutdown(std::net::Shutdown::Write).unwrap();
         drop(accepted);
         assert_eq!(probe.await.0, ProbeResult::HungUp);
-    }
-
-    #[test]
-    fn avoided_servers_come_last_and_other_addresses_of_their_hosts_before_them() {
-        let server =
-            |host: &str, port| ProbedServer::new(host.into(), ([127, 0, 0, 1], port).into(), None);
-        let mut servers = [server("a", 1), server("b", 2), server("a", 3), server("c", 4)];
-        let mut avoided = Avoided::default();
-        [0, 1, 0].into_iter().for_each(|n| avoided.add(&servers[n]));
-        servers.sort_by_key(|server| avoided.rank(server));
-        assert_eq!(servers.map(|server| server.address.port()), [4, 3, 2, 1]);
     }
 }

@@ -57,3 +57,73 @@ impl fmt::Display for ProbeResult {
         }
     }
 }
+
+/// The hosts that could not be used, each with the reason.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HostFailures(Vec<(String, ProbeResult)>);
+
+impl HostFailures {
+    pub(super) fn add(&mut self, host: &str, result: ProbeResult) {
+        let failure = (host.to_string(), result);
+        if !self.0.contains(&failure) {
+            self.0.push(failure);
+        }
+    }
+
+    pub(super) fn extend(&mut self, others: &HostFailures) {
+        self.0.extend_from_slice(&others.0);
+    }
+
+    /// Whether every host refuses connections or has no address. Then the address may have a typo, or the servers
+    /// are down.
+    pub(super) fn are_all_refused(&self) -> bool {
+        self.0.iter().all(|(_, result)| matches!(result, ProbeResult::Refused(_)))
+    }
+
+    /// Whether every host has an invalid certificate, rejects the client certificate, or speaks another
+    /// protocol. A retry would fail in the same way.
+    pub(super) fn are_final(&self) -> bool {
+        let is_final = |result: &ProbeResult| {
+            matches!(result, ProbeResult::TlsFailed(_) | ProbeResult::Foreign(_))
+        };
+        !self.0.is_empty() && self.0.iter().all(|(_, result)| is_final(result))
+    }
+
+    pub(super) fn has_rejected(&self) -> bool {
+        self.0.iter().any(|(_, result)| matches!(result, ProbeResult::Rejected(_)))
+    }
+
+    pub(super) fn has_read_only(&self) -> bool {
+        self.0.iter().any(|(_, result)| *result == ProbeResult::ReadOnly)
+    }
+
+    /// Returns advice for the user that fits these failures.
+    pub(super) fn advice(&self) -> &'static str {
+        let any = |wanted| self.0.iter().any(|(_, result)| *result == wanted);
+        if self.has_read_only() {
+            "start more servers of this ensemble, or accept stale reads with \"allow_read_only\" in the configuration"
+        } else if any(ProbeResult::HungUp) {
+            "a connection limit (maxClientCnxns or maxCnxns) may be reached, or there is \
+             no quorum: open fewer connections, or raise the limit"
+        } else if any(ProbeResult::NoQuorum) {
+            "start more servers of this ensemble"
+        } else if self.are_final() {
+            ""
+        } else {
+            "check the address and that the servers run"
+        }
+    }
+}
+
+impl fmt::Display for HostFailures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, (host, result)) in self.0.iter().enumerate() {
+            let separator = if index > 0 { "; " } else { "" };
+            match result {
+                ProbeResult::Rejected(why) => write!(f, "{separator}{why}")?,
+                _ => write!(f, "{separator}{host}: {result}")?,
+            }
+        }
+        Ok(())
+    }
+}

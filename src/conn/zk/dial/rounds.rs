@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::handshakes::MAX_WAIT;
-use super::probe::Avoided;
+use super::preference::Avoided;
 use super::probed_server::ProbedServer;
 
 /// The shortest time for an attempt in the first two rounds, in addition to its round trips.

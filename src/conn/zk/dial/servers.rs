@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::probe::{Avoided, survey};
+use super::preference::Avoided;
+use super::probe::survey;
 use super::probe_result::ProbeResult;
 use super::probed_server::{ProbedServer, ServerStream};
 use super::resolve::{self, HostResolver};

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::client::ResumeToken;
-use crate::conn::zk::dial::probe::Avoided;
+use crate::conn::zk::dial::preference::Avoided;
 use crate::conn::zk::dial::probed_server::ProbedServer;
 use crate::conn::zk::dial::resolve::{HostResolver, Lookup};
 use crate::conn::zk::dial::{DialError, Dialled, Probing, WantedSession, dial};
