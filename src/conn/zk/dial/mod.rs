@@ -34,11 +34,10 @@ use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use crate::runtime::helpers::HELPERS;
 use preference::Avoided;
-use probe::{ProbeSummary, probe_server, survey};
 use probe_result::{HostFailures, ProbeResult};
 use probed_server::ProbedServer;
-use resolve::HostResolver;
 use rounds::{DialEffort, DialStep, Rounds};
+use servers::{ProbeSummary, Servers};
 use tls::Encryption;
 use versions::VersionMix;
 
@@ -167,16 +166,16 @@ pub(super) enum Probing {
 /// Except for the first session and read-only sessions, it waits for a quorum commit. So later reads never show
 /// older data than earlier reads, even on another server.
 pub(super) async fn dial(
-    resolver: &HostResolver,
+    servers: &Servers,
     options: &SessionOptions,
     wanted: WantedSession,
     avoided: &Avoided,
     probing: Probing,
 ) -> Result<Dialled, DialError> {
     let encryption =
-        encryption(options).await.map_err(|err| err.transient_unless_first(&wanted))?;
+        encryption(servers).await.map_err(|err| err.transient_unless_first(&wanted))?;
     let mut dial = Dial {
-        resolver,
+        servers,
         options,
         wanted,
         avoided,
@@ -190,10 +189,10 @@ pub(super) async fn dial(
         WantedSession::First | WantedSession::Next => NEW_SESSION_WAIT,
     };
     if probing == Probing::AfterFailure
-        && !resolver.versions.may_be_mixed()
+        && !servers.versions.may_be_mixed()
         && let Some(server) = dial.only_server().await
     {
-        let contact = resolver.handshakes.with(&server);
+        let contact = servers.handshakes.with(&server);
         let wait = match dial.wanted {
             // A short session needs time for another connection.
             WantedSession::Resume(_, granted) => contact.wait().min(granted / 3),
@@ -216,7 +215,7 @@ pub(super) async fn dial(
 
 /// One dial, and the servers that have rejected its credentials.
 struct Dial<'a> {
-    resolver: &'a HostResolver,
+    servers: &'a Servers,
     options: &'a SessionOptions,
     wanted: WantedSession,
     avoided: &'a Avoided,
@@ -238,8 +237,8 @@ enum Failure {
 impl Dial<'_> {
     /// Tries the servers that respond to probes.
     async fn in_rounds(&mut self, first_wait: Duration) -> Result<Dialled, DialError> {
-        let resolver = self.resolver;
-        let handshakes = &resolver.handshakes;
+        let servers = self.servers;
+        let handshakes = &servers.handshakes;
         let ProbeSummary { candidates, mut failures, mut is_serving, .. } = self.survey().await;
         let mut rounds = Rounds::new(DialEffort::Brief, self.avoided.clone(), candidates)
             .with_first_wait(first_wait.max(handshakes.session_wait()));
@@ -276,7 +275,7 @@ impl Dial<'_> {
     async fn survey(&mut self) -> ProbeSummary {
         let wait = if self.is_rejected().await { LAST_SURVEY_TIMEOUT } else { SURVEY_TIMEOUT };
         let encryption = self.encryption.as_ref();
-        let found = survey(self.resolver, encryption, self.avoided, &self.rejecting, wait).await;
+        let found = self.servers.probe_all(encryption, self.avoided, &self.rejecting, wait).await;
         self.needs_tunnel |= match found.mix {
             VersionMix::Unseen => false,
             // In a sandbox that forbids tunnels, one member that is down must not keep the client from the others.
@@ -296,20 +295,22 @@ impl Dial<'_> {
         if self.rejecting.is_empty() {
             return false;
         }
-        let counts = timeout(LOCAL_TIMEOUT, self.resolver.count_servers(&self.rejecting)).await;
+        let counts =
+            timeout(LOCAL_TIMEOUT, self.servers.resolver.count_servers(&self.rejecting)).await;
         let is_first = matches!(self.wanted, WantedSession::First);
         counts.is_ok_and(|(rejecting, others)| others == 0 || is_first && others < rejecting)
     }
 
     async fn only_server(&self) -> Option<ProbedServer> {
-        let (host, address) = timeout(LOCAL_TIMEOUT, self.resolver.only_address()).await.ok()??;
+        let (host, address) =
+            timeout(LOCAL_TIMEOUT, self.servers.resolver.only_address()).await.ok()??;
         Some(ProbedServer::new(host, address, self.encryption.clone()))
     }
 
     /// Whether the only address may be a load balancer whose next server accepts the credentials.
     async fn may_reach_another_server(&self) -> bool {
         let Some(server) = self.only_server().await else { return false };
-        self.resolver.handshakes.with(&server).rejections() < REJECTIONS_OF_ONLY_ADDRESS
+        self.servers.handshakes.with(&server).rejections() < REJECTIONS_OF_ONLY_ADDRESS
     }
 
     /// Probes a server that has granted a session without having responded to its probe, because it may just have started.
@@ -318,7 +319,7 @@ impl Dial<'_> {
         if dialled.is_shortened || matches!(self.wanted, WantedSession::First) {
             return dialled;
         }
-        let probe = probe_server(self.resolver, dialled.server.clone());
+        let probe = self.servers.probe_server(dialled.server.clone());
         if let Ok((_, ProbeResult::Serves(_, kind))) = timeout(DIAGNOSIS_TIMEOUT, probe).await {
             dialled.server.kind = kind;
         }
@@ -327,9 +328,9 @@ impl Dial<'_> {
 
     /// Asks `server` for the session. Credentials from files are brought up to date.
     async fn attempt(&mut self, server: &ProbedServer, wait: Duration) -> Result<Dialled, Failure> {
-        let contact = self.resolver.handshakes.with(server);
+        let contact = self.servers.handshakes.with(server);
         let _turn = contact.take_turn().await;
-        let accepted = self.resolver.accepted.lock().clone();
+        let accepted = self.servers.accepted.lock().clone();
         // Servers accept any digest password, so no rejection would show that such a file has changed.
         let known = accepted.unwrap_or_else(|| self.options.auth.clone());
         let mut auth = read_again(known, |auth| !Sasl::uses(auth)).await;
@@ -344,8 +345,8 @@ impl Dial<'_> {
         }
         match &result {
             Ok(_) => {
-                *self.resolver.accepted.lock() = Some(auth);
-                self.resolver.handshakes.session_opened(start.elapsed());
+                *self.servers.accepted.lock() = Some(auth);
+                self.servers.handshakes.session_opened(start.elapsed());
                 contact.record(&ProbeResult::Listens, start.elapsed());
                 contact.mark_accepting();
             }
@@ -473,21 +474,17 @@ pub(super) fn explain_rejection(
 }
 
 /// Probes all servers outside of a dial. Finds nothing if the TLS files cannot be loaded.
-async fn survey_all(
-    resolver: &HostResolver,
-    options: &SessionOptions,
-    limit: Duration,
-) -> ProbeSummary {
-    let Ok(encryption) = encryption(options).await else { return ProbeSummary::default() };
-    survey(resolver, encryption.as_ref(), &Avoided::default(), &[], limit).await
+async fn survey_all(servers: &Servers, limit: Duration) -> ProbeSummary {
+    let Ok(encryption) = encryption(servers).await else { return ProbeSummary::default() };
+    servers.probe_all(encryption.as_ref(), &Avoided::default(), &[], limit).await
 }
 
 /// Probes the servers until one of them has a quorum.
-pub(super) async fn until_writable(resolver: &HostResolver, options: &SessionOptions) {
+pub(super) async fn until_writable(servers: &Servers) {
     let (pause, limit) = WRITABLE_SEARCH;
     loop {
         sleep(pause).await;
-        if survey_all(resolver, options, limit).await.is_serving {
+        if survey_all(servers, limit).await.is_serving {
             return;
         }
     }
@@ -506,26 +503,25 @@ pub(super) enum Diagnosis {
 /// Probes `server` and the others. `server` may take `grace` longer to respond than the others.
 pub(super) async fn diagnose(
     server: &ProbedServer,
-    resolver: &HostResolver,
-    options: &SessionOptions,
+    servers: &Servers,
     grace: Duration,
 ) -> Diagnosis {
-    let Ok(encryption) = encryption(options).await else { return Diagnosis::Unknown };
+    let Ok(encryption) = encryption(servers).await else { return Diagnosis::Unknown };
     let responds = async {
         // The certificates may have been replaced since the dial.
         let server = ProbedServer { encryption: encryption.clone(), ..server.clone() };
-        let (_, result) = probe_server(resolver, server).await;
+        let (_, result) = servers.probe_server(server).await;
         // The host is down or unreachable.
         if let ProbeResult::Refused(_) = result {
             std::future::pending().await
         }
     };
     let has_successor = async {
-        if resolver.only_address().await.is_some_and(|(_, only)| only == server.address) {
+        if servers.resolver.only_address().await.is_some_and(|(_, only)| only == server.address) {
             return None;
         }
         let avoided = Avoided::default();
-        let found = survey(resolver, encryption.as_ref(), &avoided, &[], DIAGNOSIS_TIMEOUT).await;
+        let found = servers.probe_all(encryption.as_ref(), &avoided, &[], DIAGNOSIS_TIMEOUT).await;
         let other = found.candidates.iter().find(|other| other.address != server.address)?;
         sleep(grace + other.round_trips()).await;
         Some(())
@@ -539,13 +535,10 @@ pub(super) async fn diagnose(
 }
 
 /// Asks the servers for their versions. Callers may use any runtime.
-pub(super) async fn version(
-    resolver: Arc<HostResolver>,
-    options: Arc<SessionOptions>,
-) -> Option<String> {
+pub(super) async fn version(servers: Arc<Servers>) -> Option<String> {
     let (sender, version) = oneshot::channel();
     let ask = async move {
-        let found = survey_all(&resolver, &options, VERSION_TIMEOUT).await;
+        let found = survey_all(&servers, VERSION_TIMEOUT).await;
         // Fails if the caller is gone.
         let _ = sender.send(found.version);
     };
@@ -553,12 +546,9 @@ pub(super) async fn version(
     version.await.ok()?
 }
 
-async fn encryption(options: &SessionOptions) -> Result<Option<Encryption>, DialError> {
-    let Some(tls) = &options.tls else { return Ok(None) };
-    match timeout(TLS_FILES_TIMEOUT, Encryption::load(tls.clone())).await {
-        Ok(loaded) => {
-            loaded.map(Some).map_err(|why| DialError::of_session(ErrorKind::AuthFailed, why))
-        }
+async fn encryption(servers: &Servers) -> Result<Option<Encryption>, DialError> {
+    match timeout(TLS_FILES_TIMEOUT, servers.encryption()).await {
+        Ok(loaded) => loaded.map_err(|why| DialError::of_session(ErrorKind::AuthFailed, why)),
         Err(_) => Err(DialError {
             advice: "check that their file system responds",
             ..DialError::of_session(

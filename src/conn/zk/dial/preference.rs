@@ -21,14 +21,14 @@ const AVOID_FOR: Duration = Duration::from_secs(60);
 
 /// The order of the servers of one ensemble.
 #[derive(Default)]
-pub(crate) struct Preference {
+pub(super) struct Preference {
     /// The demoted servers, most recent last, and when each demotion ends.
     demoted: Mutex<Vec<(SocketAddr, Moment)>>,
 }
 
 impl Preference {
     /// Puts a server last that grants sessions but fails requests. If it is the nearest, each dial would return to it.
-    pub(crate) fn demote(&self, address: SocketAddr) {
+    pub(super) fn demote(&self, address: SocketAddr) {
         let mut demoted = self.demoted.lock();
         demoted.retain(|(known, until)| *known != address && !until.is_past());
         demoted.push((address, Moment::after(DEMOTE_FOR)));

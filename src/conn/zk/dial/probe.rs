@@ -1,215 +1,34 @@
-//! Probes all addresses of an ensemble at once, so that `dial` can pick a working server or explain a failure.
+//! Probes one address, and tells from the reply what listens there.
 //!
-//! A host may have several addresses, and any of them may be silent, for example after a machine
-//! has died. The probe is `srvr`, the only four-letter word that servers enable by default.
+//! The probe is `srvr`, the only four-letter word that servers enable by default.
 
-use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use zkcells_wire::SrvrReply;
 
 use super::handshakes::Contact;
-use super::preference::Avoided;
-use super::probe_result::{HostFailures, ProbeResult};
+use super::probe_result::ProbeResult;
 use super::probed_server::ProbedServer;
-use super::resolve::{HostResolver, error_text};
-use super::tls::Encryption;
-use super::versions::VersionMix;
+use super::resolve::error_text;
 use crate::conn::engine::late_copy::ServerKind;
-use crate::model::Moment;
 
-/// How long to wait for further addresses after the first has responded.
-const SERVING_GRACE: Duration = Duration::from_millis(100);
-/// How long to wait for further addresses after a response from an address that is avoided or does not confirm
-/// that it serves.
-const LISTENING_GRACE: Duration = Duration::from_secs(1);
-/// The shortest pause between the probes of an address that refuses connections or has no quorum.
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time without a TCP connection, a probe starts again, because retransmissions become rare. That costs a
 /// server nothing.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a silent server gets for each request in another protocol.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The results of all probes.
-#[derive(Default)]
-pub(super) struct ProbeSummary {
-    /// Addresses to connect to, in the order in which to try them. If no server confirmed that it is serving, the
-    /// addresses that accept connections.
-    pub(super) candidates: Vec<ProbedServer>,
-    pub(super) failures: HostFailures,
-    /// Whether a server confirmed that it has a quorum.
-    pub(super) is_serving: bool,
-    /// The hosts that closed the probe's connection without a reply.
-    pub(super) hung_up: Vec<String>,
-    /// The versions that the servers report, separated by commas.
-    pub(super) version: Option<String>,
-    pub(super) mix: VersionMix,
-}
-
-/// Probes every address of every host at once, except those in `skipped`, for up to `limit`.
-///
-/// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
-/// It waits longer for others if a server responds that is `avoided` or has rejected the credentials, and lists
-/// that server last.
-pub(super) async fn survey(
-    resolver: &HostResolver,
-    encryption: Option<&Encryption>,
-    avoided: &Avoided,
-    skipped: &[SocketAddr],
-    limit: Duration,
-) -> ProbeSummary {
-    let has_rejected = |server: &ProbedServer| resolver.handshakes.with(server).has_rejected();
-    resolver.survey_started();
-    // Unlike a sum, this cannot overflow.
-    let deadline = sleep(limit).deadline();
-    let mut stop_at = deadline;
-    let lookups = timeout_at(deadline, resolver.addresses()).await.unwrap_or_default();
-    let mut lookups: FuturesUnordered<_> = lookups.into_iter().collect();
-    let mut resolved: Vec<(String, Vec<SocketAddr>)> = Vec::new();
-    let mut probes = FuturesUnordered::new();
-    let mut known = HashSet::new();
-    let mut results: Vec<(ProbedServer, ProbeResult)> = Vec::new();
-    let mut failures = HostFailures::default();
-    let mut recovering = FuturesUnordered::new();
-    while !(lookups.is_empty() && probes.is_empty()) {
-        let (found, result): (ProbedServer, ProbeResult) = tokio::select! {
-            Some((host, found)) = lookups.next() => {
-                let addresses = found.unwrap_or_else(|why| {
-                    failures.add(&host, ProbeResult::Refused(why));
-                    Vec::new()
-                });
-                for &address in &addresses {
-                    // Several names may have the same address, but not the same certificate.
-                    if !skipped.contains(&address) && known.insert((address, encryption.map(|_| host.clone()))) {
-                        probes.push(probe_server(resolver, ProbedServer::new(host.clone(), address, encryption.cloned())));
-                    }
-                }
-                resolved.push((host, addresses));
-                continue;
-            }
-            Some(probed) = probes.next() => probed,
-            Some(probed) = recovering.next() => probed,
-            () = sleep_until(stop_at) => break,
-        };
-        if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
-            resolver.responded(&found.host);
-        }
-        match result {
-            ProbeResult::Serves(..) if !avoided.contains(&found) && !has_rejected(&found) => {
-                stop_at = deadline.min(Instant::now() + SERVING_GRACE);
-            }
-            ProbeResult::Serves(..)
-            | ProbeResult::Listens
-            | ProbeResult::HungUp
-            | ProbeResult::ReadOnly => {
-                stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
-            }
-            ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                recovering.push(probe_until_up(resolver, found.clone()));
-            }
-            _ => {}
-        }
-        results.retain(|(old, _)| old.address != found.address || old.host != found.host);
-        results.push((found, result));
-    }
-    // Before the deadline, a host without a result may only be far away.
-    if Instant::now() >= deadline {
-        let is_done = |address: &SocketAddr| {
-            skipped.contains(address) || results.iter().any(|(found, _)| found.address == *address)
-        };
-        for host in resolver.hosts() {
-            if !resolved.iter().any(|(name, all)| *name == host && all.iter().all(is_done)) {
-                failures.add(&host, ProbeResult::Silent);
-            }
-        }
-    }
-    let mut hosts: Vec<_> = resolved.into_iter().map(|(_, addresses)| addresses).collect();
-    hosts.extend(vec![Vec::<SocketAddr>::new(); lookups.len()]);
-    let mix = resolver
-        .versions
-        .update(&hosts, results.iter().map(|(found, result)| (found.address, result)));
-    let is_serving = results.iter().any(|(_, result)| matches!(result, ProbeResult::Serves(..)));
-    let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
-    let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
-    let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
-    let mut candidates = Vec::new();
-    let mut versions = Vec::new();
-    for (found, result) in results {
-        match result {
-            ProbeResult::Serves(version, kind) => {
-                candidates.push(ProbedServer { kind, ..found });
-                versions.extend(version);
-            }
-            ProbeResult::Listens if !is_serving => candidates.push(found),
-            ProbeResult::ReadOnly if !is_serving => {
-                candidates.push(ProbedServer { is_read_only: true, ..found });
-            }
-            // Some proxies do not forward the probe.
-            ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
-            result => failures.add(&found.host, result),
-        }
-    }
-    resolver.preference.sort(&mut candidates, |found| (found.address, found.took));
-    candidates.sort_by_cached_key(|found| (has_rejected(found), avoided.rank(found)));
-    versions.sort_unstable();
-    versions.dedup();
-    ProbeSummary {
-        candidates,
-        failures,
-        is_serving,
-        hung_up,
-        version: (!versions.is_empty()).then(|| versions.join(",")),
-        mix,
-    }
-}
-
-/// Probes an address until its server has started, or has joined a quorum.
-async fn probe_until_up(
-    resolver: &HostResolver,
-    found: ProbedServer,
-) -> (ProbedServer, ProbeResult) {
-    loop {
-        let pause = resolver.backoff.lock().pause(Moment::now());
-        sleep(pause.max(PROBE_INTERVAL)).await;
-        let (found, result) = probe_server(resolver, found.clone()).await;
-        if matches!(result, ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly)
-        {
-            return (found, result);
-        }
-    }
-}
-
-/// Probes one address, on one connection after another while it is silent. Never returns if it stays silent; the
-/// caller has a deadline. Also returns `server` with the duration of the successful probe.
-///
-/// Callers share the probe that is pending.
-pub(super) async fn probe_server(
-    resolver: &HostResolver,
-    server: ProbedServer,
-) -> (ProbedServer, ProbeResult) {
-    loop {
-        let contact = resolver.handshakes.with(&server);
-        let probe = timed_probe(contact.clone(), server.clone());
-        match contact.join_probe(probe).await {
-            None | Some((ProbeResult::Silent, _)) => {}
-            Some((result, took)) => {
-                resolver.backoff.lock().record(&result, Moment::now());
-                return (ProbedServer { took, ..server }, result);
-            }
-        }
-    }
-}
-
 /// Probes an address for as long as its `contact` allows.
-async fn timed_probe(contact: Arc<Contact>, server: ProbedServer) -> (ProbeResult, Duration) {
+pub(super) async fn timed_probe(
+    contact: Arc<Contact>,
+    server: ProbedServer,
+) -> (ProbeResult, Duration) {
     if server.encryption.is_none() && contact.may_be_foreign() {
         if let Some(what) = identify(server.address).await {
             return (ProbeResult::Foreign(what), Duration::ZERO);

@@ -15,12 +15,8 @@ use tokio::time::timeout;
 use zkcells_os::net::is_temporary_lookup_error;
 use zkcells_wire::membership::{Membership, Transport, is_loopback};
 
-use super::handshakes::Handshakes;
-use super::preference::Preference;
-use super::quorum::QuorumBackoff;
 use super::srv;
-use super::versions::MemberVersions;
-use crate::model::{Auth, Hosts, SrvName, Tls};
+use crate::model::{Hosts, SrvName, Tls};
 use crate::runtime::helpers::HELPERS;
 
 /// How long to wait for a lookup before using the previous addresses.
@@ -43,8 +39,8 @@ async fn ask_system(host: String) -> io::Result<Vec<SocketAddr>> {
     Ok(found.collect())
 }
 
-/// The hosts of one ensemble, the function that resolves them, and what earlier dials have learned about them.
-pub(crate) struct HostResolver {
+/// The hosts of one ensemble, and the function that resolves them.
+pub(super) struct HostResolver {
     /// The listed hosts, or the targets of the SRV records at the last lookup.
     hosts: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
     srv: Option<(SrvName, Arc<ResolvedName<String>>)>,
@@ -52,46 +48,30 @@ pub(crate) struct HostResolver {
     members: Mutex<Vec<Arc<ResolvedName<SocketAddr>>>>,
     /// How many surveys have started since one of `members` has responded.
     failed_surveys: AtomicU32,
-    lookup: Lookup,
-    pub(super) handshakes: Handshakes,
-    pub(crate) preference: Preference,
-    pub(crate) backoff: Mutex<QuorumBackoff>,
-    pub(super) versions: MemberVersions,
-    /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
-    pub(super) accepted: Mutex<Option<Vec<Auth>>>,
+    pub(super) lookup: Lookup,
 }
 
 /// A host, and its addresses or a message for the user.
 type Resolved = (String, Result<Vec<SocketAddr>, String>);
 
 impl HostResolver {
-    pub(crate) fn new(hosts: &Hosts, lookup: Lookup) -> Arc<Self> {
+    pub(super) fn new(hosts: &Hosts, lookup: Lookup) -> Self {
         let srv = hosts.srv_name().map(|name| (name.clone(), ResolvedName::new(name.to_string())));
         let listed = if srv.is_some() { &[] } else { hosts.hosts() };
         let hosts = Mutex::new(listed.iter().cloned().map(ResolvedName::new).collect());
-        Arc::new(HostResolver {
+        HostResolver {
             hosts,
             srv,
             members: Mutex::default(),
             failed_surveys: AtomicU32::new(0),
             lookup,
-            handshakes: Handshakes::default(),
-            preference: Preference::default(),
-            backoff: Mutex::default(),
-            versions: MemberVersions::default(),
-            accepted: Mutex::default(),
-        })
-    }
-
-    /// Returns a resolver for other `hosts`, with the same lookup function.
-    pub(crate) fn with_hosts(&self, hosts: &Hosts) -> Arc<Self> {
-        Self::new(hosts, self.lookup.clone())
+        }
     }
 
     /// Uses the members in `config`, the data of `/zookeeper/config`, for later dials. Returns whether it could.
     ///
     /// If the address of a member is unknown, the listed hosts stay in use, because one of them may be that member.
-    pub(crate) fn follow(&self, config: &[u8], tls: Option<&Tls>) -> bool {
+    pub(super) fn follow(&self, config: &[u8], tls: Option<&Tls>) -> bool {
         let membership: Membership = String::from_utf8_lossy(config).parse().unwrap_or_default();
         // Without reconfiguration, a leader may list the members of an old snapshot.
         if membership.version == 0 {

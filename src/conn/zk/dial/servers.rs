@@ -1,39 +1,75 @@
-//! `Servers`: plain connections to the servers of an ensemble, for callers that speak the protocol themselves.
+//! `Servers`: the servers of one ensemble, and what earlier dials have learned about them.
 //!
-//! It shares name lookup, probing, the dial loop and TLS with `ZkConn`.
+//! A *survey* probes all addresses at once, so that a dial can pick a working server or explain a failure. A host may
+//! have several addresses, and any of them may be silent, for example after a machine has died.
+//!
+//! `ZkConn` makes its own surveys. Callers that speak the protocol themselves share them, and get plain connections.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
-use tokio::time::timeout;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::preference::Avoided;
-use super::probe::survey;
-use super::probe_result::ProbeResult;
+use super::handshakes::Handshakes;
+use super::preference::{Avoided, Preference};
+use super::probe::timed_probe;
+use super::probe_result::{HostFailures, ProbeResult};
 use super::probed_server::{ProbedServer, ServerStream};
-use super::resolve::{self, HostResolver};
+use super::quorum::QuorumBackoff;
+use super::resolve::{self, HostResolver, Lookup};
 use super::rounds::{DialEffort, DialStep, Rounds};
 use super::tls::Encryption;
-use crate::model::{Hosts, Moment, Tls};
+use super::versions::{MemberVersions, VersionMix};
+use crate::model::{Auth, Hosts, Moment, Tls};
 
+/// How long to wait for further addresses after the first has responded.
+const SERVING_GRACE: Duration = Duration::from_millis(100);
+/// How long to wait for further addresses after a response from an address that is avoided or does not confirm
+/// that it serves.
+const LISTENING_GRACE: Duration = Duration::from_secs(1);
+/// The shortest pause between the probes of an address that refuses connections or has no quorum.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How old a survey may be for the first round of a dial.
 const SURVEY_AGE: Duration = Duration::from_secs(3);
-
 /// How long the first survey of a dial may take. Each further one gets twice as long.
 const FIRST_SURVEY_WAIT: Duration = Duration::from_secs(2);
 
 /// The servers of one ensemble.
 pub struct Servers {
-    resolver: Arc<HostResolver>,
-    tls: Option<Box<Tls>>,
+    pub(super) resolver: HostResolver,
+    tls: Option<Tls>,
+    pub(super) handshakes: Handshakes,
+    preference: Preference,
+    pub(crate) backoff: Mutex<QuorumBackoff>,
+    pub(super) versions: MemberVersions,
+    /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
+    pub(super) accepted: Mutex<Option<Vec<Auth>>>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
-    last: Mutex<Option<Arc<ProbedEnsemble>>>,
+    last: tokio::sync::Mutex<Option<Arc<ProbedEnsemble>>>,
 }
 
-/// The result of probing all servers.
+/// The results of all probes.
+#[derive(Default)]
+pub(super) struct ProbeSummary {
+    /// Addresses to connect to, in the order in which to try them. If no server confirmed that it is serving, the
+    /// addresses that accept connections.
+    pub(super) candidates: Vec<ProbedServer>,
+    pub(super) failures: HostFailures,
+    /// Whether a server confirmed that it has a quorum.
+    pub(super) is_serving: bool,
+    /// The hosts that closed the probe's connection without a reply.
+    pub(super) hung_up: Vec<String>,
+    /// The versions that the servers report, separated by commas.
+    pub(super) version: Option<String>,
+    pub(super) mix: VersionMix,
+}
+
+/// A survey that callers share.
 pub struct ProbedEnsemble {
     finished: Moment,
     /// The servers worth connecting to.
@@ -51,11 +87,25 @@ pub struct ProbedEnsemble {
 impl Servers {
     /// Returns the servers of `hosts`, which are not probed yet.
     pub fn new(hosts: &Hosts, tls: Option<Tls>) -> Self {
+        Self::with_lookup(hosts, tls, resolve::system())
+    }
+
+    pub(crate) fn with_lookup(hosts: &Hosts, tls: Option<Tls>, lookup: Lookup) -> Self {
         Servers {
-            resolver: HostResolver::new(hosts, resolve::system()),
-            tls: tls.map(Box::new),
-            last: Mutex::default(),
+            resolver: HostResolver::new(hosts, lookup),
+            tls,
+            handshakes: Handshakes::default(),
+            preference: Preference::default(),
+            backoff: Mutex::default(),
+            versions: MemberVersions::default(),
+            accepted: Mutex::default(),
+            last: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Returns the servers of other `hosts`, with the same TLS settings and lookup function.
+    pub(crate) fn with_hosts(&self, hosts: &Hosts) -> Self {
+        Self::with_lookup(hosts, self.tls.clone(), self.resolver.lookup.clone())
     }
 
     /// Returns the hosts that a dial would try now.
@@ -64,8 +114,9 @@ impl Servers {
     }
 
     /// Prefers the members in `config`, the data of `/zookeeper/config`, to the hosts that were given.
-    pub fn follow(&self, config: &[u8]) {
-        self.resolver.follow(config, self.tls.as_deref());
+    /// Returns whether it could.
+    pub fn follow(&self, config: &[u8]) -> bool {
+        self.resolver.follow(config, self.tls.as_ref())
     }
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
@@ -74,7 +125,7 @@ impl Servers {
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
         }
-        let surveyed = self.probe(wait).await.unwrap_or_else(|failures| ProbedEnsemble {
+        let surveyed = self.new_survey(wait).await.unwrap_or_else(|failures| ProbedEnsemble {
             finished: Moment::now(),
             servers: Vec::new(),
             read_only: Vec::new(),
@@ -100,7 +151,7 @@ impl Servers {
     where
         F: Future<Output = io::Result<T>>,
     {
-        let handshakes = &self.resolver.handshakes;
+        let handshakes = &self.handshakes;
         let mut survey_wait = FIRST_SURVEY_WAIT;
         let mut survey = self.survey(Moment::now().minus(SURVEY_AGE), survey_wait).await;
         let mut in_use_since = Moment::now();
@@ -143,13 +194,13 @@ impl Servers {
     /// Orders the servers anew, which spreads the callers that share `survey`.
     fn candidates(&self, survey: &ProbedEnsemble) -> Vec<ProbedServer> {
         let mut all = survey.servers.clone();
-        self.resolver.preference.sort(&mut all, |found| (found.address, found.took));
+        self.preference.sort(&mut all, |found| (found.address, found.took));
         all
     }
 
     /// Makes dials try `server` last for a while, because it grants sessions but fails requests.
     pub fn demote(&self, server: SocketAddr) {
-        self.resolver.preference.demote(server);
+        self.preference.demote(server);
     }
 
     /// Resolves all hosts, and leaves out those without an address. It has no deadline of its own.
@@ -179,20 +230,20 @@ impl Servers {
         Ok(all)
     }
 
-    async fn encryption(&self) -> Result<Option<Encryption>, String> {
+    /// Reads the TLS files. It has no deadline of its own.
+    pub(super) async fn encryption(&self) -> Result<Option<Encryption>, String> {
         match &self.tls {
             None => Ok(None),
-            Some(tls) => Encryption::load(Tls::clone(tls)).await.map(Some),
+            Some(tls) => Encryption::load(tls.clone()).await.map(Some),
         }
     }
 
-    async fn probe(&self, wait: Duration) -> Result<ProbedEnsemble, String> {
+    async fn new_survey(&self, wait: Duration) -> Result<ProbedEnsemble, String> {
         let start = Moment::now();
         let loaded = timeout(wait, self.encryption()).await;
         let encryption = loaded.map_err(|_| "reading the TLS files has timed out")??;
         let left = wait.saturating_sub(start.elapsed());
-        let mut found =
-            survey(&self.resolver, encryption.as_ref(), &Avoided::default(), &[], left).await;
+        let mut found = self.probe_all(encryption.as_ref(), &Avoided::default(), &[], left).await;
         // A session of a read-only server cannot move to a writable one, so a dial does not use it.
         let read_only: Vec<_> = found.candidates.extract_if(.., |it| it.is_read_only).collect();
         for server in &read_only {
@@ -206,5 +257,157 @@ impl Servers {
             failures: found.failures.to_string(),
             version: found.version,
         })
+    }
+
+    /// Probes every address of every host at once, except those in `skipped`, for up to `limit`.
+    ///
+    /// While the survey waits for a silent address, it probes again the addresses that refused or had no quorum.
+    /// It waits longer for others if a server responds that is `avoided` or has rejected the credentials, and lists
+    /// that server last.
+    pub(super) async fn probe_all(
+        &self,
+        encryption: Option<&Encryption>,
+        avoided: &Avoided,
+        skipped: &[SocketAddr],
+        limit: Duration,
+    ) -> ProbeSummary {
+        let has_rejected = |server: &ProbedServer| self.handshakes.with(server).has_rejected();
+        self.resolver.survey_started();
+        // Unlike a sum, this cannot overflow.
+        let deadline = sleep(limit).deadline();
+        let mut stop_at = deadline;
+        let lookups = timeout_at(deadline, self.resolver.addresses()).await.unwrap_or_default();
+        let mut lookups: FuturesUnordered<_> = lookups.into_iter().collect();
+        let mut resolved: Vec<(String, Vec<SocketAddr>)> = Vec::new();
+        let mut probes = FuturesUnordered::new();
+        let mut known = HashSet::new();
+        let mut results: Vec<(ProbedServer, ProbeResult)> = Vec::new();
+        let mut failures = HostFailures::default();
+        let mut recovering = FuturesUnordered::new();
+        while !(lookups.is_empty() && probes.is_empty()) {
+            let (found, result): (ProbedServer, ProbeResult) = tokio::select! {
+                Some((host, found)) = lookups.next() => {
+                    let addresses = found.unwrap_or_else(|why| {
+                        failures.add(&host, ProbeResult::Refused(why));
+                        Vec::new()
+                    });
+                    for &address in &addresses {
+                        // Several names may have the same address, but not the same certificate.
+                        if !skipped.contains(&address) && known.insert((address, encryption.map(|_| host.clone()))) {
+                            probes.push(self.probe_server(ProbedServer::new(host.clone(), address, encryption.cloned())));
+                        }
+                    }
+                    resolved.push((host, addresses));
+                    continue;
+                }
+                Some(probed) = probes.next() => probed,
+                Some(probed) = recovering.next() => probed,
+                () = sleep_until(stop_at) => break,
+            };
+            if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
+                self.resolver.responded(&found.host);
+            }
+            match result {
+                ProbeResult::Serves(..) if !avoided.contains(&found) && !has_rejected(&found) => {
+                    stop_at = deadline.min(Instant::now() + SERVING_GRACE);
+                }
+                ProbeResult::Serves(..)
+                | ProbeResult::Listens
+                | ProbeResult::HungUp
+                | ProbeResult::ReadOnly => {
+                    stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
+                }
+                ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
+                    recovering.push(self.probe_until_up(found.clone()));
+                }
+                _ => {}
+            }
+            results.retain(|(old, _)| old.address != found.address || old.host != found.host);
+            results.push((found, result));
+        }
+        // Before the deadline, a host without a result may only be far away.
+        if Instant::now() >= deadline {
+            let is_done = |address: &SocketAddr| {
+                skipped.contains(address)
+                    || results.iter().any(|(found, _)| found.address == *address)
+            };
+            for host in self.resolver.hosts() {
+                if !resolved.iter().any(|(name, all)| *name == host && all.iter().all(is_done)) {
+                    failures.add(&host, ProbeResult::Silent);
+                }
+            }
+        }
+        let mut hosts: Vec<_> = resolved.into_iter().map(|(_, addresses)| addresses).collect();
+        hosts.extend(vec![Vec::<SocketAddr>::new(); lookups.len()]);
+        let mix = self
+            .versions
+            .update(&hosts, results.iter().map(|(found, result)| (found.address, result)));
+        let is_serving =
+            results.iter().any(|(_, result)| matches!(result, ProbeResult::Serves(..)));
+        let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
+        let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
+        let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
+        let mut candidates = Vec::new();
+        let mut versions = Vec::new();
+        for (found, result) in results {
+            match result {
+                ProbeResult::Serves(version, kind) => {
+                    candidates.push(ProbedServer { kind, ..found });
+                    versions.extend(version);
+                }
+                ProbeResult::Listens if !is_serving => candidates.push(found),
+                ProbeResult::ReadOnly if !is_serving => {
+                    candidates.push(ProbedServer { is_read_only: true, ..found });
+                }
+                // Some proxies do not forward the probe.
+                ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
+                result => failures.add(&found.host, result),
+            }
+        }
+        self.preference.sort(&mut candidates, |found| (found.address, found.took));
+        candidates.sort_by_cached_key(|found| (has_rejected(found), avoided.rank(found)));
+        versions.sort_unstable();
+        versions.dedup();
+        ProbeSummary {
+            candidates,
+            failures,
+            is_serving,
+            hung_up,
+            version: (!versions.is_empty()).then(|| versions.join(",")),
+            mix,
+        }
+    }
+
+    /// Probes an address until its server has started, or has joined a quorum.
+    async fn probe_until_up(&self, found: ProbedServer) -> (ProbedServer, ProbeResult) {
+        loop {
+            let pause = self.backoff.lock().pause(Moment::now());
+            sleep(pause.max(PROBE_INTERVAL)).await;
+            let (found, result) = self.probe_server(found.clone()).await;
+            if matches!(
+                result,
+                ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly
+            ) {
+                return (found, result);
+            }
+        }
+    }
+
+    /// Probes one address, on one connection after another while it is silent. Never returns if it stays silent; the
+    /// caller has a deadline. Also returns `server` with the duration of the successful probe.
+    ///
+    /// Callers share the probe that is pending.
+    pub(super) async fn probe_server(&self, server: ProbedServer) -> (ProbedServer, ProbeResult) {
+        loop {
+            let contact = self.handshakes.with(&server);
+            let probe = timed_probe(contact.clone(), server.clone());
+            match contact.join_probe(probe).await {
+                None | Some((ProbeResult::Silent, _)) => {}
+                Some((result, took)) => {
+                    self.backoff.lock().record(&result, Moment::now());
+                    return (ProbedServer { took, ..server }, result);
+                }
+            }
+        }
     }
 }

@@ -79,9 +79,8 @@ impl Driver {
         self.reads = Reads::new(self.reads.limits().clone(), multi_reads, Moment::now());
         self.dials.attached(client.resume_token(), server);
         if let Some(sender) = self.sessions.sender() {
-            let resolver = self.dials.resolver();
-            let options = self.options.clone();
-            sender.on_version_request(move || version(resolver.clone(), options.clone()));
+            let servers = self.dials.servers();
+            sender.on_version_request(move || version(servers.clone()));
         }
         let is_read_only = client.is_read_only();
         self.link = Link::up(transport);
@@ -104,8 +103,7 @@ impl Driver {
         let path = ZkPath::root().child("zookeeper").child("config");
         self.send_internal(Op::Get(LeaveWatch::Yes), path, |driver, result| {
             let Ok(ServerReply { reply: Reply::Node(node, _), watcher }) = result else { return };
-            let is_followed =
-                driver.dials.resolver().follow(&node.data, driver.options.tls.as_ref());
+            let is_followed = driver.dials.servers().follow(&node.data);
             if !is_followed && !node.data.is_empty() {
                 driver.report.unknown_members();
             }
@@ -144,10 +142,9 @@ impl Driver {
     ///
     /// Its own server closes the connection when it rejoins, but that server may stay cut off.
     fn seek_writable(&mut self) {
-        let resolver = self.dials.resolver();
-        let options = self.options.clone();
+        let servers = self.dials.servers();
         let seeking = async move {
-            until_writable(&resolver, &options).await;
+            until_writable(&servers).await;
             callback(Driver::end_session)
         };
         self.start_task(seeking.boxed());

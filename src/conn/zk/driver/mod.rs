@@ -124,10 +124,10 @@ impl Driver {
     ) -> Self {
         Driver {
             reads: Reads::new(limits, MultiReads::Avoided, Moment::now()),
+            dials: Dials::new(hosts, options.tls.clone(), lookup),
             options: Arc::new(options),
             calls: Calls::default(),
             has_rejected_merging: false,
-            dials: Dials::new(hosts, lookup),
             closing: Closing::default(),
             timer: Timer::default(),
             sessions: Sessions::default(),

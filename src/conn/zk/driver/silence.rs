@@ -72,10 +72,9 @@ impl Driver {
 
     fn probe_servers(&mut self, start: TrafficMark, grace: Duration) {
         let Some(server) = self.dials.server().cloned() else { return };
-        let resolver = self.dials.resolver();
-        let options = self.options.clone();
+        let servers = self.dials.servers();
         let probing = async move {
-            let diagnosis = diagnose(&server, &resolver, &options, grace).await;
+            let diagnosis = diagnose(&server, &servers, grace).await;
             callback(move |driver| driver.diagnosed(start, diagnosis))
         };
         self.start_task(probing.boxed());

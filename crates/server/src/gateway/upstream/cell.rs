@@ -183,7 +183,7 @@ impl Upstream {
     ) -> Result<Arc<Upstream>, Error> {
         let (dialer, chroot) = match &config.address {
             Address::Zk(hosts) => (
-                LinkDialer::Servers(Servers::new(hosts, config.tls.clone())),
+                LinkDialer::Servers(Box::new(Servers::new(hosts, config.tls.clone()))),
                 hosts.chroot().as_str(),
             ),
             Address::Memory(_) => {
@@ -250,7 +250,7 @@ impl Upstream {
     /// Dials the hosts of `config` from now on, which must lead to the same tree. Open links stay as they are.
     pub(super) fn replace_dialer(&self, config: &CellConfig) {
         if let Address::Zk(hosts) = &config.address {
-            let servers = Servers::new(hosts, config.tls.clone());
+            let servers = Box::new(Servers::new(hosts, config.tls.clone()));
             *self.dialer.lock() = Arc::new(LinkDialer::Servers(servers));
         }
     }

@@ -42,7 +42,7 @@ pub(crate) struct ServerLink {
 
 /// Opens links to one ensemble.
 pub(crate) enum LinkDialer {
-    Servers(Servers),
+    Servers(Box<Servers>),
     Memory(Arc<ServerState>),
     #[cfg(test)]
     Simulated(Arc<crate::gateway::simulation::Process>, String),

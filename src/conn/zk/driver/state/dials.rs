@@ -10,9 +10,10 @@ use crate::conn::options::SessionOptions;
 use crate::conn::zk::client::ResumeToken;
 use crate::conn::zk::dial::preference::Avoided;
 use crate::conn::zk::dial::probed_server::ProbedServer;
-use crate::conn::zk::dial::resolve::{HostResolver, Lookup};
+use crate::conn::zk::dial::resolve::Lookup;
+use crate::conn::zk::dial::servers::Servers;
 use crate::conn::zk::dial::{DialError, Dialled, Probing, WantedSession, dial};
-use crate::model::{ErrorKind, Hosts, Moment, Session};
+use crate::model::{ErrorKind, Hosts, Moment, Session, Tls};
 use crate::runtime::backoff::Backoff;
 
 /// The pauses between dials. The longest one limits how long a restarted server waits for clients.
@@ -29,7 +30,7 @@ const FAILED_CALL_MEMORY: Duration = Duration::from_secs(3);
 /// Where and when to dial.
 pub(crate) struct Dials {
     hosts: Arc<Hosts>,
-    resolver: Arc<HostResolver>,
+    servers: Arc<Servers>,
     pauses: Backoff,
     after_rejections: Backoff,
     /// The pauses after connections on which a call has failed, and when the last of those has ended.
@@ -51,9 +52,9 @@ enum Reachability {
 }
 
 impl Dials {
-    pub(crate) fn new(hosts: Arc<Hosts>, lookup: Lookup) -> Self {
+    pub(crate) fn new(hosts: Arc<Hosts>, tls: Option<Tls>, lookup: Lookup) -> Self {
         Dials {
-            resolver: HostResolver::new(&hosts, lookup),
+            servers: Arc::new(Servers::with_lookup(&hosts, tls, lookup)),
             hosts,
             pauses: PAUSES,
             after_rejections: PAUSES_AFTER_REJECTIONS,
@@ -69,13 +70,13 @@ impl Dials {
         &self.hosts
     }
 
-    pub(crate) fn resolver(&self) -> Arc<HostResolver> {
-        self.resolver.clone()
+    pub(crate) fn servers(&self) -> Arc<Servers> {
+        self.servers.clone()
     }
 
     /// Replaces the server list. Failures of the old servers do not count against the new ones.
     pub(crate) fn move_to(&mut self, hosts: Arc<Hosts>) {
-        self.resolver = self.resolver.with_hosts(&hosts);
+        self.servers = Arc::new(self.servers.with_hosts(&hosts));
         self.hosts = hosts;
         self.pauses.reset();
         self.after_rejections.reset();
@@ -98,26 +99,26 @@ impl Dials {
             _ if self.reach == Reachability::Reached => WantedSession::Next,
             _ => WantedSession::First,
         };
-        let resolver = self.resolver();
+        let servers = self.servers();
         let avoided = self.avoided.clone();
         let probing = if self.failure.is_some() { Probing::First } else { probing };
-        async move { dial(&resolver, &options, wanted, &avoided, probing).await }.boxed()
+        async move { dial(&servers, &options, wanted, &avoided, probing).await }.boxed()
     }
 
     /// Allows longer pauses for an ensemble without a quorum, until a dial succeeds.
     pub(crate) fn allow_backoff(&self, session_timeout: Duration) {
-        self.resolver.backoff.lock().enable(session_timeout);
+        self.servers.backoff.lock().enable(session_timeout);
     }
 
     pub(crate) fn stop_backoff(&self) {
-        self.resolver.backoff.lock().disable();
+        self.servers.backoff.lock().disable();
     }
 
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
     pub(crate) fn next_pause(&mut self) -> Duration {
         match &self.failure {
             Some(err) if err.is_about_credentials => self.after_rejections.next_delay(),
-            _ => self.pauses.next_delay().max(self.resolver.backoff.lock().pause(Moment::now())),
+            _ => self.pauses.next_delay().max(self.servers.backoff.lock().pause(Moment::now())),
         }
     }
 
@@ -195,7 +196,7 @@ impl Dials {
     /// Prefers other servers to the current one, on which a call has failed. Another gateway may still reach the cell.
     pub(crate) fn demote_server(&self) {
         if let Some(server) = self.server() {
-            self.resolver.preference.demote(server.address);
+            self.servers.demote(server.address);
         }
     }
 
@@ -230,7 +231,7 @@ mod tests {
 
     #[test]
     fn calls_give_up_on_servers_that_have_only_ever_refused() {
-        let mut dials = Dials::new(hosts(), system());
+        let mut dials = Dials::new(hosts(), None, system());
         let start = Moment::now();
         let later = start.plus(WAIT);
         dials.failed(refusal(), start);
@@ -248,7 +249,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_longer_only_while_all_servers_reject_the_credentials() {
-        let mut dials = Dials::new(hosts(), system());
+        let mut dials = Dials::new(hosts(), None, system());
         dials.failed(DialError { is_about_credentials: true, ..refusal() }, Moment::now());
         let longest = (0..5).map(|_| dials.next_pause()).max().unwrap();
         assert!(longest > Duration::from_secs(1), "{longest:?}");
@@ -258,7 +259,7 @@ mod tests {
 
     #[test]
     fn after_a_success_calls_give_up_only_on_rejected_credentials() {
-        let mut dials = Dials::new(hosts(), system());
+        let mut dials = Dials::new(hosts(), None, system());
         let now = Moment::now();
         dials.succeeded();
         dials.move_to(hosts());
