@@ -34,9 +34,9 @@ impl Preference {
         demoted.push((address, Moment::after(DEMOTE_FOR)));
     }
 
-    /// Sorts `servers`, best first. `probed` returns the address of a server and the duration of its probe.
-    pub(super) fn sort<T>(&self, servers: &mut [T], probed: impl Fn(&T) -> (SocketAddr, Duration)) {
-        let took = |server: &T| probed(server).1;
+    /// Sorts `servers`, best first.
+    pub(super) fn sort(&self, servers: &mut [ProbedServer]) {
+        let took = |server: &ProbedServer| server.took;
         servers.sort_by_key(took);
         let mut rest = &mut *servers;
         while let Some(fastest) = rest.first().map(took) {
@@ -48,8 +48,7 @@ impl Preference {
         }
         let demoted = self.demoted.lock();
         servers.sort_by_cached_key(|server| {
-            let (address, _) = probed(server);
-            demoted.iter().position(|(known, until)| *known == address && !until.is_past())
+            demoted.iter().position(|(known, until)| *known == server.address && !until.is_past())
         });
     }
 }
@@ -95,9 +94,12 @@ mod tests {
     fn orders(preference: &Preference, servers: [u16; 3]) -> Vec<[u16; 3]> {
         let mut seen = BTreeSet::new();
         for _ in 0..200 {
-            let mut order = servers;
-            preference.sort(&mut order, |it| (address(*it), Duration::from_millis(u64::from(*it))));
-            seen.insert(order);
+            let mut order = servers.map(|millis| ProbedServer {
+                took: Duration::from_millis(u64::from(millis)),
+                ..ProbedServer::new(String::new(), address(millis), None)
+            });
+            preference.sort(&mut order);
+            seen.insert(order.map(|server| server.address.port()));
         }
         seen.into_iter().collect()
     }

@@ -69,6 +69,48 @@ pub(super) struct ProbeSummary {
     pub(super) mix: VersionMix,
 }
 
+impl ProbeSummary {
+    /// Divides `results` into candidates, which are not sorted yet, and further `failures`.
+    fn new(
+        results: Vec<(ProbedServer, ProbeResult)>,
+        mut failures: HostFailures,
+        mix: VersionMix,
+    ) -> Self {
+        let is_serving =
+            results.iter().any(|(_, result)| matches!(result, ProbeResult::Serves(..)));
+        let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
+        let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
+        let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
+        let mut candidates = Vec::new();
+        let mut versions = Vec::new();
+        for (found, result) in results {
+            match result {
+                ProbeResult::Serves(version, kind) => {
+                    candidates.push(ProbedServer { kind, ..found });
+                    versions.extend(version);
+                }
+                ProbeResult::Listens if !is_serving => candidates.push(found),
+                ProbeResult::ReadOnly if !is_serving => {
+                    candidates.push(ProbedServer { is_read_only: true, ..found });
+                }
+                // Some proxies do not forward the probe.
+                ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
+                result => failures.add(&found.host, result),
+            }
+        }
+        versions.sort_unstable();
+        versions.dedup();
+        ProbeSummary {
+            candidates,
+            failures,
+            is_serving,
+            hung_up,
+            version: (!versions.is_empty()).then(|| versions.join(",")),
+            mix,
+        }
+    }
+}
+
 /// A survey that callers share.
 pub struct ProbedEnsemble {
     finished: Moment,
@@ -194,7 +236,7 @@ impl Servers {
     /// Orders the servers anew, which spreads the callers that share `survey`.
     fn candidates(&self, survey: &ProbedEnsemble) -> Vec<ProbedServer> {
         let mut all = survey.servers.clone();
-        self.preference.sort(&mut all, |found| (found.address, found.took));
+        self.preference.sort(&mut all);
         all
     }
 
@@ -342,40 +384,10 @@ impl Servers {
         let mix = self
             .versions
             .update(&hosts, results.iter().map(|(found, result)| (found.address, result)));
-        let is_serving =
-            results.iter().any(|(_, result)| matches!(result, ProbeResult::Serves(..)));
-        let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
-        let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
-        let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
-        let mut candidates = Vec::new();
-        let mut versions = Vec::new();
-        for (found, result) in results {
-            match result {
-                ProbeResult::Serves(version, kind) => {
-                    candidates.push(ProbedServer { kind, ..found });
-                    versions.extend(version);
-                }
-                ProbeResult::Listens if !is_serving => candidates.push(found),
-                ProbeResult::ReadOnly if !is_serving => {
-                    candidates.push(ProbedServer { is_read_only: true, ..found });
-                }
-                // Some proxies do not forward the probe.
-                ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
-                result => failures.add(&found.host, result),
-            }
-        }
-        self.preference.sort(&mut candidates, |found| (found.address, found.took));
-        candidates.sort_by_cached_key(|found| (has_rejected(found), avoided.rank(found)));
-        versions.sort_unstable();
-        versions.dedup();
-        ProbeSummary {
-            candidates,
-            failures,
-            is_serving,
-            hung_up,
-            version: (!versions.is_empty()).then(|| versions.join(",")),
-            mix,
-        }
+        let mut summary = ProbeSummary::new(results, failures, mix);
+        self.preference.sort(&mut summary.candidates);
+        summary.candidates.sort_by_cached_key(|found| (has_rejected(found), avoided.rank(found)));
+        summary
     }
 
     /// Probes an address until its server has started, or has joined a quorum.
