@@ -46,7 +46,7 @@ pub struct Servers {
     pub(super) handshakes: Handshakes,
     preference: Preference,
     pub(crate) backoff: Mutex<QuorumBackoff>,
-    pub(super) versions: MemberVersions,
+    pub(super) versions: Arc<MemberVersions>,
     /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
     pub(super) accepted: Mutex<Option<Vec<Auth>>>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
@@ -139,7 +139,7 @@ impl Servers {
             handshakes: Handshakes::default(),
             preference: Preference::default(),
             backoff: Mutex::default(),
-            versions: MemberVersions::default(),
+            versions: Arc::default(),
             accepted: Mutex::default(),
             last: tokio::sync::Mutex::default(),
         }
@@ -147,7 +147,9 @@ impl Servers {
 
     /// Returns the servers of other `hosts`, with the same TLS settings and lookup function.
     pub(crate) fn with_hosts(&self, hosts: &Hosts) -> Self {
-        Self::with_lookup(hosts, self.tls.clone(), self.resolver.lookup.clone())
+        let servers = Self::with_lookup(hosts, self.tls.clone(), self.resolver.lookup.clone());
+        // A member that is no longer listed may still be in the ensemble, as during its upgrade.
+        Servers { versions: self.versions.clone(), ..servers }
     }
 
     /// Returns the hosts that a dial would try now.
@@ -251,12 +253,15 @@ impl Servers {
         found.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
     }
 
-    /// Returns each address of each host without probing it, or why a host has none. Takes up to `wait`.
+    /// Returns each address of each host without probing it, or why a host has none.
+    ///
+    /// Reading the TLS files and resolving the names each take up to `wait`.
     pub async fn list(
         &self,
         wait: Duration,
     ) -> Result<Vec<(String, Result<ProbedServer, String>)>, String> {
-        let encryption = self.encryption().await?;
+        let loaded = timeout(wait, self.encryption()).await;
+        let encryption = loaded.map_err(|_| "reading the TLS files has timed out")??;
         let lookups = async { futures::future::join_all(self.resolver.addresses().await).await };
         let found = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
         let mut all = Vec::new();

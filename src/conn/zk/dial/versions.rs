@@ -82,6 +82,7 @@ impl MemberVersions {
 mod tests {
     use super::VersionMix::{Known, Possible, Unseen};
     use super::*;
+    use crate::conn::zk::dial::servers::Servers;
 
     fn serves(version: &str) -> ProbeResult {
         ProbeResult::Serves(Some(version.into()), ServerKind::Member)
@@ -129,6 +130,13 @@ mod tests {
             let mix = versions.update(&[vec![listed]], std::iter::once((listed, &result)));
             assert_eq!(mix, expected, "{replies:?}");
         }
+    }
+
+    #[test]
+    fn a_new_connect_string_keeps_the_known_versions() {
+        let servers = Servers::new(&"127.0.0.1:1,127.0.0.1:2".parse().unwrap(), None);
+        survey(&servers.versions, ["3.9.5", "3.8.0"]);
+        assert!(servers.with_hosts(&"127.0.0.1:1".parse().unwrap()).versions.may_be_mixed());
     }
 
     #[test]
