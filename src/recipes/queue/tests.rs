@@ -5,7 +5,7 @@ use futures::{FutureExt as _, join};
 use super::*;
 use crate::conn::{ConnExt, MemoryConn};
 use crate::model::fault::OpKind;
-use crate::model::{Mode, Multi, MultiOp, Op, Version};
+use crate::model::{CreateOptions, Mode, Multi, MultiOp, Op, Perms, Version};
 use crate::recipes::Released;
 use crate::spy::{Spy, refuse};
 use crate::tree;
@@ -168,6 +168,29 @@ async fn an_item_costs_three_requests_and_no_listing() {
     let sent = conn.take();
     let is_local = |line: &&String| line.starts_with("session") || line.starts_with("lease");
     assert_eq!(sent.iter().filter(|line| !is_local(line)).count(), 3, "{sent:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_worker_costs_one_request_until_it_leaves_and_does_not_change_the_order() {
+    let (conn, other, _) = pair(&Layout::Native);
+    let spy = Arc::new(Spy::new(conn.ensemble().connect()));
+    let queue = Queue::new(spy.clone(), "/q");
+    other.put_all((0..100).map(|number: u32| number.to_string())).await.unwrap();
+    let requests_for = async |expected: &str| {
+        let claim = queue.take().await.unwrap();
+        assert_eq!(claim.data(), expected);
+        claim.ack().await.unwrap();
+        let is_local = |line: &&String| line.starts_with("session") || line.starts_with("lease");
+        spy.take().iter().filter(|line| !is_local(line)).count()
+    };
+    let held = other.take().await.unwrap();
+    requests_for("1").await;
+    assert_eq!(requests_for("2").await, 4);
+    held.ack().await.unwrap();
+    // The first probe finds that item removed, and the second finds no sign of the other worker.
+    for (item, requests) in [("3", 4), ("4", 4), ("5", 3)] {
+        assert_eq!(requests_for(item).await, requests, "item {item}");
+    }
 }
 
 #[tokio::test]
@@ -390,6 +413,24 @@ async fn frozen_workers_at_the_head_of_the_line_only_delay_an_item() {
     rival.put("b").await.unwrap();
     let claim = tokio::time::timeout(Duration::from_secs(7), taking).await.unwrap().unwrap();
     assert_eq!(claim.data(), "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_may_not_join_the_line_still_gets_items() {
+    let (conn, rival, worker) = pair(&Layout::Native);
+    let mut taking = worker.take();
+    assert!(tokio::time::timeout(Duration::from_secs(3), &mut taking).await.is_err());
+    let read_only = CreateOptions::from(Mode::Persistent).with_acl(vec![Acl::world(Perms::READ)]);
+    conn.create("/q/idle", "", read_only).await.unwrap();
+    for _ in 0..3 {
+        rival.put("lost").await.unwrap();
+        drain(&rival).await;
+        assert!(tokio::time::timeout(Duration::from_secs(3), &mut taking).await.is_err());
+    }
+    assert!(conn.children("/q/idle").await.unwrap().names.is_empty());
+    rival.put("won").await.unwrap();
+    let claim = tokio::time::timeout(Duration::from_secs(2), taking).await.unwrap().unwrap();
+    assert_eq!(claim.data(), "won");
 }
 
 #[tokio::test(start_paused = true)]
