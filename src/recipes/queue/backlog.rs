@@ -137,16 +137,20 @@ pub(super) struct Backlog {
     lanes_listing: Option<Stale>,
     /// When the layout was last checked, and missing directories were created.
     prepared: Option<Moment>,
-    /// Whether the last claim or probe met another worker.
-    is_shared: bool,
-    /// Among how many free items, or batches, to choose. It grows while workers race.
-    spread: usize,
-    /// How many items the last probe found claimed or removed by other workers.
-    behind: usize,
+    contention: Contention,
     /// How many claims have failed because of other workers.
     conflicts: u32,
     /// Whether the last choice had an item that was given back with a delay.
     chose_retry: bool,
+}
+
+/// What a worker has seen of other workers.
+#[derive(Default)]
+struct Contention {
+    /// Among how many free items, or batches, to choose after a probe. At 0 the worker is alone, and does not probe.
+    spread: usize,
+    /// How many items the last probe found claimed or removed by other workers.
+    behind: usize,
 }
 
 struct Lane {
@@ -161,11 +165,10 @@ struct Lane {
 impl Backlog {
     /// Records that another worker had claimed or removed a chosen item.
     pub(super) fn note_conflict(&mut self, was_probed: bool) {
-        self.is_shared = true;
         self.conflicts = self.conflicts.wrapping_add(1);
-        if was_probed {
-            self.spread = (self.spread * 4).clamp(4, MAX_SPREAD);
-        }
+        let spread = self.contention.spread;
+        self.contention.spread =
+            if was_probed { (spread * 4).clamp(4, MAX_SPREAD) } else { spread.max(1) };
     }
 
     /// Returns a number that changes with each item that could have been taken.
@@ -201,27 +204,21 @@ impl Backlog {
         let empty = self.lanes.iter_mut().filter(|lane| lane.names.is_empty());
         try_join_all(empty.map(|lane| lane.relist_if_stale(&queue.conn, dirs))).await?;
         let mut claimed = HashSet::new();
-        let mut order: Vec<usize> = (0..self.lanes.len()).collect();
+        let mut lanes: Vec<&mut Lane> = self.lanes.iter_mut().collect();
         // Items that keep failing are due again and again, so they take turns with the others.
         if self.chose_retry {
-            order.sort_by_key(|index| {
-                self.lanes.get(*index).is_some_and(|lane| is_delayed(&lane.dir))
-            });
+            lanes.sort_by_key(|lane| is_delayed(&lane.dir));
         }
-        for index in order {
-            let is_probed = self.is_shared;
-            let free = self.free_items(queue, dirs, index, want, &mut claimed).await?;
-            if free.is_empty() {
+        let is_probed = self.contention.spread > 0;
+        for lane in lanes {
+            let items = lane.choose(queue, dirs, want, &mut self.contention, &mut claimed).await?;
+            if items.is_empty() {
                 continue;
             }
-            let batches = (free.len() / want).clamp(1, self.spread.max(1));
-            let chosen = free.into_iter().skip(fastrand::usize(..batches) * want).take(want);
             let tickets: Vec<_> =
-                chosen.map(|item| Ticket::new(item, &queue.shared.local)).collect();
+                items.into_iter().map(|item| Ticket::new(item, &queue.shared.local)).collect();
             self.chose_retry =
                 tickets.iter().any(|ticket| earlier_attempts(ticket.item.name()).is_some());
-            // A conflict costs two requests, so the spread shrinks slowly while other workers are active.
-            self.spread -= self.spread.div_ceil(if self.behind == 0 { 2 } else { MAX_SPREAD });
             return Ok(Choice::Items { tickets, is_probed });
         }
         self.reasons_to_look_again(queue, dirs, &claimed).await.map(Choice::Wait)
@@ -276,55 +273,6 @@ impl Backlog {
         Ok(())
     }
 
-    /// Returns the first free items of a lane. If there are none, adds the names of the items that
-    /// other workers have claimed to `claimed`.
-    async fn free_items(
-        &mut self,
-        queue: &Queue,
-        dirs: &Dirs,
-        index: usize,
-        want: usize,
-        claimed: &mut HashSet<String>,
-    ) -> Result<Vec<ZkPath>> {
-        let Some(lane) = self.lanes.get_mut(index) else { return Ok(Vec::new()) };
-        let is_short =
-            !dirs.is_append_only(&lane.dir) || lane.first(queue, dirs, want).len() < want;
-        let mut is_fresh = is_short && lane.relist_if_stale(&queue.conn, dirs).await?;
-        if !self.is_shared {
-            return Ok(lane.first(queue, dirs, want));
-        }
-        let mut reach = 2 * self.behind + self.spread.max(1) * want;
-        loop {
-            let first = lane.first(queue, dirs, reach);
-            if first.is_empty() {
-                return Ok(first);
-            }
-            let count = first.len();
-            let known = lane.names.len();
-            let claims = lane.probe(&queue.conn, dirs, &first).await?;
-            let (taken, free): (Vec<_>, Vec<_>) = first
-                .into_iter()
-                .filter(|item| lane.names.contains(&item.into()))
-                .partition(|item| claims.contains(item.name()));
-            if !free.is_empty() {
-                self.behind = count - free.len();
-                self.is_shared = self.behind > 0
-                    || self.spread > 1
-                    || !claimed.is_empty()
-                    || lane.names.len() < known;
-                return Ok(free);
-            }
-            if count == reach {
-                reach *= 4;
-            } else if is_fresh || !lane.relist_if_stale(&queue.conn, dirs).await? {
-                claimed.extend(taken.iter().map(|item| item.name().to_owned()));
-                return Ok(free);
-            } else {
-                is_fresh = true;
-            }
-        }
-    }
-
     async fn reasons_to_look_again(
         &self,
         queue: &Queue,
@@ -366,6 +314,59 @@ impl Backlog {
 }
 
 impl Lane {
+    /// Chooses up to `want` free items. If there are none, adds the names of the items that
+    /// other workers have claimed to `claimed`.
+    async fn choose(
+        &mut self,
+        queue: &Queue,
+        dirs: &Dirs,
+        want: usize,
+        contention: &mut Contention,
+        claimed: &mut HashSet<String>,
+    ) -> Result<Vec<ZkPath>> {
+        let is_short =
+            !dirs.is_append_only(&self.dir) || self.first(queue, dirs, want).len() < want;
+        let mut is_fresh = is_short && self.relist_if_stale(&queue.conn, dirs).await?;
+        let spread = contention.spread;
+        if spread == 0 {
+            return Ok(self.first(queue, dirs, want));
+        }
+        let mut reach = 2 * contention.behind + spread * want;
+        loop {
+            let first = self.first(queue, dirs, reach);
+            if first.is_empty() {
+                return Ok(first);
+            }
+            let count = first.len();
+            let known = self.names.len();
+            let claims = self.probe(&queue.conn, dirs, &first).await?;
+            let (taken, free): (Vec<_>, Vec<_>) = first
+                .into_iter()
+                .filter(|item| self.names.contains(&item.into()))
+                .partition(|item| claims.contains(item.name()));
+            if !free.is_empty() {
+                contention.behind = count - free.len();
+                contention.spread = match (spread, contention.behind) {
+                    (1, 0) if claimed.is_empty() && self.names.len() >= known => 0,
+                    (1, _) => 1,
+                    (_, 0) => spread / 2,
+                    // A conflict costs two requests, so the spread shrinks slowly while other workers are active.
+                    _ => spread - 1,
+                };
+                let batch = fastrand::usize(..(free.len() / want).clamp(1, spread));
+                return Ok(free.into_iter().skip(batch * want).take(want).collect());
+            }
+            if count == reach {
+                reach *= 4;
+            } else if is_fresh || !self.relist_if_stale(&queue.conn, dirs).await? {
+                claimed.extend(taken.iter().map(|item| item.name().to_owned()));
+                return Ok(free);
+            } else {
+                is_fresh = true;
+            }
+        }
+    }
+
     /// Returns the first `count` items that are due and have no ticket.
     fn first(&self, queue: &Queue, dirs: &Dirs, count: usize) -> Vec<ZkPath> {
         let local = queue.shared.local.borrow();
