@@ -451,7 +451,8 @@ impl Queue {
             misses: 0,
             waits: 0,
             is_fresh: false,
-            standing: Standing::New,
+            chances: None,
+            place: None,
         };
         let mut may_wait_for_servers = limit.deadline.is_some();
         loop {
@@ -483,29 +484,10 @@ struct Take<'a> {
     waits: usize,
     /// Whether this call has discarded the backlog and listed the queue again.
     is_fresh: bool,
-    standing: Standing,
-}
-
-/// Where a take stands with respect to the line of idle workers.
-enum Standing {
-    /// It has not waited yet.
-    New,
-    /// It joins the line when `Backlog::chances` is no longer this number.
-    Outside(u32),
-    Inside(Box<IdlePlace>),
-    /// It may not use the line.
-    Refused,
-}
-
-impl Standing {
-    /// Returns the standing after an error of the line. The take continues without it.
-    fn after(err: &Error) -> Standing {
-        if err.is_transient() || err.kind() == ErrorKind::NoNode {
-            Standing::New
-        } else {
-            Standing::Refused
-        }
-    }
+    /// `Backlog::chances` at the last wait outside the line of idle workers.
+    chances: Option<u32>,
+    /// Its place in that line. The line only saves requests, so after an error the take continues outside.
+    place: Option<IdlePlace>,
 }
 
 impl Take<'_> {
@@ -566,21 +548,20 @@ impl Take<'_> {
 
     /// Joins the line of idle workers if another worker has got an item since this take began to wait.
     async fn join_line_if_surplus(&mut self) {
+        if self.place.is_some() {
+            return;
+        }
         let shared = &self.queue.shared;
         let chances = shared.backlog.lock().await.chances();
         // Clones share their listings, and wake each other anyway.
         let is_only_clone = shared.local.receiver_count() == 1;
         let has_time = self.limit.deadline.is_none_or(|end| end.remaining() > MIN_TIME_IN_LINE);
-        self.standing = match self.standing {
-            Standing::Outside(before) if before != chances && is_only_clone && has_time => {
-                match IdlePlace::join(self.queue, &self.dirs.idle).await {
-                    Ok(place) => Standing::Inside(Box::new(place)),
-                    Err(err) => Standing::after(&err),
-                }
-            }
-            Standing::New | Standing::Outside(_) => Standing::Outside(chances),
-            Standing::Inside(_) | Standing::Refused => return,
-        };
+        let has_lost_item = self.chances.replace(chances).is_some_and(|before| before != chances);
+        if has_lost_item && is_only_clone && has_time {
+            // If the line fails, a whole wait outside it comes before the next attempt.
+            self.chances = None;
+            self.place = IdlePlace::join(self.queue, &self.dirs.idle).await.ok();
+        }
     }
 
     /// Waits for one of the `reasons` to look again, and for this worker's turn.
@@ -589,13 +570,13 @@ impl Take<'_> {
         let pause = sleep(backoff::between(*pause / 2, *pause));
         let quiet = Moment::after(2 * MAX_IDLE_PAUSE);
         let changed = join(pause, select_all(reasons));
-        match &mut self.standing {
-            Standing::Inside(place) => {
-                if let Err(err) = place.wait(changed).await {
-                    self.standing = Standing::after(&err);
+        match &mut self.place {
+            Some(place) => {
+                if place.wait(changed).await.is_err() {
+                    self.place = None;
                 }
             }
-            _ => drop(changed.await),
+            None => drop(changed.await),
         }
         self.waits = if quiet.is_past() { 0 } else { self.waits + 1 };
     }
