@@ -10,7 +10,7 @@ use zkcells_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::command::{
-    Outcome, Workdir, mask_change_tags, outcome, signal, with_change_ids,
+    Outcome, Workdir, mask_change_tags, outcome, signal, with_change_ids, with_default_signals,
 };
 use crate::support::until;
 
@@ -88,7 +88,7 @@ impl Fleet {
     }
 
     fn command(&self, script: &str) -> Command {
-        let mut shell = Command::new("sh");
+        let mut shell = with_default_signals("sh");
         crate::cli::prepare(&mut shell);
         shell
             .args(["-ec", &with_change_ids(script)])

@@ -8,7 +8,9 @@ use std::sync::mpsc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use crate::support::command::{JOURNAL, PROBE_TIMEOUT, Workdir, exit_code, signal, silent, zk};
+use crate::support::command::{
+    JOURNAL, PROBE_TIMEOUT, Workdir, exit_code, signal, silent, with_default_signals, zk,
+};
 use crate::transcript::Sandbox;
 
 fn directory() -> PathBuf {
@@ -170,7 +172,7 @@ fn shards_watch_exits_when_its_reader_exits() {
 /// Runs a shell command on a terminal, and types one of `keys` after each prompt. Returns the output.
 pub(crate) fn on_terminal(command: &str, keys: &[(&str, &str)]) -> String {
     let sandbox = demo(&format!("terminal-{}", fastrand::u64(..)));
-    let mut terminal = Command::new("script");
+    let mut terminal = with_default_signals("script");
     prepare(&mut terminal);
     terminal.args(["-qec", command, "/dev/null"]).env("SHELL", "/bin/sh");
     terminal.env("TERM", "xterm").env_remove("NO_COLOR");

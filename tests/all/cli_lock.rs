@@ -358,18 +358,17 @@ fn signals_are_forwarded_to_the_command() {
 }
 
 #[test]
-fn the_command_ignores_only_the_hangup_under_nohup() {
+fn a_loss_kills_a_job_that_was_started_with_signals_ignored() {
     let zk = Site::new();
     let path = zk.path("l");
     let mut command = Command::new("env");
     command.args(["--ignore-signal=HUP,INT,QUIT,TERM", env!("CARGO_BIN_EXE_zk")]);
     command.current_dir(&zk.dir).env("ZK_CLIENT_CONFIG", "cells.json").stdin(Stdio::null());
-    command.args(["lock", &path, "--", "grep", "SigIgn", "/proc/self/status"]);
-    let (code, output, errors) = outcome(command.output().unwrap());
-    assert_eq!(code, Some(0), "{errors}");
-    let ignored = u64::from_str_radix(output.trim_start_matches("SigIgn:").trim(), 16).unwrap();
-    // Signals above 31 belong to the C library.
-    assert_eq!(ignored & 0x7fff_ffff, 1, "{output}");
+    command.args(["lock", &path, "--", "sh", "-c"]);
+    let running = Running::of(command, &zk.dir, "kill -TERM $$; echo up; exec sleep 1000");
+    running.up();
+    assert_eq!(zk.run(&["rm", &format!("{path}/*")]), done(""));
+    assert_eq!(running.ended().0, Some(4));
 }
 
 #[test]

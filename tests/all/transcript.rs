@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::support::command::{mask_change_tags, with_change_ids};
+use crate::support::command::{mask_change_tags, with_change_ids, with_default_signals};
 
 /// Runs the transcript in `file`, and compares the output. `prepare` sets up each command.
 pub(crate) fn check(file: &Path, dir: &Path, prepare: impl Fn(&mut Command)) {
@@ -86,7 +86,7 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
 
 /// Runs `command`, and returns the lines that follow it in a transcript.
 pub(crate) fn run(command: &str, dir: &Path, prepare: &impl Fn(&mut Command)) -> String {
-    let mut shell = Command::new("sh");
+    let mut shell = with_default_signals("sh");
     shell.arg("-c").arg(with_change_ids(command)).current_dir(dir).stdin(Stdio::null());
     shell.env_clear().env("TZ", "UTC").env("LC_ALL", "C");
     prepare(&mut shell);

@@ -23,6 +23,10 @@ CHECK = "zk set /zk/m/a y --yes --no-undo --check 'sh job'"
 SLEEPER = 'echo "up $$ $PPID."; exec sleep 1000'
 
 
+def status(pid, field):
+    return re.search(rf"{field}:\s*(\S+)", Path(f"/proc/{pid}/status").read_text(errors="replace"))[1]
+
+
 class Script:
     """A line of Bash on its own terminal, in a directory with the shell scripts `job` and `work`."""
 
@@ -227,7 +231,20 @@ def kill_ends_all_processes(victim):
         script.until("the end of the job", lambda: not script.processes())
 
 
+def ignored_signals_stay_ignored(runner, names):
+    with Script(f"trap '' {names}; exec {runner}", SLEEPER) as script:
+        job, _ = script.up()
+        expected = {signal.Signals[f"SIG{name}"] for name in names.split()}
+        for pid, own in [(job, set()), (script.shell.pid, {signal.SIGPIPE})]:
+            mask = int(status(pid, "SigIgn"), 16)
+            ignored = {number for number in range(1, 32) if mask >> (number - 1) & 1}
+            assert ignored - own == expected, ignored
+
+
 def signals():
+    for runner in [FLOCK, *FORWARDERS, CHECK]:
+        for names in ["HUP", "INT QUIT", "HUP INT QUIT TERM USR1 USR2"]:
+            yield ignored_signals_stay_ignored, runner, names
     for runner in [*FORWARDERS, CHECK, LOCK.replace(" -- ", " --leave-daemons -- ")]:
         for job in ["timeout 1000 sh work; echo next", "setsid --fork sleep 1000; exec sh work"]:
             yield term_ends_all_processes, runner, job

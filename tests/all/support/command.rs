@@ -15,13 +15,19 @@ pub(crate) const PROBE_TIMEOUT: &str = "60s";
 /// The journal is off, because its numbers would depend on other tests. The tests of changes name their own.
 pub(crate) const JOURNAL: &str = "off";
 
-/// The command, with the default action for signals.
+/// Returns `program`, with the default action for signals.
 ///
 /// Under `nohup`, and in the background of a script, this process ignores some signals. Its children
 /// would ignore them too, and `zk` respects that.
-pub(crate) fn zk() -> Command {
+pub(crate) fn with_default_signals(program: &str) -> Command {
     let mut command = Command::new("env");
-    command.args(["--default-signal=HUP,INT,QUIT", env!("CARGO_BIN_EXE_zk")]);
+    command.args(["--default-signal=HUP,INT,QUIT", program]);
+    command
+}
+
+/// The command, with the default action for signals.
+pub(crate) fn zk() -> Command {
+    let mut command = with_default_signals(env!("CARGO_BIN_EXE_zk"));
     command.env("ZK_PROBE_TIMEOUT", PROBE_TIMEOUT).env("ZK_JOURNAL", JOURNAL);
     command
 }

@@ -8,7 +8,8 @@ use std::sync::{Arc, OnceLock};
 use futures::future::select_all;
 
 use crate::sys::signals::{
-    COMMAND_SIGNALS, Listener, Origin, Signal, die_by_interrupt, last_origin,
+    COMMAND_SIGNALS, Listener, Origin, STOP_SIGNALS, Signal, die_by_interrupt, is_ignored,
+    last_origin,
 };
 
 /// Returns the exit code after `signal`, as in shells: 128 plus its number.
@@ -28,14 +29,14 @@ pub(crate) fn die_if_interrupted(code: u8) {
 }
 
 /// Receives the signals that arrive after this value was created.
+///
+/// A signal that `zk` was started to ignore gets no handler, so that commands inherit that setting, too.
 #[derive(Debug)]
 pub(crate) struct Signals(Vec<(Signal, Listener)>);
 
 impl Signals {
     pub(crate) fn new() -> std::io::Result<Self> {
-        let hangup = Listener::for_hangup_unless_ignored()?.map(|it| (Signal::Hangup, it));
-        // Shells start background jobs with INT ignored. It is handled anyway, so that `kill` can send it.
-        Signals(Vec::from_iter(hangup)).with(&[Signal::Interrupt, Signal::Terminate])
+        Signals(Vec::new()).with(STOP_SIGNALS)
     }
 
     /// Also receives the signals that are only forwarded to a command. They no longer kill this process.
@@ -44,7 +45,7 @@ impl Signals {
     }
 
     fn with(mut self, kinds: &[Signal]) -> std::io::Result<Self> {
-        for &kind in kinds {
+        for &kind in kinds.iter().filter(|kind| !is_ignored(**kind)) {
             self.0.push((kind, Listener::new(kind)?));
         }
         Ok(self)
@@ -62,6 +63,9 @@ impl Signals {
 
     /// Waits for the next signal. Cancel-safe.
     pub(crate) async fn recv_any(&mut self) -> (Signal, Origin) {
+        if self.0.is_empty() {
+            return std::future::pending().await;
+        }
         let mut waits = Vec::new();
         for (kind, listener) in &mut self.0 {
             waits.push(Box::pin(async move {

@@ -23,13 +23,21 @@ pub(crate) enum Signal {
     Terminate = 15,
 }
 
+pub(crate) const STOP_SIGNALS: &[Signal] = &[Signal::Hangup, Signal::Interrupt, Signal::Terminate];
+
 /// The signals whose meaning is up to a command, which may rotate its log or print its threads.
 pub(crate) const COMMAND_SIGNALS: &[Signal] =
     if cfg!(unix) { &[Signal::Quit, Signal::User1, Signal::User2] } else { &[] };
 
 impl Signal {
     pub(crate) fn asks_to_stop(self) -> bool {
-        !COMMAND_SIGNALS.contains(&self)
+        STOP_SIGNALS.contains(&self)
+    }
+
+    /// Returns its number on this system.
+    #[cfg(unix)]
+    pub(super) fn number(self) -> i32 {
+        rustix::process::Signal::from(self).as_raw()
     }
 }
 
@@ -102,7 +110,7 @@ pub(crate) fn die_by_interrupt() {
 
 #[cfg(unix)]
 fn listen(kind: Signal) -> io::Result<unix::Signal> {
-    let number = rustix::process::Signal::from(kind).as_raw();
+    let number = kind.number();
     let mut recorders = RECORDERS.lock();
     let has_key = matches!(kind, Signal::Interrupt | Signal::Quit);
     // Handlers run in the order of their registration, so the origin is recorded before Tokio wakes a task.
@@ -156,11 +164,6 @@ impl Listener {
         };
     }
 
-    /// Receives HUP. `None` if this process was started with it ignored, as by `nohup`.
-    pub(crate) fn for_hangup_unless_ignored() -> io::Result<Option<Self>> {
-        if is_hangup_ignored() { Ok(None) } else { Listener::new(Signal::Hangup).map(Some) }
-    }
-
     /// Waits for the next signal. Cancel-safe.
     pub(crate) async fn recv(&mut self) {
         #[cfg(unix)]
@@ -177,21 +180,42 @@ impl Listener {
     }
 }
 
+/// Whether this process ignores `kind`, as under `nohup` or in the background of a script.
 #[cfg(target_os = "linux")]
-fn is_hangup_ignored() -> bool {
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return false };
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0) & 1 == 1
+pub(crate) fn is_ignored(kind: Signal) -> bool {
+    let mask = own_status("SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (kind.number() - 1)) != 0)
 }
 
-/// `sigaction` would need unsafe code. But a child inherits an ignored signal, and so survives it.
+/// Returns the value after `label` in `/proc/self/status`.
+#[cfg(target_os = "linux")]
+pub(super) fn own_status(label: &str) -> Option<String> {
+    let status = std::fs::read("/proc/self/status").ok()?;
+    let status = String::from_utf8_lossy(&status);
+    status.lines().find_map(|line| line.strip_prefix(label)).map(|value| value.trim().to_owned())
+}
+
+/// `sigaction` would need unsafe code. But a shell inherits an ignored signal, and then cannot trap it.
 #[cfg(target_os = "macos")]
-fn is_hangup_ignored() -> bool {
-    let mut shell = std::process::Command::new("/bin/sh");
-    shell.args(["-c", "kill -HUP $$"]).output().is_ok_and(|output| output.status.success())
+pub(crate) fn is_ignored(kind: Signal) -> bool {
+    static IGNORED: std::sync::OnceLock<Vec<u8>> = std::sync::OnceLock::new();
+    let ignored = IGNORED.get_or_init(|| {
+        let mut shell = shell_for_signals("for n; do trap n= $n; kill -$n $$; echo $n; done");
+        shell.output().map(|output| output.stdout).unwrap_or_default()
+    });
+    String::from_utf8_lossy(ignored).lines().any(|line| line == kind.number().to_string())
 }
 
 #[cfg(windows)]
-fn is_hangup_ignored() -> bool {
+pub(crate) fn is_ignored(_kind: Signal) -> bool {
     false
+}
+
+/// Returns a shell that runs `script` with the numbers of all handled signals as its arguments.
+#[cfg(target_os = "macos")]
+pub(super) fn shell_for_signals(script: &str) -> std::process::Command {
+    let mut shell = std::process::Command::new("/bin/sh");
+    shell.env_clear().args(["-c", script, "signals"]);
+    shell.args(STOP_SIGNALS.iter().chain(COMMAND_SIGNALS).map(|kind| kind.number().to_string()));
+    shell
 }
