@@ -801,6 +801,11 @@ mod real_time {
     use super::*;
 
     #[test]
+    fn a_signal_arrives_once_however_it_is_sent() {
+        check_table("senders");
+    }
+
+    #[test]
     fn after_a_partition_the_command_exits_before_the_lock_is_free() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let nyc = LocalCells::up().unwrap().addrs("nyc").unwrap();

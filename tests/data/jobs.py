@@ -265,6 +265,53 @@ def signals():
         yield kill_ends_all_processes, victim
 
 
+def family(pid):
+    """Returns `pid` and its descendants."""
+    lists = Path(f"/proc/{pid}/task").glob("*/children")
+    return [pid, *(it for file in lists for child in file.read_text().split() for it in family(int(child)))]
+
+
+def like_timeout(pid, sent):
+    os.kill(pid, sent)
+    time.sleep(0.02)
+    os.killpg(pid, sent)
+
+
+def like_systemd(pid, sent):
+    for process in family(pid):
+        os.kill(process, sent)
+        time.sleep(0.005)
+
+
+def a_signal_arrives_once(runner, wrapper, sent, senders):
+    # The cleanup has its own group, as under `timeout`.
+    work = f"""if True:
+        import os, signal, subprocess
+        signal.pthread_sigmask(signal.SIG_BLOCK, [{sent:d}])
+        print(f"up {{os.getpid()}} 0.", flush=True)
+        for turn in range({len(senders)}):
+            signal.sigwait([{sent:d}])
+            again = signal.sigtimedwait([{sent:d}], 0.1)
+            cleanup = subprocess.call(["setsid", "env", "--default-signal", "sleep", "1.5"])
+            print(turn, "twice" if again or cleanup or signal.sigpending() else "once", flush=True)"""
+    with Script(f"exec {runner}", f'exec {wrapper} "$PYTHON" work', work) as script:
+        script.up()
+        script.until("idle processes", lambda: all(status(it, "State") == "S" for it in family(script.shell.pid)))
+        for turn, send in enumerate(senders):
+            send(script.shell.pid, sent)
+            assert script.expect(f"{turn} (once|twice)")[1] == "once", f"twice from {send.__name__}"
+
+
+def senders():
+    for runner in [FLOCK.replace("flock", "flock --no-fork"), *FORWARDERS]:
+        for sent in [signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1]:
+            yield a_signal_arrives_once, runner, "", sent, [os.killpg, os.kill]
+    for runner in FORWARDERS:
+        for wrapper in ["", "setsid"]:
+            for send in [like_timeout, like_systemd]:
+                yield a_signal_arrives_once, runner, wrapper, signal.SIGTERM, [send]
+
+
 def a_daemon_is_named():
     with Script(LOCK, "setsid --fork sh work") as script:
         daemon, _ = script.up()

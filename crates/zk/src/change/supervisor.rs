@@ -2,7 +2,6 @@
 
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use zkcells::conn::plumbing::Reply;
@@ -14,7 +13,7 @@ use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 use super::identity::first_paths;
 use super::report::View;
 use super::targets::cell_of;
-use crate::child::job::{Awaited, Job};
+use crate::child::job::Job;
 use crate::sys::command;
 use crate::term::describe::counted;
 use crate::term::observed::{count_children, observed};
@@ -134,7 +133,7 @@ impl Checker {
             shell.current_dir(directory);
         }
         // After a timeout or a signal, dropping the job kills all its processes.
-        let mut job = Job::spawn(&mut shell, Awaited::Command, Duration::ZERO)
+        let mut job = Job::spawn_without_forwarding(&mut shell)
             .map_err(|err| format!("cannot be run: {err}"))?;
         let limit = self.schedule.timeout;
         match tokio::time::timeout(limit, job.wait()).await {

@@ -17,7 +17,7 @@ use zkcells_data::inspect::item::session;
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
 
-use super::job::{Awaited, Job, MAX_TICK, MIN_TICK};
+use super::job::{Job, MAX_TICK, MIN_TICK};
 use super::signals::Signals;
 use super::supervisor::{self, Feed, Message};
 use crate::context::Context;
@@ -136,8 +136,7 @@ pub(crate) async fn supervise(
     if let Some(input) = input {
         command.stdin(input);
     }
-    let job = Job::spawn(&mut command, Awaited::Command, args.kill_after)
-        .map_err(|err| start_error(path, err))?;
+    let job = Job::spawn_without_forwarding(&mut command).map_err(|err| start_error(path, err))?;
     let mut monitor =
         Monitor { context, path, guard, job, feed, lease_end, lost: None, signal: None };
     let status = monitor.wait(signals).await;
@@ -274,7 +273,7 @@ impl Monitor<'_> {
         self.send_deadline();
         if self.lost.is_none() {
             self.lost = Some(loss);
-            self.feed.send(&Message::Forward(Signal::Terminate, Origin::Process));
+            self.feed.send(&Message::Forward(Signal::Terminate, Origin::Internal));
             self.context.print(lost_error(self.path, loss, "terminating the command"));
         }
     }

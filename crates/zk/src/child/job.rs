@@ -63,8 +63,17 @@ impl Job {
         awaited: Awaited,
         kill_after: Duration,
     ) -> io::Result<Job> {
-        Ok(Job {
-            processes: Processes::spawn(command)?,
+        Ok(Job::new(Processes::spawn_with_witnesses(command)?, awaited, kill_after))
+    }
+
+    /// Starts a `command` that is only waited for or killed.
+    pub(crate) fn spawn_without_forwarding(command: &mut Command) -> io::Result<Job> {
+        Ok(Job::new(Processes::spawn(command)?, Awaited::Command, Duration::ZERO))
+    }
+
+    fn new(processes: Processes, awaited: Awaited, kill_after: Duration) -> Job {
+        Job {
+            processes,
             awaited,
             kill_after,
             stop: None,
@@ -72,7 +81,7 @@ impl Job {
             kill_at: None,
             cut_short: None,
             last_report: "",
-        })
+        }
     }
 
     /// Lets this process keep running if the job's process group is stopped or killed.
@@ -110,8 +119,8 @@ impl Job {
             }
             self.awaited = Awaited::AllProcesses;
             // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
-            if origin == Origin::Process {
-                self.kill_by(Moment::after(self.kill_after));
+            if origin != Origin::Keyboard {
+                self.kill_by(Moment::after(self.kill_after).plus(origin.delay()));
             }
         }
     }
@@ -125,8 +134,11 @@ impl Job {
     /// Waits until the job has ended, and returns the exit status of its command. Cancel-safe.
     pub(crate) async fn wait(&mut self) -> ExitStatus {
         loop {
-            if let Some(status) = self.processes.reap() {
-                if self.has_ended() {
+            let status = self.processes.reap();
+            let next_signal = self.processes.send_due_signals();
+            if let Some(status) = status {
+                // The processes that a service leaves behind must still get its signal.
+                if self.has_ended() && (next_signal.is_none() || self.processes.have_exited()) {
                     return status;
                 }
                 self.handle_remaining();
@@ -140,6 +152,7 @@ impl Job {
                     pause = MAX_TICK;
                 }
             }
+            pause = pause.min(next_signal.map_or(MAX_TICK, Moment::remaining));
             tokio::select! {
                 () = self.processes.changed() => {}
                 () = sleep(pause.clamp(MIN_TICK, MAX_TICK)) => {}
@@ -173,7 +186,7 @@ impl Job {
     fn handle_remaining(&mut self) {
         let exited_at = *self.exited_at.get_or_insert_with(Moment::now);
         if self.stop == Some(Signal::Interrupt) && exited_at.plus(TERM_AFTER).is_past() {
-            self.forward(Signal::Terminate, Origin::Process);
+            self.forward(Signal::Terminate, Origin::Internal);
         } else if self.kill_at.is_none() && exited_at.plus(REPORT_AFTER).is_past() {
             self.report(
                 "the command has exited; pass --leave-daemons to wait only for the command",

@@ -11,6 +11,8 @@ pub(crate) mod supervisor;
 #[cfg(feature = "servers")]
 pub(crate) mod systemd;
 pub(crate) mod terminal;
+#[cfg(unix)]
+mod witness;
 
 /// The name of this system, if `zk` can neither supervise a command nor run the gateway on it.
 pub(crate) const LIMITED_SYSTEM: Option<&str> = if cfg!(windows) { Some("Windows") } else { None };

@@ -3,6 +3,8 @@
 use std::io;
 use std::process::{Child, Command, ExitStatus};
 
+use zkcells::Moment;
+
 use super::signals::{Origin, Reach, Signal};
 
 pub(crate) struct Processes(Child);
@@ -10,6 +12,10 @@ pub(crate) struct Processes(Child);
 impl Processes {
     pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
         command.spawn().map(Processes)
+    }
+
+    pub(crate) fn spawn_with_witnesses(command: &mut Command) -> io::Result<Self> {
+        Processes::spawn(command)
     }
 
     pub(crate) fn detach(&mut self) {}
@@ -32,6 +38,10 @@ impl Processes {
 
     /// The command gets its signals from the console.
     pub(crate) fn signal(&mut self, _signal: Signal, _origin: Origin, _reach: Reach) {}
+
+    pub(crate) fn send_due_signals(&mut self) -> Option<Moment> {
+        None
+    }
 
     pub(crate) fn kill(&mut self) {
         // `have_exited` shows the result.

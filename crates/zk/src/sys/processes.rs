@@ -5,6 +5,9 @@
 //!
 //! macOS gives orphans to `launchd`. There, an orphan is found only if it is in the command's own process group, or
 //! was in the previous listing.
+//!
+//! A signal is not forwarded to a process that got it from its sender, because a second one would kill its cleanup.
+//! Witnesses show who got it. Without their report, as on a system without a shell, the signal is forwarded.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -13,8 +16,10 @@ use std::process::{Command, ExitStatus};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, setsid, wait, waitpid};
 use tokio::signal::unix;
+use zkcells::Moment;
 
 use super::signals::{self, Origin, Reach};
+use super::witness::{Group, Witness};
 
 const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
 
@@ -22,7 +27,7 @@ const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
 pub(crate) struct Processes {
     command: Pid,
     status: Option<ExitStatus>,
-    /// The process group that the terminal signals together with `zk`; `None` if its leader is outside this container.
+    /// The process group in which the command starts; `None` if its leader is outside this container.
     shared_group: Option<Pid>,
     /// A process group that has only the command's processes, if it exists.
     own_group: Pid,
@@ -35,6 +40,18 @@ pub(crate) struct Processes {
     has_children: bool,
     had_orphans: bool,
     exits: unix::Signal,
+    witnesses: Vec<Witness>,
+    pending: Vec<PendingSignal>,
+}
+
+/// A signal that has not been forwarded yet.
+struct PendingSignal {
+    signal: signals::Signal,
+    origin: Origin,
+    reach: Reach,
+    due: Moment,
+    /// The processes that were outside the shared group when the signal arrived.
+    outsiders: Vec<Pid>,
 }
 
 struct Process {
@@ -67,7 +84,21 @@ impl Processes {
             has_children: true,
             had_orphans: false,
             exits,
+            witnesses: Vec::new(),
+            pending: Vec::new(),
         })
+    }
+
+    /// Like [`spawn`](Self::spawn), for a command to which signals are forwarded.
+    pub(crate) fn spawn_with_witnesses(command: &mut Command) -> io::Result<Self> {
+        // Before the command, which may stop the shared group: a witness that is just leaving it would miss the CONT.
+        let separate = Witness::spawn(Group::Separate).ok();
+        let mut processes = Processes::spawn(command)?;
+        processes.earlier.retain(|pid| !separate.as_ref().is_some_and(|it| it.has_pid(*pid)));
+        processes.witnesses.extend(separate);
+        // After the command, so that it cannot report a signal that the command has missed.
+        processes.witnesses.extend(Witness::spawn(Group::Shared).ok());
+        Ok(processes)
     }
 
     /// Moves this process into a new session, so that it keeps running if the command's group is stopped or killed.
@@ -95,7 +126,10 @@ impl Processes {
                     self.status = Some(ExitStatus::from_raw(status.as_raw()));
                 }
                 Ok(Some((pid, _))) => {
-                    self.had_orphans |= self.status.is_some();
+                    match self.witnesses.iter_mut().find(|it| it.has_pid(pid)) {
+                        Some(witness) => witness.mark_reaped(),
+                        None => self.had_orphans |= self.status.is_some(),
+                    }
                     self.earlier.retain(|child| *child != pid);
                 }
                 other => {
@@ -113,6 +147,13 @@ impl Processes {
 
     /// Whether all processes have exited, including those that may not be signalled.
     pub(crate) fn have_exited(&mut self) -> bool {
+        // Witnesses are children, too. So they must go before the kernel can confirm that no child is left.
+        if !self.witnesses.is_empty() {
+            if self.reap().is_none() || !self.list().is_empty() {
+                return false;
+            }
+            self.witnesses.clear();
+        }
         if self.reap().is_none() {
             false
         } else if ADOPTS_ORPHANS && self.earlier.is_empty() {
@@ -130,22 +171,63 @@ impl Processes {
         }
     }
 
-    /// Sends `signal` to the processes in `reach`, unless the terminal has already done so.
+    /// Schedules `signal` for the processes in `reach`, after the delay of its `origin`.
     pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin, reach: Reach) {
+        self.targets(reach);
+        let outsiders = self.found.iter().filter(|it| it.group != self.shared_group);
+        let outsiders = outsiders.map(|it| it.pid).collect();
+        let due = Moment::after(origin.delay());
+        self.pending.push(PendingSignal { signal, origin, reach, due, outsiders });
+        self.send_due_signals();
+    }
+
+    /// Sends the scheduled signals that are due, and returns when the next one is. It must be called regularly.
+    pub(crate) fn send_due_signals(&mut self) -> Option<Moment> {
+        self.witnesses.iter_mut().for_each(Witness::update);
+        self.pending.retain(|it| it.reach == Reach::All || self.status.is_none());
+        while let Some(index) = self.pending.iter().position(|it| it.due.is_past()) {
+            let next = self.pending.remove(index);
+            // Requests to stop are merged, because `timeout` sends two to `zk`.
+            self.pending.retain(|it| it.signal != next.signal || it.reach != Reach::All);
+            let targets = self.targets(next.reach);
+            let reached = self.already_reached(&next);
+            for pid in targets {
+                // A process that may not be signalled is waited for, so errors are ignored.
+                if !reached.contains(&pid) {
+                    let _ = kill_process(pid, next.signal.into());
+                }
+                let _ = kill_process(pid, Signal::CONT);
+            }
+        }
+        self.pending.iter().map(|it| it.due).min()
+    }
+
+    /// Lists the processes in `reach`, and records whether there are orphans among them.
+    fn targets(&mut self, reach: Reach) -> Vec<Pid> {
         let all = self.list();
         let has_parent = |process: &Process| process.parent.is_some_and(|it| all.contains(&it));
         self.had_orphans |= reach == Reach::All
             && self.found.iter().any(|it| it.pid != self.command && !has_parent(it));
-        let targets = if reach == Reach::All { all } else { self.running_command() };
-        for pid in targets {
-            let has_received = origin == Origin::Keyboard
-                && self.found.iter().any(|it| it.pid == pid && it.group == self.shared_group);
-            // A process that may not be signalled is waited for, so errors are ignored.
-            if !has_received {
-                let _ = kill_process(pid, signal.into());
+        if reach == Reach::All { all } else { self.running_command() }
+    }
+
+    /// Returns the listed processes that got `pending` from its sender, and those that they have started since.
+    fn already_reached(&self, pending: &PendingSignal) -> Vec<Pid> {
+        let was_seen = |group: Group| {
+            pending.origin == Origin::Process
+                && self.witnesses.iter().any(|it| it.has_seen(pending.signal, group))
+        };
+        let mut reached: Vec<Pid> = Vec::new();
+        if pending.origin == Origin::Keyboard || was_seen(Group::Shared) {
+            for process in &self.found {
+                let is_cleanup = !pending.outsiders.contains(&process.pid)
+                    && process.parent.is_some_and(|it| reached.contains(&it));
+                if process.group == self.shared_group || is_cleanup || was_seen(Group::Separate) {
+                    reached.push(process.pid);
+                }
             }
-            let _ = kill_process(pid, Signal::CONT);
         }
+        reached
     }
 
     /// Sends KILL to the processes that exist now.
@@ -182,6 +264,7 @@ impl Processes {
                 || self.found.iter().any(|it| it.pid == process.pid && it.group == process.group)
         };
         rest.retain(|it| it.pid != own && !self.earlier.contains(&it.pid));
+        rest.retain(|it| !self.witnesses.iter().any(|witness| witness.has_pid(it.pid)));
         let (mut found, mut rest): (Vec<Process>, Vec<Process>) = rest
             .into_iter()
             .partition(|it| it.parent == Some(own) || (!ADOPTS_ORPHANS && is_orphan(it)));

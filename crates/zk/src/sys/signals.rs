@@ -1,6 +1,7 @@
 //! Receives signals. On Windows, HUP, INT and TERM are the closing of the console, Ctrl-C and Ctrl-Break.
 
 use std::io;
+use std::time::Duration;
 
 #[cfg(unix)]
 use parking_lot::Mutex;
@@ -46,7 +47,17 @@ impl Signal {
 pub(crate) enum Origin {
     /// A key such as Ctrl-C. The terminal has signalled the whole process group.
     Keyboard,
+    /// Another process, which may signal the job as well.
     Process,
+    /// `zk` itself, as after the loss of a lock.
+    Internal,
+}
+
+impl Origin {
+    /// Returns how long a signal is held back, because `timeout` and systemd signal first `zk` and then the job.
+    pub(crate) fn delay(self) -> Duration {
+        if self == Origin::Process { Duration::from_millis(200) } else { Duration::ZERO }
+    }
 }
 
 /// The processes of a job that get a signal.
@@ -212,7 +223,7 @@ pub(crate) fn is_ignored(_kind: Signal) -> bool {
 }
 
 /// Returns a shell that runs `script` with the numbers of all handled signals as its arguments.
-#[cfg(target_os = "macos")]
+#[cfg(unix)]
 pub(super) fn shell_for_signals(script: &str) -> std::process::Command {
     let mut shell = std::process::Command::new("/bin/sh");
     shell.env_clear().args(["-c", script, "signals"]);
