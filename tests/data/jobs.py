@@ -102,7 +102,14 @@ def a_daemon_is_left(runner):
         script.until("the daemon", lambda: daemon in script.processes())
 
 
+def a_refusal_is_explained(line, advice):
+    with Script(f"chmod +x job; {line}", "echo started") as script:
+        assert script.expect(f"{advice}|started")[0] == advice, script.shown
+
+
 def wrappers():
+    for runner in FORWARDERS:
+        yield a_refusal_is_explained, runner.replace("sh job", "./job"), "#!/bin/sh"
     for job in [
         "exec sh work",
         "exec timeout 1000 sh work",
@@ -334,7 +341,8 @@ def a_process_of_another_user_keeps_the_lock():
 def survivors():
     if os.geteuid() != 0:
         os.execvp("sudo", ["sudo", sys.executable, *sys.argv])
-    return [(a_daemon_is_named,), (a_process_of_another_user_keeps_the_lock,)]
+    foreign_proc = [(a_refusal_is_explained, f"unshare -pf {it}", "--mount-proc") for it in [*FORWARDERS, CHECK]]
+    return [(a_daemon_is_named,), (a_process_of_another_user_keeps_the_lock,), *foreign_proc]
 
 
 def failure(row):

@@ -105,9 +105,25 @@ pub(crate) fn find_program(_program: &OsStr) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Fails unless `program` is an executable file, searched as `execvp` does.
+/// Fails unless the ids in `/proc` are those of this PID namespace. Others would lead to signals for wrong processes.
+#[cfg(target_os = "linux")]
+pub(super) fn check_proc() -> io::Result<()> {
+    use super::signals::own_status;
+    // `NSpid` has an id for each namespace, from that of `/proc` down to ours. Some kernels lack it.
+    if own_status("NSpid:").or_else(|| own_status("Pid:")) == Some(std::process::id().to_string()) {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "zk needs /proc to find its processes, but it is missing or belongs to another PID namespace; \
+         mount it, as with `unshare --mount-proc`",
+    ))
+}
+
+/// Fails unless `program` is an executable file, searched as `execvp` does, and can be run as a job.
 #[cfg(unix)]
 pub(crate) fn find_program(program: &OsStr) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    check_proc()?;
     let check = |file: &Path| -> io::Result<()> {
         access(file, Access::EXEC_OK)?;
         if file.is_dir() {

@@ -64,6 +64,8 @@ struct Process {
 impl Processes {
     pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
         #[cfg(target_os = "linux")]
+        super::command::check_proc()?;
+        #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
         let exits = unix::signal(unix::SignalKind::child())?;
         let before = candidates();
@@ -72,7 +74,7 @@ impl Processes {
         }
         let children = before.iter().filter(|it| it.parent == Some(getpid()));
         let earlier = children.map(|child| child.pid).collect();
-        let command = Pid::from_child(&command.spawn()?);
+        let command = Pid::from_child(&command.spawn().map_err(explain_spawn_error)?);
         Ok(Processes {
             command,
             status: None,
@@ -283,6 +285,13 @@ pub(crate) async fn reap_daemons() {
     if ADOPTS_ORPHANS && let Ok(mut exits) = unix::signal(unix::SignalKind::child()) {
         while matches!(wait(WaitOptions::NOHANG), Ok(Some(_))) || exits.recv().await.is_some() {}
     }
+}
+
+fn explain_spawn_error(err: io::Error) -> io::Error {
+    if err.raw_os_error() != Some(Errno::NOEXEC.raw_os_error()) {
+        return err;
+    }
+    io::Error::other(format!("{err}; a script needs a first line such as #!/bin/sh"))
 }
 
 fn parse_pid(text: &str) -> Option<Pid> {
