@@ -187,7 +187,7 @@ pub(crate) async fn run(
     let done = guarded::run_and_report(context, path, args, acquire_if_due, on_start).await;
     let Some(last) = earlier else { return done.map(drop) };
     print_message(format_args!(
-        "lock {}: skipped: already started by {} pid {}; the next run is due at {}",
+        "lock {}: skipped: already started by {} pid {}; the next run is allowed from {}",
         display_name(path),
         short_text(&last.owner.hostname),
         last.owner.pid,

@@ -29,6 +29,9 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         }
         InvalidAcl if mentions("has no ACLs") => "see --no-acl",
         NoAuth if mentions("exclude this node") => "see --exclude",
+        NoAuth if matches!(err.op(), "backup" | "sync") && mentions("leave out ACLs") => {
+            "see --auth, --exclude or --no-acl"
+        }
         NoCellRoot => "use zk touch, or zk cells add for a new cell",
         NoNode if mentions("nothing matches") && detail.contains(['[', '{']) => "see --literal",
         NotSent if mentions("allow_read_only") => "see --allow-read-only",

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use serde_json::{Deserializer, Value};
-use zkcells::CellsBuilder;
+use zkcells::{CellsBuilder, Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 
 use super::add::while_locked;
@@ -34,7 +34,7 @@ pub(super) fn run(
 ) -> Result<(), Stop> {
     let name = args.name.as_str();
     let file = configuration.file_to_edit()?;
-    while_locked(&file, || remove(&file, name).map_err(|err| file_error(&file, err)))?;
+    while_locked(&file, || remove(&file, name))?;
     print_message(format!("removed {name} from {}; its nodes stay on the servers", file.display()));
     if configuration.build().is_ok_and(|cells| cells.known().iter().any(|it| it.as_str() == name)) {
         print_message(format!("another entry still configures {name}; see zk cells"));
@@ -43,18 +43,21 @@ pub(super) fn run(
 }
 
 /// Removes the cell `name` and its read server. The other entries keep their layout, and `file` its owner.
-fn remove(file: &Path, name: &str) -> io::Result<()> {
-    let old = fs::read_to_string(file)?;
-    let new = without(&old, name).ok_or_else(|| io::Error::other("it is not a JSON object"))?;
+fn remove(file: &Path, name: &str) -> Result<(), Error> {
+    let unusable = |err: io::Error| file_error(file, err);
+    let old = fs::read_to_string(file).map_err(unusable)?;
+    let new =
+        without(&old, name).ok_or_else(|| unusable(io::Error::other("it is not a JSON object")))?;
     if new == old {
-        return Err(io::Error::other(format!("it has no cell {name:?}")));
+        let why = format!("{} has no {name:?}; see zk cells", file.display());
+        return Err(Error::from(ErrorKind::UnknownCell).with_detail(why));
     }
     // The spaces keep the file valid until it is shortened.
     let mut padded = new.clone().into_bytes();
     padded.resize(old.len(), b' ');
-    let mut open = File::options().write(true).open(file)?;
-    open.write_all(&padded)?;
-    open.set_len(new.len() as u64)
+    let mut open = File::options().write(true).open(file).map_err(unusable)?;
+    open.write_all(&padded).map_err(unusable)?;
+    open.set_len(new.len() as u64).map_err(unusable)
 }
 
 /// Returns the JSON object `text` without the keys of the cell `name`, or `None` if it is malformed.
