@@ -201,8 +201,7 @@ fn signals_reach_all_processes_of_every_job() {
 
 /// Repeats `run` while a busy machine lets its short timeout expire before the first reply.
 fn with_reply(run: impl Fn() -> Outcome) -> Outcome {
-    let is_late =
-        |errors: &str| errors.contains("no server responded") || errors.contains("not sent");
+    let is_late = |errors: &str| errors.contains("no server ") || errors.contains("not sent");
     (0..100).map(|_| run()).find(|outcome| !is_late(&outcome.2)).expect("a reply")
 }
 
@@ -235,6 +234,17 @@ fn the_command_knows_its_token_and_later_grants_have_greater_ones() {
         assert_eq!(token, format!("nyc/w/{:#x}", zxids.last().unwrap()));
     }
     assert!(zxids.is_sorted() && zxids[0] < zxids[3], "{zxids:?}");
+}
+
+#[test]
+fn a_wait_that_times_out_reports_an_outage_once() {
+    let workdir = crate::support::command::Workdir::new(r#"{"nyc": "127.0.0.1:1"}"#);
+    let outcomes = ["lock", "elect"]
+        .map(|name| workdir.run(&[name, "--timeout", "300ms", "/zk/nyc/l", "--", "true"]));
+    for (code, _, errors) in &outcomes {
+        let reports = errors.matches("no server reached (").count();
+        assert!(*code == Some(1) && reports <= 1, "{outcomes:#?}");
+    }
 }
 
 #[test]

@@ -351,7 +351,9 @@ impl Context {
         let conn = ScopedConn::new(self.conn.clone()).with_timeout(OUTAGE_CHECK_TIMEOUT);
         match conn.sync(&path).await {
             Err(outage) if outage.is_unavailable() || outage.is_transient() => {
-                self.print(outage);
+                if err.detail().is_none() || err.detail() != outage.detail() {
+                    self.print(outage);
+                }
                 false
             }
             _ => true,
