@@ -50,7 +50,8 @@ With a COMMAND, zk prints nothing. It runs the command once all reachable cells 
 been read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change,
 and standard input receives all lines since the previous run. After any error but an
 outage, such as an unreadable node or rejected credentials, zk fails instead of
-running the command on an incomplete list.
+running the command on an incomplete list. If the command fails, zk prints its exit
+status, and runs it again only after the next change.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'
@@ -101,8 +102,9 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         let mut subtrees = HashMap::new();
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
+        let mut unseen = pattern.literal_path();
         let view = view::watch(context.conn.clone(), pattern, options)?;
-        let each = view.changes();
+        let each = view.changes().inspect(move |change| warn_if_missing(&mut unseen, change));
         views.push(view);
         let each = if is_one_cell { until_rejected(each).boxed() } else { each.boxed() };
         changes.push(each.filter_map(move |change| ready(line(&mut subtrees, change))).boxed());
@@ -117,6 +119,17 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
             let _ = view.ready().await;
         }
         run_after_changes(context, changes, &args).await
+    }
+}
+
+/// Warns once if the first complete read lacks the node `unseen`, because its path may be mistyped.
+fn warn_if_missing(unseen: &mut Option<ZkPath>, change: &Change) {
+    if matches!(change, Change::Created(..)) {
+        *unseen = None;
+    } else if matches!(change, Change::State(_, State::Live))
+        && let Some(path) = unseen.take()
+    {
+        print_message(format!("watch {}: the node does not exist yet", display_name(&path)));
     }
 }
 
