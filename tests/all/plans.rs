@@ -8,7 +8,6 @@ use zkcells_server::Server;
 use crate::support::command::{Workdir, outcome};
 
 const APPLY: &str = "apply this plan? [y/N] ";
-const CONTINUE: &str = "continue? [y/N] ";
 
 /// The cells `a`, `b` and `c`. New nodes in `c` are private by default.
 struct Fleet {
@@ -162,12 +161,12 @@ async fn a_rollout_asks_between_waves_on_a_terminal() {
     let yes = (APPLY, "y\n");
     let mut failed = Vec::new();
     for (command, keys, expected) in [
-        ("apply plan", vec![yes, (CONTINUE, "y\n")], "222"),
-        ("set '/zk/*/app/x' 3 --first b", vec![yes, (CONTINUE, "n\n")], "222"),
-        ("set '/zk/*/app/x' 4 --waves 2 --check true", vec![yes, (CONTINUE, "y\n")], "444"),
+        ("apply plan", vec![yes, ("with b c? [y/N] ", "y\n")], "222"),
+        ("set '/zk/*/app/x' 3 --first b", vec![yes, ("with a? [y/N] ", "n\n")], "222"),
+        ("set '/zk/*/app/x' 4 --waves 2 --check true", vec![yes, ("with c? [y/N] ", "y\n")], "444"),
         ("set '/zk/*/app/x' 5 --first b --yes", vec![], "555"),
         ("set '/zk/*/app/x' 6", vec![yes], "666"),
-        ("rm -r --no-undo '/zk/*/app/x' --first b", vec![yes, (CONTINUE, "n\n")], "666"),
+        ("rm -r --no-undo '/zk/*/app/x' --first b", vec![yes, ("with a? [y/N] ", "n\n")], "666"),
     ] {
         let shown = fleet.on_terminal(&format!("timeout --foreground 120 zk {command}"), &keys);
         let values = fleet.ok("zk cat '/zk/*/app/x'").replace(|c: char| !c.is_ascii_digit(), "");

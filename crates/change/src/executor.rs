@@ -255,9 +255,14 @@ impl Supervisor for Recorder<'_> {
         self.checker.record(event)
     }
 
-    fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<()>> {
+    fn check<'a>(
+        &'a self,
+        wave: &'a [CellPlan],
+        next: &'a [CellPlan],
+        left: usize,
+    ) -> BoxFuture<'a, Result<()>> {
         let check = async move {
-            self.checker.check(wave, left).await?;
+            self.checker.check(wave, next, left).await?;
             Fingerprint::check_all(self.conn, self.reads).await
         };
         check.boxed()

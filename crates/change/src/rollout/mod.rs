@@ -119,12 +119,18 @@ pub trait Supervisor: Send + Sync {
         Ok(())
     }
 
-    /// Is called after each wave has been written, including the last. It gets the wave, and the number of cells after it.
+    /// Is called after each wave has been written, including the last. It gets that wave, the next wave, and the
+    /// number of cells in all later waves.
     ///
     /// # Errors
     ///
     /// An error makes the rollout roll back all its writes.
-    fn check<'a>(&'a self, _wave: &'a [CellPlan], _left: usize) -> BoxFuture<'a, Result<()>> {
+    fn check<'a>(
+        &'a self,
+        _wave: &'a [CellPlan],
+        _next: &'a [CellPlan],
+        _left: usize,
+    ) -> BoxFuture<'a, Result<()>> {
         future::ok(()).boxed()
     }
 }
@@ -438,13 +444,14 @@ impl Rollout {
         // A move has no deletes if a separate change deletes the originals.
         let first_deleting = self.remaining().iter().position(has_deletes);
         let last_copying = first_deleting.map_or(total.saturating_sub(1), |it| self.checked + it);
-        for wave in waves {
+        for (index, wave) in waves.iter().enumerate() {
             if self.plan.is_move && !self.plan.is_atomic() {
                 self.copy(conn, wave.clone(), last_copying, supervisor).await?;
             }
             self.each_cell(conn, wave.clone(), Stage::Write(Part::All(age)), supervisor).await?;
             let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
-            supervisor.check(cells, total - wave.end).await?;
+            let next = waves.get(index + 1).and_then(|next| self.plan.cells().get(next.clone()));
+            supervisor.check(cells, next.unwrap_or_default(), total - wave.end).await?;
             if !options.waves.is_empty() {
                 self.each_cell(conn, 0..wave.end, Stage::Verify, supervisor).await?;
             }

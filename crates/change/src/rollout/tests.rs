@@ -114,7 +114,12 @@ impl Supervisor for Journal {
         Ok(())
     }
 
-    fn check<'a>(&'a self, wave: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
+    fn check<'a>(
+        &'a self,
+        wave: &'a [CellPlan],
+        _: &'a [CellPlan],
+        _: usize,
+    ) -> BoxFuture<'a, Result<()>> {
         let fails = wave.iter().any(|plan| Some(plan.cell.as_str()) == self.failing);
         future::ready(if fails { Err(ErrorKind::Cancelled.into()) } else { Ok(()) }).boxed()
     }
@@ -491,7 +496,12 @@ struct Colleague {
 }
 
 impl Supervisor for Colleague {
-    fn check<'a>(&'a self, wave: &'a [CellPlan], _: usize) -> BoxFuture<'a, Result<()>> {
+    fn check<'a>(
+        &'a self,
+        wave: &'a [CellPlan],
+        _: &'a [CellPlan],
+        _: usize,
+    ) -> BoxFuture<'a, Result<()>> {
         if wave[0].cell != self.during {
             return future::ok(()).boxed();
         }

@@ -83,12 +83,20 @@ struct Checker {
 }
 
 impl Checker {
-    async fn after_wave(&self, wave: &[CellPlan], left: usize) -> Result<(), Error> {
+    async fn after_wave(
+        &self,
+        wave: &[CellPlan],
+        next: &[CellPlan],
+        left: usize,
+    ) -> Result<(), Error> {
         self.pause_and_check(wave, left).await?;
-        if self.asks
-            && left > 0
-            && !prompt::ask("answering no rolls the change back; continue?").await
-        {
+        if !self.asks || left == 0 {
+            return Ok(());
+        }
+        let cells = cell_names(next)?;
+        let place = if cells.is_empty() { String::new() } else { format!(" with {cells}") };
+        let question = format!("answering no rolls the change back; continue{place}?");
+        if !prompt::ask(&question).await {
             return Err(Error::from(ErrorKind::Cancelled).with_detail("the next wave was declined"));
         }
         Ok(())
@@ -96,13 +104,7 @@ impl Checker {
 
     async fn pause_and_check(&self, wave: &[CellPlan], left: usize) -> Result<(), Error> {
         let Schedule { waves, pause, command, .. } = &self.schedule;
-        let mut cells = Vec::new();
-        for plan in wave {
-            // The plan of a transaction does not name its cell.
-            let path = if plan.is_atomic { first_paths(plan)?.pop() } else { None };
-            cells.push(path.as_ref().map_or(&*plan.cell, |path| cell_of(path.as_str())).to_owned());
-        }
-        let cells = cells.join(" ");
+        let cells = cell_names(wave)?;
         if !waves.is_empty() && !cells.is_empty() {
             let action = if wave.iter().all(|plan| plan.edits.is_empty()) {
                 "nothing to write in"
@@ -144,8 +146,24 @@ impl Checker {
     }
 }
 
+/// Returns the names of the cells in `wave`, separated by spaces.
+fn cell_names(wave: &[CellPlan]) -> Result<String, Error> {
+    let mut cells = Vec::new();
+    for plan in wave {
+        // The plan of a transaction does not name its cell.
+        let path = if plan.is_atomic { first_paths(plan)?.pop() } else { None };
+        cells.push(path.as_ref().map_or(&*plan.cell, |path| cell_of(path.as_str())).to_owned());
+    }
+    Ok(cells.join(" "))
+}
+
 impl Supervisor for Checker {
-    fn check<'a>(&'a self, wave: &'a [CellPlan], left: usize) -> BoxFuture<'a, Result<(), Error>> {
-        self.after_wave(wave, left).boxed()
+    fn check<'a>(
+        &'a self,
+        wave: &'a [CellPlan],
+        next: &'a [CellPlan],
+        left: usize,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        self.after_wave(wave, next, left).boxed()
     }
 }
