@@ -238,7 +238,7 @@ fn the_command_knows_its_token_and_later_grants_have_greater_ones() {
 
 #[test]
 fn a_wait_that_times_out_reports_an_outage_once() {
-    let workdir = crate::support::command::Workdir::new(r#"{"nyc": "127.0.0.1:1"}"#);
+    let workdir = Workdir::new(r#"{"nyc": "127.0.0.1:1"}"#);
     let outcomes = ["lock", "elect"]
         .map(|name| workdir.run(&[name, "--timeout", "300ms", "/zk/nyc/l", "--", "true"]));
     for (code, _, errors) in &outcomes {
