@@ -41,6 +41,20 @@ def no_gate_lets_another_tree_replace_confirmed_writes():
 
 
 @test
+def mntr_alone_does_not_show_that_busy_trees_are_equal():
+    ensemble = Ensemble(settings=MNTR, properties=["-Dzookeeper.digest.enabled=false"])
+    config = {"/zookeeper/config": {"data": "\n".join([*(it.line() for it in ensemble.servers), "version=0"])}}
+    for server in ensemble.servers:
+        # The numbers of nodes are equal, so that a pause of the load reveals nothing.
+        server.seed({**config, "/load": {}, "/other" if server.id == 1 else "/load/last": {}})
+    load = Load(start_with_last_as_leader(ensemble).leader().address)
+    until("the node is written", lambda: load.confirmed)
+    for words in ["can-stop", 2, "--strict"], ["can-stop", 3], ["wait", 1, "--timeout", "1s"]:
+        assert "trees-differ: the node" in zk(ensemble.address, "member", *words, code=5)
+    assert "trees-differ" in unchecked(doctor(ensemble.address))
+
+
+@test
 def the_tree_of_a_voter_that_cannot_join_is_unchecked():
     ensemble = Ensemble(settings=ALL_WORDS)
     *empty, survivor = ensemble.servers

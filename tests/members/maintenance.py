@@ -32,7 +32,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
         restart, restarted = restarter(ensemble)
         assert "--yes" in zk(ensemble.address, "member", "restart", "--", *restart, code=1) and not restarted
         output = zk(ensemble.address, "member", "restart", "--yes", "--", *restart)
-        assert "disk-stalled" not in output and "start it again" not in output, output
+        assert not any(alarm in output for alarm in ("disk-stalled", "trees-differ", "start it again")), output
         assert sorted(restarted) == [1, 2, 3, 4] and restarted[-1] == leader.id, restarted
         assert ensemble.epoch() == epoch + 1
         load.check()

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, ZkPath};
 
-use super::proof::{GateOptions, MemberError, Proof, TreeEvidence, refusal};
+use super::proof::{GateOptions, MemberError, Proof, refusal};
 use crate::members::Survey;
 use crate::members::judge::wildcard_address;
 use crate::members::observed::Observed;
@@ -81,8 +81,7 @@ impl Permit {
 /// - Before the leader stops, the gate checks the other voters' addresses, and refuses if one of their
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
-/// - Before the leader stops, only digests from `hash` replace the comparison of trees. For other
-///   members, those from `mntr` are enough. If `hash` is allowed, trees are compared until each server shows a digest.
+/// - Only `hash` and the admin server show digests, and only after every 128th transaction.
 /// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
@@ -140,14 +139,13 @@ async fn try_to_reserve(
     let granted = async {
         // Only a proof from within the reservation counts: another operator may have finished just before.
         let proof = Proof::start(target, options).await?;
-        let evidence =
-            if proof.may_lead(id) { TreeEvidence::Certain } else { TreeEvidence::NoAlarm };
-        let mut proof = proof.with_trees(evidence, target, options).await?;
+        let mut proof = proof.with_trees(target, options).await?;
         // Even a follower needs the others' election ports, to find the leader after its restart.
         proof.probe_ports(options).await;
         let others = other_voters(&proof, id);
         check_spare(&proof, id, options)?;
         if proof.may_lead(id) {
+            proof.require_all_trees(options)?;
             proof.check_election(id, &others, options)?;
         }
         proof.confirm(&others, target, options).await?;
@@ -411,7 +409,7 @@ async fn try_to_readmit(
             let leader_time = reservation::leader_time(&session).await?;
             check_restart(&proof, id, &reservations, leader_time, seen)?;
         }
-        let mut proof = proof.with_trees(TreeEvidence::NoAlarm, target, options).await?;
+        let mut proof = proof.with_trees(target, options).await?;
         proof.confirm(&[id], target, options).await?;
         check_healthy(&proof)?;
         let mut permit = Permit::new(name, &proof, options)?;
@@ -574,6 +572,22 @@ mod tests {
             }
         }
         assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
+    fn a_tree_without_a_digest_is_unchecked_although_mntr_counts_no_mismatch() {
+        let options = GateOptions { is_strict: true, ..GateOptions::default() };
+        let rows = [None, Some(vec![]), Some(vec![(128, 0)]), Some(vec![(128, 7)])];
+        let unchecked = rows.map(|digests| {
+            let mut survey = with_faults(["ok"; 3]);
+            survey.servers[0].digests = digests.map(BTreeMap::from_iter);
+            let mut proof = Proof::of(Surveyed { survey, probers: Vec::new() }, &options).unwrap();
+            proof.record_all_trees(&options);
+            let in_report =
+                proof.report.unchecked().iter().any(|it| it.check == Check::TreesDiffer);
+            [in_report, Permit::new("2", &proof, &options).is_err()]
+        });
+        assert_eq!(unchecked, [[true; 2], [true; 2], [true; 2], [false; 2]]);
     }
 
     #[test]

@@ -95,15 +95,6 @@ impl Default for GateOptions {
     }
 }
 
-/// What shows that the members have the same tree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TreeEvidence {
-    /// It is enough that no member reports a wrong digest, although it may have none.
-    NoAlarm,
-    /// Each member has shown a digest, or its nodes. The next leader's tree may be copied to the others.
-    Certain,
-}
-
 /// The members of an ensemble, and their problems.
 pub(super) struct Proof {
     surveyed: Surveyed,
@@ -258,18 +249,16 @@ impl Proof {
         )))
     }
 
-    /// Compares the nodes of all members, unless digests give the `evidence`. Then it surveys them again.
+    /// Compares the nodes of all members, unless each shows a digest. Then it surveys them again.
     pub(super) async fn with_trees(
         self,
-        evidence: TreeEvidence,
         target: &Target,
         options: &GateOptions,
     ) -> Result<Proof, MemberError> {
-        if !options.checks.wants(Check::TreesDiffer) {
-            return Ok(self);
-        }
-        self.require_all_voters(evidence)?;
-        if self.indexes.len() < 2 || self.has(evidence) {
+        if !options.checks.wants(Check::TreesDiffer)
+            || self.indexes.len() < 2
+            || self.tree_gap().is_none()
+        {
             return Ok(self);
         }
         let on_message = options.on_message;
@@ -291,26 +280,29 @@ impl Proof {
         let trees = self.surveyed.compare_trees(target, &options.checks, &mut pace).await;
         // That may have taken minutes.
         let mut surveyed = Self::survey(target, options).await?;
-        let compared = trees.groups.concat();
         surveyed.survey.trees = Some(trees);
-        let proof = Proof::of(surveyed, options)?;
-        proof.require_all_voters(evidence)?;
-        // Private or busy nodes are only unchecked, because a refusal would make operators skip the other nodes, too.
-        let lacks_member = proof.indexes.keys().any(|id| !compared.contains(id));
-        match proof.tree_gap().filter(|_| lacks_member && evidence == TreeEvidence::Certain) {
-            Some(gap) => Err(proof.uncompared(&format!("{gap}, or allow hash"))),
-            None => Ok(proof),
-        }
+        Proof::of(surveyed, options)
     }
 
-    /// Fails if the `evidence` needs the tree of a voter that may be running, and that this machine cannot ask.
-    fn require_all_voters(&self, evidence: TreeEvidence) -> Result<(), MemberError> {
-        let unreachable = self.membership.voters().find(|it| self.is_unchecked_voter(it.id));
-        match unreachable.filter(|_| evidence == TreeEvidence::Certain) {
-            Some(it) => Err(self.uncompared(&format!(
+    /// Fails if [`with_trees`](Self::with_trees) has missed a member that may be running.
+    ///
+    /// An election needs this, because the next leader's tree may be copied to the others.
+    pub(super) fn require_all_trees(&self, options: &GateOptions) -> Result<(), MemberError> {
+        if !options.checks.wants(Check::TreesDiffer) {
+            return Ok(());
+        }
+        if let Some(it) = self.membership.voters().find(|it| self.is_unchecked_voter(it.id)) {
+            return Err(self.uncompared(&format!(
                 "member {} is unreachable; list its address, or repair its port forward; if its machine is off, recover the other voters, so that the leader can confirm that it is down",
                 it.id
-            ))),
+            )));
+        }
+        let Some(trees) = &self.surveyed.survey.trees else { return Ok(()) };
+        let compared = trees.groups.concat();
+        // Private or busy nodes are only unchecked, because a refusal would make operators skip the other nodes, too.
+        let lacks_member = self.indexes.keys().any(|id| !compared.contains(id));
+        match self.tree_gap().filter(|_| lacks_member) {
+            Some(gap) => Err(self.uncompared(&format!("{gap}, or allow hash"))),
             None => Ok(()),
         }
     }
@@ -331,14 +323,6 @@ impl Proof {
         let roster = Roster::of(survey);
         let mut committing = roster.rows.iter().filter(|row| row.commits());
         committing.find_map(|row| survey.gap(Check::TreesDiffer, row))
-    }
-
-    /// Whether the digests of the members that commit give the `evidence`.
-    fn has(&self, evidence: TreeEvidence) -> bool {
-        let has_digests =
-            |id: &u64| self.observed(*id).and_then(Observed::has_digests) == Some(true);
-        self.tree_gap().is_none()
-            && (evidence == TreeEvidence::NoAlarm || self.indexes.keys().all(has_digests))
     }
 
     /// Returns the member that `name` stands for: an id, an address or a host.

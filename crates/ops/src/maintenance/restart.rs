@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::gate::{Permit, can_stop, check_spare, in_the_way, other_voters, release, wait_for};
-use super::proof::{GateOptions, MemberError, Proof, TreeEvidence};
+use super::proof::{GateOptions, MemberError, Proof};
 use crate::model::{Check, MemberStatus, Role, Target};
 use crate::reservation::ReservationData;
 
@@ -72,7 +72,8 @@ impl<'a> RollingRestart<'a> {
         }
         // What would refuse the leader's stop should do so before the first restart.
         if let Some(last) = remaining.last().and_then(|it| it.id).filter(|id| proof.may_lead(*id)) {
-            proof = proof.with_trees(TreeEvidence::Certain, target, options).await?;
+            proof = proof.with_trees(target, options).await?;
+            proof.require_all_trees(options)?;
             proof.check_findings(&[Check::TreesDiffer], last)?;
             // A restart is the cure for a closed port or an old certificate, so those may be gone by the leader's turn.
             let mut early = options.clone();

@@ -94,14 +94,15 @@ impl Survey {
         }
         // A follower compares its digest with the leader's after each transaction, and counts the mismatches.
         let has_alarm = server.growth("digest_mismatches_count").is_some();
-        let has_common_digest =
-            server.has_digests() == Some(true) && self.common_digests().is_some();
+        // That count also stays at 0 without digests, so it proves nothing alone.
+        let is_compared =
+            server.has_digests() == Some(true) && (has_alarm || self.common_digests().is_some());
         let reason = if server.has_timed_out {
             WORD_TIMED_OUT
         } else {
-            "use zk doctor --compare, or allow mntr"
+            "use zk doctor --compare, or allow mntr and hash"
         };
-        (!has_alarm && !has_common_digest).then(|| reason.into())
+        (!is_compared).then(|| reason.into())
     }
 
     /// Returns the latest zxid after which all servers that compute digests have one.

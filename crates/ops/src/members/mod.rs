@@ -59,7 +59,7 @@ pub(crate) fn max_concurrent_surveys() -> usize {
 /// - A member that the connect string lacks is tried at the client port of its server line, or else at the connect
 ///   string's port. It is unchecked if neither works, or if its machine is off, unless `mntr` shows that the leader has
 ///   lost it.
-/// - Without `hash`, a different tree goes unnoticed on a member with `digest.enabled=false`.
+/// - Without `hash`, `trees-differ` is unchecked, because `mntr` does not show whether a member computes digests.
 /// - `mntr` is understood with both the default and the Prometheus metrics provider.
 /// - Through a load balancer or a single forwarded port, the verdict is `Unknown`, unless the addresses in the server
 ///   lines are reachable, too. It can be `Down` if the load balancer chooses a member that does not serve.
