@@ -55,6 +55,20 @@ def mntr_alone_does_not_show_that_busy_trees_are_equal():
 
 
 @test
+def an_ensemble_grown_from_a_standalone_server_passes_the_gates():
+    ensemble = Ensemble(settings=MNTR)
+    # Like a standalone server's snapshot, this one lists no members.
+    for server in ensemble.servers:
+        server.seed({"/app": {}})
+    leader = start_with_last_as_leader(ensemble).leader()
+    assert not client(leader.address).get("/zookeeper/config")[0]
+    for server in ensemble.servers:
+        assert "unchecked: configs-differ" in zk(ensemble.address, "member", "can-stop", server.id)
+        zk(ensemble.address, "member", "release", server.id)
+        zk(ensemble.address, "--timeout", "30s", "member", "wait", server.id)
+
+
+@test
 def the_tree_of_a_voter_that_cannot_join_is_unchecked():
     ensemble = Ensemble(settings=ALL_WORDS)
     *empty, survivor = ensemble.servers

@@ -591,6 +591,31 @@ mod tests {
     }
 
     #[test]
+    fn only_a_reply_shows_an_election_during_the_check() {
+        let survey = recorded("healthy");
+        let same = survey.servers[2].srvr.clone();
+        let following = survey.servers[0].srvr.clone();
+        let surveyed = Surveyed { survey, probers: Vec::new() };
+        let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
+        let mut wrong = Vec::new();
+        for (reply, expected) in [
+            (same, "Ok"),
+            (following, "election"),
+            (WordReply::Text("Zxid: 0x6300000000\nMode: leader\n".into()), "election"),
+            (WordReply::Text("not currently serving requests".into()), "election"),
+            (WordReply::Silent, "did not reply"),
+            (WordReply::NoConnection, "did not reply"),
+            (WordReply::HungUp, "did not reply"),
+        ] {
+            let found = format!("{:?}", proof.check_no_election(&reply));
+            if !found.contains(expected) {
+                wrong.push((reply, found));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
     fn a_wildcard_host_closes_the_gate_only_in_a_dynamic_configuration() {
         let rows = [("0.0.0.0", 1), ("[::]", 1), ("0.0.0.0", 0), ("127.0.0.1", 1)];
         let approved = rows.map(|(host, version)| {

@@ -577,13 +577,24 @@ impl Proof {
         let problems: Vec<_> = join_all(commits).await.into_iter().flatten().collect();
         self.problems.extend(problems);
         let prober = self.surveyed.prober(self.reference).ok_or(Error::from(ErrorKind::NotSent))?;
-        let reply = prober.srvr().await;
-        let now = parse(&reply);
-        let has_resigned = self.leader.is_some() && now.mode != Some("leader");
-        if has_resigned || now.zxid.map(|zxid| zxid >> 32) != Some(self.epoch) {
-            return Err(MemberError::Unsafe("the leader was lost during the check".into()));
-        }
-        Ok(())
+        self.check_no_election(&prober.srvr().await)
+    }
+
+    /// Fails unless the reference server's `reply` to `srvr` has the same role and epoch as in the survey.
+    pub(super) fn check_no_election(&self, reply: &WordReply) -> Result<(), MemberError> {
+        let servers = &self.surveyed.survey.servers;
+        let server = servers.get(self.reference).ok_or(Error::from(ErrorKind::NotSent))?;
+        let now = parse(reply);
+        let problem = match now.zxid {
+            Some(zxid) if zxid >> 32 == self.epoch && now.mode == server.latest().mode => {
+                return Ok(());
+            }
+            None if !now.is_not_serving => {
+                "did not reply to srvr at the end of the check; try again, or with a longer --probe-timeout"
+            }
+            _ => "has left its quorum during the check, as in an election; try again",
+        };
+        Err(MemberError::Unsafe(format!("{} {problem}", server.host)))
     }
 
     /// Commits through the server `id` once more. Returns why that has failed.

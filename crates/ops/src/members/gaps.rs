@@ -48,6 +48,7 @@ impl Survey {
             Check::TreesDiffer
             | Check::FrequentElections
             | Check::SettingsDiffer
+            | Check::ConfigsDiffer
             | Check::PeerPort
                 if is_alone =>
             {
@@ -57,6 +58,7 @@ impl Survey {
             Check::DiskStalled => metric(server.growth(FLUSHES).is_some()),
             Check::FrequentElections => metric(server.metric("looking_count").is_some()),
             Check::SettingsDiffer => word(server.settings.is_some()),
+            Check::ConfigsDiffer => word(server.membership().is_some()),
             Check::PeerPort if row.is_voter() => self.port_gap(row),
             Check::ConnectionsNearLimit => {
                 word(server.connections.is_some() && server.settings.is_some())

@@ -152,7 +152,13 @@ impl Survey {
         let rank = |server: &Observed| {
             let own = voters(server);
             let support = committing().filter(|it| own.is_some() && voters(it) == own).count();
-            let is_alone = support <= 1 && own.is_none_or(|voters| voters.len() <= 1);
+            // A leader shows the list of its snapshot, which is empty if it once was standalone.
+            let has_followers = match server.metric("synced_followers") {
+                Some(count) => count > 0,
+                None => own.is_none() && server.first().mode == Some("leader"),
+            };
+            let is_alone =
+                !has_followers && support <= 1 && own.is_none_or(|voters| voters.len() <= 1);
             let has_rival = is_alone && committing().any(|it| !it.leads());
             // An address that no configuration has may be a load balancer's.
             (has_rival, !server.leads(), Reverse(support), server.expected_id.is_none())
@@ -167,7 +173,10 @@ impl Survey {
             return self.servers.iter().find(|it| it.membership().is_some());
         };
         let follows = |it: &&Observed| {
-            it.resumption.is_some_and(|it| it != Resumption::Unknown) && it.membership().is_some()
+            // After a timeout, an unconfirmed list is better than none.
+            let is_fallback = it.session().is_some() && reference.membership().is_none();
+            it.resumption.map_or(is_fallback, |it| it != Resumption::Unknown)
+                && it.membership().is_some()
         };
         let mut followers = self.servers.iter().filter(follows);
         let is_confirmed = followers.clone().any(|it| it.membership() == reference.membership());

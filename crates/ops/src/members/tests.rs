@@ -118,6 +118,32 @@ fn a_voter_that_may_be_off_leaves_none_to_spare_unless_the_leader_counts_it() {
 }
 
 #[test]
+fn a_leader_that_once_was_alone_is_the_reference() {
+    let mut wrong = Vec::new();
+    for (config, has_mntr, has_resumed) in [
+        ("", true, true),
+        ("", false, true),
+        ("", true, false),
+        ("server.3=127.0.0.1:1:2", true, true),
+    ] {
+        let mut survey = recorded("healthy");
+        survey.servers[2].config = Some(config.into());
+        for server in &mut survey.servers {
+            server.conf_members = None;
+            server.metrics.take_if(|_| !has_mntr);
+            server.resumption.take_if(|_| !has_resumed);
+        }
+        let report = survey.judge(&CheckOptions::default());
+        let is_unchecked = report.unchecked().iter().any(|it| it.check == Check::ConfigsDiffer);
+        let found = (survey.reference(), report.voters, is_unchecked);
+        if found != (Some(2), Some(3), config.is_empty()) {
+            wrong.push((config, has_mntr, has_resumed, found));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[test]
 fn a_closed_election_port_is_a_finding_if_another_one_is_open() {
     use PortState::{Filtered, Open, Refused, Unreachable};
     let rows = [
