@@ -241,7 +241,9 @@ impl<'a> Roster<'a> {
         // The leader lacks as many followers as there are suspects, and all other voters are healthy. So the suspects
         // are the voters that it has lost.
         let is_explained = suspects + count(&[MemberState::Ok]) == voters && lost == Some(suspects);
-        for Row { status, .. } in self.rows.iter_mut().filter(|row| row.is_voter()) {
+        for Row { status, seen, .. } in self.rows.iter_mut().filter(|row| row.is_voter()) {
+            let listens = seen
+                .is_some_and(|(_, it)| matches!(it.srvr, WordReply::Text(_) | WordReply::HungUp));
             let (state, evidence) = match status.state {
                 MemberState::Down if lost == Some(0) => {
                     (MemberState::Unchecked, "but the leader counts it as a follower")
@@ -250,7 +252,8 @@ impl<'a> Roster<'a> {
                     (MemberState::Unchecked, "but a majority of the voters commits transactions")
                 }
                 MemberState::Unchecked if is_explained => {
-                    (MemberState::Down, "and the leader has lost it")
+                    let state = if listens { MemberState::NotServing } else { MemberState::Down };
+                    (state, "and the leader has lost it")
                 }
                 _ => continue,
             };

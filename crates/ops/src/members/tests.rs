@@ -29,6 +29,7 @@ fn inject(server: &mut Observed, name: &str) {
         "throttled" => {
             (server.srvr.clone(), Some(WriteTest::Failed("it closed the connection".into())))
         }
+        "hanging up" => (WordReply::HungUp, Some(WriteTest::TimedOut)),
         "silent" => (WordReply::Silent, None),
         "off" => (WordReply::NoConnection, None),
         "stopped" => (WordReply::Refused("connection refused".into()), None),
@@ -141,6 +142,17 @@ fn a_leader_that_once_was_alone_is_the_reference() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[test]
+fn a_voter_that_the_leader_has_lost_is_not_down_if_it_accepts_connections() {
+    use MemberState::{Down, NotServing};
+    let states = ["hanging up", "throttled", "looking", "off", "stopped"].map(|fault| {
+        let mut survey = with_faults([fault, "ok", "ok"]);
+        survey.servers[2].metrics.as_mut().unwrap().1.insert("synced_followers".into(), 1);
+        survey.judge(&CheckOptions::default()).member(1).unwrap().state
+    });
+    assert_eq!(states, [NotServing, NotServing, NotServing, Down, Down]);
 }
 
 #[test]

@@ -78,7 +78,7 @@ checks! {
         "start it, or check the network; do not stop another member meanwhile";
     MemberSlow, "member-slow", Warning, "A member does not reply or commit in time.",
         "try a longer --probe-timeout; check the network, and the load, disks and garbage collection of the servers; do not stop another member meanwhile";
-    MemberNotServing, "member-not-serving", Warning, "A member runs, but reports that it is not part of a quorum.",
+    MemberNotServing, "member-not-serving", Warning, "A member accepts connections, but is not part of a quorum.",
         "read its log, and keep its data, which the others may lack; do not stop another member meanwhile";
     MemberLagging, "member-lagging", Warning, "A member does not catch up with its leader in time.",
         "its clients read stale data; check its load and its link to the leader";

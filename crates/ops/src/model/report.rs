@@ -71,11 +71,11 @@ pub enum MemberState {
     Lagging,
     /// It has committed a transaction, but has not written it to its own log.
     DiskStalled,
-    /// It reports that it is not part of a quorum.
+    /// It accepts connections, but it or the leader reports that it is not part of a quorum.
     NotServing,
     /// It has not replied or committed in time. It may be distant, overloaded or frozen.
     Slow,
-    /// It refuses connections, or the leader has lost it.
+    /// It refuses connections, or it is unreachable and the leader has lost it.
     Down,
     /// It belongs to another ensemble.
     Foreign,
