@@ -52,6 +52,7 @@ def mntr_alone_does_not_show_that_busy_trees_are_equal():
     for words in ["can-stop", 2, "--strict"], ["can-stop", 3], ["wait", 1, "--timeout", "1s"]:
         assert "trees-differ: the node" in zk(ensemble.address, "member", *words, code=5)
     assert "trees-differ" in unchecked(doctor(ensemble.address))
+    assert "trees-differ: the node" in zk(ensemble.address, "member", "can-stop", 1)
 
 
 @test

@@ -54,12 +54,15 @@ pub struct Permit {
 impl Permit {
     fn new(name: &str, proof: &Proof, options: &GateOptions) -> Result<Self, MemberError> {
         let (id, member) = proof.find(name)?;
+        let differences = proof.report.findings.iter().filter(|it| it.check == Check::TreesDiffer);
         Ok(Permit {
             id,
             member: member.clone(),
             is_degraded: other_voters(proof, id).iter().any(|it| proof.problem(*it).is_some()),
             unchecked: proof.unchecked(options)?,
-            notes: Vec::new(),
+            notes: differences
+                .map(|it| format!("{}: {}; {}", it.check, it.evidence, it.advice))
+                .collect(),
             may_lead: proof.may_lead(id),
             epoch: proof.epoch,
         })
@@ -613,6 +616,17 @@ mod tests {
             }
         }
         assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
+    fn a_permit_names_a_known_difference_of_the_trees() {
+        let options = GateOptions::default();
+        let is_named = ["trees-differ", "healthy"].map(|name| {
+            let surveyed = Surveyed { survey: recorded(name), probers: Vec::new() };
+            let proof = Proof::of(surveyed, &options).unwrap();
+            Permit::new("1", &proof, &options).unwrap().notes.concat().contains("trees-differ")
+        });
+        assert_eq!(is_named, [true, false]);
     }
 
     #[test]
