@@ -72,11 +72,15 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
     }
 }
 
-/// Returns a path quoted for a shell, for commands in messages.
-pub(crate) fn shell_quoted(path: impl AsRef<str>) -> String {
-    let text = display_name(path);
+/// Returns `word` quoted for a shell, for commands in messages. A node path needs [`display_name`] first.
+pub(crate) fn shell_quoted(word: impl AsRef<str>) -> String {
+    let word = word.as_ref();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:@%+=".contains(c);
-    if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.into()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }
 
 /// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.
@@ -87,7 +91,7 @@ pub(crate) fn with_parent_hint(err: Error, path: &ZkPath) -> Error {
         Some(parent) if err.kind() == ErrorKind::NoNode && is_parent => err.with_detail(format!(
             "its parent {} is missing; zk touch -p {} creates it",
             display_name(&parent),
-            shell_quoted(&parent)
+            shell_quoted(display_name(&parent))
         )),
         _ => err,
     }
@@ -96,4 +100,15 @@ pub(crate) fn with_parent_hint(err: Error, path: &ZkPath) -> Error {
 /// Returns the names that can follow `/zk/`.
 pub(crate) fn cell_names(cells: &Cells) -> Vec<String> {
     cells.known().iter().map(ToString::to_string).chain(["local".into()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_for_a_shell_is_quoted_only_once() {
+        let quoted = ["/bin/sh", "echo 1 >fifo", "*", "it's", ""].map(shell_quoted);
+        assert_eq!(quoted, ["/bin/sh", "'echo 1 >fifo'", "'*'", r"'it'\''s'", "''"]);
+    }
 }
