@@ -73,7 +73,6 @@ mod recipes_fleet;
 mod recipes_history;
 mod recipes_pauses;
 mod recipes_queues;
-mod reconfig;
 mod reload;
 mod restarts;
 mod retries;

@@ -1,4 +1,4 @@
-//! `ServerSession`: a session on one connection to one server, for tools that examine or change that server.
+//! `ServerSession`: a session on one connection to one server, for tools that examine that server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -90,33 +90,6 @@ impl ServerSession {
         self.timeout
     }
 
-    /// Adds the `server.` lines `joining` and removes the ids `leaving`, if the configuration has `version`.
-    ///
-    /// It has no deadline of its own.
-    ///
-    /// # Errors
-    ///
-    /// | kind | reason |
-    /// |---|---|
-    /// | `Unsupported` | Reconfiguration is off, or the server is standalone. |
-    /// | `BadVersion`, `Contended` | Another reconfiguration was faster, or is in progress. |
-    /// | `NotSent` | The new configuration would have no quorum, or the connection had already broken. |
-    /// | `NoAuth`, `BadArguments` | The server has refused the client, or the change. |
-    /// | `ConnectionLoss` | The outcome is unknown. |
-    pub async fn reconfigure(
-        &self,
-        joining: &[&str],
-        leaving: &[&str],
-        version: i64,
-    ) -> Result<()> {
-        let client = self.client()?;
-        tokio::select! {
-            biased;
-            done = client.reconfigure(joining, leaving, version) => done,
-            () = self.broken.clone() => Err(ErrorKind::ConnectionLoss.into()),
-        }
-    }
-
     fn client(&self) -> Result<ClientHandle> {
         let transport = self.transport.lock();
         let client = &transport.as_ref().ok_or(ErrorKind::Closed)?.client;
@@ -204,18 +177,6 @@ mod tests {
         let created = session.create(&path, "", Mode::Ephemeral);
         assert!(session.exists(&path).await.unwrap().is_some());
         created.await.unwrap();
-        session.close().await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn reconfigure_is_unsupported_while_reconfiguration_is_off() {
-        let hosts = Hosts::parse(&LocalCells::up().unwrap().addrs("nyc").unwrap()).unwrap();
-        let limit = Duration::from_secs(60);
-        let ensemble = Servers::new(&hosts, None).survey(Moment::now(), limit).await;
-        let options = SessionOptions::default().with_session_timeout(limit);
-        let session = ServerSession::open(&ensemble.servers[0], &options).await.unwrap();
-        let refused = session.reconfigure(&[], &["1"], 0).await.unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::Unsupported);
         session.close().await.unwrap();
     }
 

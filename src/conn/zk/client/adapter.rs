@@ -102,27 +102,6 @@ impl ClientHandle {
         }
     }
 
-    /// Changes the members of the ensemble, if its configuration has `version`.
-    pub(crate) async fn reconfigure(
-        &self,
-        joining: &[&str],
-        leaving: &[&str],
-        version: i64,
-    ) -> Result<()> {
-        let joinings = joining.iter().copied();
-        let leavings = leaving.iter().copied();
-        let change = zk::EnsembleUpdate::Incremental { joinings, leavings };
-        let reply = self.client.update_ensemble(change, Some(version));
-        reply.await.map(drop).map_err(|err| match err {
-            zk::Error::ReconfigDisabled => ErrorKind::Unsupported.into(),
-            zk::Error::UnexpectedErrorCode(-13) => Error::from(ErrorKind::NotSent)
-                .with_detail("too few of the new voters are connected to the leader"),
-            zk::Error::UnexpectedErrorCode(-14) => Error::from(ErrorKind::Contended)
-                .with_detail("another reconfiguration is in progress"),
-            err => error(err),
-        })
-    }
-
     /// Sends one `exists` for each path of `request`, before it returns.
     pub(crate) fn send_stats(
         &self,
