@@ -156,11 +156,4 @@ impl Dialogue {
         };
         Ok(ServerFrame::Reply { xid, zxid, result })
     }
-
-    /// Returns the xid and opcode of each request without a reply, oldest first.
-    ///
-    /// The opcode is a raw number, because it may not be a known [`OpCode`].
-    pub fn pending(&self) -> impl Iterator<Item = (i32, i32)> + '_ {
-        self.pending.iter().copied()
-    }
 }

@@ -204,8 +204,9 @@ proptest! {
                 prop_assert_eq!(read.encode(), bytes);
                 prop_assert_eq!(read, frame);
             }
+            let again = ServerFrame::Reply { xid: *xid, zxid, result: Err(ErrorCode::NO_NODE) };
+            prop_assert_eq!(dialogue.server(again.encode()), Err(WireError::Xid(*xid)));
         }
-        prop_assert_eq!(dialogue.pending().count(), 0);
     }
 
     #[test]

@@ -247,11 +247,6 @@ impl WatchTable {
         self.by_path.contains_key(path)
     }
 
-    /// Returns the watched paths.
-    pub fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.by_path.keys()
-    }
-
     /// Returns the sessions to notify of an event, each once, and removes the one-shot watches that fired.
     pub fn fire(&mut self, path: &str, kind: EventKind) -> Vec<i64> {
         let mut fired = Vec::new();
