@@ -19,6 +19,9 @@ use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath};
 
 use super::index::{Index, UnreadableNames};
 
+/// The TTL in seconds of a record, unless its entry has one.
+const TTL: u32 = 5;
+
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
 ///
 /// The zone follows its nodes in all cells, so a query needs no request to a server. Names are
@@ -86,7 +89,6 @@ struct ZoneData {
 /// Options of a [`Zone`].
 #[derive(Clone, Debug)]
 pub struct ZoneOptions {
-    ttl: Duration,
     max_stale: Duration,
     server: String,
 }
@@ -95,7 +97,6 @@ impl Default for ZoneOptions {
     fn default() -> Self {
         let here = hostname::get().map(|name| name.to_string_lossy().into_owned());
         ZoneOptions {
-            ttl: Duration::from_secs(5),
             max_stale: Duration::from_secs(24 * 3600),
             server: here
                 .ok()
@@ -106,13 +107,6 @@ impl Default for ZoneOptions {
 }
 
 impl ZoneOptions {
-    /// Sets the TTL of records whose entry has none; 5 s by default.
-    #[must_use]
-    pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = ttl;
-        self
-    }
-
     /// Sets how long the last entries of an unreachable cell are used; by default one day.
     #[must_use]
     pub fn with_max_stale(mut self, max_stale: Duration) -> Self {
@@ -335,12 +329,7 @@ impl ZoneData {
         let server = self.options.server.clone();
         let contact = format!("hostmaster.{}", self.domain);
         let serial = self.names.read().serial;
-        let ttl = self.ttl();
-        Record { ttl, data: RecordData::Soa { server, contact, serial, negative_ttl: ttl } }
-    }
-
-    fn ttl(&self) -> u32 {
-        u32::try_from(self.options.ttl.as_secs()).unwrap_or(u32::MAX).min(i32::MAX as u32)
+        Record { ttl: TTL, data: RecordData::Soa { server, contact, serial, negative_ttl: TTL } }
     }
 
     fn answer(&self, name: &str, kind: Kind) -> Answer {
@@ -386,7 +375,7 @@ impl ZoneData {
         if is_hidden && !is_apex && entries.is_empty() {
             return Answer::Unknown;
         }
-        let ttl = |entry: &ServiceEntry| entry.ttl.unwrap_or_else(|| self.ttl());
+        let ttl = |entry: &ServiceEntry| entry.ttl.unwrap_or(TTL);
         let mut records = Vec::new();
         match service_labels[..] {
             [] => {
@@ -394,7 +383,7 @@ impl ZoneData {
                 if is_apex {
                     if has(Kind::Ns) {
                         let data = RecordData::Ns(self.options.server.clone());
-                        records.push(Record { ttl: self.ttl(), data });
+                        records.push(Record { ttl: TTL, data });
                     }
                 } else if !matches!(kind, Kind::Soa | Kind::Ns)
                     && let Some(entry) = choose_alias(entries.iter().map(|(_, entry)| *entry))
