@@ -10,7 +10,7 @@ use zkcells::internal::MAX_REQUEST;
 use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
 use zkcells_wire::frame;
 
-use super::check;
+use super::check::{self, AclScope};
 use crate::limits::Limits;
 use crate::listener::tls::ListenerTls;
 use crate::web::login::Login;
@@ -71,11 +71,6 @@ impl GatewayBuilder {
             #[cfg(test)]
             process: None,
         }
-    }
-
-    /// Returns the cells that the gateway will serve.
-    pub fn cells(&self) -> &Cells {
-        &self.cells
     }
 
     /// Sets the cache size, and how stale replies may be; by default 64 MiB for all cells together,
@@ -304,48 +299,29 @@ impl GatewayBuilder {
     ///
     /// | kind | reason |
     /// |---|---|
-    /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. At most 100 are listed for each cell, among the nodes that the configured credentials can list. |
+    /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. |
     /// | `Config` | A file of the HTTP login is invalid, or two cells have the same `gateway_port`. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway requires none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Io` | The audit log cannot be opened. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
     ///
-    /// The check reads the ACL of every node, which takes a few seconds for 100,000 nodes.
-    pub async fn check(&self) -> Vec<Error> {
-        self.check_with(check::AclScope::AllNodes).await
-    }
-
-    /// Like [`check`](Self::check), but reads only the ACL of each cell's root. So it needs a few requests per cell.
+    /// It reads only the ACL of each cell's root, so it needs a few requests per cell.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
-    /// assert!(zkcells_server::Gateway::builder(cells).quick_check().await.is_empty());
+    /// assert!(zkcells_server::Gateway::builder(cells).check().await.is_empty());
     /// # Ok(()) }
     /// ```
-    pub async fn quick_check(&self) -> Vec<Error> {
-        self.check_with(check::AclScope::Roots).await
-    }
-
-    /// Like [`check`](Self::check), but for `cell` alone, and without what depends on the options of the gateway.
-    pub async fn check_cell(&self, cell: &CellName) -> Vec<Error> {
-        check::check(&self.cells, std::slice::from_ref(cell), check::AclScope::AllNodes).await
-    }
-
-    /// Returns an error if `cell` admits only clients with a certificate, so that the gateway must require one, too.
-    pub async fn check_admission(&self, cell: &CellName) -> Option<Error> {
-        check::check_admission(&self.cells, cell).await
-    }
-
-    async fn check_with(&self, scope: check::AclScope) -> Vec<Error> {
+    pub async fn check(&self) -> Vec<Error> {
         let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
         let mut problems = Vec::from_iter(
             self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
         );
         problems.extend(self.cells.wrong_local_cell());
         problems.extend(check::check_ports(&self.cells).err());
-        problems.extend(check::check(&self.cells, &self.cells.listed(), scope).await);
+        problems.extend(check::check(&self.cells, &self.cells.listed(), AclScope::Roots).await);
         if !demands_certificates {
             let known = self.cells.known();
             let checks: Vec<_> = known.iter().map(|cell| self.check_admission(cell)).collect();
@@ -356,5 +332,17 @@ impl GatewayBuilder {
             self.audit_log.iter().find_map(|path| super::observe::audit::check(path).err()),
         );
         problems
+    }
+
+    /// Like [`check`](Self::check), but for `cell` alone, and without what depends on the options of the gateway.
+    ///
+    /// It reads the ACL of every node that the configured credentials can list, and reports at most 100 of them.
+    pub async fn check_cell(&self, cell: &CellName) -> Vec<Error> {
+        check::check(&self.cells, std::slice::from_ref(cell), AclScope::AllNodes).await
+    }
+
+    /// Returns an error if `cell` admits only clients with a certificate, so that the gateway must require one, too.
+    pub async fn check_admission(&self, cell: &CellName) -> Option<Error> {
+        check::check_admission(&self.cells, cell).await
     }
 }

@@ -218,7 +218,7 @@ pub(super) async fn run(
     notify_systemd(ServiceState::Ready);
     // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
     let mut check = std::pin::pin!(async {
-        for problem in options.quick_check().await {
+        for problem in options.check().await {
             log_problem("the check found a problem", &problem);
         }
         std::future::pending().await
