@@ -32,6 +32,13 @@ pub(crate) enum Stop {
     Failed(Error),
 }
 
+impl Stop {
+    /// Returns the usage error for `argument`, which is empty if no single argument is wrong.
+    pub(crate) fn usage(argument: &str, why: impl Into<String>) -> Self {
+        Stop::Usage(Error::new("", argument, ErrorKind::BadArguments).with_detail(why))
+    }
+}
+
 impl From<Error> for Stop {
     fn from(err: Error) -> Self {
         // Patterns come only from the command line.

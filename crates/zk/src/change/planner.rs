@@ -413,10 +413,8 @@ impl<'a> Planner<'a> {
         let planned: HashSet<String> = plan.cells().iter().map(|plan| plan.cell.clone()).collect();
         let is_unknown = |name: &&String| !cells.contains(name) && !planned.contains(*name);
         if let Some(name) = schedule.first.iter().find(is_unknown) {
-            let err = Error::new("", "--first", ErrorKind::BadArguments);
-            return Err(Stop::Usage(
-                err.with_detail(format!("{name} is not among the cells of this change")),
-            ));
+            let why = format!("{name} is not among the cells of this change");
+            return Err(Stop::usage("--first", why));
         }
         drop_local_duplicates(context, &mut plan)?;
         plan.put_counters_last();

@@ -175,10 +175,7 @@ pub(crate) async fn confirm(
 
 fn save(change: &Change, name: &Path) -> Result<(), Stop> {
     if name == Path::new("-") {
-        let err = Error::new("", "--save", ErrorKind::BadArguments);
-        return Err(Stop::Usage(
-            err.with_detail("standard output is for the readable plan; name a file"),
-        ));
+        return Err(Stop::usage("--save", "standard output is for the readable plan; name a file"));
     }
     let output = NewFile::create(name)?;
     change.write_to(&mut BufWriter::new(&output.file)).map_err(|err| output.error(err))?;

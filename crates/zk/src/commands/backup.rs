@@ -121,10 +121,8 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
 pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), Stop> {
     let is_binary_on_terminal = context.out.is_terminal() && args.format != Format::Jsonl;
     if args.output == Path::new("-") && (context.out.is_json() || is_binary_on_terminal) {
-        let err = Error::new("", "-", ErrorKind::BadArguments);
-        return Err(Stop::Usage(
-            err.with_detail("name a file, or use --format jsonl without --json"),
-        ));
+        let why = "name a file, or use --format jsonl without --json";
+        return Err(Stop::usage("-", why));
     }
     let Selection { roots, failed } = select(context, args.paths).await?;
     if context.exit_code() != 0 {

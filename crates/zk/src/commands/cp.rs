@@ -122,10 +122,10 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         to => to,
     };
     if to == Endpoint::Stream && context.out.is_json() {
-        return Err(usage_error("-", "raw data would break the JSON output; use zk cat --json"));
+        return Err(Stop::usage("-", "raw data would break the JSON output; use zk cat --json"));
     }
     if to.path().is_none() && !args.sources.iter().any(|source| node_path(source).is_some()) {
-        return Err(usage_error("", "source or destination must be a node, such as /zk/<cell>/…"));
+        return Err(Stop::usage("", "source or destination must be a node, such as /zk/<cell>/…"));
     }
     let source = Side::open(context, &args.sources, &args.sides.source())?;
     let destination = std::slice::from_ref(&args.destination);
@@ -144,7 +144,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         Endpoint::File(file) if file.is_dir() => true,
         Endpoint::File(_) if several => {
             let why = "several sources need a directory as destination; create it first";
-            return Err(usage_error(&args.destination, why));
+            return Err(Stop::usage(&args.destination, why));
         }
         Endpoint::File(_) => false,
     };
@@ -161,7 +161,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             planner.paths_of(matches).into_iter().map(Endpoint::Node).collect()
         }
         None if args.plan.needs_plan() => {
-            return Err(usage_error(
+            return Err(Stop::usage(
                 &args.destination,
                 "only a copy to nodes takes --partial, --save and the wave options",
             ));
@@ -186,7 +186,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         let options = args.sync_options();
         for Order { from, to, .. } in copies {
             let (Endpoint::Node(from), [Endpoint::File(to)]) = (from, &to[..]) else {
-                return Err(usage_error("", RECURSIVE_ENDPOINTS));
+                return Err(Stop::usage("", RECURSIVE_ENDPOINTS));
             };
             let from = source.location(context, from);
             let cut = args.guards.cut(&from, &options).await?;
@@ -253,7 +253,7 @@ async fn plan_tree(
     let tree = match from {
         Endpoint::Node(path) => source.location(context, path),
         Endpoint::File(file) => Location::directory(context, &file)?,
-        Endpoint::Stream => return Err(usage_error("", RECURSIVE_ENDPOINTS)),
+        Endpoint::Stream => return Err(Stop::usage("", RECURSIVE_ENDPOINTS)),
     };
     let copy = TreeCopy {
         source: &tree,
@@ -363,10 +363,6 @@ async fn expand(
         }
     }
     Ok((sources, failures))
-}
-
-fn usage_error(place: &str, why: &str) -> Stop {
-    Stop::Usage(Error::new("", place, ErrorKind::BadArguments).with_detail(why))
 }
 
 /// The content of a source.

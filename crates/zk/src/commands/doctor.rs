@@ -213,9 +213,7 @@ async fn places(
         texts.iter().find(|text| std::path::Path::new(text).join("version-2").is_dir())
     {
         let why = format!("this is a data directory; use zk doctor --offline {directory}");
-        return Err(Stop::Usage(
-            Error::new("", directory.as_str(), ErrorKind::BadArguments).with_detail(why),
-        ));
+        return Err(Stop::usage(directory.as_str(), why));
     }
     let (paths, names): (Vec<&String>, Vec<&String>) = texts.iter().partition(is_subtree);
     let mut places = BTreeMap::new();

@@ -110,7 +110,7 @@ impl FollowArgs {
 }
 
 fn usage(text: &str, why: &str) -> Stop {
-    Stop::Usage(Error::new("", address::path(text), ErrorKind::BadArguments).with_detail(why))
+    Stop::usage(address::path(text), why)
 }
 
 /// Serves the library's metrics, until the result is dropped.

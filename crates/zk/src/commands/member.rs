@@ -5,7 +5,6 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::{Child, Command};
-use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{
     Check, GateOptions, MemberError, MemberStatus, Permit, RollingRestart, Target, can_stop,
@@ -136,7 +135,7 @@ impl EnsembleArgs {
     fn target(&self, context: &Context) -> Result<Target, Stop> {
         let [cell] = &cells_named(context, self.cell.as_slice())?[..] else {
             let why = "name one cell with --cell, or one ensemble with --server";
-            return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+            return Err(Stop::usage("", why));
         };
         Ok(target_of(context, cell)?)
     }

@@ -99,18 +99,14 @@ impl MvArgs {
     }
 }
 
-fn usage_error(place: impl Into<String>, why: impl Into<String>) -> Stop {
-    Stop::Usage(Error::new("", place.into(), ErrorKind::BadArguments).with_detail(why.into()))
-}
-
 pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop> {
     let mut texts = args.sources.iter().chain([&args.destination]);
     if let Some(file) = texts.find(|text| node_path(text).is_none()) {
-        return Err(usage_error(file, "it is not a node; use zk cp -r for files"));
+        return Err(Stop::usage(file, "it is not a node; use zk cp -r for files"));
     }
     if args.plan.orders_cells() {
         let why = "a move has its own order of cells, so it does not support --waves or --first";
-        return Err(usage_error("", why));
+        return Err(Stop::usage("", why));
     }
     let source = Side::open(context, &args.sources, &args.sides.source())?;
     let destination = std::slice::from_ref(&args.destination);
@@ -145,11 +141,11 @@ async fn pair_with_targets(
         let to = if is_directory { child_for(&to, &from)? } else { to.clone() };
         if !taken.insert(to.clone()) {
             let why = format!("another source is also moved to {}", display_name(to));
-            return Err(usage_error(from.as_str(), why));
+            return Err(Stop::usage(from.as_str(), why));
         }
         if std::iter::successors(from.parent(), ZkPath::parent).any(|path| sources.contains(&path))
         {
-            return Err(usage_error(from.as_str(), "it is inside another source"));
+            return Err(Stop::usage(from.as_str(), "it is inside another source"));
         }
         moves.push((from, to));
     }
@@ -222,7 +218,7 @@ impl Moves<'_> {
             let is_target = |name: &String| copies.iter().any(|cell| cell.cell == *name);
             // A cell is written as a whole, so its deletes could precede the copy in a later cell.
             if copies.len() > 1 && deletes.cells().iter().any(|cell| is_target(&cell.cell)) {
-                return Err(usage_error(
+                return Err(Stop::usage(
                     "",
                     "a cell is both source and target; move one at a time",
                 ));
@@ -271,7 +267,7 @@ impl Moves<'_> {
         if args.plan.save.is_some() || args.plan.is_rollout() {
             let why =
                 "--save, --pause and --check need the same address and credentials on both sides";
-            return Err(usage_error("", why));
+            return Err(Stop::usage("", why));
         }
         let mut originals = Planner::new(self.source.conn.clone(), &args.plan, &args.subject());
         originals.consent.always_asks = true;
@@ -329,7 +325,7 @@ fn child_for(directory: &ZkPath, from: &ZkPath) -> Result<ZkPath, Error> {
 async fn check_source(side: &Side, from: &ZkPath) -> Result<(), Stop> {
     if is_cell_list(from) || Reserved::includes(&*side.conn, from).await? {
         let why = "it cannot be moved; to move all other nodes of an ensemble, name its root";
-        return Err(Stop::Usage(Error::new("", from, ErrorKind::BadArguments).with_detail(why)));
+        return Err(Stop::usage(from.as_str(), why));
     }
     Ok(())
 }

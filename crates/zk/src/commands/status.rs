@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{CheckOptions, MemberStatus, Report, Target, Verdict, check_readiness, status};
 
@@ -100,7 +99,7 @@ async fn probe_member(
 ) -> Result<(), Stop> {
     let [target] = targets else {
         let why = "--member-of checks one server; name it with --server";
-        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+        return Err(Stop::usage("", why));
     };
     match check_readiness(target, expected, options).await {
         Ok(member) => {

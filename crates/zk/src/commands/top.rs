@@ -203,7 +203,7 @@ pub(super) async fn run(context: &mut Context, args: TopArgs) -> Result<(), Stop
 }
 
 async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop> {
-    let usage = |why: &str| Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why));
+    let usage = |why: &str| Stop::usage("", why);
     if matches!(args.by, TopOrder::Bytes | TopOrder::Watches) {
         return Err(usage(
             "servers do not count bytes or watches per connection; that needs --gateway-url",

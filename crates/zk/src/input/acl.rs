@@ -27,7 +27,7 @@ pub(crate) fn split_entries(entries: &str) -> Vec<String> {
 pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<Vec<Acl>, Stop> {
     if entries.starts_with('/') {
         let why = "expected an ACL, not a path; unlike in zkCli, the ACL comes first";
-        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+        return Err(Stop::usage("", why));
     }
     let list: Result<Vec<Acl>, Error> =
         split_entries(entries).iter().map(|entry| entry.parse()).collect();

@@ -62,9 +62,7 @@ pub(crate) fn cells_named(context: &Context, names: &[String]) -> Result<Vec<Cel
         if context.is_single_ensemble {
             let why =
                 "there are no cells with --server, ZK_SERVER or --offline; omit the cell name";
-            return Err(Stop::Usage(
-                Error::new("", text.as_str(), ErrorKind::BadArguments).with_detail(why),
-            ));
+            return Err(Stop::usage(text.as_str(), why));
         }
         let name =
             text.strip_prefix(Cells::PREFIX).and_then(|it| it.strip_prefix('/')).unwrap_or(text);

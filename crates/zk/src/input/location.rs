@@ -375,8 +375,5 @@ pub(crate) fn file_name(text: &str) -> &Path {
 }
 
 pub(crate) fn not_a_node(text: &str) -> Stop {
-    let err = Error::new("", text, ErrorKind::BadArguments);
-    Stop::Usage(
-        err.with_detail("the target must be a node; use zk backup or zk cp -r to write files"),
-    )
+    Stop::usage(text, "the target must be a node; use zk backup or zk cp -r to write files")
 }

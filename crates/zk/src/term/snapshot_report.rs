@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use zkcells::internal::tree::Source as _;
-use zkcells::{Cells, Error, ErrorKind, ZkPath};
+use zkcells::{Cells, ZkPath};
 use zkcells_data::archive;
 use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};
 use zkcells_data::inspect::item::Item;
@@ -29,7 +29,7 @@ pub(crate) async fn run(
     let is_local = |root: &&ZkPath| Cells::cell_of(root).is_ok_and(|cell| cell.is_local());
     if let (None, Some(root)) = (&options.target, source.scope().roots.iter().find(is_local)) {
         let why = "servers do not know the alias local; name the real path after the file";
-        return Err(Stop::Usage(Error::new("", root, ErrorKind::BadArguments).with_detail(why)));
+        return Err(Stop::usage(root.as_str(), why));
     }
     let progress = Progress::new("nodes");
     progress.add_total(source.node_count());

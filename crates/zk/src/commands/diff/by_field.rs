@@ -138,7 +138,7 @@ fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
     } else {
         return Ok(());
     };
-    Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)))
+    Err(Stop::usage("", why))
 }
 
 pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), Stop> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
 use zkcells::internal::tree::{Aspects, Consistency, Entry, Pair, Source, Versions};
-use zkcells::{ConnExt as _, Error, ErrorKind, null};
+use zkcells::{ConnExt as _, ErrorKind, null};
 use zkcells_change::fields::FieldName;
 use zkcells_change::plans::{self, Secrets};
 use zkcells_data::decode;
@@ -79,7 +79,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     if [&args.source, target].iter().any(|text| text.starts_with("/zk/") && has_cell_wildcard(text))
     {
         let why = "to compare a tree with many cells, use zk sync SOURCE PATTERN --dry-run";
-        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+        return Err(Stop::usage("", why));
     }
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
     let mut target = Side::open_tree(context, target, &args.sides.target())?;
