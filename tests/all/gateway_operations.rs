@@ -274,8 +274,9 @@ async fn a_harmless_reload_disconnects_nobody_and_takes_effect() {
         ("acl", json!("creator")),
         ("allow_read_only", json!(true)),
         ("follow_members", json!(true)),
+        ("addrs", json!(format!("{},127.0.0.1:1", old.addr()))),
+        // A member that is down is replaced.
         ("addrs", json!(format!("{},{new}", old.addr()))),
-        ("addrs", json!(new)),
     ] {
         running.until_isro("rw").await;
         let mut clients = Vec::new();
@@ -299,6 +300,59 @@ async fn a_harmless_reload_disconnects_nobody_and_takes_effect() {
     assert!(disconnected.is_empty(), "{disconnected:?}");
     old.refuse();
     RawClient::connect(&running.cell_port).await.call(get("/a")).await.unwrap();
+}
+
+#[tokio::test]
+async fn no_link_stays_on_a_server_that_reloads_have_removed() {
+    let mut stayed = Vec::new();
+    for is_same_ensemble in [true, false] {
+        let (server, old, _direct) = cell().await;
+        let other = Server::memory().with_tree(r#"{"/a": "2"}"#).unwrap();
+        let other = other.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap();
+        let (new, data) = if is_same_ensemble { (&server, "1") } else { (&other, "2") };
+        let new = new.address().to_string();
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cells.json");
+        let write = |addrs: &str| std::fs::write(&file, json!({ "nyc": whole(addrs) }).to_string());
+        write(&old.addr()).unwrap();
+        let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
+        let running = Running::start(options).await;
+        let mut holder = RawClient::connect(&running.cell_port).await;
+        holder.call(ephemeral("/lock")).await.unwrap();
+        let mut dedicated = RawClient::connect(&running.read_port).await;
+        dedicated.call_all([add_auth("ann:secret"), get("/zk/nyc/a")]).await;
+        let mut shared = RawClient::connect(&running.read_port).await;
+        shared.call(get("/zk/nyc/a")).await.unwrap();
+        let fresh = zkcells_wire::ConnectRequest {
+            session_id: 0,
+            last_zxid_seen: 0,
+            ..shared.session.clone()
+        };
+
+        for addrs in [format!("{},{new}", old.addr()), new] {
+            write(&addrs).unwrap();
+            running.gateway.reload().unwrap();
+        }
+        for (client, path) in [(&mut holder, "/a"), (&mut dedicated, "/zk/nyc/a")] {
+            client.send(&[get(path)]).await;
+            if client.reply().await.is_some() {
+                stayed.push((is_same_ensemble, path));
+            }
+        }
+        until("the data of the listed server", || async {
+            let mut reader = RawClient::resume(&running.read_port, &fresh).await.unwrap();
+            reader.send(&[get("/zk/nyc/a")]).await;
+            let reply = reader.reply().await;
+            matches!(reply, Some(Ok(Response::GetData { data: Some(it), .. })) if it == data)
+        })
+        .await;
+        if is_same_ensemble {
+            shared.call(get("/zk/nyc/a")).await.unwrap();
+            let mut holder = RawClient::resume(&running.cell_port, &holder.session).await.unwrap();
+            holder.call(get("/lock")).await.unwrap();
+        }
+    }
+    assert!(stayed.is_empty(), "{stayed:?}");
 }
 
 #[tokio::test]

@@ -274,6 +274,7 @@ impl Gateway {
 
     /// Reloads the configuration, the certificates and the files of the HTTP login, and reopens the audit log.
     /// Clients stay connected, unless their cell is removed, gets other `tls` settings, or keeps none of its hosts.
+    /// If a host is removed, the clients of all servers that are not listed must reconnect, too.
     /// New cell ports are opened, and none is closed.
     ///
     /// # Errors

@@ -165,8 +165,6 @@ struct Subscriber {
     peer: Arc<Peer>,
     /// The index of the cell among the client's routes.
     route: usize,
-    /// Whether it is a reader with a dedicated session. Clients of a cell port are never displaced.
-    has_own_link: bool,
 }
 
 /// The nodes and the clients of one cell.
@@ -540,7 +538,7 @@ impl LinkCache {
     }
 
     pub(crate) fn subscribe(&mut self, peer: &Arc<Peer>, route: usize) {
-        let subscriber = Subscriber { peer: peer.clone(), route, has_own_link: false };
+        let subscriber = Subscriber { peer: peer.clone(), route };
         self.subscribers.insert(peer.key, subscriber);
     }
 
@@ -549,12 +547,6 @@ impl LinkCache {
             self.watches.end(reader.id());
         }
         self.subscribers.remove(&key);
-    }
-
-    pub(crate) fn set_has_own_link(&mut self, key: i64, has_own_link: bool) {
-        if let Some(subscriber) = self.subscribers.get_mut(&key) {
-            subscriber.has_own_link = has_own_link;
-        }
     }
 
     /// Removes and returns the watches of a client, each with its spelling.
@@ -620,15 +612,6 @@ impl LinkCache {
 
     pub(crate) fn cut_all(&self) {
         self.subscribers.values().for_each(|subscriber| subscriber.peer.cut());
-    }
-
-    /// Disconnects the newest reader that has its own link. Returns whether there was one.
-    pub(crate) fn cut_one_link(&self) -> bool {
-        let mut linked =
-            self.subscribers.values().filter(|it| it.has_own_link && !it.peer.is_cut());
-        let Some(newest) = linked.next_back() else { return false };
-        newest.peer.cut();
-        true
     }
 }
 

@@ -384,7 +384,6 @@ impl SharedLink {
     /// Takes the watches of a client that moves to its own link, and the zxid up to which it has their events.
     pub(crate) fn detach(&self, key: i64) -> (Vec<(usize, List, Arc<str>)>, i64) {
         let mut state = self.state.lock();
-        state.cache.set_has_own_link(key, true);
         (state.cache.take_watches(key), state.last_transaction)
     }
 

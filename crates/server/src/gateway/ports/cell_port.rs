@@ -108,7 +108,7 @@ pub(super) async fn serve(
     let _subscription = upstream.subscribe(&peer, 0);
     let deadline = Moment::after(DIAL_TIMEOUT);
     Box::pin(upstream.ensure_root()).await;
-    let opening = Box::pin(open_link(&upstream, &mut socket, &request, deadline));
+    let opening = Box::pin(open_link(&upstream, &peer, &mut socket, &request, deadline));
     let (link, permit) = match opening.await {
         Ok(Some(opened)) => opened,
         Ok(None) => return,
@@ -155,7 +155,8 @@ pub(super) async fn serve(
 ///
 /// If the servers are full, a resuming session takes the connection of a reader.
 async fn open_link(
-    upstream: &Upstream,
+    upstream: &Arc<Upstream>,
+    peer: &Arc<Peer>,
     socket: &mut Socket<ClientStream>,
     request: &ConnectRequest,
     deadline: Moment,
@@ -165,7 +166,7 @@ async fn open_link(
     let mut retries = 0;
     // After a pause, the client may use another gateway, and must keep its session there.
     while !has_left(socket) {
-        let refusal = match upstream.open(request, priority, deadline).await {
+        let refusal = match upstream.open(peer, request, priority, deadline).await {
             Ok(opened) => return Ok(Some(opened)),
             Err(refusal) => refusal,
         };

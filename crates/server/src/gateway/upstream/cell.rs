@@ -1,5 +1,6 @@
 //! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::internal::servers::Servers;
@@ -115,15 +116,24 @@ impl GatewaySettings {
     }
 }
 
+/// What a cell knows about the link of one client.
+struct ClientLink {
+    peer: Arc<Peer>,
+    priority: Priority,
+    host: String,
+}
+
 /// The permit to keep a link for one client.
 pub(crate) struct LinkPermit {
     _file: OwnedSemaphorePermit,
-    settings: Arc<GatewaySettings>,
+    upstream: Arc<Upstream>,
+    key: u64,
 }
 
 impl Drop for LinkPermit {
     fn drop(&mut self) {
-        self.settings.dedicated.fetch_sub(1, Ordering::Relaxed);
+        self.upstream.links.lock().remove(&self.key);
+        self.upstream.settings.dedicated.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -150,6 +160,10 @@ pub(crate) struct Upstream {
     /// What the paths of the cell mean at this gateway. A zxid from another gateway counts only if that has the same.
     pub(crate) meaning: String,
     dialer: Mutex<Arc<LinkDialer>>,
+    /// The open links of clients, the newest last.
+    links: Mutex<BTreeMap<u64, ClientLink>>,
+    /// Announces the listed hosts whenever a reload removes a host. Subscribe before a dial, so that none is missed.
+    pub(super) remaining_hosts: watch::Sender<Vec<String>>,
     root_acl: Mutex<Option<Vec<Acl>>>,
     pub(crate) settings: Arc<GatewaySettings>,
     /// The chroot of the address; empty if there is none.
@@ -236,6 +250,8 @@ impl Upstream {
             settings: settings.clone(),
             chroot,
             dialer: Mutex::new(Arc::new(dialer)),
+            links: Mutex::default(),
+            remaining_hosts: watch::Sender::new(Vec::new()),
             root_acl: Mutex::new(config.acl.clone()),
             config,
         });
@@ -247,11 +263,25 @@ impl Upstream {
         *self.root_acl.lock() = acl;
     }
 
-    /// Dials the hosts of `config` from now on, which must lead to the same tree. Open links stay as they are.
+    /// Dials the hosts of `config` from now on. Open links stay as they are.
     pub(super) fn replace_dialer(&self, config: &CellConfig) {
         if let Address::Zk(hosts) = &config.address {
             let servers = Box::new(Servers::new(hosts, config.tls.clone()));
             *self.dialer.lock() = Arc::new(LinkDialer::Servers(servers));
+        }
+    }
+
+    /// Closes all links except those to `hosts`, which the dialer must have already.
+    ///
+    /// A series of reloads can lead to another ensemble. A client that stayed on the old one would keep a lock that
+    /// a second client can take. If the ensemble is the same, the client resumes its session.
+    pub(super) fn keep_only_links_to(&self, hosts: &[String]) {
+        if self.config.may_lack_root() && self.root_state() == RootState::Usable {
+            self.set_root_state(RootState::Unchecked);
+        }
+        self.remaining_hosts.send_replace(hosts.to_vec());
+        for link in self.links.lock().values().filter(|link| !hosts.contains(&link.host)) {
+            link.peer.cut();
         }
     }
 
@@ -317,19 +347,27 @@ impl Upstream {
             self.settings.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
         // Cells on one ensemble share its limit.
         cells.retain(|cell| cell.dialer().hosts().iter().any(|host| hosts.contains(host)));
-        let has_displaced =
-            cells.iter().any(|cell| cell.shared.with_cache(|cache| cache.cut_one_link()));
-        if has_displaced {
-            for cell in cells {
-                *cell.readers_paused_until.lock() = Some(Moment::after(READER_PAUSE));
-            }
+        let Some(reader) = cells.iter().find_map(|cell| cell.newest_linked_reader()) else {
+            return false;
+        };
+        reader.cut();
+        for cell in cells {
+            *cell.readers_paused_until.lock() = Some(Moment::after(READER_PAUSE));
         }
-        has_displaced
+        true
     }
 
-    /// Opens a link for one client.
+    fn newest_linked_reader(&self) -> Option<Arc<Peer>> {
+        let links = self.links.lock();
+        let newest =
+            links.values().rfind(|it| it.priority == Priority::Reader && !it.peer.is_cut());
+        newest.map(|link| link.peer.clone())
+    }
+
+    /// Opens a link for the client `peer`.
     pub(crate) async fn open(
-        &self,
+        self: &Arc<Self>,
+        peer: &Arc<Peer>,
         request: &ConnectRequest,
         priority: Priority,
         deadline: Moment,
@@ -349,9 +387,17 @@ impl Upstream {
             self.warn("too many open files for another link; raise the limit (ulimit -n)");
             return Err(full("too many open files"));
         };
+        let remaining = self.remaining_hosts.subscribe();
         let link = self.dial(request, deadline).await?;
+        // With this lock, a concurrent reload either is seen here or finds the link.
+        let mut links = self.links.lock();
+        if matches!(remaining.has_changed(), Ok(true)) && !remaining.borrow().contains(&link.host) {
+            return Err(Refusal::new("its server is no longer listed"));
+        }
+        let key = links.last_key_value().map_or(0, |(last, _)| last + 1);
+        links.insert(key, ClientLink { peer: peer.clone(), priority, host: link.host.clone() });
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
-        Ok((link, LinkPermit { _file, settings: self.settings.clone() }))
+        Ok((link, LinkPermit { _file, upstream: self.clone(), key }))
     }
 
     pub(crate) async fn dial(

@@ -1,5 +1,6 @@
 //! `ServerLink`: one connection to one server of a cell. It has no queue, and never retries or reconnects.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -34,6 +35,8 @@ pub(crate) struct ServerLink {
     pub(crate) greeting: Bytes,
     /// The server, unless the cell is in memory.
     pub(crate) server: Option<SocketAddr>,
+    /// The name under which the server was dialed; empty if the cell is in memory.
+    pub(crate) host: String,
     /// Whether the server is known to support `whoAmI`. Before 3.7, it closes the connection.
     pub(crate) has_who_am_i: bool,
     /// The events that [`call`](Self::call) has skipped, each with its zxid.
@@ -102,7 +105,14 @@ impl ServerLink {
         socket.put(&request.encode());
         socket.flush().await?;
         let greeting = Bytes::copy_from_slice(&socket.frame(HANDSHAKE_BYTES).await?);
-        Ok(ServerLink { socket, greeting, server: None, has_who_am_i: true, events: Vec::new() })
+        Ok(ServerLink {
+            socket,
+            greeting,
+            server: None,
+            host: String::new(),
+            has_who_am_i: true,
+            events: Vec::new(),
+        })
     }
 
     /// Decodes the reply to the handshake. A read-only server may have sent something else.
@@ -195,7 +205,7 @@ impl LinkDialer {
             .find_map(|(_, it)| it.ok().filter(|it| Some(it.address()) == server))?;
         let stream = found.connect().await.ok()?;
         let link = ServerLink::open(stream, request).await.ok()?;
-        Some(ServerLink { server, has_who_am_i: false, ..link })
+        Some(ServerLink { server, host: found.host().into(), has_who_am_i: false, ..link })
     }
 
     /// Returns the hosts that a dial would try now.
@@ -245,7 +255,9 @@ async fn open_any(
 ) -> Result<ServerLink, Refusal> {
     let mut obstacle = Obstacle::Down;
     let mut has_who_am_i = false;
+    let mut hosts: HashMap<SocketAddr, String> = HashMap::new();
     let on_survey = |survey: &ProbedEnsemble| {
+        hosts.extend(survey.servers.iter().map(|it| (it.address(), it.host().to_string())));
         has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
         obstacle = if !survey.full.is_empty() {
             on_full(explain_full(&survey.full));
@@ -258,7 +270,8 @@ async fn open_any(
     };
     let why = match servers.dial(|stream| ServerLink::open(stream, request), on_survey).await {
         Ok((link, address)) => {
-            return Ok(ServerLink { server: Some(address), has_who_am_i, ..link });
+            let host = hosts.remove(&address).unwrap_or_default();
+            return Ok(ServerLink { server: Some(address), host, has_who_am_i, ..link });
         }
         Err(why) => why,
     };
@@ -267,7 +280,13 @@ async fn open_any(
         for server in &survey.read_only {
             let opening = async { ServerLink::open(server.connect().await?, request).await };
             if let Ok(Ok(link)) = timeout(PROBE_TIMEOUT, opening).await {
-                return Ok(ServerLink { server: Some(server.address()), has_who_am_i, ..link });
+                let host = server.host().to_string();
+                return Ok(ServerLink {
+                    server: Some(server.address()),
+                    host,
+                    has_who_am_i,
+                    ..link
+                });
             }
         }
     }

@@ -29,6 +29,7 @@ use std::net::SocketAddr;
 use std::task::Poll;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use zkcells::internal::Backoff;
 use zkcells::{DEFAULT_TIMEOUT, ErrorKind, Moment, Stat};
@@ -95,7 +96,13 @@ pub(super) async fn keep_connected(upstream: &Upstream) {
     let mut outage = OutageLog::new(upstream.name());
     let mut last = None;
     loop {
-        let connected = connect(upstream, last.as_ref()).await;
+        let mut remaining_hosts = upstream.remaining_hosts.subscribe();
+        let connected = tokio::select! {
+            biased;
+            // The attempt may be waiting for the root on a removed host.
+            _ = remaining_hosts.changed() => continue,
+            connected = connect(upstream, last.as_ref()) => connected,
+        };
         if connected.is_ok() {
             outage.reached();
         }
@@ -106,7 +113,7 @@ pub(super) async fn keep_connected(upstream: &Upstream) {
                 backoff.reset();
                 shared.on_connected(zxid, lineage.tag, continuity, Moment::now());
                 last = Some(lineage);
-                let err = serve(upstream, link).await;
+                let err = serve(upstream, link, remaining_hosts).await;
                 upstream.warn(format_args!(
                     "the connection to the cell was lost ({err}); reconnecting"
                 ));
@@ -134,10 +141,16 @@ pub(super) async fn keep_connected(upstream: &Upstream) {
 }
 
 /// Serves clients through `link` until it breaks. Returns the reason.
-async fn serve(upstream: &Upstream, mut link: ServerLink) -> io::Error {
+async fn serve(
+    upstream: &Upstream,
+    mut link: ServerLink,
+    remaining_hosts: watch::Receiver<Vec<String>>,
+) -> io::Error {
     let server = link.server;
+    let host = link.host.clone();
     let err = tokio::select! {
         biased;
+        () = until_unlisted(&host, remaining_hosts) => io::Error::other("its server is no longer listed"),
         Err(err) = exchange(upstream, &mut link) => err,
         () = until_frozen(upstream, server) => io::Error::other("its server does not respond, but another one does"),
         never = sync_link::run(upstream, server) => match never {},
@@ -187,6 +200,15 @@ async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infa
         }
     })
     .await
+}
+
+/// Waits for a reload that removes a host, and does not list `host`.
+async fn until_unlisted(host: &str, mut remaining_hosts: watch::Receiver<Vec<String>>) {
+    while remaining_hosts.changed().await.is_ok() {
+        if remaining_hosts.borrow().iter().all(|listed| listed != host) {
+            return;
+        }
+    }
 }
 
 /// Waits until the shared link's `server` is silent while another one serves.

@@ -33,10 +33,10 @@ impl RunningCell {
         Ok(RunningCell { upstream, config, link_task, dialer_task })
     }
 
-    /// Whether the open links also suit `new`: they lead to the same tree, with the same TLS settings.
+    /// Whether open links can also suit `new`: it keeps a server, the root and the TLS settings.
     pub(crate) fn can_adopt(&self, new: &CellConfig) -> bool {
         let old = &self.config;
-        let is_same_ensemble = match (&old.address, &new.address) {
+        let keeps_a_server = match (&old.address, &new.address) {
             (Address::Zk(old), Address::Zk(new)) => {
                 old.hosts().iter().any(|host| new.hosts().contains(host))
             }
@@ -44,10 +44,12 @@ impl RunningCell {
             _ => old.address == new.address && old.max_request == new.max_request,
         };
         let has_same_root = root_of(old) == root_of(new) && old.mount().to() == new.mount().to();
-        is_same_ensemble && has_same_root && old.tls == new.tls
+        keeps_a_server && has_same_root && old.tls == new.tls
     }
 
-    /// Switches to `config`, which has passed [`can_adopt`](Self::can_adopt). No client is disconnected.
+    /// Switches to `config`, which has passed [`can_adopt`](Self::can_adopt).
+    ///
+    /// Clients stay connected, unless a host is removed and their own server is not listed.
     pub(crate) fn adopt(&mut self, config: CellConfig) {
         if self.config.has_settings_of(&config) {
             return;
@@ -60,6 +62,11 @@ impl RunningCell {
             old.address != config.address || old.follow_members != config.follow_members;
         if has_other_hosts {
             upstream.replace_dialer(&config);
+        }
+        if let (Address::Zk(old), Address::Zk(new)) = (&old.address, &config.address)
+            && old.hosts().iter().any(|host| !new.hosts().contains(host))
+        {
+            upstream.keep_only_links_to(new.hosts());
         }
         if has_other_hosts || old.auth != config.auth {
             self.dialer_task.abort();

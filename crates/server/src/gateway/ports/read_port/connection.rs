@@ -207,7 +207,9 @@ impl Connection {
         let has_commands = !commands.is_empty();
         for command in commands {
             match command {
-                Command::Dial(command) => self.dial = Some(dial(command).boxed()),
+                Command::Dial(command) => {
+                    self.dial = Some(dial(command, self.peer.clone()).boxed())
+                }
                 Command::HangUp(route, mut last) => {
                     for (_, mut link) in self.links.extract_if(.., |(own, _)| *own == route) {
                         link.send_last(last.split());
@@ -252,10 +254,13 @@ impl Connection {
 }
 
 /// Tries to open a link until the deadline, unless the cell is full.
-async fn dial(Dial { route, upstream, handshake, deadline }: Dial) -> Option<NewLink> {
+async fn dial(
+    Dial { route, upstream, handshake, deadline }: Dial,
+    peer: Arc<Peer>,
+) -> Option<NewLink> {
     let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
     loop {
-        match upstream.open(&handshake, Priority::Reader, deadline).await {
+        match upstream.open(&peer, &handshake, Priority::Reader, deadline).await {
             Ok((link, permit)) => {
                 let greeting = link.session()?;
                 return Some((route, LinkEnd::new(link, permit), greeting));

@@ -195,7 +195,6 @@ impl Route {
     /// Returns the client to the shared link, and the dedicated session to the caller.
     pub(super) fn remove_session(&mut self) -> Option<Box<DedicatedSession>> {
         let session = self.session.take()?;
-        self.upstream().shared.with_cache(|cache| cache.set_has_own_link(self.key, false));
         // The shared link may lag behind what the session has shown.
         self.is_entered = false;
         self.reading = Reading::LIGHT;
