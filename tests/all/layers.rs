@@ -66,6 +66,7 @@ const SERVER_LAYERS: &[&str] = &[
     "gateway::cache::entries",
     "gateway::cache::shared_link",
     "gateway::upstream",
+    "gateway::upstream::slots",
     "gateway::upstream::cell",
     "gateway::upstream::sync_link",
     "gateway::upstream::link_task",

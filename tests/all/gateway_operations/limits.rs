@@ -129,9 +129,7 @@ async fn an_address_has_only_so_many_connections() {
     while clients.len() < 3 {
         clients.push(RawClient::resume(&running.read_port, &fresh).await.unwrap());
     }
-    for port in [&running.read_port, &running.cell_port] {
-        assert_eq!(RawClient::handshake(port, &fresh).await.err(), Some(Refusal::Closed));
-    }
+    assert_eq!(RawClient::handshake(&running.read_port, &fresh).await.err(), Some(Refusal::Closed));
     clients.pop();
     RawClient::resume(&running.read_port, &fresh).await.unwrap();
 }
@@ -262,24 +260,46 @@ async fn a_resuming_session_takes_the_connection_of_a_reader() {
 }
 
 #[tokio::test]
-async fn readers_leave_a_part_of_each_limit_to_the_cell_ports() {
+async fn resuming_sessions_displace_readers_at_each_limit_of_the_gateway() {
+    const SLOTS: usize = 4;
+    let (server, proxy, _direct) = cell().await;
     let mut limits = Limits::default();
-    limits.connections = 10;
-    let options = gateway_to(json!("memory:"));
-    for options in [options.clone().with_limits(limits), options.with_max_per_address(10)] {
+    limits.connections = SLOTS;
+    let options = gateway_to(whole(&proxy.addr()));
+    let mut wrong = Vec::new();
+    for (limit, options) in [
+        ("total", options.clone().with_limits(limits)),
+        ("per address", options.with_max_per_address(SLOTS)),
+    ] {
         let running = Running::start(options).await;
-        let mut fresh = RawClient::connect(&running.read_port).await.session;
-        fresh.session_id = 0;
+        let mut sessions = Vec::new();
+        for _ in 0..=SLOTS {
+            sessions.push(RawClient::connect(&server.address().to_string()).await.session);
+        }
+        let fresh = zkcells_wire::ConnectRequest { session_id: 0, ..sessions[0].clone() };
+        let _without_handshake = TcpStream::connect(&running.read_port).await.unwrap();
         let mut readers = Vec::new();
-        while readers.len() < 9 {
+        for _ in 1..SLOTS {
             readers.push(RawClient::resume(&running.read_port, &fresh).await.unwrap());
         }
-        assert_eq!(
-            RawClient::handshake(&running.read_port, &fresh).await.err(),
-            Some(Refusal::Closed)
-        );
-        RawClient::resume(&running.cell_port, &fresh).await.unwrap();
+        let mut holders = Vec::new();
+        for session in &sessions {
+            holders.extend(RawClient::handshake(&running.cell_port, session).await.ok());
+        }
+        // The last session is the control: it finds no reader, and displaces no writer.
+        if holders.len() != SLOTS {
+            wrong.push((limit, holders.len()));
+            continue;
+        }
+        for reader in &mut readers {
+            assert_eq!(reader.reply().await, None, "{limit}");
+        }
+        assert!(RawClient::handshake(&running.read_port, &fresh).await.is_err(), "{limit}");
+        for holder in &mut holders {
+            holder.call(get("/a")).await.unwrap();
+        }
     }
+    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 mod real_time {

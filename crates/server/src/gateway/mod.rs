@@ -330,7 +330,7 @@ impl Gateway {
         self.ports.lock().close();
         self.core.drain();
         let core = &self.core;
-        let is_empty = || core.clients.lock().peers.is_empty();
+        let is_empty = || core.clients.lock().is_empty();
         tokio::join!(wait_until(DRAIN_TIMEOUT, is_empty), self.site.finish_writes());
         // Writes that are still in flight are logged when their connections close.
         core.stop();

@@ -89,7 +89,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets the connection limits. The read port leaves the last tenth of the connections to the cell ports.
+    /// Sets the connection limits. At the limit, a connection to a cell port displaces the newest reader.
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
@@ -102,8 +102,8 @@ impl GatewayBuilder {
         self
     }
 
-    /// Sets how many connections one IP address may have, over all ports; by default 20,000. The read port leaves the
-    /// last tenth to the cell ports.
+    /// Sets how many connections one IP address may have, over all ports; by default 20,000. At the limit, a
+    /// connection to a cell port displaces the newest reader of its address.
     ///
     /// Behind a load balancer, all clients have its address unless it sends the
     /// [PROXY protocol](Self::with_proxy_protocol_from).

@@ -1,7 +1,7 @@
 //! `Core`: the state that all ports of a gateway share. None of it is needed to resume a session elsewhere.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,6 +21,7 @@ use super::options::GatewayBuilder;
 use super::password::Passwords;
 use super::upstream::cell::{GatewaySettings, Upstream};
 use super::upstream::running_cell::RunningCell;
+use super::upstream::slots::ClientSlots;
 use crate::four_letter_words::Health;
 use crate::listener::log::{ClientLog, Warnings};
 use crate::listener::tls::ListenerTls;
@@ -37,7 +38,8 @@ pub(super) struct Core {
     pub(super) settings: Arc<GatewaySettings>,
     /// The configuration, and its cells by name.
     cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
-    pub(super) clients: Mutex<Clients>,
+    /// The connections that have sent a handshake.
+    pub(super) clients: Mutex<HashMap<i64, Arc<Peer>>>,
     pub(super) passwords: Passwords,
     /// The open cell ports, in the order in which they were opened.
     pub(super) cell_ports: Mutex<Vec<CellPort>>,
@@ -78,16 +80,6 @@ pub(super) struct CellPort {
     pub(super) number: u16,
 }
 
-/// The connections of all ports.
-#[derive(Default)]
-pub(super) struct Clients {
-    pub(super) open: usize,
-    pub(super) by_address: HashMap<IpAddr, usize>,
-    pub(super) last_key: i64,
-    /// The connections that have sent a handshake.
-    pub(super) peers: HashMap<i64, Arc<Peer>>,
-}
-
 impl Core {
     /// Starts to connect to all cells.
     pub(super) fn start(options: GatewayBuilder) -> Result<Arc<Core>, Error> {
@@ -95,8 +87,7 @@ impl Core {
         let files = process::max_open_files().unwrap_or(u64::MAX);
         let reserved =
             (RESERVED_FILES.0 + RESERVED_FILES.1 * cells.known().len() as u64).min(files / 2);
-        let files =
-            usize::try_from(files - reserved).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+        let files = usize::try_from(files - reserved).unwrap_or(usize::MAX);
         let http_files = (files / 8).min(MAX_HTTP_CONNECTIONS);
         let log = Arc::new(ClientLog::default());
         let tls = options.tls.as_ref().map(|tls| ListenerTls::load(tls, log.clone()));
@@ -108,8 +99,11 @@ impl Core {
             process: options.process.clone(),
             cached_bytes: Arc::default(),
             upstreams: Mutex::default(),
-            files: Arc::new(Semaphore::new(files - http_files)),
-            max_files: files - http_files,
+            slots: ClientSlots::new(
+                options.limits.connections,
+                options.max_per_address,
+                files - http_files,
+            ),
             dedicated: AtomicUsize::new(0),
             warnings: Warnings::default(),
         });
@@ -220,7 +214,7 @@ impl Core {
     }
 
     pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
-        self.clients.lock().peers.values().cloned().collect()
+        self.clients.lock().values().cloned().collect()
     }
 
     /// Returns the number of the first cell port of `cell`.

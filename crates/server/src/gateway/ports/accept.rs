@@ -1,13 +1,12 @@
 //! The ZooKeeper ports of a gateway: accepts connections within the limits, and responds to four-letter commands.
 
-use std::collections::hash_map::Entry;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::OwnedSemaphorePermit;
 use zkcells::Moment;
 use zkcells_wire::ConnectRequest;
 
@@ -17,7 +16,7 @@ use crate::four_letter_words::{Health, ServerConfig};
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::observe::top::Usage;
 use crate::gateway::state::{CellPort, Core, PortKind};
-use crate::gateway::upstream::cell::Priority;
+use crate::gateway::upstream::slots::{ConnectionSlot, Displacement, Priority};
 use crate::listener::proxy_protocol;
 use crate::listener::stream::{ClientStream, Service};
 use crate::socket::Socket;
@@ -29,101 +28,78 @@ const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);
 /// Counts a connection against the limits, and lists it once it has a `Peer`.
 struct Admission {
     core: Arc<Core>,
-    /// The client's address, once the connection counts against its limit.
-    address: Option<IpAddr>,
-    key: i64,
-    priority: Priority,
-    _file: OwnedSemaphorePermit,
-}
-
-impl Admission {
-    /// Counts a connection against the total limits. The error names the limit that was reached.
-    fn new(core: &Arc<Core>, port: &PortKind) -> Result<Admission, String> {
-        let priority = match port {
-            PortKind::Read => Priority::Reader,
-            PortKind::Cell(_) => Priority::Writer,
-        };
-        let file = core.settings.take_file(priority);
-        let _file = file.ok_or("too many open files; raise the limit (ulimit -n)")?;
-        let limit = core.options.limits.connections;
-        let mut clients = core.clients.lock();
-        if clients.open >= limit - priority.reserve(limit) {
-            return Err(format!("{} connections are open; raise --max-connections", clients.open));
-        }
-        clients.open += 1;
-        clients.last_key += 1;
-        Ok(Admission { core: core.clone(), address: None, key: clients.last_key, priority, _file })
-    }
-
-    /// Counts the connection against the limit of `address`.
-    fn count_for(&mut self, address: IpAddr) -> Result<(), String> {
-        let mut clients = self.core.clients.lock();
-        let count = clients.by_address.entry(address).or_default();
-        let limit = self.core.options.max_per_address;
-        if *count >= limit - self.priority.reserve(limit) {
-            return Err(format!("{address} has {count} connections; raise --max-per-address"));
-        }
-        *count += 1;
-        self.address = Some(address);
-        Ok(())
-    }
+    slot: ConnectionSlot,
 }
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        let mut clients = self.core.clients.lock();
-        clients.open -= 1;
-        clients.peers.remove(&self.key);
-        if let Some(address) = self.address
-            && let Entry::Occupied(mut count) = clients.by_address.entry(address)
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
+        self.core.clients.lock().remove(&self.slot.key());
     }
 }
 
 /// Accepts connections until the task is aborted.
 pub(crate) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKind) {
+    let priority = match port {
+        PortKind::Read => Priority::Reader,
+        PortKind::Cell(_) => Priority::Writer,
+    };
     loop {
         let (stream, address) = socket::accept(&listener).await;
-        let mut admission = match Admission::new(&core, &port) {
-            Ok(admission) => admission,
-            Err(why) => {
-                core.refuse(address, why);
-                continue;
+        let client = (!is_balancer(&core, address)).then_some(address.ip());
+        match core.settings.slots.add_connection(priority, client) {
+            Ok((slot, displacement)) => {
+                let admission = Admission { core: core.clone(), slot };
+                // The task exits when the gateway cuts its peer.
+                tokio::spawn(serve_until(displacement, stream, address, admission, port.clone()));
             }
-        };
-        // The task exits when the gateway cuts its peer.
-        if proxy_protocol::is_required(&core.options.proxy_protocol_sources, address.ip()) {
-            tokio::spawn(serve_proxied(stream, address, admission, port.clone()));
-        } else if let Err(why) = admission.count_for(address.ip()) {
-            core.refuse(address, why);
-        } else {
-            tokio::spawn(serve(stream, address, admission, port.clone()));
+            Err(why) => core.refuse(address, why),
         }
     }
 }
 
-/// Serves a connection from the load balancer at `balancer`, whose header names the client.
-async fn serve_proxied(
-    mut stream: TcpStream,
-    balancer: SocketAddr,
-    mut admission: Admission,
+/// Whether `address` is a load balancer, whose header names the client.
+fn is_balancer(core: &Core, address: SocketAddr) -> bool {
+    proxy_protocol::is_required(&core.options.proxy_protocol_sources, address.ip())
+}
+
+/// Serves a connection until it closes or is displaced, which can also happen before its handshake.
+async fn serve_until(
+    displacement: Displacement,
+    stream: TcpStream,
+    address: SocketAddr,
+    admission: Admission,
     port: PortKind,
 ) {
-    let client = proxy_protocol::read_client(&mut stream, balancer, &admission.core.log).await;
-    let Some(client) = client else { return };
-    match admission.count_for(client.ip()) {
-        Ok(()) => serve(stream, client, admission, port).await,
-        Err(why) => admission.core.refuse(client, why),
+    let mut serving = pin!(serve(stream, address, &admission, port));
+    let why = tokio::select! {
+        biased;
+        Ok(why) = displacement => why,
+        () = &mut serving => return,
+    };
+    admission.core.refuse(address, format!("a client of a cell port goes first: {why}"));
+    let peer = admission.core.clients.lock().get(&admission.slot.key()).cloned();
+    if let Some(peer) = peer {
+        // This lets the reader close its dedicated sessions.
+        peer.cut();
+        serving.await;
     }
 }
 
-async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, port: PortKind) {
+async fn serve(
+    mut stream: TcpStream,
+    mut address: SocketAddr,
+    admission: &Admission,
+    port: PortKind,
+) {
     let core = admission.core.clone();
+    if is_balancer(&core, address) {
+        let client = Box::pin(proxy_protocol::read_client(&mut stream, address, &core.log)).await;
+        let Some(client) = client else { return };
+        if let Err(why) = admission.slot.count_for(client.ip()) {
+            return core.refuse(client, why);
+        }
+        address = client;
+    }
     let tls = core.tls.as_ref();
     let Ok(own) = stream.local_addr() else { return };
     let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
@@ -165,7 +141,7 @@ async fn serve(stream: TcpStream, address: SocketAddr, admission: Admission, por
             Box::pin(tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY))).await;
         }
     }
-    serve_session(core, (admission.key, address), socket, request, port).await;
+    serve_session(core, (admission.slot.key(), address), socket, request, port).await;
 }
 
 /// Serves the connection with the number `key`, which has sent the handshake `request`.
@@ -177,7 +153,7 @@ pub(crate) async fn serve_session(
     port: PortKind,
 ) {
     let peer = Arc::new(Peer::new(key, address));
-    core.clients.lock().peers.insert(peer.key, peer.clone());
+    core.clients.lock().insert(peer.key, peer.clone());
     if core.is_draining() {
         return;
     }

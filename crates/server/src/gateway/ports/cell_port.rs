@@ -26,8 +26,9 @@ use crate::gateway::cache::peer::{Peer, SessionKind};
 use crate::gateway::cache::position::ClientPosition;
 use crate::gateway::observe::auditor::{Auditor, Receipt};
 use crate::gateway::state::Core;
-use crate::gateway::upstream::cell::{LinkPermit, Priority, Upstream};
+use crate::gateway::upstream::cell::{LinkPermit, Upstream};
 use crate::gateway::upstream::link::{Obstacle, Refusal, ServerLink};
+use crate::gateway::upstream::slots::Priority;
 use crate::listener::stream::{ClientStream, has_left};
 use crate::socket::Socket;
 

@@ -387,6 +387,6 @@ async fn serve(core: Arc<Core>, key: i64, stream: Endpoint, port: Port) {
     if let Some(request) = socket.handshake(|_| None).await {
         let client = (key, address(1));
         accept::serve_session(core.clone(), client, socket, request, port).await;
-        core.clients.lock().peers.remove(&key);
+        core.clients.lock().remove(&key);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OnceCell, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use zkcells::internal::servers::Servers;
@@ -20,6 +20,7 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 
 use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
+use super::slots::{ClientSlots, LinkSlot, Priority};
 use crate::connection::ServerState;
 use crate::gateway::cache::peer::{Peer, SharedReply};
 use crate::gateway::cache::shared_link::{Phase, SharedLink};
@@ -34,24 +35,6 @@ const FAILOVER_TIME: Duration = Duration::from_secs(2);
 /// How long readers open no link after one of them was displaced, so that they do not take its connection again.
 const READER_PAUSE: Duration = Duration::from_secs(2);
 
-/// Who asks for a connection.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Priority {
-    /// A client of the read port. Its session never expires.
-    Reader,
-    /// A client of a cell port.
-    Writer,
-    /// A client of a cell port that loses its locks unless it can resume its session in time.
-    ResumingWriter,
-}
-
-impl Priority {
-    /// Returns how much of a `limit` of the gateway such a client must leave to others.
-    pub(crate) fn reserve(self, limit: usize) -> usize {
-        if self == Priority::Reader { limit / 10 } else { 0 }
-    }
-}
-
 /// The settings and resources that all cells of a gateway share.
 pub(crate) struct GatewaySettings {
     pub(crate) cache: CacheOptions,
@@ -61,10 +44,7 @@ pub(crate) struct GatewaySettings {
     /// The total size of all caches, in bytes.
     pub(crate) cached_bytes: Arc<AtomicU64>,
     pub(crate) upstreams: Mutex<Vec<Weak<Upstream>>>,
-    /// The file descriptors for clients and their links. The rest is kept for the shared links.
-    pub(crate) files: Arc<Semaphore>,
-    /// The number of permits that `files` has in all.
-    pub(crate) max_files: usize,
+    pub(crate) slots: ClientSlots,
     /// The number of links that belong to one client.
     pub(crate) dedicated: AtomicUsize,
     pub(crate) warnings: Warnings,
@@ -81,14 +61,6 @@ impl GatewaySettings {
             return process.spawn(task);
         }
         tokio::spawn(task).abort_handle()
-    }
-
-    /// Takes a file descriptor, if one is left for such a client.
-    pub(crate) fn take_file(&self, priority: Priority) -> Option<OwnedSemaphorePermit> {
-        if self.files.available_permits() <= priority.reserve(self.max_files) {
-            return None;
-        }
-        self.files.clone().try_acquire_owned().ok()
     }
 
     /// Returns how long a shared link may be idle before it is pinged: half a tick.
@@ -125,7 +97,7 @@ struct ClientLink {
 
 /// The permit to keep a link for one client.
 pub(crate) struct LinkPermit {
-    _file: OwnedSemaphorePermit,
+    _slot: LinkSlot,
     upstream: Arc<Upstream>,
     key: u64,
 }
@@ -383,10 +355,8 @@ impl Upstream {
         if priority == Priority::Reader && paused_until.is_some_and(|end| !end.is_past()) {
             return Err(Refusal::new("a resuming session goes first"));
         }
-        let Some(_file) = self.settings.take_file(priority) else {
-            self.warn("too many open files for another link; raise the limit (ulimit -n)");
-            return Err(full("too many open files"));
-        };
+        let slot = self.settings.slots.add_link(priority);
+        let _slot = slot.inspect_err(|why| self.warn(why)).map_err(|why| full(&why))?;
         let remaining = self.remaining_hosts.subscribe();
         let link = self.dial(request, deadline).await?;
         // With this lock, a concurrent reload either is seen here or finds the link.
@@ -397,7 +367,7 @@ impl Upstream {
         let key = links.last_key_value().map_or(0, |(last, _)| last + 1);
         links.insert(key, ClientLink { peer: peer.clone(), priority, host: link.host.clone() });
         self.settings.dedicated.fetch_add(1, Ordering::Relaxed);
-        Ok((link, LinkPermit { _file, upstream: self.clone(), key }))
+        Ok((link, LinkPermit { _slot, upstream: self.clone(), key }))
     }
 
     pub(crate) async fn dial(

@@ -21,8 +21,8 @@ use crate::gateway::cache::peer::Peer;
 use crate::gateway::ports::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
 use crate::gateway::ports::meter::Meter;
 use crate::gateway::state::Core;
-use crate::gateway::upstream::cell::Priority;
 use crate::gateway::upstream::link::Obstacle;
+use crate::gateway::upstream::slots::Priority;
 use crate::listener::stream::ClientStream;
 use crate::socket::Socket;
 
