@@ -576,3 +576,43 @@ async fn the_user_chooses_among_several_deletions_and_gets_only_that_one_back() 
     // The files are recognized even if no ancestor has survived.
     fleet.ok(&format!("zk rm -r --force-top /zk/a/app; {restore}; zk stat /zk/a/app/config/flags"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_nodes_are_restored_only_from_the_history_of_their_own_ensemble() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let unrelated = Ensemble::start_aged(1, 2).await.unwrap();
+    let cell = |server: &Ensemble| json!({ "addrs": server.addrs(), "root": "/" });
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": cell(&server), "b": cell(&unrelated) }).to_string()));
+    let data = server.data_dir(1).display().to_string();
+    fleet.ok("zk touch -p /zk/b/cl/early
+        for name in early late deep/below; do zk create -p /zk/a/cl/$name/conf own; done");
+    server.back_up(1);
+    fleet.ok(&format!(
+        "for name in early late deep/below; do zk set /zk/a/cl/$name/conf clone; zk rm /zk/a/cl/$name/conf; done
+        cp -r '{data}' clone"
+    ));
+    server.restore(1);
+    server.until_serving(1).await;
+    // The first delete has a zxid within the logs of the clone, and the others come after their end.
+    fleet.ok(&format!(
+        "zk rm /zk/a/cl/early/conf; for n in $(seq 12); do zk set /zk/a/cl/deep/below/conf own$n; done
+        zk rm /zk/a/cl/late/conf /zk/a/cl/deep/below/conf; cp -r '{data}' own"
+    ));
+    let mut wrong = Vec::new();
+    for (before, words, is_accepted) in [
+        ("true", "clone /zk/a/cl/early/conf", false),
+        ("true", "clone /zk/a/cl/late/conf", false),
+        ("true", "clone /zk/a/cl/deep", false),
+        ("true", "own /zk/b/cl/early/conf", false),
+        ("true", "own /zk/a/cl/deep", true),
+        ("zk set /zk/a/cl new; zk touch /zk/a/cl/late/new", "own /zk/a/cl/late/conf", true),
+        ("zk rm /zk/a/cl/early; zk touch /zk/a/cl/early", "own /zk/a/cl/early/conf", true),
+    ] {
+        let (code, _, stderr) = fleet.sh(&format!("{before}; zk restore {words} --deleted -n"));
+        if (code == Some(0)) != is_accepted || stderr.contains("its ensemble") == is_accepted {
+            wrong.push(format!("{words}: {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

@@ -1,16 +1,17 @@
 //! `zk restore --deleted`: creates the missing nodes of a subtree again, from the files of a server.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
+use futures::future::join_all;
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Entry, ScanOptions, Source as _, depth_first};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source as _, depth_first};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::journal::applied;
-use zkcells_change::rollout::{Edit, Evidence};
+use zkcells_change::rollout::{Edit, Evidence, Plan};
 use zkcells_data::inspect::item::Item;
-use zkcells_data::offline::{Deletion, OfflineConn, Point};
+use zkcells_data::offline::{Deletion, OfflineConn, OfflineOptions, Point};
 
 use super::targets::{cell_of, cell_top};
 use super::{PlanArgs, Planner, report};
@@ -24,7 +25,7 @@ use crate::term::output::{print_message, table_with_header};
 
 /// How many of the last deletions are listed, and how many of the largest.
 const MAX_LISTED: usize = 10;
-/// How many top nodes of a cell are compared with the files.
+/// How many top nodes of a cell, and how many restored subtrees, are compared with the files.
 const MAX_COMPARED: usize = 32;
 
 /// Restores what the deletion with the first zxid `chosen` has taken from the subtree `text`, or what its only deletion
@@ -96,6 +97,8 @@ pub(crate) async fn restore(
             );
         }
     }
+    drop(entries);
+    drop(tree);
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // This is the undo of a rollout that has deleted all these nodes.
     let mut deletes = applied(nodes.into_iter().map(Edit::Delete).collect());
@@ -107,20 +110,17 @@ pub(crate) async fn restore(
     let cell = cell_top(&top, cell_depth());
     let saved_cell = place_of(context, &cell).and_then(|place| place.server_path);
     let to_saved = Rebase::new(cell, saved_cell.unwrap_or_else(ZkPath::root));
-    if !is_same_tree(&*conn, &tree, &top, &to_saved).await? {
-        // If no node has survived the deletion, only the end of the logs can match the cell.
-        options.at = None;
-        let latest = OfflineConn::open(directory, &options)?;
-        if !is_same_tree(&*conn, &latest, &top, &to_saved).await? {
-            let why = "no node shows that these files belong to its ensemble; nothing was changed; \
-                       use a current data directory of this cell, or copy from another tree with --at and --only";
-            return Err(Error::new("", top, ErrorKind::WrongEnsemble).with_detail(why).into());
-        }
-    }
     let mut reversal = deletes.reversal(&*conn).await;
     if let Some(err) = reversal.unreachable.pop() {
         return Err(err.into());
     }
+    // The end of the logs includes the deletion itself, but it may be damaged.
+    let to_end = OfflineOptions { at: None, ..options.clone() };
+    let latest = OfflineConn::open(directory, &to_end)
+        .or_else(|_| OfflineConn::open(directory, &options))?;
+    let paths = compared_paths(&top, &reversal.plan)?;
+    check_history(&*conn, &latest, paths, &to_saved).await?;
+    drop(latest);
     if !reversal.left.is_empty() {
         report::print_left(context, &reversal.left)?;
         print_message(format!("not restored exactly: {}", counted(reversal.left.len(), "node")));
@@ -130,39 +130,84 @@ pub(crate) async fn restore(
     planner.run(context).await.map(drop)
 }
 
-/// Whether `top`, one of its ancestors or a top node of its cell was created by the same transaction in both trees.
+/// Returns `top`, the tops of the first subtrees that `plan` restores, and their ancestors.
+fn compared_paths(top: &ZkPath, plan: &Plan) -> Result<BTreeSet<ZkPath>, Error> {
+    let mut tops: Vec<ZkPath> = Vec::new();
+    for edit in plan.edits() {
+        let edit = edit?;
+        if tops.len() < MAX_COMPARED && !tops.iter().any(|it| edit.path().is_in(it)) {
+            tops.push(edit.path().clone());
+        }
+    }
+    tops.push(top.clone());
+    Ok(tops.into_iter().flat_map(|it| std::iter::successors(Some(it), ZkPath::parent)).collect())
+}
+
+/// Fails unless `saved` looks like an earlier state of `live`, judging by `paths` and the top nodes of the cell.
 ///
-/// If the cell has no such node, the last change to the children of its root must be the same.
-async fn is_same_tree(
+/// One node must match, and none may contradict, because a clone shares its older nodes with the original.
+async fn check_history(
     live: &dyn Conn,
     saved: &OfflineConn,
-    top: &ZkPath,
+    mut paths: BTreeSet<ZkPath>,
     to_saved: &Rebase,
-) -> Result<bool, Error> {
+) -> Result<(), Error> {
+    let refusal = |path: &ZkPath, why: &str| {
+        Error::new("", path, ErrorKind::WrongEnsemble).with_detail(format!(
+            "{why}; nothing was changed; \
+             use a current data directory of this cell, or copy from another tree with --at and --only"
+        ))
+    };
+    let end = match saved.consistency() {
+        Consistency::At(zxids) => zxids.first().map_or(0, |(_, zxid)| *zxid),
+        _ => 0,
+    };
     let cell = to_saved.from();
-    let mut paths: Vec<_> = std::iter::successors(Some(top.clone()), ZkPath::parent).collect();
-    // The reads below report a cell that is down.
+    // A follower may be behind the files. The reads of `paths` report a cell that is down.
+    let _ = live.sync(cell).await;
     let names = live.children(cell).await.unwrap_or_default().names;
     paths.extend(names.iter().take(MAX_COMPARED).map(|name| cell.child(name)));
-    let mut has_same_root = false;
-    let mut has_other_nodes = false;
-    for path in paths {
-        let Some(saved_path) = to_saved.apply(&path) else { continue };
-        let now = match live.exists(&path).await {
-            Ok(Some(stat)) => stat,
+    paths.retain(|path| path.is_in(cell));
+    let reads: Vec<_> = paths.iter().map(|path| live.exists(path)).collect();
+    let stats = join_all(reads).await;
+    let mut has_match = false;
+    for (path, stat) in paths.iter().zip(stats) {
+        let Some(saved_path) = to_saved.apply(path) else { continue };
+        let now = match stat {
+            // No transaction has created the root, the server's own nodes or virtual nodes. Among these, only a change
+            // to the children of the root is evidence.
+            Ok(Some(stat)) if stat.czxid != 0 || (path == cell && stat.pzxid != 0) => stat,
             Err(err) if err.is_unavailable() => return Err(err),
             _ => continue,
         };
-        match saved.exists(&saved_path).await? {
-            // The root and the server's own nodes were never created, so they are alike in all ensembles.
-            Some(then) if now.ctime == 0 => {
-                has_same_root |= path == *cell && now.pzxid == then.pzxid && now.pzxid != 0
+        let is_possible = match saved.exists(&saved_path).await? {
+            Some(then) if now.czxid == then.czxid && now.ctime == then.ctime => {
+                has_match |= now.czxid != 0 || now.pzxid == then.pzxid;
+                may_follow(&now, &then, end)
             }
-            Some(then) if now.czxid == then.czxid && now.ctime == then.ctime => return Ok(true),
-            _ => has_other_nodes = true,
+            _ => now.czxid > end,
+        };
+        if !is_possible {
+            let why = "it has another history in these files, so they do not seem to belong to its ensemble";
+            return Err(refusal(path, why));
         }
     }
-    Ok(has_same_root && !has_other_nodes)
+    if !has_match {
+        return Err(refusal(cell, "no node shows that these files belong to its ensemble"));
+    }
+    Ok(())
+}
+
+/// Whether a node that had the stat `then` at the zxid `end` can have the stat `now` later in the same history.
+///
+/// Its data and its children are each unchanged, or were changed after `end`, which has raised their version.
+fn may_follow(now: &Stat, then: &Stat, end: i64) -> bool {
+    let has_same_data = now.mzxid == then.mzxid && now.mtime == then.mtime;
+    let has_later_data = now.mzxid > end && now.version.wrapping_sub(then.version) > 0;
+    let has_later_children = now.pzxid > end && now.cversion.wrapping_sub(then.cversion) > 0;
+    // `cversion` stops counting when the sequence numbers run out.
+    (has_same_data || has_later_data)
+        && (now.pzxid == then.pzxid || has_later_children || now.sequences_left() == 0)
 }
 
 /// Returns the deletion that begins at the zxid `chosen`, or else the one that is clearly meant.
