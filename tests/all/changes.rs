@@ -228,7 +228,7 @@ async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
         );
         assert!(stdout.is_empty() || serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
         assert!(!fleet.is_unchanged(), "{change}");
-        fleet.ok("zk --config slow.json undo 1 --yes");
+        fleet.ok("zk --config slow.json undo 1 --yes --unconfirmed");
         assert!(fleet.is_unchanged(), "{change}");
     }
 }
@@ -335,7 +335,7 @@ async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     fleet.proxy.until(|counts| counts.swallowed == 1).await;
     child.kill().unwrap();
     child.wait().unwrap();
-    fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
+    fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes --unconfirmed");
     assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
 }
 
@@ -628,25 +628,35 @@ async fn routine_writes_do_not_evict_a_delete() {
 async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
     let mut wrong = Vec::new();
     for change in [
-        "restore dir.zst /zk/$cell/app/new",
-        "set /zk/$cell/app/config []",
-        "acl add ip:10.0.0.1:r /zk/$cell/app/config",
+        "restore dir.zst /zk/a/app/new",
+        "set /zk/a/app/config []",
+        "acl add ip:10.0.0.1:r /zk/a/app/config",
     ] {
-        let evicted = "; zk touch /zk/b/app; rm journal/2.jsonl";
-        for (cell, flag) in [("a", ""), ("a", "--no-undo"), ("local", ""), ("local", evicted)] {
+        for (journal, resume) in [
+            ("journal", "true"),
+            ("other", "true"),
+            ("other", "zk apply 1 --dry-run"),
+            ("off", "zk apply 1 --yes"),
+        ] {
             let fleet = Fleet::start().await;
             // This leaves the entry of a process that was killed just before it sent its first request.
             fleet.ok(&format!(
-                r#"cell=a; zk {change} --save new.plan; mkdir -m 700 journal; grep -v '^."read"' new.plan > journal/1.jsonl
+                r#"zk {change} --save new.plan; mkdir -m 700 journal; grep -v '^."read"' new.plan > journal/1.jsonl
                 echo '{{"event":{{"edits":{{"cell":0,"edits":[0,1],"state":"in_doubt"}}}}}}' >> journal/1.jsonl
                 zk apply 1 --dry-run
-                cell={cell}; zk {change} --yes {flag}; zk backup /zk/a/app -o after.zst"#
+                ZK_JOURNAL={journal} zk {change} --yes; zk backup /zk/a/app -o after.zst"#
             ));
-            let (code, _, stderr) = fleet.sh("zk rm -n /zk/a/app/name
-                zk apply 1 --yes || true; zk undo 1 --yes || true; zk diff after.zst /zk/a/app");
-            let is_still_offered = cell == "a" && stderr.contains("was interrupted");
+            let (code, _, stderr) = fleet.sh(&format!(
+                "zk rm -n /zk/a/app/name; {resume}; zk undo 1 --yes || test $? = 1
+                zk undo 1 --yes --partial || test $? = 3; zk diff after.zst /zk/a/app"
+            ));
+            let is_still_offered = journal == "journal" && stderr.contains("was interrupted");
             if code != Some(0) || !stderr.contains("a later change") || is_still_offered {
-                wrong.push(format!("{change} {cell} {flag}: {stderr}"));
+                wrong.push(format!("{change}, {journal}, {resume}: {stderr}"));
+            }
+            let (_, _, stderr) = fleet.sh("zk undo 1 --yes --unconfirmed");
+            if !fleet.is_unchanged() {
+                wrong.push(format!("the control of {change}, {journal}, {resume}: {stderr}"));
             }
         }
     }

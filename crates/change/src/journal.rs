@@ -21,9 +21,9 @@ use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
-use crate::rollout::{Edit, EditState, Plan, Receipt, Rollout, RolloutEvent, is_conflict, key_of};
+use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict, key_of};
 
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 const MAX_FILES: usize = 1000;
 const MAX_BYTES: u64 = 512 << 20;
 /// Changes of the last day may take more, so that a large one can be undone after the next write.
@@ -40,8 +40,6 @@ enum Line {
     Tree(String, Tree),
     Read(Fingerprint),
     Edit(Edit),
-    /// Stands for an edit whose data must stay out of the journal.
-    Planned(Receipt),
     Event(RolloutEvent),
     End(Ending),
 }
@@ -94,7 +92,7 @@ pub struct Header {
     pub copied_by: Option<ChangeId>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
-    /// Whether the journal gets only its title and paths, so that an undo neither passes over it nor reverts its writes.
+    /// Whether the journal gets only its title, so that an undo does not pass over it.
     pub no_undo: bool,
     /// Whether the plan leaves out a part of what the user has asked for.
     pub is_partial: bool,
@@ -269,10 +267,6 @@ impl Change {
         let schedule = Schedule::default();
         let header = Header { kind: Kind::Irreversible, schedule, ..self.header.clone() };
         write_line(writer, &Line::Header(header))?;
-        for receipt in self.rollout.plan().edits().flatten().filter_map(|it| Receipt::expected(&it))
-        {
-            write_line(writer, &Line::Planned(receipt))?;
-        }
         writer.flush()
     }
 
@@ -536,17 +530,10 @@ impl Journal {
         file.set_len(length).map_err(failed)?;
         let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
-        let has_unconfirmed_writes = change.rollout.has_unconfirmed_writes();
-        if later.first().is_some_and(|newest| newest.id.number - id.number > later.len() as u64) {
-            change.rollout.note_missing_plan();
-        }
         for later in later.iter().rev() {
             self.adopt_rollback(later, &mut change);
-            // An undo of this change or of a later one only brings back what was there.
-            if has_unconfirmed_writes && later.header.undoes.is_none_or(|undone| undone < id) {
-                self.note_plan(later, &mut change.rollout)?;
-            }
         }
+        change.rollout.disown_unconfirmed_writes();
         let file = JournalFile {
             id,
             kind: change.header.kind,
@@ -555,23 +542,6 @@ impl Journal {
             state: Ok(()),
         };
         Ok((change, file))
-    }
-
-    /// Keeps the `earlier` rollout from taking the writes of the change `listed` for its own unconfirmed writes.
-    fn note_plan(&self, listed: &Listed, earlier: &mut Rollout) -> Result<()> {
-        let path = self.path(listed.id.number);
-        let file = File::open(&path).map_err(|err| file_error(&path, err))?;
-        read_lines(&file, &path, |line| {
-            let expected = match line {
-                Line::Edit(edit) => Receipt::expected(&edit),
-                Line::Planned(receipt) => Some(receipt),
-                _ => None,
-            };
-            if let Some(expected) = expected {
-                earlier.note_later_plan(&expected);
-            }
-        })?;
-        Ok(())
     }
 
     /// Lets the `earlier` change accept the nodes that the change `listed` has restored, as an undo or in its own rollback.
@@ -657,7 +627,7 @@ impl Content {
             Line::Edit(edit) if is_atomic => self.transaction.push(edit),
             Line::Edit(edit) => self.plan.push(edit),
             Line::Event(event) => return Some(event),
-            Line::Planned(_) | Line::End(_) => {}
+            Line::End(_) => {}
         }
         None
     }

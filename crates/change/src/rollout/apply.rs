@@ -184,8 +184,7 @@ async fn compare_page(
     let mut receipts = Vec::new();
     let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
-        let is_unknown =
-            progress.state(index) == EditState::Unknown && !progress.is_replanned(edit);
+        let is_unknown = progress.state(index) == EditState::Unknown;
         let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
         let is_one_write = matches!(edit, Edit::Create(new) if !is_large(new));
         // This create makes its node unreadable, so `NoAuth` is all the evidence that there can be.
@@ -239,6 +238,7 @@ async fn compare_page(
         }
         applied = (0..plan.edits.len()).collect();
     }
+    progress.record_unproven(&applied, supervisor)?;
     progress.keep(receipts, supervisor)?;
     progress.advance(applied, EditState::Applied, supervisor)?;
     conflicts.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))
@@ -552,6 +552,7 @@ impl CellWriter<'_> {
                     }
                     applied.push(index);
                     receipts.extend(receipt);
+                    progress.unproven.remove(&index);
                 }
                 Err(err) => {
                     // An edit that was already `Unknown` stays so, because its first copy may have been applied.

@@ -37,8 +37,10 @@
 //!
 //! - In the round trip between that read and the write, a client deletes the node and creates it again, with the same
 //!   version.
-//! - A reply is lost or the process is killed, and another client makes exactly the planned write. Later changes in the
-//!   same journal are detected.
+//! - A reply is lost, and another client makes exactly the planned write before this process reads the node again.
+//!
+//! A rollout that is loaded from the journal does not roll back unconfirmed writes, because a later change may have made
+//! them. See [`Rollout::claim_unconfirmed_writes`].
 //!
 //! # Atomicity
 //!
@@ -313,6 +315,11 @@ impl Rollout {
                     progress.set_states(edits, *state);
                 }
             }
+            RolloutEvent::Unproven { cell, edits } => {
+                if let Some(progress) = self.progress.get_mut(*cell) {
+                    progress.unproven.extend(edits.iter().copied());
+                }
+            }
             RolloutEvent::Wrote(receipts) => {
                 for receipt in receipts {
                     if let Some(progress) = self.progress_of(receipt.cell()) {
@@ -337,26 +344,25 @@ impl Rollout {
         }
     }
 
-    /// Notes that a later change has planned the write with the receipt `expected`.
-    pub(crate) fn note_later_plan(&mut self, expected: &Receipt) {
-        for (plan, progress) in self.plan.cells().iter().zip(&mut self.progress) {
-            let names = [plan.cell.as_str(), expected.cell()];
-            // `local`, and a path without a cell, may lead to any cell.
-            if plan.cell == expected.cell() || names.contains(&"local") || names.contains(&"") {
-                progress.later_plans.insert(expected.key_in_cell());
-            }
+    /// Keeps a rollback from reverting the writes that have no reply so far.
+    pub(crate) fn disown_unconfirmed_writes(&mut self) {
+        for CellProgress { states, unproven, .. } in &mut self.progress {
+            let unknown = states.iter().enumerate().filter(|(_, it)| **it == EditState::Unknown);
+            unproven.extend(unknown.map(|(index, _)| index));
         }
     }
 
-    /// Notes that the plan of a later change is unknown.
-    pub(crate) fn note_missing_plan(&mut self) {
+    /// Lets a rollback revert the unconfirmed writes of an earlier process, if their nodes are exactly as planned.
+    ///
+    /// Only the user can know that no later change has made the same writes.
+    pub fn claim_unconfirmed_writes(&mut self) {
         for progress in &mut self.progress {
-            progress.lacks_later_plan = true;
+            progress.unproven.clear();
         }
     }
 
     /// Whether a write may have been sent, and has no reply.
-    pub(crate) fn has_unconfirmed_writes(&self) -> bool {
+    fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))
     }
 
@@ -536,6 +542,7 @@ impl Rollout {
                     let edits = reverse::finished(&plan.edits, progress, &found.left)?;
                     let state = EditState::RolledBack;
                     all.finished.push(RolloutEvent::Edits { cell, edits, state });
+                    all.has_unproven_writes |= found.has_unproven_writes;
                     all.plan.append(found.plan);
                     all.left.extend(found.left.errors);
                     Ok(())

@@ -44,6 +44,13 @@ pub enum RolloutEvent {
         /// Their state.
         state: EditState,
     },
+    /// A resumed rollout has found the results of unconfirmed edits, and continues without knowing who wrote them.
+    Unproven {
+        /// The position of the cell in the plan.
+        cell: usize,
+        /// The positions of the edits in that cell.
+        edits: Vec<usize>,
+    },
     /// These writes were confirmed, whether they applied an edit or rolled one back.
     Wrote(Vec<Receipt>),
     /// A sequential create has made the node `path`.
@@ -104,25 +111,6 @@ impl Receipt {
         }
     }
 
-    /// Returns the receipt that `edit` would get. Two edits have the same one only if they replace the same state.
-    pub(crate) fn expected(edit: &Edit) -> Option<Self> {
-        match edit {
-            Edit::Create(node) => Some(Receipt::of_data(&node.path, 0, 0)),
-            Edit::Set { before: Entry { path, stat, .. }, .. } => {
-                Some(Receipt::of_data(path, stat.czxid, stat.version.wrapping_add(1)))
-            }
-            Edit::SetAcl { before: Entry { path, stat, .. }, .. } => {
-                Some(Receipt::of_acl(path, stat.czxid, stat.aversion.wrapping_add(1)))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns a key with only the name of the node, because another command may reach it by another path.
-    pub(super) fn key_in_cell(&self) -> u64 {
-        key_of((self.path.rsplit('/').next(), self.czxid, self.version))
-    }
-
     /// Returns the keys of the writes that this receipt confirms.
     fn keys(&self) -> [u64; 2] {
         let WrittenVersion::Created(version) = self.version else { return [key_of(self); 2] };
@@ -153,10 +141,9 @@ pub(super) struct CellProgress {
     receipts: HashSet<u64>,
     /// The keys of the receipts of later undos and rollbacks. These may have restored what another client has written.
     later_receipts: HashSet<u64>,
-    /// The [keys](Receipt::key_in_cell) of the writes that later changes have planned.
-    pub(super) later_plans: HashSet<u64>,
-    /// Whether a later change is no longer in the journal, so that it may have planned any write.
-    pub(super) lacks_later_plan: bool,
+    /// The positions of the edits that an earlier process has left unconfirmed. Their nodes do not show whether that
+    /// process has written them, or a later change with the same plan.
+    pub(super) unproven: HashSet<usize>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
@@ -189,8 +176,7 @@ impl CellProgress {
             states,
             receipts: HashSet::new(),
             later_receipts: HashSet::new(),
-            later_plans: HashSet::new(),
-            lacks_later_plan: false,
+            unproven: HashSet::new(),
             is_move,
             names: Vec::new(),
             pin: TreePin::default(),
@@ -231,10 +217,17 @@ impl CellProgress {
         self.later_receipts.extend(receipt.keys());
     }
 
-    /// Whether a later change has planned `edit` again, so that its result in a node does not show who has written it.
-    pub(super) fn is_replanned(&self, edit: &Edit) -> bool {
-        Receipt::expected(edit)
-            .is_some_and(|it| self.lacks_later_plan || self.later_plans.contains(&it.key_in_cell()))
+    /// Records which of the `found` edits are unproven. Call it before they are recorded as applied.
+    pub(super) fn record_unproven(
+        &self,
+        found: &[usize],
+        supervisor: &dyn Supervisor,
+    ) -> Result<()> {
+        let edits: Vec<_> = found.iter().copied().filter(|it| self.unproven.contains(it)).collect();
+        if edits.is_empty() {
+            return Ok(());
+        }
+        supervisor.record(&RolloutEvent::Unproven { cell: self.cell, edits })
     }
 
     fn has(&self, receipt: Receipt) -> bool {

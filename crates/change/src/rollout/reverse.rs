@@ -9,11 +9,11 @@ use zkcells::internal::tree::{Entry, Versions};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
-use super::left::{CHANGED, CHANGED_ACL, Copies, Left, stays};
+use super::left::{CHANGED, CHANGED_ACL, Copies, Left, UNPROVEN, stays};
 use super::plan::{counter_too_high, key_of, unrestorable};
 use super::progress::{
-    CellProgress, has_data, is_as_planned, is_half_created, is_in_place, is_placeholder,
-    is_result_of, is_stored_acl,
+    CellProgress, has_data, is_as_planned, is_half_created, is_placeholder, is_result_of,
+    is_stored_acl,
 };
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
@@ -30,6 +30,8 @@ pub struct Reversal {
     pub plan: Plan,
     /// The nodes that stay as they are, and why. See [`MAX_PROBLEMS`](super::MAX_PROBLEMS).
     pub left: Vec<Error>,
+    /// Whether some of them stay because their writes were not confirmed.
+    pub has_unproven_writes: bool,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
     /// What the journal of the rollout must record once `plan` is applied.
@@ -41,6 +43,7 @@ pub struct Reversal {
 pub(super) struct CellReversal {
     pub(super) plan: Plan,
     pub(super) left: Left,
+    pub(super) has_unproven_writes: bool,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
     /// Whether some writes of `plan` were skipped.
@@ -135,15 +138,16 @@ pub(super) fn finished(edits: &Edits, progress: &CellProgress, left: &Left) -> R
 /// An ACL is read only if it does not follow from the edit.
 async fn add_present_acls(
     conn: &dyn Conn,
-    edits: &[(&Edit, EditState)],
+    edits: &[(usize, &Edit)],
     nodes: &mut [Result<Option<Entry>>],
-    evidence: Evidence,
+    progress: &CellProgress,
 ) {
+    let evidence = progress.evidence;
     let mut unknown = Vec::new();
-    for ((edit, state), node) in edits.iter().zip(nodes) {
+    for ((index, edit), node) in edits.iter().zip(nodes) {
         let Ok(Some(node)) = node else { continue };
         // A restore resets ACL versions.
-        let has_first_acl = *state == EditState::Applied
+        let has_first_acl = progress.state(*index) == EditState::Applied
             && node.stat.aversion == 0
             && evidence != Evidence::Content;
         let is_literal = |acl: &[Acl]| !acl.is_empty() && acl.iter().all(|it| it.scheme != "auth");
@@ -213,13 +217,12 @@ impl CellReversal {
         progress: &CellProgress,
     ) -> Result<()> {
         let checks_originals = self.left.copies == Copies::Redundant;
-        let is_needed = |(edit, state): &(&Edit, EditState)| match state {
+        let is_needed = |(index, edit): &(usize, &Edit)| match progress.state(*index) {
             EditState::Unknown | EditState::Applied => true,
             _ => checks_originals && matches!(edit, Edit::Delete(_)),
         };
-        let needed = page.numbered().rev().map(|(index, edit)| (edit, progress.state(index)));
-        let needed: Vec<_> = needed.filter(is_needed).collect();
-        let edits: Vec<&Edit> = needed.iter().map(|(edit, _)| *edit).collect();
+        let needed: Vec<_> = page.numbered().rev().filter(is_needed).collect();
+        let edits: Vec<&Edit> = needed.iter().map(|(_, edit)| *edit).collect();
         let deletes = edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
         let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
         // Only its data shows whether a deleted node has been restored.
@@ -227,8 +230,9 @@ impl CellReversal {
         let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
         let mut nodes = nodes?;
         self.missing = missing;
-        add_present_acls(conn, &needed, &mut nodes, progress.evidence).await;
-        for ((edit, state), node) in needed.into_iter().zip(nodes) {
+        add_present_acls(conn, &needed, &mut nodes, progress).await;
+        for ((index, edit), node) in needed.into_iter().zip(nodes) {
+            let state = progress.state(index);
             let is_there = match (edit, node) {
                 // Another client may have deleted an original that the move has left, or that has been restored.
                 (Edit::Delete(original), node)
@@ -241,7 +245,7 @@ impl CellReversal {
                     })
                 }
                 (_, node) => {
-                    self.add(edit, state, node, progress);
+                    self.add(edit, index, node, progress);
                     !matches!(edit, Edit::Delete(_)) || !self.left.contains(edit.path())
                 }
             };
@@ -252,14 +256,15 @@ impl CellReversal {
         Ok(())
     }
 
-    /// Adds the inverse of `edit`, given its `node`.
+    /// Adds the inverse of the `edit` at `index`, given its `node`.
     fn add(
         &mut self,
         edit: &Edit,
-        state: EditState,
+        index: usize,
         node: Result<Option<Entry>>,
         progress: &CellProgress,
     ) {
+        let state = progress.state(index);
         let path = edit.path();
         if matches!(edit, Edit::SetAcl { .. }) {
             self.checked_acls.insert(key_of(path));
@@ -305,11 +310,9 @@ impl CellReversal {
                 _ => self.leave(edit, state, "it has been deleted since"),
             };
         };
-        if state == EditState::Unknown
-            && progress.is_replanned(edit)
-            && is_in_place(edit, Some(&node))
-        {
-            return self.leave(edit, state, "a later change may have written it");
+        if progress.unproven.contains(&index) && !matches!(edit, Edit::Delete(_)) {
+            self.has_unproven_writes = true;
+            return self.leave(edit, state, UNPROVEN);
         }
         let by_content = progress.evidence == Evidence::Content;
         // The steps that raise a version have no receipts of their own, so any version up to the target counts.

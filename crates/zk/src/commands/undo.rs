@@ -55,9 +55,12 @@ pub(crate) struct UndoArgs {
     /// Print the data that this node had before the change, unmasked; change nothing
     #[arg(long, value_name = "PATH", conflicts_with_all = ["list", "dry_run"])]
     show: Option<String>,
-    /// Continue even if a cell is down; run the command again when it has recovered
+    /// Leave out cells that are down and unconfirmed writes; a later undo can do the rest
     #[arg(long)]
     partial: bool,
+    /// Also revert writes that got no reply; use it only if nobody has repeated the change
+    #[arg(long, conflicts_with = "list")]
+    unconfirmed: bool,
     /// Accept a tree or address that differs from the original one, as after a restore
     #[arg(long, requires = "change")]
     other_tree: bool,
@@ -310,7 +313,10 @@ async fn roll_back(
     let (mut original, mut file) = journal.load(id)?;
     let conn = identity::connect(context, &original);
     let pins = attach(context, &*conn, &mut original, args).await?;
-    let Reversal { plan, mut left, unreachable, mut finished, .. } =
+    if args.unconfirmed {
+        original.rollout.claim_unconfirmed_writes();
+    }
+    let Reversal { plan, mut left, unreachable, mut finished, has_unproven_writes, .. } =
         original.rollout.reversal(&*conn).await;
     if let Some(local) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
         return Err(local.clone().into());
@@ -318,6 +324,13 @@ async fn roll_back(
     if !unreachable.is_empty() && !args.partial {
         unreachable.into_iter().for_each(|err| context.print(err));
         let why = "nothing was changed; add --partial to roll back the other cells";
+        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+    }
+    // Reverting only the rest could split a transaction, or damage the result of a rerun.
+    if has_unproven_writes && !args.partial && round == Round::First {
+        report::print_left(context, &left)?;
+        let why = "nothing was changed; if nobody has repeated this change, add --unconfirmed to revert \
+                   its unconfirmed writes too, or else add --partial to keep them";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
