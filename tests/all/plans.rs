@@ -119,7 +119,8 @@ async fn data_under_a_private_acl_is_shown_only_on_request() {
     fleet.ok(
         r#"zk acl set ip:127.0.0.1:cdrwa /zk/a/app/x; zk create --acl world:anyone:w /zk/a/blind
         zk set /zk/a/app/x '{"canary": "canary"}'; zk backup /zk/a/app -o app.zst
-        zk set /zk/a/app/x {} --save plan; echo 'set /zk/a/app/x {}' > ops"#,
+        zk set /zk/a/app/x {} --save plan; echo 'set /zk/a/app/x {}' > ops
+        zk zip /zk/a/app app.zip; zk sync --no-acl /zk/a/app /zk/b/new --save bare"#,
     );
     let mut failed = Vec::new();
     for command in [
@@ -137,6 +138,14 @@ async fn data_under_a_private_acl_is_shown_only_on_request() {
         "mv -n /zk/a/app/x /zk/a/app/new",
         "sync -n --open-temporarily /zk/a/app /zk/b/app",
         "restore -n --open-temporarily app.zst /zk/b/app/new",
+        "sync -n --no-acl /zk/a/app /zk/b/app",
+        "sync -n --no-acl /zk/a/app /zk/b/new",
+        "restore -n --no-acl app.zst /zk/b/new",
+        "cp -n --no-acl /zk/a/app/x /zk/b/new",
+        "cp -rn --no-acl /zk/a/app /zk/b/new",
+        "mv -n --no-acl /zk/a/app/x /zk/b/new",
+        "unzip -n --no-acl app.zip /zk/b/new",
+        "apply -n bare",
         "diff '/zk/*/app/x'",
         "diff -r --json '/zk/*/app'",
         "diff /zk/a/app /zk/b/app",
@@ -214,4 +223,23 @@ async fn a_missing_node_is_drift_even_without_a_list_of_cells() {
     assert_eq!(codes, [Some(3), Some(3), Some(0)]);
     let (code, shown) = fleet.sh("zk touch /zk/b/app/y; zk diff '/zk/{local,b}/app/y'");
     assert!(code == Some(3) && shown.contains("missing in local"), "{shown}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_becomes_public_below_a_private_node_gets_a_warning() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk acl set ip:127.0.0.1:cdrwa /zk/a/app/x /zk/c/app/x --yes; mkdir bare stated
+        touch bare/key stated/key; echo '. ip:127.0.0.1:cdrwa' > stated/zknode.acls");
+    let mut rows = vec![
+        ("sync dir:bare /zk/a/app/x", true),
+        ("cp -r bare /zk/a/app/x/new", true),
+        ("sync dir:stated /zk/a/app/x", false),
+        ("sync dir:bare /zk/b/app/x", false),
+        ("sync dir:bare /zk/c/app/x", false),
+    ];
+    rows.retain(|(command, warns)| {
+        let (_, shown) = fleet.sh(&format!("zk {command} -n"));
+        !shown.contains("created") || shown.contains("not inherited") != *warns
+    });
+    assert!(rows.is_empty(), "{rows:#?}");
 }

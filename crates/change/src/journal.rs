@@ -96,6 +96,8 @@ pub struct Header {
     pub no_undo: bool,
     /// Whether the plan leaves out a part of what the user has asked for.
     pub is_partial: bool,
+    /// Whether the plan copies data without its ACLs, so that any value may be private.
+    pub drops_acls: bool,
 }
 
 impl Header {
@@ -115,6 +117,7 @@ impl Header {
             is_for_quotas: false,
             no_undo: false,
             is_partial: false,
+            drops_acls: false,
         }
     }
 }

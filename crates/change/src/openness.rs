@@ -7,6 +7,11 @@ pub fn is_open(acl: &[Acl]) -> bool {
     acl.iter().any(|entry| is_world(entry) && entry.perms.has(Perms::ADMIN))
 }
 
+/// Whether `acl` hides the data from some client. An empty ACL is unknown, so it counts as private.
+pub fn is_private(acl: &[Acl]) -> bool {
+    reveals(&Acl::open(), acl)
+}
+
 /// Whether `copy` gives some client a permission that `source` does not give it.
 pub fn is_more_open(copy: &[Acl], source: &[Acl]) -> bool {
     copy.iter().any(|entry| !granted(source, entry).has(entry.perms))

@@ -10,7 +10,7 @@ use zkcells_data::decode::{self, Decoded};
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
 use crate::fields::{FieldValues, compare, fields_of, list_items, whole_text};
-use crate::openness::reveals;
+use crate::openness::is_private;
 use crate::rollout::{Edit, Page, Plan, key_of};
 
 /// The most lines that describe one change in a short plan.
@@ -65,10 +65,6 @@ impl Secrets {
         };
         acl.iter().map(|it| decode::escaped(&entry(it))).collect()
     }
-}
-
-fn is_private(acl: &[Acl]) -> bool {
-    reveals(&Acl::open(), acl)
 }
 
 /// Decides which edits of a plan have private data: data that not every client may read, before or after the plan.

@@ -96,6 +96,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) consent: Consent,
     /// Whether `conn` leads to the quotas of the paths.
     pub(crate) is_for_quotas: bool,
+    /// Whether data is copied without its ACLs, so that the plan must mask all values.
+    pub(crate) drops_acls: bool,
     /// The subcommand's main arguments, for the journal.
     subject: String,
     /// The tree of each cell, as it was before its first read.
@@ -119,6 +121,7 @@ impl<'a> Planner<'a> {
             conn,
             consent: Consent { always_asks, ..Consent::default() },
             is_for_quotas: false,
+            drops_acls: false,
             subject: subject.into(),
             pins: HashMap::new(),
             draft: Draft::default(),
@@ -436,6 +439,7 @@ impl<'a> Planner<'a> {
         change.header.is_for_quotas = self.is_for_quotas;
         change.header.is_partial = context.exit_code() == PARTIAL;
         change.header.no_undo = self.args.no_undo;
+        change.header.drops_acls = self.drops_acls;
         change.reads = reads;
         if !self.args.confirm.dry_run && (self.args.save.is_some() || !self.args.no_undo) {
             change.trees =

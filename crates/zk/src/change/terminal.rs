@@ -80,7 +80,7 @@ pub(crate) async fn approve(
         report::describe(&header.schedule, rollout.plan()).iter().for_each(print_message);
     }
     let confirm_args = ConfirmArgs { dry_run: is_only_shown, ..args.confirm };
-    confirm(context, rollout.plan(), rollout.plan(), &view, confirm_args).await?;
+    confirm(context, rollout.plan(), assessed.change(), &view, confirm_args).await?;
     if let Some(file) = &args.save {
         save(assessed.change(), file)?;
     }
@@ -149,11 +149,11 @@ fn mention_interrupted_change() {
 
 /// Shows `plan` and asks, according to `args`. Fails unless the user agrees, or there is nothing to agree to.
 ///
-/// `plan` is what is left to do of the `whole` plan, whose earlier edits may have made nodes private.
+/// `plan` is what is left to do of the `whole` change, whose earlier edits may have made nodes private.
 pub(crate) async fn confirm(
     context: &mut Context,
     plan: &Plan,
-    whole: &Plan,
+    whole: &Change,
     view: &View,
     args: ConfirmArgs,
 ) -> Result<(), Stop> {
@@ -164,7 +164,9 @@ pub(crate) async fn confirm(
         return Ok(());
     }
     let asks = !args.dry_run && !plan.is_empty();
-    let masking = Masking::new(whole, &context.cells, args.shown.secrets())?;
+    let secrets = args.shown.secrets();
+    let secrets = if whole.header.drops_acls { secrets.under(&[]) } else { secrets };
+    let masking = Masking::new(whole.rollout.plan(), &context.cells, secrets)?;
     report::print_plan(context, plan, view, asks && prompt::is_possible(), &masking)?;
     print_message(format!("plan: {}", report::summary(plan, view)));
     if asks {

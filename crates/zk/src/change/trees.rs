@@ -1,11 +1,14 @@
 //! Plans the copies of one tree, for `zk sync`, `restore` and `cp -r`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::stream::{self, StreamExt as _};
 use zkcells::internal::tree::{
     Consistency, Pair, Scope, Source, Subtree, Versions, compared_scope,
 };
-use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells_change::openness::is_private;
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
 use zkcells_data::PathFilter;
 
@@ -16,9 +19,12 @@ use crate::exit::Stop;
 use crate::input::directory::{Directory, is_git};
 use crate::input::location::{Location, no_versions, places_of};
 use crate::term::describe::counted;
-use crate::term::names::is_cell_list;
+use crate::term::names::{display_name, is_cell_list};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
+
+/// How many ACLs of parents are read at the same time.
+const MAX_CONCURRENT_ACLS: usize = 100;
 
 /// How a tree is copied.
 pub(crate) struct TreeCopy<'a> {
@@ -46,6 +52,7 @@ impl TreeCopy<'_> {
         {
             return Err(no_versions());
         }
+        planner.drops_acls |= !aspects.acl && self.source.has_acls();
         match self.source.as_directory() {
             Some(directory) => self.plan_directories(context, planner, directory, targets).await,
             None => self.plan_trees(context, planner, targets).await,
@@ -137,7 +144,8 @@ impl TreeCopy<'_> {
         let mut reads = Vec::new();
         for path in targets {
             let directory = directory.for_target(context, path, self.source.scope());
-            reads.push((path.clone(), self.plan_directory(&*conn, directory, path)));
+            reads
+                .push((path.clone(), self.plan_directory(&*conn, &context.cells, directory, path)));
         }
         let mut kept = 0;
         let copies = planner.read_all(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
@@ -156,12 +164,21 @@ impl TreeCopy<'_> {
     async fn plan_directory(
         &self,
         conn: &dyn Conn,
+        cells: &Cells,
         directory: Directory,
         top: &ZkPath,
     ) -> Result<PlannedSync, Error> {
         let target = Subtree { conn, scope: Scope::new([top.clone()]) };
-        let mut check_json = |pair: &Pair| match (&pair.target, &pair.source) {
+        // The parents of the new subtrees that get the default ACL.
+        let mut parents: BTreeSet<ZkPath> = BTreeSet::new();
+        let mut new_top: Option<ZkPath> = None;
+        let mut visit = |pair: &Pair| match (&pair.target, &pair.source) {
             (Some(old), Some(new)) if pair.data_differs() => self.json.check_data(old, &new.data),
+            (None, Some(new)) if new_top.as_ref().is_none_or(|it| !pair.path.is_in(it)) => {
+                new_top = Some(pair.path.clone());
+                parents.extend(pair.path.parent().filter(|_| new.acl.is_empty()));
+                Ok(())
+            }
             _ => Ok(()),
         };
         let depth = top.components().count();
@@ -169,11 +186,35 @@ impl TreeCopy<'_> {
         options.keep_extra |= !self.prune;
         options.deletable =
             Some(PathFilter::new(move |path| !path.components().skip(depth).any(is_git)));
-        let copy = plan_sync(&directory, &target, &options, &mut check_json).await?;
+        let copy = plan_sync(&directory, &target, &options, &mut visit).await?;
         if copy.edits.deletes() > 0 && !directory.has_files() && !self.allows_empty {
             let why = "the directory has no file for any node below this one, as after a failed checkout; add --allow-empty to delete those nodes";
             return Err(Error::new("", top, ErrorKind::BadArguments).with_detail(why));
         }
+        let default_acl =
+            Cells::cell_of(top).and_then(|name| cells.cell(&name)).ok().and_then(|it| it.acl);
+        if options.aspects.acl && !default_acl.is_some_and(|acl| is_private(&acl)) {
+            warn_about_private_parents(conn, parents).await;
+        }
         Ok(copy)
+    }
+}
+
+/// Warns if one of `parents`, which get world-readable children, is private.
+async fn warn_about_private_parents(conn: &dyn Conn, parents: BTreeSet<ZkPath>) {
+    let reads: Vec<_> = parents.iter().map(|path| has_private_acl(conn, path)).collect();
+    let found: Vec<bool> = stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await;
+    for (parent, _) in parents.iter().zip(found).filter(|(_, is_private)| *is_private) {
+        print_message(format!(
+            "{} is private, but its new children are world-readable, because ACLs are not inherited; state their ACL in zknode.acls",
+            display_name(parent)
+        ));
+    }
+}
+
+async fn has_private_acl(conn: &dyn Conn, path: &ZkPath) -> bool {
+    match conn.acl(path).await {
+        Ok((acl, _)) => is_private(&acl),
+        Err(err) => err.kind() == ErrorKind::NoAuth,
     }
 }

@@ -201,6 +201,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     // As in `zk set`, a node that the user has named is written even if it has the data.
     let rules =
         PutRules { writes_equal: !has_matches && !is_directory, ..PutRules::new(args.json_check) };
+    planner.drops_acls = args.no_acl;
     let mut puts = Puts::new(planner, rules);
     read_puts(context, &mut puts, reader).await;
     puts.write(context).await

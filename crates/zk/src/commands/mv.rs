@@ -170,6 +170,7 @@ impl Moves<'_> {
 
     /// Adds the copies to `planner`, and returns the deletes.
     async fn plan(&self, context: &mut Context, planner: &mut Planner<'_>) -> Result<Plan, Stop> {
+        planner.drops_acls = self.args.no_acl;
         let options = &self.args.options();
         let progress = &Progress::new("nodes read");
         let reads = self.paths.iter().map(|(from, to)| {

@@ -482,10 +482,12 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
     quotas::check_plan(context, &change).await?;
-    let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, .. } = change.header;
+    let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, drops_acls, .. } =
+        change.header;
     change.header = Header::new(title, kind);
     change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
     change.header.is_for_quotas = is_for_quotas;
+    change.header.drops_acls = drops_acls;
     change.header.no_undo = args.no_undo || no_undo;
     if is_partial {
         print_message(
@@ -564,7 +566,7 @@ async fn resume(context: &mut Context, id: ChangeId, args: ConfirmArgs) -> Resul
         ..View::default()
     };
     if !pending.is_empty() {
-        terminal::confirm(context, &pending, rollout.plan(), &view, args).await?;
+        terminal::confirm(context, &pending, &execution.change, &view, args).await?;
     } else if !args.yes && !args.dry_run {
         // A check that fails would roll the change back.
         prompt::confirm_plan("finish this change?").await?;

@@ -190,7 +190,9 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
             continue;
         };
         let is_protected = archive.by_index(index).map(|file| file.comment() == PROTECTED_COMMENT);
-        if is_protected.map_err(|err| failed(err.into()))? && !args.no_acl {
+        let is_protected = is_protected.map_err(|err| failed(err.into()))?;
+        puts.planner.drops_acls |= is_protected;
+        if is_protected && !args.no_acl {
             let why = "it is protected, but the archive lacks its ACL; use zk backup and zk restore, \
                        or allow the default ACL with --no-acl";
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why).into());
