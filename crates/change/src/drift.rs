@@ -173,7 +173,9 @@ impl ComparedNode<'_> {
         let of_copy = |copy: &CellNode| {
             // The decoder recognizes some formats by their paths.
             let path = ZkPath::new(format!("/zk/{}{}", copy.cell, self.below));
-            (copy.cell.clone(), split(&path.unwrap_or_else(|_| ZkPath::root()), &copy.data))
+            let path = path.unwrap_or_else(|_| ZkPath::root());
+            let named = fields::fields_of_named_line(&copy.data, ignored);
+            (copy.cell.clone(), named.unwrap_or_else(|| split(&path, &copy.data)))
         };
         let mut fields = fields::compare(&self.copies.iter().map(of_copy).collect::<Vec<_>>());
         // These fields describe the data without showing it, so they are not masked.

@@ -694,17 +694,31 @@ pub(crate) fn drops_comments(old: &[u8], new: &[u8]) -> bool {
 /// more than 16 MiB, or if a top-level key has an unpaired surrogate.
 pub fn fields_of(data: &[u8]) -> Option<Vec<(String, String)>> {
     let Ok(text) = json_text(data) else {
-        let mut fields = with_repeats_numbered(line_fields(data)?);
-        let lines: Vec<_> = comments(data).collect();
-        if !lines.is_empty() {
-            fields.push(("(comments)".into(), lines.join("\n")));
-        }
-        return Some(fields);
+        return Some(with_comments(with_repeats_numbered(line_fields(data)?), data));
     };
     let mut fields = Vec::new();
     let mut budget = MAX_NAME_BYTES;
     add_fields(&FieldName::default(), entries(&text)?, &mut fields, &mut budget)?;
     Some(fields)
+}
+
+/// Like [`fields_of`], for a single `KEY=VALUE` line. It could be any text, so it counts only if `names` has its key.
+pub(crate) fn fields_of_named_line(
+    data: &[u8],
+    names: &[FieldName],
+) -> Option<Vec<(String, String)>> {
+    let text = str::from_utf8(data).ok().filter(|_| !names.is_empty())?;
+    let line = properties(text).filter(|lines| lines.len() == 1)?.pop()?;
+    let is_named = names.iter().any(|name| name.contains(line.key));
+    is_named.then(|| with_comments(vec![(line.key.into(), part(text, line.value).into())], data))
+}
+
+fn with_comments(mut fields: Vec<(String, String)>, data: &[u8]) -> Vec<(String, String)> {
+    let lines: Vec<_> = comments(data).collect();
+    if !lines.is_empty() {
+        fields.push(("(comments)".into(), lines.join("\n")));
+    }
+    fields
 }
 
 fn with_repeats_numbered<V>(mut fields: Vec<(String, V)>) -> Vec<(String, V)> {
