@@ -319,8 +319,8 @@ async fn a_double_star_is_an_error_that_names_the_recursive_flag() {
     let fleet = Fleet::start().await;
     let mut wrong = Vec::new();
     // These report each bad path, and continue with the others.
-    for subcommand in READS.iter().chain(&["rm"]) {
-        wrong.extend(fleet.mismatch(&format!("{subcommand} /zk/*/app/**"), 1, "use -r"));
+    for subcommand in READS.iter().chain(&["rm", "rm /zk/nyc/app/name"]) {
+        wrong.extend(fleet.mismatch(&format!("{subcommand} /zk/*/app/**"), 2, "use -r"));
     }
     for line in ["watch @ -- ./none", "diff @", "touch @", "set @ x", "sync /zk/nyc/app @"] {
         wrong.extend(fleet.mismatch(&line.replace('@', "/zk/*/app/**"), 2, "use -r"));
@@ -362,7 +362,7 @@ async fn a_likely_mistake_is_explained() {
     for (words, code, message) in [
         ("watch --debounce 500000000000y /zk/nyc/app -- true", 2, "at most 1d"),
         (r"create /zk/nyc/app/a\b", 2, "backslash"),
-        (r"rm /zk/nyc/app/na\me", 1, "backslash"),
+        (r"rm /zk/nyc/app/na\me", 2, "backslash"),
         ("set /zk/nyc/app/none -1", 1, "add -c"),
         ("rollback", 2, "use 'zk undo'"),
         ("cells list", 2, "use 'zk cells'"),

@@ -92,6 +92,8 @@ struct Tally {
     unavailable: usize,
     /// Differences between trees, and skipped subtrees.
     differences: usize,
+    /// Whether a pattern was invalid. That is a usage error, even if the subcommand has continued with other paths.
+    has_bad_pattern: bool,
 }
 
 impl Context {
@@ -271,6 +273,7 @@ impl Context {
     /// Like [`report`](Self::report), for an error with text from the command line in place of a path.
     pub(super) fn report_as_typed(&mut self, err: Error) {
         self.tally.failed += 1;
+        self.tally.has_bad_pattern |= err.kind() == ErrorKind::BadPattern;
         self.note_missing(&err);
         print_error_as_typed(&err.with_op(self.subcommand));
     }
@@ -318,7 +321,7 @@ impl Context {
             Err(Stop::Usage(_)) => done,
             _ => done.and(self.out.finish()),
         };
-        match done {
+        let code = match done {
             Ok(()) => self.exit_code(),
             Err(Stop::Output(err)) if err.kind() == std::io::ErrorKind::BrokenPipe => {
                 self.exit_code()
@@ -336,7 +339,8 @@ impl Context {
                 self.print(err.clone());
                 if self.waits && self.is_not_acquired(&err).await { NOT_ACQUIRED } else { FAILED }
             }
-        }
+        };
+        if self.tally.has_bad_pattern { USAGE } else { code }
     }
 
     /// Whether the wait that failed with `err` was held up by other clients, and not by an outage.
