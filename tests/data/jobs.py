@@ -309,7 +309,13 @@ def a_signal_arrives_once(runner, wrapper, sent, senders):
             assert script.expect(f"{turn} (once|twice)")[1] == "once", f"twice from {send.__name__}"
 
 
+def work_that_is_left_while_term_is_held_back_has_not_succeeded():
+    with Script(f"export HOLDER=$$; exec {LOCK}", "sleep 1000 & kill -TERM $HOLDER; sleep 0.05") as script:
+        script.exits_with(143)
+
+
 def senders():
+    yield (work_that_is_left_while_term_is_held_back_has_not_succeeded,)
     for runner in [FLOCK.replace("flock", "flock --no-fork"), *FORWARDERS]:
         for sent in [signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1]:
             yield a_signal_arrives_once, runner, "", sent, [os.killpg, os.kill]

@@ -162,7 +162,10 @@ impl Job {
 
     /// Returns the exit code for the command's `status`. A job whose background work was stopped has not succeeded.
     pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
-        self.cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
+        // The command may have left work in the background while the signal was held back.
+        let stop = self.stop.filter(|_| self.processes.has_stopped_orphan());
+        let cut_short = self.cut_short.or(stop.map(signals::exit_code));
+        cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
     }
 
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.

@@ -28,6 +28,10 @@ impl Processes {
         false
     }
 
+    pub(crate) fn has_stopped_orphan(&self) -> bool {
+        false
+    }
+
     pub(crate) fn have_exited(&mut self) -> bool {
         self.reap().is_some()
     }

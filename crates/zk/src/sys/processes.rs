@@ -39,6 +39,7 @@ pub(crate) struct Processes {
     is_listing_stale: bool,
     has_children: bool,
     had_orphans: bool,
+    has_stopped_orphan: bool,
     exits: unix::Signal,
     witnesses: Vec<Witness>,
     pending: Vec<PendingSignal>,
@@ -85,6 +86,7 @@ impl Processes {
             is_listing_stale: false,
             has_children: true,
             had_orphans: false,
+            has_stopped_orphan: false,
             exits,
             witnesses: Vec::new(),
             pending: Vec::new(),
@@ -147,6 +149,11 @@ impl Processes {
         self.had_orphans
     }
 
+    /// Whether a request to stop was forwarded to a process that had lost its parent.
+    pub(crate) fn has_stopped_orphan(&self) -> bool {
+        self.has_stopped_orphan
+    }
+
     /// Whether all processes have exited, including those that may not be signalled.
     pub(crate) fn have_exited(&mut self) -> bool {
         // Witnesses are children, too. So they must go before the kernel can confirm that no child is left.
@@ -175,7 +182,8 @@ impl Processes {
 
     /// Schedules `signal` for the processes in `reach`, after the delay of its `origin`.
     pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin, reach: Reach) {
-        self.targets(reach);
+        self.list();
+        self.had_orphans |= reach == Reach::All && !self.orphans().is_empty();
         let outsiders = self.found.iter().filter(|it| it.group != self.shared_group);
         let outsiders = outsiders.map(|it| it.pid).collect();
         let due = Moment::after(origin.delay());
@@ -191,12 +199,15 @@ impl Processes {
             let next = self.pending.remove(index);
             // Requests to stop are merged, because `timeout` sends two to `zk`.
             self.pending.retain(|it| it.signal != next.signal || it.reach != Reach::All);
-            let targets = self.targets(next.reach);
+            let all = self.list();
+            let targets = if next.reach == Reach::All { all } else { self.running_command() };
+            let orphans = self.orphans();
             let reached = self.already_reached(&next);
             for pid in targets {
                 // A process that may not be signalled is waited for, so errors are ignored.
                 if !reached.contains(&pid) {
                     let _ = kill_process(pid, next.signal.into());
+                    self.has_stopped_orphan |= orphans.contains(&pid);
                 }
                 let _ = kill_process(pid, Signal::CONT);
             }
@@ -204,13 +215,11 @@ impl Processes {
         self.pending.iter().map(|it| it.due).min()
     }
 
-    /// Lists the processes in `reach`, and records whether there are orphans among them.
-    fn targets(&mut self, reach: Reach) -> Vec<Pid> {
-        let all = self.list();
-        let has_parent = |process: &Process| process.parent.is_some_and(|it| all.contains(&it));
-        self.had_orphans |= reach == Reach::All
-            && self.found.iter().any(|it| it.pid != self.command && !has_parent(it));
-        if reach == Reach::All { all } else { self.running_command() }
+    /// Returns the listed processes that have lost their parent.
+    fn orphans(&self) -> Vec<Pid> {
+        let has_parent = |child: &Process| self.found.iter().any(|it| child.parent == Some(it.pid));
+        let orphans = self.found.iter().filter(|it| it.pid != self.command && !has_parent(it));
+        orphans.map(|it| it.pid).collect()
     }
 
     /// Returns the listed processes that got `pending` from its sender, and those that they have started since.
