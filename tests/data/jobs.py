@@ -199,6 +199,14 @@ def background_work_that_exits_with_0_on_term_has_not_succeeded(job):
         script.exits_with(143)
 
 
+def background_work_that_gets_term_before_zk_has_not_succeeded():
+    job = """trap 'exit 0' TERM; work=$(sleep 1000 >/dev/null & echo $!)
+        while kill -TERM $work; do sleep 0.01; done
+        kill -TERM $HOLDER; while :; do sleep 0.01; done"""
+    with Script(f"export HOLDER=$$; exec {LOCK}", job) as script:
+        script.exits_with(143)
+
+
 def a_command_that_handles_term_keeps_its_exit_code():
     # The child outlives the command, but only after the signal.
     work = """trap 'while kill -0 $PPID; do sleep 0.01; done; exit' TERM
@@ -263,6 +271,7 @@ def signals():
         "trap 'exit 0' TERM; sh -c 'sh work $$ $HOLDER &'; while :; do sleep 0.01; done",
     ]:
         yield background_work_that_exits_with_0_on_term_has_not_succeeded, job
+    yield (background_work_that_gets_term_before_zk_has_not_succeeded,)
     yield (a_command_that_handles_term_keeps_its_exit_code,)
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner

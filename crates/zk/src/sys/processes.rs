@@ -129,10 +129,11 @@ impl Processes {
                 Ok(Some((pid, status))) if pid == self.command && self.status.is_none() => {
                     self.status = Some(ExitStatus::from_raw(status.as_raw()));
                 }
-                Ok(Some((pid, _))) => {
+                Ok(Some((pid, status))) => {
                     match self.witnesses.iter_mut().find(|it| it.has_pid(pid)) {
                         Some(witness) => witness.mark_reaped(),
-                        None => self.had_orphans |= self.status.is_some(),
+                        // A signal to the whole group can end an orphan before `zk` reports that signal.
+                        None => self.had_orphans |= self.status.is_some() || status.as_raw() != 0,
                     }
                     self.earlier.retain(|child| *child != pid);
                 }
@@ -144,7 +145,7 @@ impl Processes {
         }
     }
 
-    /// Whether a process was reaped after the command, or had lost its parent when it was asked to stop.
+    /// Whether an orphan has failed, was reaped after the command, or was running when a request to stop arrived.
     pub(crate) fn had_orphans(&self) -> bool {
         self.had_orphans
     }
