@@ -363,6 +363,7 @@ async fn a_likely_mistake_is_explained() {
         ("watch --debounce 500000000000y /zk/nyc/app -- true", 2, "at most 1d"),
         (r"create /zk/nyc/app/a\b", 2, "backslash"),
         (r"rm /zk/nyc/app/na\me", 2, "backslash"),
+        ("rm --yes --partial /zk/nyc/app/name /zk/nyc/[", 2, "nothing was changed"),
         ("set /zk/nyc/app/none -1", 1, "add -c"),
         ("rollback", 2, "use 'zk undo'"),
         ("cells list", 2, "use 'zk cells'"),

@@ -233,6 +233,11 @@ impl Context {
         self.tally.failed > 0
     }
 
+    /// Whether a pattern was invalid. The exit code then promises that no node was changed.
+    pub(super) fn has_bad_pattern(&self) -> bool {
+        self.tally.has_bad_pattern
+    }
+
     /// Prints an error of the subcommand without counting it.
     pub(super) fn print(&self, err: Error) {
         self.note_missing(&err);

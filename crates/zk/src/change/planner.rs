@@ -506,7 +506,7 @@ impl Draft {
             };
             print_message(format!("and {} more{place}", more.len()));
         }
-        if self.cells.is_empty() {
+        if self.cells.is_empty() || context.has_bad_pattern() {
             return stop(ErrorKind::Cancelled, "nothing was changed".into());
         }
         if !args.partial && !args.confirm.dry_run {
