@@ -23,6 +23,10 @@ const OLDER: &str = "3.8.0";
 const NEWER: &str = "3.9.5";
 /// In place of a version: the member does not serve yet.
 const JOINING: &str = "";
+/// In place of a version: the member is at its connection limit during the probe.
+const FULL: &str = "full";
+/// In place of a version: the member is in read-only mode during the probe.
+const READ_ONLY: &str = "read-only";
 
 /// The bytes of a reply before its body.
 const REPLY_HEADER: usize = 16;
@@ -95,6 +99,8 @@ async fn relay(
     if frame::four_letter_word(&start).is_some() {
         let reply = match version {
             JOINING => "This ZooKeeper instance is not currently serving requests\n".to_string(),
+            FULL => String::new(),
+            READ_ONLY => "Mode: read-only\n".to_string(),
             _ => format!("Zookeeper version: {version}\nMode: follower\nNode count: 5\n"),
         };
         return client.write_all(reply.as_bytes()).await;
@@ -142,6 +148,8 @@ async fn the_library_sends_plain_creates_if_a_member_could_skip_others() {
         ("a mix", vec![NEWER, OLDER, OLDER], default(), OpCode::Create),
         ("an unseen follower", vec![NEWER, NEWER, JOINING], default(), OpCode::Create),
         ("an unseen leader", vec![OLDER, OLDER, JOINING], default(), OpCode::Create),
+        ("no probe gets a reply", vec![FULL, FULL], default(), OpCode::Create),
+        ("a quorum after the probes", vec![READ_ONLY, JOINING], default(), OpCode::Create),
         ("a tunnel for null data", vec![NEWER], default().with_null_data(), OpCode::Create),
     ];
     let mut failures = Vec::new();

@@ -42,7 +42,10 @@ impl MemberVersions {
     ) -> VersionMix {
         let mut known = self.0.lock();
         let mut replied = Vec::new();
+        let mut may_serve_unseen = false;
         for (address, result) in results {
+            // A dial tries these servers if none serves, and they may have a quorum and a free connection by then.
+            may_serve_unseen |= matches!(result, ProbeResult::HungUp | ProbeResult::ReadOnly);
             if let ProbeResult::Serves(Some(version), ServerKind::Member) = result
                 && let Some(version) = parse_version(version)
             {
@@ -64,7 +67,9 @@ impl MemberVersions {
         };
         let is_listed = |address: &SocketAddr| hosts.iter().any(|host| host.contains(address));
         let lacks_older = has_older && !known.keys().all(is_listed);
-        if known.is_empty() || (hosts.iter().all(are_settled) && !lacks_older) {
+        let is_single = matches!(hosts, [only] if only.len() == 1);
+        let hides_members = known.is_empty() && (is_single || !may_serve_unseen);
+        if hides_members || (hosts.iter().all(are_settled) && !lacks_older) {
             VersionMix::Unseen
         } else {
             VersionMix::Possible
