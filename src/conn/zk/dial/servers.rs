@@ -255,13 +255,12 @@ impl Servers {
 
     /// Returns each address of each host without probing it, or why a host has none.
     ///
-    /// Reading the TLS files and resolving the names each take up to `wait`.
+    /// Resolving the names takes up to `wait`. Reading the TLS files before that has the same limit as in a session.
     pub async fn list(
         &self,
         wait: Duration,
     ) -> Result<Vec<(String, Result<ProbedServer, String>)>, String> {
-        let loaded = timeout(wait, self.encryption()).await;
-        let encryption = loaded.map_err(|_| "reading the TLS files has timed out")??;
+        let encryption = super::encryption(self).await.map_err(|err| err.why)?;
         let lookups = async { futures::future::join_all(self.resolver.addresses().await).await };
         let found = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
         let mut all = Vec::new();
