@@ -76,8 +76,9 @@ async fn serve_until(
         Ok(why) = displacement => why,
         () = &mut serving => return,
     };
-    admission.core.refuse(address, format!("a client of a cell port goes first: {why}"));
     let peer = admission.core.clients.lock().get(&admission.slot.key()).cloned();
+    let client = peer.as_ref().map_or(address, |peer| peer.address);
+    admission.core.refuse(client, format!("a client of a cell port goes first: {why}"));
     if let Some(peer) = peer {
         // This lets the reader close its dedicated sessions.
         peer.cut();
