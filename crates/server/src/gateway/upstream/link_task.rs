@@ -20,7 +20,7 @@
 //!
 //! If the tree is the same, missed events arrive before any read is served. After an outage of more than 20 ticks, the
 //! cache is cleared and the watchers are disconnected instead. Another tree also clears the cache, and disconnects all
-//! clients of the cell.
+//! readers of the cell. Clients of a cell port stay connected to their own servers.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
