@@ -197,6 +197,7 @@ async fn every_difference_is_drift_unless_its_field_is_ignored() {
         (r#"{"a.b":{"c":@}}"#, ["1", "2", "3"], "/a.b/c", "a.b.c.d"),
         ("db.pool=@\nsite=@", ["1", "2", "3"], "db.pool,site", "site"),
         ("db.h=@", ["1", "2", "3"], "db.h", "db.host"),
+        ("count=5,bytes=@", ["1", "2", "3"], "(data)", "count"),
         ("# @\na=1\nb=1", ["1", "1", "2"], "(comments)", "a"),
         (r#"{"a":@1}"#, ["", "", " "], "(layout)", "a"),
         (binary.as_str(), ["1", "1", "2"], "(data)", "a"),

@@ -707,7 +707,7 @@ pub(crate) fn fields_of_named_line(
     data: &[u8],
     names: &[FieldName],
 ) -> Option<Vec<(String, String)>> {
-    let text = str::from_utf8(data).ok().filter(|_| !names.is_empty())?;
+    let text = str::from_utf8(data).ok().filter(|text| !names.is_empty() && is_patchable(text))?;
     let line = properties(text).filter(|lines| lines.len() == 1)?.pop()?;
     let is_named = names.iter().any(|name| name.contains(line.key));
     is_named.then(|| with_comments(vec![(line.key.into(), part(text, line.value).into())], data))
