@@ -631,6 +631,7 @@ async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
         "restore dir.zst /zk/a/app/new",
         "set /zk/a/app/config []",
         "acl add ip:10.0.0.1:r /zk/a/app/config",
+        "multi ops",
     ] {
         for (journal, resume) in [
             ("journal", "true"),

@@ -146,6 +146,8 @@ pub(super) struct CellProgress {
     pub(super) unproven: HashSet<usize>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
+    /// See [`CellPlan::is_atomic`].
+    pub(super) is_atomic: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
     pub(super) names: Vec<(usize, String)>,
     pub(super) pin: TreePin,
@@ -178,6 +180,7 @@ impl CellProgress {
             later_receipts: HashSet::new(),
             unproven: HashSet::new(),
             is_move,
+            is_atomic: plan.is_atomic,
             names: Vec::new(),
             pin: TreePin::default(),
             evidence: Evidence::default(),

@@ -302,6 +302,17 @@ impl CellReversal {
             Ok(node) => node,
             Err(err) => return self.left.add(edit, err),
         };
+        let needs_proof = match (edit, &node) {
+            // Restoring a node loses no data, but it must not split a transaction.
+            (Edit::Delete(_), node) => node.is_none() && progress.is_atomic,
+            // An earlier attempt may have restored the old data.
+            (Edit::Set { before, .. }, Some(node)) => node.data != before.data,
+            (_, node) => node.is_some(),
+        };
+        if needs_proof && progress.unproven.contains(&index) {
+            self.has_unproven_writes = true;
+            return self.leave(edit, state, UNPROVEN);
+        }
         let is_unconfirmed_result =
             state == EditState::Unknown && is_result_of(edit, node.as_ref());
         let Some(node) = node else {
@@ -310,10 +321,6 @@ impl CellReversal {
                 _ => self.leave(edit, state, "it has been deleted since"),
             };
         };
-        if progress.unproven.contains(&index) && !matches!(edit, Edit::Delete(_)) {
-            self.has_unproven_writes = true;
-            return self.leave(edit, state, UNPROVEN);
-        }
         let by_content = progress.evidence == Evidence::Content;
         // The steps that raise a version have no receipts of their own, so any version up to the target counts.
         let raised = self.raised_versions.get(&key_of(path));

@@ -65,7 +65,9 @@ impl Drop for Running<'_> {
         print_message(match (change.header.undoes.or(rolling_back), id) {
             (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
             (None, Some(id)) if *can_be_undone => {
-                format!("interrupted; zk apply {id} continues, and zk undo {id} rolls back")
+                format!(
+                    "interrupted; zk apply {id} continues, and zk undo {id} rolls back, but may need --unconfirmed"
+                )
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");

@@ -326,7 +326,7 @@ async fn roll_back(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
-    // Reverting only the rest could split a transaction, or damage the result of a rerun.
+    // Reverting only the rest could damage the result of a rerun.
     if has_unproven_writes && !args.partial && round == Round::First {
         report::print_left(context, &left)?;
         let why = "nothing was changed; if nobody has repeated this change, add --unconfirmed to revert \
