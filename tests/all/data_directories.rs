@@ -354,6 +354,9 @@ mod real_time {
             let at = format!("--at={zxid}");
             assert_eq!(dir.run(&["--offline", &files, &at, "cat", "/"]).0, Some(read));
             assert_eq!(dir.run(&["restore", &files, &at, "zk://memory:/", "-y"]).0, Some(restored));
+            let (_, _, stderr) =
+                dir.run(&["--server=memory:", "restore", &files, &at, "/", "--deleted", "-y"]);
+            assert_eq!(stderr.contains("--allow-inconsistent"), restored == 1, "{stderr}");
         }
     }
 

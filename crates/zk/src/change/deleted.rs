@@ -8,11 +8,13 @@ use futures::future::join_all;
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source as _, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
+use zkcells_change::SyncOptions;
 use zkcells_change::journal::applied;
 use zkcells_change::rollout::{Edit, Evidence, Plan};
 use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, OfflineConn, OfflineOptions, Point};
 
+use super::guards::GuardArgs;
 use super::targets::{cell_of, cell_top};
 use super::{PlanArgs, Planner, report};
 use crate::context::Context;
@@ -36,6 +38,7 @@ pub(crate) async fn restore(
     text: &str,
     chosen: Option<i64>,
     args: &PlanArgs,
+    guards: GuardArgs,
 ) -> Result<(), Stop> {
     let top = target::literal(text)?;
     let conn = context.conn.clone();
@@ -83,6 +86,7 @@ pub(crate) async fn restore(
         options.at = Some(Point::Zxid(deletion.zxid_before));
     }
     let tree = saved::open(directory, &options)?;
+    guards.check_consistency(&tree, &SyncOptions::default())?;
     let to_live = Rebase::new(saved_top.clone(), top.clone());
     let mut entries = tree.entries(vec![saved_top], ScanOptions::default().including_acls());
     let mut nodes = Vec::new();

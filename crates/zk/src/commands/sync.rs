@@ -274,8 +274,16 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
                 Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
             ));
         }
-        return deleted::restore(context, file_name(&args.file), path, chosen, &args.flags.plan)
-            .await;
+        let directory = file_name(&args.file);
+        return deleted::restore(
+            context,
+            directory,
+            path,
+            chosen,
+            &args.flags.plan,
+            args.flags.guards,
+        )
+        .await;
     }
     let check = if args.data_dir.is_some() { Check::WhileRead } else { Check::First };
     let mut source = Location::file(context, &args.file, args.only.as_deref(), check)?;
