@@ -64,7 +64,9 @@ def an_ensemble_grown_from_a_standalone_server_passes_the_gates():
     leader = start_with_last_as_leader(ensemble).leader()
     assert not client(leader.address).get("/zookeeper/config")[0]
     for server in ensemble.servers:
-        assert "unchecked: configs-differ" in zk(ensemble.address, "member", "can-stop", server.id)
+        output = zk(ensemble.address, "member", "can-stop", server.id)
+        # A gate relies only on the members that stay.
+        assert ("unchecked: configs-differ" in output) == (server is not leader), output
         zk(ensemble.address, "member", "release", server.id)
         zk(ensemble.address, "--timeout", "30s", "member", "wait", server.id)
 

@@ -96,8 +96,10 @@ def replace_member(ensemble, old, number):
     before = states(ensemble.address)
     assert all(before[server.id][1] == "ok" for server in others), before
     new = ensemble.newcomer(number)
-    servers.until("the new server is ok", lambda: states(new.address).get(number) == ("non-member", "ok"))
-    assert "degraded" in zk(new.address, "status", code=3)
+    # Alone, an address that no server line has could be a load balancer's.
+    with_new = f"{ensemble.address},{new.address}"
+    servers.until("the new server is ok", lambda: states(with_new).get(number) == ("non-member", "ok"))
+    assert "degraded" in zk(with_new, "status", code=3)
     reconfig(others[0], "-add", new.line())
     assert states(ensemble.address)[number] == ("follower", "ok")
     reconfig(others[0], "-remove", old.id)
