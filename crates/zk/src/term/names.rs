@@ -6,6 +6,7 @@
 use std::sync::OnceLock;
 
 use zkcells::{Cells, Error, ErrorKind, Hosts, ZkPath, wildcard};
+use zkcells_data::decode::escaped;
 
 /// The style of this process.
 static STYLE: OnceLock<NameStyle> = OnceLock::new();
@@ -73,13 +74,15 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
 }
 
 /// Returns `word` quoted for a shell, for commands in messages. A node path needs [`display_name`] first.
+///
+/// Control characters other than newlines and tabs are shown as escapes, because they could hide part of the command.
 pub(crate) fn shell_quoted(word: impl AsRef<str>) -> String {
     let word = word.as_ref();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:@%+=".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         word.into()
     } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
+        format!("'{}'", escaped(word).replace('\'', r"'\''"))
     }
 }
 
@@ -110,5 +113,6 @@ mod tests {
     fn a_word_for_a_shell_is_quoted_only_once() {
         let quoted = ["/bin/sh", "echo 1 >fifo", "*", "it's", ""].map(shell_quoted);
         assert_eq!(quoted, ["/bin/sh", "'echo 1 >fifo'", "'*'", r"'it'\''s'", "''"]);
+        assert_eq!(shell_quoted("a\r\u{1b}[2K"), r"'a\r\u{1b}[2K'");
     }
 }
