@@ -461,6 +461,7 @@ impl Surveyed {
     pub(crate) async fn add_digests(&mut self) {
         async fn add(prober: &Prober, observed: &mut Observed) {
             observed.digests = prober.digests().await;
+            observed.has_timed_out |= prober.take_timeout();
         }
         let asking: Vec<_> =
             self.committing().map(|(prober, observed)| add(prober, observed)).collect();

@@ -237,6 +237,9 @@ impl Prober {
             WordReply::Text(text) if !text.contains("whitelist") => {
                 return Some(parse_digests(&text));
             }
+            WordReply::Silent | WordReply::NoConnection => {
+                self.has_timed_out.store(true, Ordering::Relaxed);
+            }
             _ => {}
         }
         let reply = self.command("hash", SHORT_BYTES).await?;
