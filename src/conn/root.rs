@@ -2,22 +2,24 @@
 //!
 //! A root must exist, and only a create of the root itself makes it. No request is ever resent.
 //!
-//! One `exists` for the root follows the first request, in the same round trip. Only replies such as "no such node"
-//! wait for it, and become errors if the root is missing. Once the root has been seen, requests are only forwarded.
-//! The exception is an `exists` for the root itself, because callers create the root if that finds nothing.
+//! One `exists` for the root follows the first request of each session, in the same round trip. Only replies such as
+//! "no such node" wait for it, and become errors if the root is missing. The result holds only for that session, because
+//! the address may lead to another ensemble afterwards. An `exists` for the root itself is always checked, because
+//! callers create the root if that finds nothing.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::future::ready;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
+use parking_lot::Mutex;
 
 use super::Pending;
 use crate::model::{
-    CreateOptions, Error, ErrorKind, LeaveWatch, MultiOp, Op, Read, ReadReply, Reply, Request,
-    Result, ZkPath,
+    CreateOptions, Error, ErrorKind, LeaveWatch, MultiOp, Op, Provenance, Read, ReadReply, Reply,
+    Request, Result, ZkPath,
 };
 
 /// Sends the `exists` for the root of a cell, and returns whether it exists. Fails unless a missing root may be created.
@@ -37,16 +39,23 @@ pub(crate) enum RootKind {
 pub(crate) struct Root {
     path: ZkPath,
     kind: RootKind,
-    /// Whether the `exists` after the first request has found the root.
-    probe: OnceLock<Shared<BoxFuture<'static, bool>>>,
-    is_seen: AtomicBool,
+    probe: Mutex<Option<Arc<Probe>>>,
+}
+
+/// The latest request that shows whether the root exists.
+struct Probe {
+    found: Shared<BoxFuture<'static, bool>>,
+    provenance: Provenance,
 }
 
 impl Root {
     pub(crate) fn new(path: ZkPath, kind: RootKind) -> Arc<Root> {
+        let root = Root { path, kind, probe: Mutex::default() };
         // The inner connection checks its own top, which a tree of cells cannot even read.
-        let is_seen = AtomicBool::new(matches!(kind, RootKind::Mount) && path.is_root());
-        Arc::new(Root { path, kind, probe: OnceLock::new(), is_seen })
+        if matches!(root.kind, RootKind::Mount) && root.path.is_root() {
+            root.set_probe(ready(true), Provenance::default());
+        }
+        Arc::new(root)
     }
 
     /// Passes `request`, whose paths are in the root, to `send` with `conn`.
@@ -61,10 +70,10 @@ impl Root {
         }
         let needs_root =
             !matches!(request.op, Op::Session | Op::WhoAmI | Op::Sync | Op::Ephemerals);
-        let is_lookup = self.is_looked_up(&request);
-        if !needs_root || (self.is_seen() && !is_lookup) {
+        if !needs_root {
             return send(conn, request);
         }
+        let is_lookup = self.is_looked_up(&request);
         let op = request.op.name();
         let path = request.path.clone();
         let is_write = request.op.is_write();
@@ -74,37 +83,46 @@ impl Root {
         exists.is_bulk = false;
         let reply = send(conn, request);
         let send_probe = || {
-            let found = send(conn, exists.clone());
-            async move { shows_node(found.await).unwrap_or(false) }.boxed().shared()
+            let provenance = Provenance::default();
+            let found =
+                send(conn, Request { provenance: Some(provenance.clone()), ..exists.clone() });
+            self.set_probe(async move { shows_node(found.await).unwrap_or(false) }, provenance)
         };
         // An explanation is not worth a request on each healthy connection.
-        let probe = (!is_chroot).then(|| self.probe.get_or_init(send_probe).clone());
+        let probe = (!is_chroot).then(|| self.current_probe().unwrap_or_else(send_probe));
+        if reply.peek().is_some_and(|reply| !fits_missing_root(reply)) {
+            return reply;
+        }
         let root = self.clone();
         let conn = conn.clone();
         Pending::new(async move {
             let reply = reply.await;
             if !fits_missing_root(&reply) || (is_chroot && !depends_on_chroot(&reply)) {
-                root.note_seen(probe.and_then(|probe| probe.now_or_never()) == Some(true));
                 return reply;
             }
             if let Some(probe) = probe {
-                root.note_seen(probe.await);
+                probe.found.clone().await;
             }
+            // This cannot be decided at the call, because a read may be resent in a later session.
             if root.is_seen() && !is_lookup {
                 return reply;
             }
+            let provenance = Provenance::default();
+            let exists = Request { provenance: Some(provenance.clone()), ..exists };
             let found = match &root.kind {
                 RootKind::Cell(lookup) => lookup(exists).await,
                 _ => shows_node(send(&conn, exists).await),
             };
             match found {
                 Ok(true) => {
-                    root.note_seen(true);
+                    root.set_probe(ready(true), provenance);
                     reply
                 }
                 Ok(false) => root.without_root(reply, Error::new(op, path, ErrorKind::NoCellRoot)),
                 // Calls before `close` get their replies.
                 Err(err) if is_chroot || err.kind() == ErrorKind::Closed => reply,
+                // The lookup's error would hide an earlier attempt of this write.
+                Err(_) if reply.as_ref().is_err_and(Error::may_have_applied) => reply,
                 // The errors of reads do not imply that the write was not applied.
                 Err(err)
                     if is_write
@@ -117,12 +135,28 @@ impl Root {
         })
     }
 
+    /// Whether the current session has seen the root.
     fn is_seen(&self) -> bool {
-        self.is_seen.load(Ordering::Relaxed)
+        let probe = self.probe.lock().clone();
+        // In this order, because the provenance is incomplete until the reply.
+        probe.is_some_and(|it| {
+            it.found.clone().now_or_never() == Some(true) && it.provenance.is_current()
+        })
     }
 
-    fn note_seen(&self, is_seen: bool) {
-        self.is_seen.fetch_or(is_seen, Ordering::Relaxed);
+    fn current_probe(&self) -> Option<Arc<Probe>> {
+        let probe = self.probe.lock().clone();
+        probe.filter(|probe| probe.provenance.is_current())
+    }
+
+    fn set_probe(
+        &self,
+        found: impl Future<Output = bool> + Send + 'static,
+        provenance: Provenance,
+    ) -> Arc<Probe> {
+        let probe = Arc::new(Probe { found: found.boxed().shared(), provenance });
+        *self.probe.lock() = Some(probe.clone());
+        probe
     }
 
     /// Whether `request` asks if the root exists.
@@ -152,7 +186,7 @@ impl Root {
     /// Queues `request`, which creates the root with `options`, behind the ancestors that its caller cannot name.
     fn create(
         self: &Arc<Self>,
-        request: Request,
+        mut request: Request,
         options: &CreateOptions,
         send: impl Fn(Request) -> Pending<Reply>,
     ) -> Pending<Reply> {
@@ -169,12 +203,16 @@ impl Root {
         let create = Op::Create { data: Bytes::new(), options };
         let send_create = |path| send(request.subrequest(create.clone(), path));
         let ancestors: Vec<_> = paths.into_iter().rev().map(send_create).collect();
+        // A mount of this root has set it already.
+        let provenance = request.provenance.get_or_insert_default().clone();
         let reply = send(request);
         let root = self.clone();
         Pending::new(async move {
             let ancestors = join_all(ancestors).await;
             let reply = reply.await;
-            root.note_seen(reply.is_ok());
+            if reply.is_ok() {
+                root.set_probe(ready(true), provenance);
+            }
             reply.map_err(|err| match cause_of_missing_parent(ancestors) {
                 Some(cause) if err.kind() == ErrorKind::NoNode && root.path == err.path() => {
                     cause.at(err.path())

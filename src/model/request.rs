@@ -19,6 +19,7 @@ use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::path::{IntoPath, Rebase, ZkPath};
+use super::provenance::Provenance;
 use super::session::Session;
 use super::watch::{TreeWatch, Watch, WatchKind};
 use super::write_order::{Caller, WriteTurn};
@@ -54,6 +55,8 @@ pub struct Request {
     /// The size of the reply for each node that it reads, if the caller has seen their stats.
     pub(crate) node_size: Option<SizeEstimate>,
     pub(crate) allowance: Option<Allowance>,
+    /// Set if the reply will be remembered for as long as requests take the same route.
+    pub(crate) provenance: Option<Provenance>,
     /// Whether it is independent of the requests before and after it.
     pub(crate) is_reorderable: bool,
     /// Whether its caller has declared it safe to repeat.
@@ -420,6 +423,7 @@ impl Request {
             is_bulk: false,
             node_size: None,
             allowance: None,
+            provenance: None,
             is_reorderable: false,
             is_idempotent: false,
             is_release: false,
@@ -435,6 +439,7 @@ impl Request {
             turn: self.turn.clone().filter(|_| op.is_write()),
             lease: self.lease.clone(),
             allowance: self.allowance.clone(),
+            provenance: self.provenance.clone(),
             op,
             path,
             delete_if_abandoned: false,

@@ -73,6 +73,10 @@ pub(super) struct BoundConn {
 
 impl Conn for BoundConn {
     fn call(&self, request: Request) -> Pending<Reply> {
+        if let Some(provenance) = &request.provenance {
+            let binding = self.binding.clone();
+            provenance.add(move || !binding.has_ended());
+        }
         let op = &request.op;
         if op.creates_ephemeral() || matches!(op, Op::Lease { .. }) {
             // In this order, either a concurrent reload sees the flag, or the request is not sent.

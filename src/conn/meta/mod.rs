@@ -33,8 +33,8 @@ use pool::{CellRoute, ConnCache};
 /// of another cell, a missing root or chroot is probably a mistake, so calls fail with
 /// [`NoCellRoot`](ErrorKind::NoCellRoot). A cell with the address `memory:` starts with its root.
 ///
-/// The check costs a healthy cell one request. If the root is deleted later, the nodes in it just look deleted, but the
-/// check is repeated before a helper creates the root again. Backups always check for themselves.
+/// The check costs a healthy cell one request per session. If the root is deleted during a session, the nodes in it just
+/// look deleted, but the check is repeated before a helper creates the root again. Backups always check for themselves.
 ///
 /// Each cell has at most one session, however its name is spelled. Replies, events and errors use the
 /// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.

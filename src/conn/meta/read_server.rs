@@ -178,6 +178,11 @@ impl Conn for ReadServer {
         if state.target == Target::Cell {
             return self.0.read(request, state);
         }
+        if let Some(provenance) = &request.provenance {
+            // The session with the read server outlives a switch to the ensemble.
+            let current = self.0.state.clone();
+            provenance.add(move || current.lock().target == Target::Server);
+        }
         let timeout = (request.deadline().remaining() / 2).min(READ_SERVER_TIMEOUT);
         let reply = self.0.read(request.clone().with_timeout(timeout), state);
         let router = self.0.clone();

@@ -79,7 +79,7 @@ async fn dispatch(name: &str, conn: Arc<dyn Conn>, path: &str, acl: Vec<Acl>) ->
 }
 
 /// Returns a tree whose cell `nyc` is on the ensemble of `conn`.
-pub(super) fn as_cell(conn: MemoryConn) -> MetaConn {
+pub(super) fn as_cell(conn: impl Conn) -> MetaConn {
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
     MetaConn::new(cells).with_conn("nyc", conn).unwrap()
 }

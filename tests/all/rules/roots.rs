@@ -1,13 +1,15 @@
 //! A root must exist. Only on an empty ensemble is it created without a request for the root itself.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use futures::FutureExt as _;
 use serde_json::json;
 use zkcells::conn::plumbing::Op;
+use zkcells::recipes::{Barrier, Counter, Group};
 use zkcells::view::{self, ViewOptions};
 use zkcells::{
-    CellName, Cells, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
+    CellName, Cells, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
     MountedConn, Multi, SessionOptions, ZkConn, tree, wildcard,
 };
 use zkcells_server::{Gateway, Server};
@@ -46,6 +48,81 @@ async fn helpers_and_recipes_create_a_root_only_on_an_empty_ensemble() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// To a client, an ensemble that was replaced looks like an expiry and a missing root.
+#[tokio::test(start_paused = true)]
+async fn a_root_counts_as_seen_only_in_the_session_that_saw_it() {
+    let mut wrong = Vec::new();
+    for top in ["/zk/nyc", ""] {
+        for (deleted, expected) in [("/zk/nyc/a", Ok(())), ("/zk", Err(ErrorKind::NoCellRoot))] {
+            let admin =
+                MemoryEnsemble::from_json(r#"{"/kafka": "", "/zk/nyc/a": ""}"#).unwrap().connect();
+            let link = Arc::new(admin.ensemble().connect());
+            let conn: Arc<dyn Conn> = match top {
+                "" => Arc::new(MountedConn::new(link.clone(), "/zk/nyc")),
+                _ => Arc::new(as_cell(link.clone())),
+            };
+            let path = format!("{top}/a");
+            let path = path.as_str();
+            let mut waiter = Box::pin(async { Barrier::new(conn.clone(), path).wait().await });
+            assert!(waiter.as_mut().now_or_never().is_none());
+            link.lose_connection();
+            let queued = conn.exists(path);
+            link.expire();
+            tree::remove_all(&admin, deleted).await.unwrap();
+            link.accept();
+            for (name, result) in [
+                ("a queued read", queued.await.map(drop)),
+                ("Barrier", soon("the waiter", waiter).await),
+                ("Counter", Counter::new(conn.clone(), path).get().await.map(drop)),
+                ("Group", Group::new(conn.clone(), path).members().await.map(drop)),
+                ("watch_tree", conn.watch_tree(path).await.map(drop)),
+            ] {
+                let result = result.map_err(|err| err.kind());
+                if result != expected {
+                    wrong.push(format!("{name} at {path} without {deleted}: {result:?}"));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn a_chroot_is_checked_again_in_a_new_session() {
+    for (deleted, expected) in [("/app/a", Ok(())), ("/app", Err(ErrorKind::NoCellRoot))] {
+        let server = Server::memory().with_tree(r#"{"/app/a": ""}"#).unwrap();
+        let server = server.bind("127.0.0.1:0").await.unwrap();
+        let conn =
+            ZkConn::new(&format!("{}/app", server.address()), SessionOptions::default()).unwrap();
+        let _watch = conn.watch_tree("/a").await.unwrap();
+        let session = conn.session("/").await.unwrap();
+        assert!(server.expire(session.id()));
+        soon("the expiry", session.lost()).await;
+        tree::remove_all(&server.ensemble().connect(), deleted).await.unwrap();
+        assert_eq!(conn.watch_tree("/a").await.map(drop).map_err(|err| err.kind()), expected);
+    }
+}
+
+#[tokio::test]
+async fn the_check_costs_one_request_per_session_and_no_round_trip() {
+    let link = Arc::new(MemoryEnsemble::from_json(r#"{"/zk/nyc": ""}"#).unwrap().connect());
+    let sent = Arc::new(AtomicUsize::new(0));
+    let count = sent.clone();
+    let conn = as_cell(Intercept::new(link.clone()).on(move |_| {
+        count.fetch_add(1, Ordering::Relaxed);
+        None
+    }));
+    for _ in 0..2 {
+        for requests in [2, 1] {
+            let read = conn.exists("/zk/nyc/a");
+            assert_eq!(sent.swap(0, Ordering::Relaxed), requests);
+            assert_eq!(read.await.unwrap(), None);
+            assert_eq!(sent.load(Ordering::Relaxed), 0);
+        }
+        link.expire();
+    }
 }
 
 #[tokio::test]

@@ -262,6 +262,9 @@ impl MemoryLink {
                     if let Ok(reply) = &result {
                         state.zxids.observe(request, reply);
                     }
+                    if let Some(provenance) = &request.provenance {
+                        provenance.add_session(state.session.clone());
+                    }
                     return result;
                 }
             }

@@ -128,6 +128,11 @@ impl Driver {
             job.respond(result);
             return None;
         }
+        if let Some(provenance) = &job.request.provenance
+            && let Some(session) = self.sessions.current()
+        {
+            provenance.add_session(session.clone());
+        }
         Some(job)
     }
 

@@ -1,0 +1,38 @@
+//! `Provenance`: whether requests still go where an earlier request went.
+//!
+//! A wrapper cannot ask for the session instead: that would bypass a read server, and miss a reload.
+
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::session::Session;
+
+type Condition = Box<dyn Fn() -> bool + Send>;
+
+/// The route that a request has taken. Each connection that chooses a part of it adds a condition.
+#[derive(Clone, Default)]
+pub(crate) struct Provenance(Arc<Mutex<Vec<Condition>>>);
+
+impl Provenance {
+    /// Notes a choice that lasts while `holds` returns `true`. It must not use a connection.
+    pub(crate) fn add(&self, holds: impl Fn() -> bool + Send + 'static) {
+        self.0.lock().push(Box::new(holds));
+    }
+
+    /// Notes that the request is sent in `session`. The next session may be with another ensemble.
+    pub(crate) fn add_session(&self, session: Session) {
+        self.add(move || !session.state().is_over());
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
+        self.0.lock().iter().all(|holds| holds())
+    }
+}
+
+impl fmt::Debug for Provenance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Provenance")
+    }
+}
