@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    Hint, Json, Owner, Wait, WaitLimit, foreign_data, node_names, pause_or_reopen, retry_pause,
-    wait_for_session, watched_read,
+    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, node_names, pause_or_reopen,
+    retry_pause, wait_for_session, watched_read,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -180,6 +180,7 @@ impl Barrier {
     }
 
     async fn close(&self, path: &ZkPath, attempt: &SetAttempt<'_>) -> Result<()> {
+        directory::check_root(&self.conn, path).await?;
         let id = attempt.id.as_str();
         let options = CreateOptions::from(self.mode).with_acl(self.acl.clone()).with_id(id);
         let data = BarrierData::here(id).to_json();

@@ -8,6 +8,18 @@ use crate::tree::ancestors::{is_shared, parent_options};
 /// The data of a directory that a member of a group has created. `zk who` recognizes a group by it.
 pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
 
+/// Fails if `path` is a missing root that a recipe must not create. Returns whether it is an existing root.
+///
+/// Connections always allow a create of the root itself, so a recipe must read its path first.
+pub(crate) async fn check_root(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
+    // A missing chroot may be a typo. The error of this read names it.
+    if path.is_root() && conn.exists(path).await?.is_none() {
+        conn.get(path).await?;
+    }
+    // For the missing root of a cell, this read fails unless the ensemble is empty.
+    Ok(path.is_root() || (is_shared(path) && conn.exists(path).await?.is_some()))
+}
+
 /// Creates `dir` with `data`, and its missing ancestors, as the parent of nodes with `acl`.
 ///
 /// Without support for containers the directory is persistent. `NodeExists` and `OutcomeUnknown`
@@ -19,15 +31,10 @@ pub(crate) async fn make(
     acl: &[Acl],
     mode: Mode,
 ) -> Result<()> {
-    // A missing chroot may be a typo. The error of this read names it.
-    if dir.is_root() && conn.exists(dir).await?.is_none() {
-        return conn.get(dir).await.map(drop);
-    }
-    let parent = parent_options(dir, &CreateOptions::default().with_acl(acl.to_vec()))?;
-    // A create of a cell's root is always allowed, but this read fails unless the ensemble is empty.
-    if is_shared(dir) && conn.exists(dir).await?.is_some() {
+    if check_root(conn, dir).await? {
         return Ok(());
     }
+    let parent = parent_options(dir, &CreateOptions::default().with_acl(acl.to_vec()))?;
     let mode = if is_shared(dir) { Mode::Persistent } else { mode };
     let options = |mode: Mode| CreateOptions { mode, ..parent.clone() };
     let mut created = tree::create_all(conn, dir, data.as_ref(), options(mode)).await;

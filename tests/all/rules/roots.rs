@@ -126,6 +126,20 @@ async fn the_check_costs_one_request_per_session_and_no_round_trip() {
 }
 
 #[tokio::test]
+async fn a_recipe_at_a_missing_root_does_not_create_it() {
+    let mut wrong = Vec::new();
+    let recipes = CALLS.into_iter().filter(|name| name.starts_with(char::is_uppercase));
+    for name in recipes.chain(["ShardLock"]) {
+        let admin = MemoryEnsemble::from_json(r#"{"/kafka": ""}"#).unwrap().connect();
+        let result = call(name, as_cell(admin.ensemble().connect()), "/zk/nyc", Vec::new()).await;
+        if result.is_ok() || admin.exists("/zk").await.unwrap().is_some() {
+            wrong.push(format!("{name}: {result:?}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
 async fn the_first_writes_into_a_cell_keep_their_order() {
     for creates_root in [true, false] {
         let conn = as_cell(MemoryConn::new());
