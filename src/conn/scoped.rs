@@ -105,6 +105,9 @@ impl<C: Conn> ScopedConn<C> {
     /// do not use this to decide which client was first. A second attempt can fail with `NodeExists`, `NoNode` or
     /// `NotEmpty` like any other, but [`may_have_applied`](crate::Error::may_have_applied) is then true.
     ///
+    /// If the servers have local sessions, a restart ends the session unless it holds an ephemeral node. Its writes in
+    /// flight then fail despite this declaration.
+    ///
     /// Writes that are not safe to repeat always fail with `BadArguments`: a sequential create, a write with
     /// `Version::Exact`, and a `multi` that creates or deletes. Send them on the inner connection.
     ///

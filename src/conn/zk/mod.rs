@@ -55,6 +55,9 @@ use shared_session::CellMembership;
 ///
 /// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases.
 ///
+/// As in other ZooKeeper clients, all nodes below a missing chroot are just missing, so a barrier is open and a group is
+/// empty. Views fail. To make all such calls fail, use a cell or a [`MountedConn`](crate::MountedConn) instead.
+///
 /// On Windows, its sockets lack `TCP_NODELAY`, so two concurrent requests may take two round trips.
 ///
 /// ```no_run
