@@ -98,6 +98,10 @@ impl Root {
         Pending::new(async move {
             let reply = reply.await;
             if !fits_missing_root(&reply) || (is_chroot && !depends_on_chroot(&reply)) {
+                // An unfinished probe would keep its connection in use.
+                if let Some(probe) = probe.filter(|probe| probe.found.peek().is_none()) {
+                    probe.found.clone().now_or_never();
+                }
                 return reply;
             }
             if let Some(probe) = probe {
