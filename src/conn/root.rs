@@ -104,9 +104,10 @@ impl Root {
                 }
                 return reply;
             }
-            if let Some(probe) = probe {
-                probe.found.clone().await;
-            }
+            let was_seen = match probe {
+                Some(probe) => probe.found.clone().await,
+                None => false,
+            };
             // This cannot be decided at the call, because a read may be resent in a later session.
             if root.is_seen() && !is_lookup {
                 return reply;
@@ -114,6 +115,13 @@ impl Root {
             let provenance = Provenance::default();
             let exists = Request { provenance: Some(provenance.clone()), ..exists };
             let found = match &root.kind {
+                // A lookup bypasses the read server, whose restart must not send its readers to the ensemble.
+                RootKind::Cell(lookup) if was_seen && !is_lookup => {
+                    match shows_node(send(&conn, exists.clone()).await) {
+                        Ok(true) => Ok(true),
+                        _ => lookup(exists).await,
+                    }
+                }
                 RootKind::Cell(lookup) => lookup(exists).await,
                 _ => shows_node(send(&conn, exists).await),
             };
