@@ -73,7 +73,7 @@ impl SessionOptions {
     /// An in-memory ensemble grants it unchanged, and never expires an idle session.
     ///
     /// A request must reach its server within two fifths of this time: at 100 kB a second, a write
-    /// of 1 MB needs 30 s. Replies may take any time, except with [`with_null_data`](Self::with_null_data).
+    /// of 1 MB needs 30 s. Replies may take any time.
     #[must_use]
     #[doc(alias = "DEFAULT_BASE_TIMEOUT")]
     pub fn with_session_timeout(mut self, timeout: Duration) -> Self {

@@ -354,8 +354,8 @@ async fn read_many(client: &zk::Client, reads: &[Read]) -> Result<ServerReply> {
     let mut replies = Vec::with_capacity(reads.len());
     for (read, result) in reads.iter().zip(results) {
         replies.push(match (read, result) {
-            (Read::Exists(_), zk::MultiReadResult::Data { stat, .. }) => {
-                Ok(ReadReply::Exists(Some(convert::stat(&stat))))
+            (Read::Exists(_), zk::MultiReadResult::Data { data, stat }) => {
+                Ok(ReadReply::Exists(Some(node(data, &stat).stat)))
             }
             (_, zk::MultiReadResult::Data { data, stat }) => Ok(ReadReply::Node(node(data, &stat))),
             (_, zk::MultiReadResult::Children { children }) => {
@@ -468,7 +468,7 @@ fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> ServerReply {
 }
 
 fn node(data: Vec<u8>, stat: &zk::Stat) -> Node {
-    Node { data: null_data::from_crate(data), stat: convert::stat(stat) }
+    null_data::from_crate(data, convert::stat(stat))
 }
 
 fn children(names: Vec<String>, stat: &zk::Stat) -> Children {

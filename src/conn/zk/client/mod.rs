@@ -16,7 +16,7 @@
 //! | connects by TCP only, so other users could reach that port | the tunnel accepts only sockets of this process | `zkcells_os::net` |
 //! | hides why Kerberos failed, and blocks its thread while it waits for the KDC | the ticket is fetched first; both that and the handshake run on other threads | `sasl`, `transport` |
 //! | reports success if a server ignores SASL | `whoAmI` must show a SASL identity | `transport` |
-//! | reads and writes null data as empty data | it gets a placeholder, which the tunnel exchanges for null | `null_data` |
+//! | reads and writes null data as empty data | the tunnel exchanges a placeholder for null in writes, and marks the stat in replies | `null_data` |
 //! | sends `create2` in a `multi`, which older followers of a newer leader skip | the tunnel turns it into `create` | `tunnel` |
 //! | reports a broken connection by many different errors | all of them become `ConnectionLoss` | `convert` |
 //! | reports an undecodable reply by one of those errors | their texts tell them apart | `convert` |

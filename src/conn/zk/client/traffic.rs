@@ -48,11 +48,6 @@ impl Traffic {
         .await;
     }
 
-    /// Counts bytes that a tunnel holds back from the client crate.
-    pub(super) fn record(&self) {
-        self.wakeups.fetch_add(1, Ordering::Relaxed);
-    }
-
     pub(crate) fn mark(&self) -> TrafficMark {
         TrafficMark { at: Moment::now(), wakeups: self.wakeups.load(Ordering::Relaxed) }
     }
@@ -73,7 +68,7 @@ impl Wake for Traffic {
     fn wake_by_ref(self: &Arc<Self>) {
         // A wake-up by the driver announces a request, not bytes from the server.
         if !sessions::is_in_task() {
-            self.record();
+            self.wakeups.fetch_add(1, Ordering::Relaxed);
         }
         self.task.wake();
     }

@@ -153,7 +153,7 @@ impl Transport {
             connecting.await?
         };
         let (allow_reconnect, allowed) = oneshot::channel();
-        let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
+        let traffic = Traffic::new();
         // A watcher sees only later changes, so it must exist before the task runs.
         let states = client.state_watcher();
         let task = run_until_break(task, client.state_watcher(), allowed, traffic.clone());

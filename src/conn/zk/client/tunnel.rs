@@ -5,21 +5,18 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, copy_buf, split,
 };
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 use zkcells_os::net::{has_peer_nearby, has_socket};
-use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, WireError, frame, raw};
+use zkcells_wire::{ClientFrame, OpCode, Request, WireError, frame, raw};
 
 use super::convert::{ConnectError, local_error};
-use super::null_data;
-use super::traffic::Traffic;
+use super::null_data::{self, DataReads, NullMarker};
 use crate::runtime::helpers::HELPERS;
 
 /// The size of the buffers of a tunnel, in each direction.
@@ -28,7 +25,6 @@ const BUFFER_SIZE: usize = 64 * 1024;
 /// A local port that forwards to a server. Dropping it breaks the connection.
 pub(crate) struct Tunnel {
     pub(super) address: SocketAddr,
-    pub(super) traffic: Arc<Traffic>,
     task: AbortHandle,
 }
 
@@ -45,8 +41,6 @@ impl Tunnel {
         let mut first = Some(connect().await.map_err(local_error)?);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(local_error)?;
         let address = listener.local_addr().map_err(local_error)?;
-        let traffic = Traffic::new();
-        let recorded = traffic.clone();
         let task = tokio::spawn(async move {
             // The client crate connects again if it closes a session and gets no reply.
             while let Ok(client) = accept_own(&listener).await {
@@ -58,11 +52,11 @@ impl Tunnel {
                 };
                 if let Ok(server) = server {
                     // Both ends see an error as the end of their connection.
-                    let _ = relay(client, server, has_null_data, &recorded).await;
+                    let _ = relay(client, server, has_null_data).await;
                 }
             }
         });
-        Ok(Tunnel { address, traffic, task: task.abort_handle() })
+        Ok(Tunnel { address, task: task.abort_handle() })
     }
 
     /// Whether a sandbox rejects connections to a local port. Other errors, such as a shortage of descriptors, pass.
@@ -94,22 +88,23 @@ async fn relay(
     mut client: TcpStream,
     server: impl AsyncRead + AsyncWrite + Unpin,
     has_null_data: bool,
-    traffic: &Traffic,
 ) -> io::Result<()> {
     let (from_client, to_client) = client.split();
     let (from_server, to_server) = split(server);
-    let dialogue = Mutex::new(Dialogue::new());
+    let reads = DataReads::default();
     let mut is_handshake = true;
-    let requests = forward(from_client, to_server, None, |mut payload| {
-        if has_null_data {
-            payload = null_data::to_server(&mut dialogue.lock(), payload)?;
+    let requests = forward(from_client, to_server, |mut payload| {
+        if std::mem::take(&mut is_handshake) {
+            return Ok(payload);
         }
-        if std::mem::take(&mut is_handshake) { Ok(payload) } else { with_plain_creates(payload) }
+        if has_null_data {
+            payload = null_data::to_server(&reads, payload)?;
+        }
+        with_plain_creates(payload)
     });
     let replies = async {
         if has_null_data {
-            let change = |payload| Ok(null_data::from_server(&mut dialogue.lock(), payload));
-            forward(from_server, to_client, Some(traffic), change).await
+            NullMarker::new(from_server, to_client, BUFFER_SIZE).forward(&reads).await
         } else {
             forward_bytes(from_server, to_client).await
         }
@@ -130,10 +125,11 @@ async fn forward_bytes(
 }
 
 /// Forwards whole frames, each with the payload that `change` returns.
+///
+/// This suits requests only: they arrive over loopback, so the wait for a whole frame is short.
 async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    traffic: Option<&Traffic>,
     mut change: impl FnMut(Bytes) -> Result<Bytes, WireError>,
 ) -> io::Result<()> {
     let mut input = BytesMut::new();
@@ -142,7 +138,6 @@ async fn forward(
         if from.read_buf(&mut input).await? == 0 {
             return to.shutdown().await;
         }
-        traffic.inspect(|traffic| traffic.record());
         let mut output = Vec::new();
         while let Some(payload) = frame::next(&mut input, frame::FROM_SERVER).transpose() {
             let payload = payload.and_then(&mut change).map_err(io::Error::other)?;
@@ -190,5 +185,85 @@ async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
             stream.set_nodelay(true)?;
             return Ok(stream);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use zkcells_wire::{ErrorCode, MultiRequest, MultiResult, Response, ServerFrame, Stat};
+
+    use super::*;
+
+    /// Replies to the xids 1 to 4, in which the stats of null data have `null_length`.
+    fn replies(null_length: i32) -> Vec<u8> {
+        let node = |data: Option<&'static str>, data_length: i32| {
+            let stat = Stat { data_length, ..Stat::default() };
+            Ok(Response::GetData { data: data.map(Bytes::from), stat })
+        };
+        let results = MultiResult(vec![
+            node(Some("abc"), 3),
+            node(None, null_length),
+            Err(ErrorCode(-101)),
+            Ok(Response::GetChildren { children: vec!["a".into(), "bc".into()] }),
+            node(Some(""), 0),
+            node(None, null_length),
+        ]);
+        let replies = [
+            (1, Err(ErrorCode(-101))),
+            (2, node(None, null_length)),
+            (3, Ok(Response::MultiRead { results })),
+            // This reply only looks like null data, because no read has its xid.
+            (4, node(None, 0)),
+        ];
+        let frames = replies.map(|(xid, result)| ServerFrame::Reply { xid, zxid: 7, result });
+        frames.iter().flat_map(|reply| frame::framed(&reply.encode())).collect()
+    }
+
+    /// Returns what the client gets if the server sends `step` bytes at a time, and waits until they have arrived.
+    async fn relayed(has_null_data: bool, step: usize) -> Vec<u8> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        accepted.set_nodelay(true).unwrap();
+        let (mut server, upstream) = tokio::io::duplex(BUFFER_SIZE);
+        tokio::spawn(relay(accepted, upstream, has_null_data));
+
+        let get = Request::GetData { path: "/a".into(), watch: false };
+        let multi = Request::MultiRead { ops: MultiRequest(vec![get.clone()]) };
+        let mut requests = frame::framed(b"handshake").to_vec();
+        for (xid, request) in [(1, get.clone()), (2, get), (3, multi)] {
+            requests.extend(frame::framed(&ClientFrame::Request { xid, request }.encode()));
+        }
+        client.write_all(&requests).await.unwrap();
+        server.read_exact(&mut requests).await.unwrap();
+
+        let mut received = Vec::new();
+        for piece in replies(0).chunks(step) {
+            server.write_all(piece).await.unwrap();
+            let mut arrived = vec![0; piece.len()];
+            client.read_exact(&mut arrived).await.unwrap();
+            received.extend(arrived);
+        }
+        drop(server);
+        client.read_to_end(&mut received).await.unwrap();
+        received
+    }
+
+    /// A byte that is held back makes a slow server look dead, and an added byte makes a dead server look alive.
+    #[tokio::test]
+    async fn a_tunnel_neither_holds_back_nor_adds_bytes_of_replies() {
+        let mut failed = Vec::new();
+        for (has_null_data, null_length) in [(false, 0), (true, -1)] {
+            for step in [1, 7, BUFFER_SIZE] {
+                let relaying = relayed(has_null_data, step);
+                let received = tokio::time::timeout(Duration::from_secs(60), relaying).await;
+                if received != Ok(replies(null_length)) {
+                    failed.push((has_null_data, step));
+                }
+            }
+        }
+        assert!(failed.is_empty(), "{failed:?}");
     }
 }
