@@ -263,6 +263,7 @@ impl SessionOptions {
     /// The timeout of a scan starts again whenever replies arrive. These reads can exceed the bound:
     ///
     /// - Nodes that grow within a few round trips after their sizes were read. The first such reply voids all sizes.
+    /// - ACLs, which count as small, like stats. Up to 1,000 are in flight, however many entries each has.
     /// - Single reads on the read port of a gateway, which has its own limits.
     /// - The lists that restore child watches after a reconnect, 256 at a time.
     /// - A list of children, which counts as 4 KiB for each name and at most as one node, although servers limit neither.

@@ -31,7 +31,7 @@ pub(super) const MAX_SIZED_BYTES: usize = MAX_SIZED_NODES * LARGE_NODE_BYTES;
 pub(crate) struct Load {
     pub(crate) requests: usize,
     pub(crate) bytes: usize,
-    /// The node data that they are expected to transfer, without margins.
+    /// The data and names that they are expected to transfer, without margins.
     pub(crate) data: usize,
 }
 
@@ -64,6 +64,10 @@ pub(super) fn nodes_in(request: &Request) -> usize {
 
 pub(super) fn count_gets(reads: &[Read]) -> usize {
     reads.iter().filter(|read| matches!(read, Read::Get(_))).count()
+}
+
+pub(super) fn count_lists(reads: &[Read]) -> usize {
+    reads.iter().filter(|read| matches!(read, Read::Children(_))).count()
 }
 
 /// How many reads one multi-read should have on the current connection.

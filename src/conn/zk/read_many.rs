@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::queue::CallQueue;
-use super::read_limits::{BatchLengths, ReadLimits, count_gets};
+use super::read_limits::{BatchLengths, ReadLimits, count_gets, count_lists};
 use crate::conn::Pending;
 use crate::model::{Error, ErrorKind, Op, Read, ReadReply, Reply, Request, Result};
 
@@ -23,8 +23,8 @@ const UNSIZED_WINDOW: usize = 512;
 const READS_PER_WAKEUP: usize = 128;
 /// With fewer reads in a call, batches of `exists` save too little to risk downloading large data.
 const MIN_BATCHED_STATS: usize = 64;
-/// A scan that reads the data of more nodes could fill a slow link, so it is bulk even if it fits the bound.
-const MAX_UNSCHEDULED_GETS: usize = 2;
+/// A scan that reads the data or children of more nodes could fill a slow link, so it is bulk even if it fits the bound.
+const MAX_UNSCHEDULED_READS: usize = 2;
 /// The bytes of a read in a multi-read, without its path.
 const READ_OVERHEAD: usize = 16;
 
@@ -39,7 +39,7 @@ pub(super) fn read_many(
     mut request: Request,
 ) -> Pending<Reply> {
     request.is_bulk = reads.len() > limits.nodes()
-        || (request.is_bulk && count_gets(&reads) > MAX_UNSCHEDULED_GETS);
+        || (request.is_bulk && count_gets(&reads) + count_lists(&reads) > MAX_UNSCHEDULED_READS);
     let timeout = request.deadline().remaining();
     let mut call = ReadMany {
         batches_stats: request.is_bulk
@@ -172,8 +172,8 @@ impl ReadMany {
         if !template.is_bulk {
             // A reply arrives whole, so large nodes on a slow link would all miss a fixed deadline together.
             let gets = self.unsent.iter().filter(|(_, read)| matches!(read, Read::Get(_))).count();
-            lengths.unknown = if gets > MAX_UNSCHEDULED_GETS && !template.has_timeout_per_reply {
-                lengths.presumed_small
+            lengths.unknown = if gets > MAX_UNSCHEDULED_READS && !template.has_timeout_per_reply {
+                lengths.presumed_small.min(MAX_UNSCHEDULED_READS)
             } else {
                 self.limits.nodes_per_request()
             };

@@ -12,7 +12,7 @@
 //! It has no `exists` either. Unless their nodes are presumed to be small, a batch of stats is sent as single requests.
 //!
 //! **Fairness.** Single and bulk reads wait in separate lines. Free room goes to the line that has less in flight. All
-//! replies share one link, so bulk reads request only as much data as it has lately carried in a second.
+//! replies share one link, so bulk reads request little more data and names than it has lately carried in a second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,8 @@ use crate::conn::LARGE_NODE_BYTES;
 use crate::conn::engine::unsent::Line;
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::read_limits::{
-    BatchLengths, MAX_SIZED_BYTES, MAX_SIZED_NODES, ReadLimits, ReplySize, count_gets, nodes_in,
+    BatchLengths, MAX_SIZED_BYTES, MAX_SIZED_NODES, ReadLimits, ReplySize, count_gets, count_lists,
+    nodes_in,
 };
 use crate::model::{
     Children, ErrorKind, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result,
@@ -33,8 +34,10 @@ use crate::model::{
 
 /// The most reads in flight to a distant server. It is the default `globalOutstandingLimit`, and most are in transit.
 const MAX_DISTANT_REQUESTS: usize = 1000;
-/// Bulk reads may always have this much data in flight.
-const MIN_BULK_DATA: usize = 2_000_000;
+/// Bulk reads may have this much data in flight, besides what the link has lately carried in a second.
+const MIN_BULK_DATA: usize = 256 * 1024;
+/// A name is expected to have at least this size. Lists of such names fill the default budget before they fill the link.
+const MIN_NAME_BYTES: usize = 32;
 /// Each line may have this many requests in flight, however many the other lines have.
 const MIN_LINE_REQUESTS: usize = 64;
 /// The most bytes of the reads in a merged request. `Silence` is slower to give up a larger request.
@@ -60,6 +63,57 @@ pub(crate) enum MultiReads {
     Avoided,
 }
 
+/// What the next lists of children probably look like. Each number rises at once, and falls by half with each list.
+#[derive(Default)]
+struct ListEstimate {
+    /// The names in a list of unknown size. Stats raise it, because a view reads its nodes before it lists them.
+    names: usize,
+    /// The size of a name, which no stat shows.
+    name_bytes: usize,
+}
+
+impl ListEstimate {
+    fn replied(&mut self, reply: &Reply) {
+        match reply {
+            Reply::Node(node, _) => self.note_stat(&node.stat),
+            Reply::Exists(Some(stat), _) => self.note_stat(stat),
+            Reply::Children(children, _) => self.note_list(&children.names),
+            Reply::Many(results) => {
+                for result in results.iter().flatten() {
+                    match result {
+                        ReadReply::Node(node) => self.note_stat(&node.stat),
+                        ReadReply::Exists(Some(stat)) => self.note_stat(stat),
+                        ReadReply::Exists(None) => {}
+                        ReadReply::Children(names) => self.note_list(names),
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn note_stat(&mut self, stat: &Stat) {
+        self.names = self.names.max(stat.num_children.unsigned_abs() as usize);
+    }
+
+    fn note_list(&mut self, names: &[String]) {
+        self.names = names.len().max(self.names / 2);
+        if let Some(average) = list_bytes(names).checked_div(names.len()) {
+            self.name_bytes = average.max(self.name_bytes / 2);
+        }
+    }
+
+    /// The probable bytes of so many `lists`, which have `size` together.
+    fn bytes(&self, lists: usize, size: ReplySize) -> usize {
+        let counted_per_name = Stat { num_children: 1, ..Stat::default() }.names_bytes();
+        let names = match size {
+            ReplySize::Known(size) => size.bytes / counted_per_name,
+            _ => lists.saturating_mul(self.names),
+        };
+        names.saturating_mul(self.name_bytes.max(MIN_NAME_BYTES))
+    }
+}
+
 /// The read scheduler of one network connection.
 pub(crate) struct Reads {
     limits: Arc<ReadLimits>,
@@ -69,6 +123,7 @@ pub(crate) struct Reads {
     ///
     /// Later nodes must make up for all of it, or a run of small nodes would cause the next large ones to be merged.
     excess_bytes: usize,
+    lists: ListEstimate,
     /// What `limits` has published.
     lengths: BatchLengths,
     /// Older sizes are void.
@@ -90,6 +145,7 @@ impl Reads {
             multi_reads,
             round_trip: RoundTrip::default(),
             excess_bytes: INITIAL_EXCESS,
+            lists: ListEstimate::default(),
             lengths: BatchLengths::ALONE,
             sizes_since: now,
             size_requests: [0; Line::COUNT],
@@ -138,6 +194,7 @@ impl Reads {
             _ => bytes,
         };
         self.round_trip.replied(received, sent, now);
+        self.lists.replied(reply);
         self.excess_bytes = (self.excess_bytes + bytes)
             .saturating_sub(nodes * LARGE_NODE_BYTES)
             .min(self.budget().max(INITIAL_EXCESS));
@@ -238,20 +295,23 @@ impl Reads {
     /// Whether more bulk data would keep writes and renewals waiting.
     fn is_link_full(&self, calls: &Calls, now: Moment) -> bool {
         let data = calls.load(Line::Bulk).data;
-        data >= MIN_BULK_DATA && data >= self.round_trip.bytes_per_second(now)
+        data >= MIN_BULK_DATA && data - MIN_BULK_DATA >= self.round_trip.bytes_per_second(now)
     }
 
-    /// How much node data the reply to `job` will probably have. The link to a near server is taken to be fast.
+    /// How many bytes of data and names the reply to `job` will probably have.
     pub(crate) fn expected_data(&self, job: &Job, now: Moment) -> usize {
-        let gets = match &job.request.op {
-            Op::Get(_) => 1,
-            Op::ReadMany(reads) => count_gets(reads),
-            _ => 0,
+        let (gets, lists) = match &job.request.op {
+            Op::Get(_) => (1, 0),
+            Op::Children(_) => (0, 1),
+            Op::ReadMany(reads) => (count_gets(reads), count_lists(reads)),
+            _ => (0, 0),
         };
+        // A near server is not asked for sizes. If its link is slow, the first large reply makes it distant.
+        let node_bytes = if self.is_near() { 0 } else { self.limits.node_bytes() };
         match self.size(job, now) {
-            _ if gets == 0 || self.is_near() => 0,
-            ReplySize::Known(size) => size.bytes,
-            _ => gets * self.limits.node_bytes(),
+            _ if gets + lists == 0 => 0,
+            ReplySize::Known(size) if gets > 0 => size.bytes,
+            size => gets * node_bytes + self.lists.bytes(lists, size).min(self.budget()),
         }
     }
 
@@ -293,6 +353,10 @@ impl Reads {
         for (seq, job) in calls.unsent().run_at(first) {
             let own_nodes = merged_nodes(&job.request);
             if own_nodes == 0 || Line::of(job) != line {
+                break;
+            }
+            // A merged `children` also transfers the data of its node, which `expected_data` does not count.
+            if line == Line::Bulk && own_nodes > 1 && self.excess_bytes > INITIAL_EXCESS {
                 break;
             }
             let bytes = match self.size(job, now) {
@@ -460,17 +524,23 @@ pub(crate) fn join_stats(batch: &Request, stats: Vec<Result<Option<Stat>>>) -> R
     Ok(Reply::Many(results))
 }
 
+/// The bytes of `names` in a reply.
+fn list_bytes(names: &[String]) -> usize {
+    names.iter().map(|name| name.len() + 4).sum()
+}
+
 /// The nodes that `reply` shows, and the bytes that a multi-read transfers for them; `None` unless it is from a read.
 fn measure(reply: &Reply) -> Option<(usize, usize)> {
-    let of_names = |names: &[String]| names.iter().map(|name| name.len() + 4).sum::<usize>();
     let of_result = |result: &ReadReply| match result {
         ReadReply::Node(node) => node.data.len(),
-        ReadReply::Children(names) => of_names(names),
+        ReadReply::Children(names) => list_bytes(names),
         ReadReply::Exists(stat) => stat.as_ref().map_or(0, Stat::data_bytes),
     };
     Some(match reply {
         Reply::Node(node, _) => (1, node.data.len()),
-        Reply::Children(children, _) => (1, of_names(&children.names) + children.stat.data_bytes()),
+        Reply::Children(children, _) => {
+            (1, list_bytes(&children.names) + children.stat.data_bytes())
+        }
         Reply::Exists(Some(stat), _) | Reply::Acl(_, stat) => (1, stat.data_bytes()),
         Reply::Exists(None, _) => (1, 0),
         Reply::Many(results) => (results.len(), results.iter().flatten().map(of_result).sum()),
@@ -525,7 +595,8 @@ mod tests {
 
         fn push(&mut self, request: Request, count: usize) {
             for _ in 0..count {
-                let (job, caller) = Job::new(request.clone(), None);
+                let (mut job, caller) = Job::new(request.clone(), None);
+                job.state.size = ReplySize::declared_by(&request);
                 self.calls.push(job);
                 self.callers.push(caller);
             }
@@ -648,14 +719,45 @@ mod tests {
     #[test]
     fn a_slow_link_holds_back_only_large_bulk_reads() {
         for (request, size, expected) in [
-            (bulk(GET), 100, [2, 498]),
-            (bulk(GET), 1_000_000, [2, 2]),
+            (bulk(GET), 100, [1, 499]),
+            (bulk(GET), 50_000, [1, 10]),
+            (bulk(GET), 1_000_000, [1, 1]),
             (single(GET), 1_000_000, [32, 32]),
         ] {
             let mut rig = Rig::new(FAR);
             rig.push(request, 500);
             assert_eq!([rig.round_trip(size), rig.round_trip(size)], expected);
         }
+    }
+
+    #[test]
+    fn lists_and_known_sizes_fill_the_link_at_any_distance() {
+        let mut failures = Vec::new();
+        let lone_list = || Op::ReadMany(vec![Read::Children(ZkPath::root())]);
+        for (distance, op, num_children, name_length, size, expected) in [
+            (FAR, lone_list(), 199, 8, None, 32),
+            (FAR, lone_list(), 2500, 8, None, 4),
+            (FAR, lone_list(), 2500, 200, None, 1),
+            (FAR, LIST, 0, 8, Some(199 * 4096), 40),
+            (FAR, LIST, 0, 200, Some(2500 * 4096), 1),
+            (NEAR, LIST, 0, 200, Some(2500 * 4096), 1),
+            (NEAR, GET, 0, 8, Some(900_000), 1),
+            (NEAR, GET, 2500, 200, None, 32),
+        ] {
+            let mut rig = Rig::new(distance);
+            let seen = Reply::Many(vec![
+                Ok(ReadReply::Children(vec!["n".repeat(name_length)])),
+                Ok(ReadReply::Exists(Some(Stat { num_children, ..Stat::default() }))),
+            ]);
+            rig.reads.replied(&seen, rig.now, rig.now.plus(distance));
+            let node_size = size.map(|bytes| SizeEstimate { bytes, at: rig.now });
+            rig.push(Request { node_size, ..bulk(op) }, 100);
+            let sent: usize = rig.send().iter().sum();
+            if sent != expected {
+                failures.push((distance, num_children, name_length, size, sent));
+            }
+        }
+        assert!(failures.is_empty(), "{failures:?}");
     }
 
     #[test]
