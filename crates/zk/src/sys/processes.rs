@@ -14,7 +14,9 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus};
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, setsid, wait, waitpid};
+use rustix::process::{
+    Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, setsid, wait, waitpid,
+};
 use tokio::signal::unix;
 use zkcells::Moment;
 
@@ -133,7 +135,7 @@ impl Processes {
                     match self.witnesses.iter_mut().find(|it| it.has_pid(pid)) {
                         Some(witness) => witness.mark_reaped(),
                         // A signal to the whole group can end an orphan before `zk` reports that signal.
-                        None => self.had_orphans |= self.status.is_some() || status.as_raw() != 0,
+                        None => self.had_orphans |= self.status.is_some() || was_signalled(status),
                     }
                     self.earlier.retain(|child| *child != pid);
                 }
@@ -145,7 +147,7 @@ impl Processes {
         }
     }
 
-    /// Whether an orphan has failed, was reaped after the command, or was running when a request to stop arrived.
+    /// Whether an orphan was killed, was reaped after the command, or was running when a request to stop arrived.
     pub(crate) fn had_orphans(&self) -> bool {
         self.had_orphans
     }
@@ -295,6 +297,11 @@ pub(crate) async fn reap_daemons() {
     if ADOPTS_ORPHANS && let Ok(mut exits) = unix::signal(unix::SignalKind::child()) {
         while matches!(wait(WaitOptions::NOHANG), Ok(Some(_))) || exits.recv().await.is_some() {}
     }
+}
+
+/// Whether a process was killed by a signal, or has reported that as a shell does.
+fn was_signalled(status: WaitStatus) -> bool {
+    status.exit_status().is_none_or(|code| code > 128)
 }
 
 fn explain_spawn_error(err: io::Error) -> io::Error {
