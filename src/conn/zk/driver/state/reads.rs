@@ -186,6 +186,7 @@ impl Reads {
         // A stat shows the size of data that was not transferred.
         let received = match reply {
             Reply::Exists(..) | Reply::Acl(..) => 0,
+            Reply::Children(children, _) => list_bytes(&children.names),
             Reply::Many(results)
                 if results.iter().any(|it| matches!(it, Ok(ReadReply::Exists(_)))) =>
             {
@@ -758,6 +759,25 @@ mod tests {
             }
         }
         assert!(failures.is_empty(), "{failures:?}");
+    }
+
+    #[test]
+    fn only_transferred_data_makes_the_link_look_fast() {
+        let large = Stat { data_length: 900_000, ..Stat::default() };
+        let replies = [
+            Reply::Exists(Some(large), None),
+            Reply::Acl(Vec::new(), large),
+            Reply::Many(vec![Ok(ReadReply::Exists(Some(large)))]),
+            Reply::Children(Children { names: vec!["a".into()], stat: large }, None),
+            Reply::Node(Node { data: vec![0_u8; 900_000].into(), stat: large }, None),
+        ];
+        let counted = replies.map(|reply| {
+            let mut rig = Rig::new(FAR);
+            let now = rig.now.plus(FAR);
+            rig.reads.replied(&reply, rig.now, now);
+            rig.reads.round_trip.bytes_per_second(now)
+        });
+        assert_eq!(counted, [0, 0, 0, 5, 900_000]);
     }
 
     #[test]
