@@ -9,7 +9,7 @@ use std::vec;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesOrdered, StreamExt as _};
 
-use crate::conn::{Conn, LARGE_NODE_BYTES, Pending};
+use crate::conn::{Conn, Pending};
 use crate::model::{
     Allowance, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, SizeEstimate, ZkPath,
 };
@@ -22,6 +22,9 @@ pub const NODES_PER_ROUND_TRIP: usize = 32;
 
 /// How many bytes of data one step of a scan or a cut should read.
 pub(super) const MAX_PENDING_BYTES: usize = 4 << 20;
+
+/// Nodes up to this size share a batch. A connection requests 1,000 of them at once, however slow its link seems.
+const SMALLEST_CLASS_BYTES: usize = 256;
 
 /// Returns how many nodes of `size` bytes may be requested at once; at least one.
 pub(super) fn nodes_that_fit(size: usize) -> usize {
@@ -76,7 +79,7 @@ pub async fn read_sized(conn: &dyn Conn, reads: Vec<(Read, Option<usize>)>) -> R
     // A batch has one size for all its nodes, so they should be similar.
     let mut classes: BTreeMap<Option<usize>, Vec<_>> = BTreeMap::new();
     for (index, (read, size)) in reads.into_iter().enumerate() {
-        let class = size.map(|size| size.max(LARGE_NODE_BYTES).next_power_of_two());
+        let class = size.map(|size| size.max(SMALLEST_CLASS_BYTES).next_power_of_two());
         classes.entry(class).or_default().push((index, read, size));
     }
     let mut order = Vec::new();
@@ -234,6 +237,15 @@ mod tests {
         assert_eq!(spy.take(), ["read_many(2) /0", "read_many(2) /2"]);
         assert_eq!(reader.next().await.unwrap().paths, ["/2", "/3"]);
         assert_eq!(spy.take(), ["read_many(2) /4"]);
+    }
+
+    /// They would seem to fill the link, while their replies would never show that it is fast.
+    #[tokio::test]
+    async fn tiny_nodes_do_not_count_with_the_size_of_a_larger_one() {
+        let spy = Spy::new(MemoryConn::new());
+        let sized = reads(4).into_iter().zip([0, 3000, 20, 200].map(Some)).collect();
+        read_sized(&spy, sized).await;
+        assert_eq!(spy.take(), ["read_many(3) /0", "read_many(1) /1"]);
     }
 
     #[tokio::test]
