@@ -10,8 +10,8 @@ use zkcells::recipes::{
     Queue, RwLock, Semaphore, ShardLock, Token, TypedNode,
 };
 use zkcells::{
-    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, MetaConn, Pending, Perms, Result, SessionOptions, tree,
+    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryEnsemble,
+    MetaConn, Pending, Perms, Result, SessionOptions, tree,
 };
 use zkcells_server::Server;
 
