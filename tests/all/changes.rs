@@ -652,6 +652,9 @@ async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
                 zk undo 1 --yes --partial || test $? = 3; zk diff after.zst /zk/a/app"
             ));
             let is_still_offered = journal == "journal" && stderr.contains("was interrupted");
+            if resume.ends_with("--yes") && !stderr.contains("may need --unconfirmed") {
+                wrong.push(format!("the advice of {change}, {journal}, {resume}: {stderr}"));
+            }
             if code != Some(0) || !stderr.contains("a later change") || is_still_offered {
                 wrong.push(format!("{change}, {journal}, {resume}: {stderr}"));
             }

@@ -361,6 +361,11 @@ impl Rollout {
         }
     }
 
+    /// Whether it has writes that a later process reverts only after [claiming](Self::claim_unconfirmed_writes) them.
+    pub fn may_need_claim(&self) -> bool {
+        self.plan.cells().iter().zip(&self.progress).any(|(plan, it)| it.may_need_claim(plan))
+    }
+
     /// Whether a write may have been sent, and has no reply.
     fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))

@@ -198,6 +198,25 @@ impl CellProgress {
         self.states.iter().any(|state| matches!(state, EditState::Unknown | EditState::Applied))
     }
 
+    /// See [`Rollout::may_need_claim`](super::Rollout::may_need_claim).
+    pub(super) fn may_need_claim(&self, plan: &CellPlan) -> bool {
+        let is_unconfirmed = |index: &usize| match self.state(*index) {
+            EditState::Applied => self.unproven.contains(index),
+            state => state == EditState::Unknown,
+        };
+        let needs_proof = |edit: &Edit| match edit {
+            Edit::Delete(_) => self.is_atomic,
+            _ => edit.is_conditional(),
+        };
+        // Loading all pages of a large plan would delay the exit after a signal.
+        let unconfirmed = (0..self.states.len()).filter(is_unconfirmed);
+        let numbers: HashSet<_> = unconfirmed.map(|index| plan.edits.page_number(index)).collect();
+        numbers.into_iter().any(|number| {
+            let Ok(page) = plan.edits.page(number) else { return true };
+            page.numbered().any(|(index, edit)| is_unconfirmed(&index) && needs_proof(edit))
+        })
+    }
+
     /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.
     pub(super) fn skip(&mut self, position: usize, edit: &Edit, why: Error) -> Result<()> {
         let Some(left) = &mut self.left else { return Err(why) };

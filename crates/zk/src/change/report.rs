@@ -27,6 +27,15 @@ const MAX_PRINTED_PROBLEMS: usize = 10;
 /// The most waves that a plan lists.
 const MAX_WAVES: usize = 12;
 
+/// Returns the end of a message that advises `zk undo` for `rollout`. It is empty unless writes are unconfirmed.
+pub(crate) fn undo_caveat(rollout: &Rollout) -> &'static str {
+    if rollout.may_need_claim() {
+        "; some writes got no reply, so the undo may need --unconfirmed"
+    } else {
+        ""
+    }
+}
+
 /// What is shown besides a plan, and what is left out of it.
 #[derive(Default)]
 pub(crate) struct View {
@@ -46,6 +55,8 @@ pub(crate) struct View {
     pub(crate) is_for_quotas: bool,
     /// Whether it is the copy of a move whose delete is another change, so that it must not be undone by itself.
     pub(crate) is_first_half: bool,
+    /// In an undo, the [`undo_caveat`] of the change that it reverts.
+    pub(crate) original_caveat: &'static str,
 }
 
 impl View {

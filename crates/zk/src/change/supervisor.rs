@@ -11,7 +11,7 @@ use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 
 use super::identity::first_paths;
-use super::report::View;
+use super::report::{View, undo_caveat};
 use super::targets::cell_of;
 use crate::child::job::Job;
 use crate::sys::command;
@@ -24,6 +24,7 @@ use crate::term::prompt;
 /// A change while it is written. If it is dropped before the end, as after a signal, it prints how to continue.
 pub(super) struct Running<'a> {
     execution: &'a mut Execution,
+    view: &'a View,
     progress: Progress,
     is_finished: bool,
 }
@@ -48,7 +49,7 @@ impl Running<'_> {
         let schedule = execution.change.header.schedule.clone();
         let asks = !schedule.waves.is_empty() && !view.is_unattended && prompt::is_possible();
         let checker = Checker { schedule, asks };
-        let mut running = Running { execution, progress, is_finished: false };
+        let mut running = Running { execution, view, progress, is_finished: false };
         let report = running.execution.run(&conn, &checker).await;
         running.is_finished = true;
         (report, running.progress.count())
@@ -62,12 +63,14 @@ impl Drop for Running<'_> {
         }
         let Execution { change, id, can_be_undone, .. } = &*self.execution;
         let rolling_back = id.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
+        let caveat = match change.header.undoes {
+            Some(_) => self.view.original_caveat,
+            None => undo_caveat(&change.rollout),
+        };
         print_message(match (change.header.undoes.or(rolling_back), id) {
-            (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
+            (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest{caveat}"),
             (None, Some(id)) if *can_be_undone => {
-                format!(
-                    "interrupted; zk apply {id} continues, and zk undo {id} rolls back, but may need --unconfirmed"
-                )
+                format!("interrupted; zk apply {id} continues, and zk undo {id} rolls back{caveat}")
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");

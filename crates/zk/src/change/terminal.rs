@@ -201,6 +201,7 @@ pub(crate) async fn write(
     let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
         execution;
     let is_undo = view.is_undo;
+    let caveat = report::undo_caveat(&rollout);
     let Some(failure) = failure else {
         if !view.is_small || context.out.is_json() {
             report::print_outcomes(context, &rollout, &cells, view, id)?;
@@ -210,7 +211,7 @@ pub(crate) async fn write(
         let hint = id.map(|id| match (can_be_undone, is_undo) {
             (true, _) if view.is_first_half => format!("; this is change {id}"),
             (true, true) => format!("; zk undo {id} reverts this undo"),
-            (true, false) => format!("; zk undo {id} reverts it"),
+            (true, false) => format!("; zk undo {id} reverts it{caveat}"),
             (false, _) => format!("; change {id} cannot be undone"),
         });
         let summary = report::summary(rollout.plan(), view);
@@ -253,15 +254,18 @@ pub(crate) async fn write(
     let is_outcome_unknown = any(CellOutcome::Unknown);
     print_message(match id.filter(|_| can_be_undone && !is_undo) {
         Some(id) if is_outcome_unknown => {
-            format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
+            format!(
+                "{change}failed, and may be {extent}; run zk undo {id} when all cells respond{caveat}"
+            )
         }
         _ if is_outcome_unknown || (is_undo && any(CellOutcome::Changed)) => {
             let writes = counted(writes, "write");
             format!("{change}failed after {writes} or more, and may be {extent}")
         }
         id if any(CellOutcome::Changed) && !rollout.is_rolling_back() => {
-            let undo =
-                id.map(|id| format!(", or zk undo {id} to roll it back")).unwrap_or_default();
+            let undo = id
+                .map(|id| format!(", or zk undo {id} to roll it back{caveat}"))
+                .unwrap_or_default();
             format!(
                 "{change}stopped, and is partly applied; repeat the original command to continue (unless it appends){undo}"
             )

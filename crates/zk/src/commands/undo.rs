@@ -313,6 +313,7 @@ async fn roll_back(
     let (mut original, mut file) = journal.load(id)?;
     let conn = identity::connect(context, &original);
     let pins = attach(context, &*conn, &mut original, args).await?;
+    let original_caveat = report::undo_caveat(&original.rollout);
     if args.unconfirmed {
         original.rollout.claim_unconfirmed_writes();
     }
@@ -351,7 +352,8 @@ async fn roll_back(
         let mut proposal = Proposal::new(change);
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
-        let approved = terminal::approve(context, &*conn, proposal, View::default(), &plan_args);
+        let view = View { original_caveat, ..View::default() };
+        let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
         let Some(approved) = approved.await? else { return Ok(Round::None) };
         let plan = approved.assessed.change().rollout.plan();
         // The originals that exist are not in the plan, so its writes would not notice that they are gone.
@@ -383,7 +385,7 @@ async fn roll_back(
             failed => {
                 file.end(Ending::Unfinished);
                 failed?;
-                print_message(unfinished(id));
+                print_message(unfinished(id) + original_caveat);
                 return Ok(Round::None);
             }
         }
@@ -394,7 +396,7 @@ async fn roll_back(
     file.end(ending);
     match ending {
         _ if goes_on => return Ok(Round::Second),
-        Ending::Unfinished => print_message(unfinished(id)),
+        Ending::Unfinished => print_message(unfinished(id) + original_caveat),
         Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
             "not rolled back: {}; {SHOW_HINT}",
             report::counted_problems(&left, 0, "node")
@@ -542,9 +544,10 @@ async fn resume(context: &mut Context, id: ChangeId, args: ConfirmArgs) -> Resul
         print_message(format!("check: {}", printable(command)));
     }
     context.count_success();
+    let caveat = report::undo_caveat(&change.rollout);
     // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
     let advice = format!(
-        "repeat the original command to continue (unless it appends), or run zk undo {id} to roll back what has been written"
+        "repeat the original command to continue (unless it appends), or run zk undo {id} to roll back what has been written{caveat}"
     );
     let conn = identity::connect(context, &change);
     let stale = |err| cancelled(context, err, &advice);
