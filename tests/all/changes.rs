@@ -739,3 +739,34 @@ async fn deleted_nodes_are_not_restored_from_the_files_of_another_ensemble() {
         assert!(code == Some(1) && stderr.contains("belong to its ensemble"), "{target}: {stderr}");
     }
 }
+
+mod real_time {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_plain_undo_reverts_a_change_that_a_signal_has_stopped() {
+        let mut wrong = Vec::new();
+        for (change, name, wanted) in [
+            ("cp -r /zk/b/app/dir /zk/a/app/new", "-INT", 130),
+            ("edit /zk/a/app/config", "-TERM", 143),
+        ] {
+            let fleet = Fleet::start().await;
+            fleet.proxy.round_trip(Duration::from_millis(500));
+            let mut command = fleet.command(&format!("exec zk --config slow.json {change} --yes"));
+            let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+            let has_written = || fleet.proxy.log().iter().any(|it| it.is_request(OpKind::Write));
+            until("a write", || async { has_written() }).await;
+            signal(child.id(), name);
+            let (code, _, stderr) =
+                tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
+            fleet.proxy.round_trip(Duration::ZERO);
+            let (_, _, undone) = fleet.sh("zk --config slow.json undo 1 --yes");
+            if code != Some(wanted) || stderr.contains("--unconfirmed") || !fleet.is_unchanged() {
+                wrong.push(format!("{change}: {code:?}: {stderr}{undone}"));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+}

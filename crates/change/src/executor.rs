@@ -28,7 +28,7 @@ use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
 use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile, Kind};
 use crate::rollout::{
-    CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
+    Brake, CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     Unsupervised, cell_name,
 };
 
@@ -250,6 +250,10 @@ struct Recorder<'a> {
 }
 
 impl Supervisor for Recorder<'_> {
+    fn brake(&self) -> Option<&Brake> {
+        self.checker.brake()
+    }
+
     fn record(&self, event: &RolloutEvent) -> Result<()> {
         self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))?;
         self.checker.record(event)

@@ -12,7 +12,9 @@ use zkcells::internal::telemetry;
 use zkcells::internal::tree::{Consistency, Source};
 use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
 
-use super::child::signals::{SignalHandler, SignalOwner, Signals};
+use super::child::signals::{
+    SECOND_SIGNAL_DELAY, SignalHandler, SignalOwner, Signals, finish_writes, signal_after,
+};
 use super::child::{signals, supervisor};
 #[cfg(feature = "manuals")]
 use super::commands::man;
@@ -37,9 +39,6 @@ const CLOSE_TIMEOUT_ON_ABORT: Duration = Duration::from_secs(2);
 /// How long a subcommand may take to stop and print its summary after a signal. It is long enough for a busy
 /// machine. The limit is reached if a full pipe blocks the output.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a second signal has no effect, because `timeout` and others deliver one signal twice.
-const SECOND_SIGNAL_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs the command line, and returns the exit code.
 pub(super) fn run(args: Args) -> Result<u8, Error> {
@@ -165,12 +164,16 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
             Err(_) => (FAILED, timeout),
         },
         signal = signal_for_process(&mut signals, &owner) => {
-            task.abort();
             ignored_until = Instant::now() + SECOND_SIGNAL_DELAY;
+            let second = finish_writes(&mut signals).await;
+            task.abort();
             // Lets the subcommand print what its destructors have to report, unless it blocks.
             tokio::select! {
                 _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task) => {}
                 again = signal_after(&mut signals, ignored_until) => return Ok(signals::exit_code(again)),
+            }
+            if let Some(second) = second {
+                return Ok(signals::exit_code(second));
             }
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
@@ -184,16 +187,6 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         // If a session cannot be closed, it expires. The exit code does not change.
         _ = tokio::time::timeout(close_timeout, closed) => Ok(code),
         signal = signal_after(&mut signals, ignored_until) => Ok(signals::exit_code(signal)),
-    }
-}
-
-/// Waits for a signal, and ignores those that arrive before `start`.
-async fn signal_after(signals: &mut Signals, start: Instant) -> Signal {
-    loop {
-        let signal = signals.recv().await;
-        if Instant::now() >= start {
-            return signal;
-        }
     }
 }
 

@@ -410,7 +410,11 @@ impl CellWriter<'_> {
             if !std::mem::take(&mut is_just_read) && self.skip_changed(&run).await? {
                 continue;
             }
-            let written = self.write_run(&run, &lengths).await;
+            let writing = self.write_run(&run, &lengths);
+            let written = match supervisor.brake() {
+                Some(brake) => brake.guard(writing).await,
+                None => writing.await,
+            };
             let has_advanced = open_edits(page, self.progress).len() < open.len();
             fruitless_rounds = if has_advanced { 0 } else { fruitless_rounds + 1 };
             let Err(err) = written else {

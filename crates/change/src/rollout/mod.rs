@@ -50,6 +50,7 @@
 //! always waits for the creates and sets before it.
 
 mod apply;
+mod brake;
 mod edits;
 mod left;
 mod plan;
@@ -69,6 +70,7 @@ use zkcells::internal::tree::TreePin;
 use zkcells::{Conn, Error, ErrorKind, Result};
 
 use self::apply::Part;
+pub use self::brake::Brake;
 pub use self::edits::{Edits, Page};
 pub use self::left::MAX_PROBLEMS;
 use self::left::{Copies, Left};
@@ -112,6 +114,11 @@ pub enum PlanAge {
 
 /// Keeps the journal of a rollout, and decides whether it continues.
 pub trait Supervisor: Send + Sync {
+    /// Returns the brake that can halt the rollout.
+    fn brake(&self) -> Option<&Brake> {
+        None
+    }
+
     /// Stores an event, so that [`Rollout::replay`] can restore the state after a crash.
     ///
     /// # Errors

@@ -16,8 +16,8 @@ use super::progress::{
     is_stored_acl,
 };
 use super::{
-    CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
-    PlanAge, RolloutEvent, Supervisor, missing_ancestors,
+    Brake, CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page,
+    Plan, PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
 use crate::fields::{drops_comments, merge};
 use crate::openness::{is_open, may_replace};
@@ -724,6 +724,10 @@ async fn attempt(
 struct OnlyReceipts<'a>(&'a dyn Supervisor);
 
 impl Supervisor for OnlyReceipts<'_> {
+    fn brake(&self) -> Option<&Brake> {
+        self.0.brake()
+    }
+
     fn record(&self, event: &RolloutEvent) -> Result<()> {
         if matches!(event, RolloutEvent::Wrote(_)) {
             // A journal that fails must not keep a failed change in place.

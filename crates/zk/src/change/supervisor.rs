@@ -8,12 +8,13 @@ use zkcells::conn::plumbing::Reply;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::executor::Execution;
 use zkcells_change::journal::Schedule;
-use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
+use zkcells_change::rollout::{Brake, CellPlan, RolloutReport, Supervisor};
 
 use super::identity::first_paths;
 use super::report::{View, undo_caveat};
 use super::targets::cell_of;
 use crate::child::job::Job;
+use crate::child::signals::BRAKE;
 use crate::sys::command;
 use crate::term::describe::counted;
 use crate::term::observed::{count_children, observed};
@@ -48,7 +49,9 @@ impl Running<'_> {
         let conn = observed(conn.clone(), progress.clone(), count);
         let schedule = execution.change.header.schedule.clone();
         let asks = !schedule.waves.is_empty() && !view.is_unattended && prompt::is_possible();
-        let checker = Checker { schedule, asks };
+        // Only an undo needs the last replies. Without one, a single run may also delete a whole subtree.
+        let brake = execution.can_be_undone.then_some(&*BRAKE);
+        let checker = Checker { schedule, asks, brake };
         let mut running = Running { execution, view, progress, is_finished: false };
         let report = running.execution.run(&conn, &checker).await;
         running.is_finished = true;
@@ -85,6 +88,7 @@ struct Checker {
     schedule: Schedule,
     /// Whether the user must approve each wave after the first.
     asks: bool,
+    brake: Option<&'static Brake>,
 }
 
 impl Checker {
@@ -163,6 +167,10 @@ fn cell_names(wave: &[CellPlan]) -> Result<String, Error> {
 }
 
 impl Supervisor for Checker {
+    fn brake(&self) -> Option<&Brake> {
+        self.brake
+    }
+
     fn check<'a>(
         &'a self,
         wave: &'a [CellPlan],
