@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, receipt};
 use crate::model::{
-    BoxError, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoDeadline, IntoPath, LeaveWatch,
-    Mode, Moment, Node, Op, Reply, Request, Result, Stat, Version, ZkPath,
+    BindingPin, BoxError, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoDeadline, IntoPath,
+    LeaveWatch, Mode, Moment, Node, Op, Reply, Request, Result, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff;
 
@@ -143,7 +143,8 @@ pub(super) fn change<C: Conn + ?Sized, D: Into<Bytes>>(
         if let Some(why) = refusal {
             return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
         }
-        let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, conflicts: 0 };
+        let pin = BindingPin::default();
+        let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, pin, conflicts: 0 };
         loop {
             let old = attempt.get().await?;
             let data = compute(old.as_ref())
@@ -175,6 +176,7 @@ struct ChangeAttempt<'a, C: ?Sized> {
     deadline: Moment,
     /// The latest deadline of each request.
     limit: Option<Moment>,
+    pin: BindingPin,
     /// How many tries have failed because of other clients.
     conflicts: u32,
 }
@@ -192,8 +194,14 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
     async fn create(&self, data: Bytes) -> Result<Option<Changed>> {
         let options = &self.options.create;
         if self.options.is_exactly_once {
-            let created =
-                receipt::create_once(self.conn, &self.path, data.clone(), options, self.limit);
+            let created = receipt::create_once(
+                self.conn,
+                &self.path,
+                data.clone(),
+                options,
+                self.limit,
+                &self.pin,
+            );
             match created.await {
                 Ok(Some(stat)) => return Ok(Some(Changed::Created(Node { data, stat }))),
                 Ok(None) => {}
@@ -213,7 +221,15 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
     async fn set(&self, data: Bytes, old: Stat) -> Result<Option<Changed>> {
         let written = if self.options.is_exactly_once {
             let acl = &self.options.create.acl;
-            let set = receipt::set_once(self.conn, &self.path, data.clone(), &old, acl, self.limit);
+            let set = receipt::set_once(
+                self.conn,
+                &self.path,
+                data.clone(),
+                &old,
+                acl,
+                self.limit,
+                &self.pin,
+            );
             set.await.map(Reply::Stat)
         } else {
             self.call(Op::Set { data: data.clone(), version: Version::Exact(old.version) }).await
@@ -227,7 +243,7 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
 
     async fn call(&self, op: Op) -> Result<Reply> {
         let request = Request::new(op, self.path.clone()).no_later_than(self.limit).reorderable();
-        self.conn.call(request).await
+        self.conn.call(request.pinned(&self.pin)).await
     }
 
     fn error(&self, reply: Result<Reply>) -> Error {

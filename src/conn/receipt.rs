@@ -13,8 +13,9 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, LeaveWatch, Mode, Moment, Multi, MultiOp, MultiReply, Op,
-    Read, ReadReply, Reply, Request, Result, Stat, Version, ZkPath, if_exists, wall_clock,
+    Acl, BindingPin, CreateOptions, Error, ErrorKind, LeaveWatch, Mode, Moment, Multi, MultiOp,
+    MultiReply, Op, Read, ReadReply, Reply, Request, Result, Stat, Version, ZkPath, if_exists,
+    wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -34,7 +35,7 @@ const VERSIONS_PER_SWEEP: i32 = 256;
 /// Sets the node `path` exactly once, if it still has the version of `old`. Returns its new stat.
 ///
 /// If the node is ephemeral, or its ACL denies `CREATE`, it is set without a receipt. The call does not outlast
-/// `limit`.
+/// `limit`. `pin` is that of the read of `old`.
 pub(crate) async fn set_once<C: Conn + ?Sized>(
     conn: &C,
     path: &ZkPath,
@@ -42,13 +43,14 @@ pub(crate) async fn set_once<C: Conn + ?Sized>(
     old: &Stat,
     acl: &[Acl],
     limit: Option<Moment>,
+    pin: &BindingPin,
 ) -> Result<Stat> {
     if old.num_children > 0 && old.version != 0 && old.version % VERSIONS_PER_SWEEP == 0 {
         until_limit(limit, sweep(conn, path)).await;
     }
     let version = Version::Exact(old.version);
     let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };
-    let mut receipt = Receipt::borrowing(conn, path, limit);
+    let mut receipt = Receipt::borrowing(conn, path, limit, pin);
     match write_once(&mut receipt, acl, vec![set]).await.map_err(|err| receipt.final_error(err)) {
         Ok(Applied::Now(replies)) => match replies.last() {
             Some(MultiReply::Set(stat)) => Ok(*stat),
@@ -74,10 +76,11 @@ pub(super) async fn create_once<C: Conn + ?Sized>(
     data: Bytes,
     options: &CreateOptions,
     limit: Option<Moment>,
+    pin: &BindingPin,
 ) -> Result<Option<Stat>> {
     let create =
         MultiOp::Create { path: path.clone(), data: data.clone(), options: options.clone() };
-    let mut receipt = Receipt::borrowing(conn, path, limit);
+    let mut receipt = Receipt::borrowing(conn, path, limit, pin);
     let written = write_once(&mut receipt, &options.acl, vec![create]).await;
     let created = match written.map_err(|err| receipt.final_error(err)) {
         Ok(Applied::Earlier(receipt)) => receipt,
@@ -141,6 +144,8 @@ pub(crate) async fn write_once(
     acl: &[Acl],
     mut ops: Vec<MultiOp>,
 ) -> Result<Applied> {
+    // Another cell lacks the receipt, and would apply a second copy.
+    receipt.pin.get_or_insert_default();
     let creates_parent = matches!(&ops[..], [MultiOp::Create { path, .. }] if receipt.path.parent().as_ref() == Some(path));
     // Such a write stops a late copy, too.
     let is_conditional = creates_parent
@@ -204,6 +209,7 @@ pub(crate) struct Receipt<'a> {
     path: ZkPath,
     /// The latest deadline of the transaction.
     limit: Option<Moment>,
+    pin: Option<BindingPin>,
     may_exist: bool,
     /// The errors of the copies of the transaction that may still be applied.
     lost_copies: Vec<Error>,
@@ -214,8 +220,15 @@ impl<'a> Receipt<'a> {
         Receipt::with_sender(move |request| conn.call(request), dir, None)
     }
 
-    fn borrowing<C: Conn + ?Sized>(conn: &'a C, dir: &ZkPath, limit: Option<Moment>) -> Self {
-        Receipt::with_sender(move |request| conn.call(request), dir, limit)
+    fn borrowing<C: Conn + ?Sized>(
+        conn: &'a C,
+        dir: &ZkPath,
+        limit: Option<Moment>,
+        pin: &BindingPin,
+    ) -> Self {
+        let mut receipt = Receipt::with_sender(move |request| conn.call(request), dir, limit);
+        receipt.pin = Some(pin.clone());
+        receipt
     }
 
     fn with_sender(
@@ -224,10 +237,18 @@ impl<'a> Receipt<'a> {
         limit: Option<Moment>,
     ) -> Self {
         let path = dir.child(&format!("{PREFIX}{}", uuid::Uuid::new_v4().simple()));
-        Receipt { send: Box::new(send), path, limit, may_exist: false, lost_copies: Vec::new() }
+        Receipt {
+            send: Box::new(send),
+            path,
+            limit,
+            pin: None,
+            may_exist: false,
+            lost_copies: Vec::new(),
+        }
     }
 
     fn call(&self, request: Request) -> Pending<Reply> {
+        let request = Request { pin: self.pin.clone(), ..request };
         (self.send)(request.no_later_than(self.limit).reorderable())
     }
 

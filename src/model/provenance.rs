@@ -3,7 +3,7 @@
 //! A wrapper cannot ask for the session instead: that would bypass a read server, and miss a reload.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
@@ -28,6 +28,30 @@ impl Provenance {
 
     pub(crate) fn is_current(&self) -> bool {
         self.0.lock().iter().all(|holds| holds())
+    }
+}
+
+/// Keeps the requests of one operation in the cell and root of its first request, whatever a reload does.
+///
+/// Unlike a [`Provenance`], it outlasts sessions.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BindingPin(Arc<OnceLock<Provenance>>);
+
+impl BindingPin {
+    /// Returns whether a request may be sent. Only the first request's `holds` is kept.
+    pub(crate) fn admit(&self, holds: impl Fn() -> bool + Send + 'static) -> bool {
+        let mut is_first = false;
+        self.0.get_or_init(|| {
+            is_first = true;
+            let first = Provenance::default();
+            first.add(holds);
+            first
+        });
+        is_first || self.is_current()
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
+        self.0.get().is_none_or(Provenance::is_current)
     }
 }
 

@@ -19,7 +19,7 @@ use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::path::{IntoPath, Rebase, ZkPath};
-use super::provenance::Provenance;
+use super::provenance::{BindingPin, Provenance};
 use super::session::Session;
 use super::watch::{TreeWatch, Watch, WatchKind};
 use super::write_order::{Caller, WriteTurn};
@@ -57,6 +57,8 @@ pub struct Request {
     pub(crate) allowance: Option<Allowance>,
     /// Set if the reply will be remembered for as long as requests take the same route.
     pub(crate) provenance: Option<Provenance>,
+    /// Set if it is a step of an operation that must not cross a reload.
+    pub(crate) pin: Option<BindingPin>,
     /// Whether it is independent of the requests before and after it.
     pub(crate) is_reorderable: bool,
     /// Whether its caller has declared it safe to repeat.
@@ -424,6 +426,7 @@ impl Request {
             node_size: None,
             allowance: None,
             provenance: None,
+            pin: None,
             is_reorderable: false,
             is_idempotent: false,
             is_release: false,
@@ -440,6 +443,7 @@ impl Request {
             lease: self.lease.clone(),
             allowance: self.allowance.clone(),
             provenance: self.provenance.clone(),
+            pin: self.pin.clone(),
             op,
             path,
             delete_if_abandoned: false,
@@ -447,6 +451,10 @@ impl Request {
             is_atomic: false,
             ..*self
         }
+    }
+
+    pub(crate) fn pinned(self, pin: &BindingPin) -> Self {
+        Request { pin: Some(pin.clone()), ..self }
     }
 
     /// Sets `acl` for created nodes without an ACL of their own.

@@ -16,7 +16,8 @@ use crate::conn::receipt::{set_once, sweep};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Moment, Node, Result, ZkPath, if_exists,
+    Acl, BindingPin, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Moment, Node, Op,
+    Reply, Request, Result, ZkPath, if_exists,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -179,17 +180,22 @@ impl Counter {
             () = sleep(DEFAULT_TIMEOUT) => None,
         };
         let deadline = Moment::after(DEFAULT_TIMEOUT);
+        let pin = BindingPin::default();
         for conflicts in 0.. {
             backoff::after_conflicts(conflicts, deadline.remaining()).await;
             if deadline.is_past() {
                 break;
             }
-            let Some(node) = if_exists(self.conn.get(&path).await)? else {
+            let get = Request::new(Op::Get(LeaveWatch::No), path.clone()).pinned(&pin);
+            let Some(reply) = if_exists(self.conn.call(get).await)? else {
                 // Curator's `SharedCount` fails on empty data.
                 let zero = encode(self.layout, 0).unwrap_or_default();
                 let conn = ScopedConn::for_recipe(self.conn.clone());
                 create_if_missing(&conn, &path, &zero, &self.acl).await?;
                 continue;
+            };
+            let Reply::Node(node, _) = reply else {
+                return Err(Error::unexpected_reply("get", &path));
             };
             let old = self.value(&path, &node)?;
             let new = old.checked_add(delta).and_then(|new| Some((new, encode(self.layout, new)?)));
@@ -197,7 +203,7 @@ impl Counter {
                 let why = format!("{old} + {delta} does not fit the layout {}", self.layout);
                 return Err(Error::new("add", &path, ErrorKind::BadArguments).with_detail(why));
             };
-            match self.write(&path, data, &node).await {
+            match self.write(&path, data, &node, &pin).await {
                 Ok(()) => return Ok(new),
                 Err(err) if matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => {}
                 Err(err) => return Err(err),
@@ -208,12 +214,12 @@ impl Counter {
     }
 
     /// Sets `data` if the node is still `old`.
-    async fn write(&self, path: &ZkPath, data: Bytes, old: &Node) -> Result<()> {
+    async fn write(&self, path: &ZkPath, data: Bytes, old: &Node, pin: &BindingPin) -> Result<()> {
         let is_first = !self.has_written.swap(true, Ordering::Relaxed);
         if is_first && old.stat.num_children > 0 {
             sweep(&self.conn, path).await;
         }
-        set_once(&*self.conn, path, data, &old.stat, &self.acl, None).await.map(drop)
+        set_once(&*self.conn, path, data, &old.stat, &self.acl, None, pin).await.map(drop)
     }
 
     fn value(&self, path: &ZkPath, node: &Node) -> Result<i64> {

@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{Error, ErrorKind, Reply, Request, Result, Session, Stat, ZkPath};
+use crate::model::{
+    BindingPin, Error, ErrorKind, Op, Reply, Request, Result, Session, Stat, ZkPath,
+};
 
 /// How many top nodes identify a tree in which no ancestor of a path does.
 const MAX_TOP_NODES: usize = 8;
@@ -156,6 +158,8 @@ impl TreeIdentity {
 pub struct TreePin {
     identity: TreeIdentity,
     session: Arc<Mutex<Option<Session>>>,
+    /// Cells can share a session, so that alone does not show a reload.
+    binding: Option<BindingPin>,
 }
 
 impl TreePin {
@@ -167,7 +171,8 @@ impl TreePin {
     pub async fn take(conn: &dyn Conn, path: &ZkPath) -> Result<TreePin> {
         // The session comes first. If it ends before the reads, no write is sent in it.
         let session = conn.session(path);
-        let synced = conn.sync(path);
+        let binding = BindingPin::default();
+        let synced = conn.call(Request::new(Op::Sync, path.clone()).pinned(&binding));
         let paths: Vec<_> = std::iter::successors(Some(path.clone()), ZkPath::parent).collect();
         let stats = join_all(paths.iter().map(|path| conn.exists(path)));
         let session = unless_unavailable(session.await)?;
@@ -178,7 +183,7 @@ impl TreePin {
             anchors.extend(stat.and_then(|stat| Anchor::of(&path, &stat)));
         }
         let identity = TreeIdentity { anchors, remains: None };
-        Ok(TreePin { identity, session: Arc::new(Mutex::new(session)) })
+        Ok(TreePin { identity, session: Arc::new(Mutex::new(session)), binding: Some(binding) })
     }
 
     /// Returns what identifies the tree.
@@ -203,6 +208,7 @@ impl TreePin {
     /// Sends the write `request`. After the session has ended, it fails with `SessionExpired` until [`sync`](Self::sync).
     pub fn send(&self, conn: &dyn Conn, mut request: Request) -> Pending<Reply> {
         request.session = self.session.lock().as_ref().map(Session::id);
+        request.pin.clone_from(&self.binding);
         conn.call(request)
     }
 
@@ -214,6 +220,10 @@ impl TreePin {
     /// `WrongEnsemble` if the new session shows none of the pinned nodes, and the errors of requests.
     pub async fn sync(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
         conn.sync(path).await?;
+        if self.binding.as_ref().is_some_and(|binding| !binding.is_current()) {
+            let why = "the configuration of its cell has changed; check the path, and try again";
+            return Err(Error::new("sync", path, ErrorKind::WrongEnsemble).with_detail(why));
+        }
         let Some(bound) = self.session() else { return Ok(()) };
         let current = conn.session(path).await?;
         if current.id() == bound.id() {

@@ -284,7 +284,11 @@ impl CacheState {
             // A read for a specific session must reach that session.
             _ if request.session.is_some() && !request.op.is_write() => None,
             // Only the inner connection can report the route.
-            _ if request.provenance.is_some() => None,
+            _ if request.provenance.is_some()
+                || (request.pin.is_some() && !matches!(request.op, Op::Sync)) =>
+            {
+                None
+            }
             Op::Get(LeaveWatch::No) => Some(ReadKind::Node),
             Op::Exists(LeaveWatch::No) => Some(ReadKind::Stat),
             Op::Children(LeaveWatch::No) => Some(ReadKind::Children),

@@ -60,6 +60,13 @@ impl Binding {
         state.has_owned_nodes
     }
 
+    /// Notes a request for an ephemeral node or a lease. Returns `false` if it is too late for a reload to see that.
+    pub(super) fn admit_owned_node(&self) -> bool {
+        let mut state = self.state.lock();
+        state.has_owned_nodes = true;
+        state.end.is_some()
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         self.state.lock().end.is_none()
     }
@@ -78,12 +85,13 @@ impl Conn for BoundConn {
             provenance.add(move || !binding.has_ended());
         }
         let op = &request.op;
-        if op.creates_ephemeral() || matches!(op, Op::Lease { .. }) {
-            // In this order, either a concurrent reload sees the flag, or the request is not sent.
-            self.binding.state.lock().has_owned_nodes = true;
-            if self.binding.has_ended() {
-                return Pending::ready(Err(reloaded(op.name(), request.path.as_str())));
-            }
+        let has_moved = request.pin.as_ref().is_some_and(|pin| {
+            let binding = self.binding.clone();
+            !pin.admit(move || !binding.has_ended())
+        });
+        let owns_node = op.creates_ephemeral() || matches!(op, Op::Lease { .. });
+        if has_moved || (owns_node && !self.binding.admit_owned_node()) {
+            return Pending::ready(Err(reloaded(op.name(), request.path.as_str())));
         }
         let follows_session = op.watch_kind().is_some()
             || matches!(op, Op::WatchTree | Op::Session)
@@ -113,7 +121,7 @@ impl Conn for BoundConn {
     }
 }
 
-fn reloaded(op: &'static str, path: &str) -> Error {
+pub(super) fn reloaded(op: &'static str, path: &str) -> Error {
     let why = "the configuration of its cell has changed; try again";
     Error::new(op, path, ErrorKind::SessionExpired).with_detail(why)
 }
@@ -145,9 +153,59 @@ impl fmt::Debug for BoundConn {
 mod tests {
     use super::*;
     use crate::cells::Cells;
+    use crate::conn::meta::MetaConn;
+    use crate::conn::meta::pool::ConnCache;
     use crate::conn::scoped::ScopedConn;
     use crate::conn::{ConnExt as _, Intercept, MemoryConn};
-    use crate::model::{Read, ZkPath};
+    use crate::model::{Mode, Multi, Read, Version, ZkPath};
+    use crate::recipes::Counter;
+
+    fn cells_in(local: &str) -> Cells {
+        let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:");
+        cells.local_cell(local).build().unwrap()
+    }
+
+    #[tokio::test]
+    async fn an_operation_does_not_follow_a_name_to_another_cell() {
+        const PATH: &str = "/zk/local/n";
+        let mut failures = Vec::new();
+        for call in ["change", "change once", "add", "remove_all"] {
+            for local in ["nyc", "sjc"] {
+                let pool = ConnCache::new(cells_in("nyc"));
+                let tree = Arc::new(MetaConn::from_cache(pool.clone()));
+                for path in ["/zk/nyc/n", "/zk/sjc/n"] {
+                    tree.create(path, "1", Mode::Persistent).await.unwrap();
+                }
+                let conn = Intercept::new(tree.clone()).on(move |request| {
+                    if request.op.is_write() {
+                        pool.replace(cells_in(local));
+                    }
+                    None
+                });
+                let options = crate::conn::change::ChangeOptions::default();
+                let options = if call == "change once" { options.exactly_once() } else { options };
+                let result = match call {
+                    "add" => Counter::new(conn, PATH).add(1).await.map(drop),
+                    "remove_all" => crate::tree::remove_all(&*conn, PATH).await.map(drop),
+                    _ => conn.retry_change(PATH, options, |_| Ok(Some("2"))).await.map(drop),
+                };
+                let is_intact = tree.get("/zk/sjc/n").await.is_ok_and(|node| node.data == "1");
+                if !is_intact || result.is_ok() != (local == "nyc") {
+                    failures.push(format!("{call} with {local} as the local cell: {result:?}"));
+                }
+            }
+        }
+        assert!(failures.is_empty(), "{failures:#?}");
+    }
+
+    #[tokio::test]
+    async fn a_multi_marks_the_name_of_each_ephemeral_node() {
+        let pool = ConnCache::new(cells_in("nyc"));
+        let tree = MetaConn::from_cache(pool.clone());
+        let ops = Multi::new().check("/zk/nyc", Version::Any);
+        crate::ConnExt::multi(&tree, ops.create("/zk/local/b", "", Mode::Ephemeral)).await.unwrap();
+        assert!(pool.route("local").unwrap().binding.end());
+    }
 
     #[tokio::test]
     async fn reads_that_a_reload_interrupts_report_the_end_of_their_session() {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::binding::reloaded;
 use super::{CellRoute, MetaConn, cell_list, is_cell_root, sequential_root};
 use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
@@ -132,6 +133,10 @@ impl MetaConn {
         let caller_paths: Vec<_> = ops.iter().map(|op| op.path().clone()).collect();
         let mut moved = Vec::with_capacity(ops.len());
         for (op, route) in ops.iter().zip(&routes) {
+            // The request passes only the binding of its first path.
+            if op.creates_ephemeral() && !route.binding.admit_owned_node() {
+                return Err(reloaded("multi", op.path().as_str()));
+            }
             let op = op.clone().rebased(&route.rebase);
             moved.push(op.map_err(|path| Error::new("multi", &path, ErrorKind::BadPath))?);
         }

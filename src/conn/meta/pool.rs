@@ -70,6 +70,7 @@ pub(crate) struct CellRoute {
     pub(crate) conn: Arc<dyn Conn>,
     /// Maps the caller's paths to the connection's paths.
     pub(crate) rebase: Rebase,
+    pub(super) binding: Arc<Binding>,
 }
 
 /// A connection, and the configuration for which it was created.
@@ -156,7 +157,7 @@ impl ConnCache {
         let conn = self.0.routed_conn(state, &config)?;
         let binding = state.bindings.entry(cell_name).or_insert_with(|| Binding::new(&config));
         let conn = Arc::new(BoundConn { inner: conn, binding: binding.clone() });
-        let route = Arc::new(CellRoute { cell, conn, rebase });
+        let route = Arc::new(CellRoute { cell, conn, rebase, binding: binding.clone() });
         state.routes.insert(name.into(), route.clone());
         Ok(route)
     }

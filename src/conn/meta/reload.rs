@@ -30,6 +30,13 @@ impl MetaConn {
     /// new cell. The old cell keeps its session, unless ephemeral nodes or leases were taken through `/zk/local`:
     /// their holders could no longer release them.
     ///
+    /// If a name gets another cell, root or connection during a [`retry_change`](crate::ConnExt::retry_change) or an
+    /// update of a counter, typed node or register, the write is not sent. The call fails with `SessionExpired`, or with
+    /// `OutcomeUnknown` if it had lost a reply. [`remove_all`](crate::tree::remove_all) stops, too.
+    ///
+    /// Separate calls are routed separately. After your own `get`, a `set` can reach another node that happens to have
+    /// the same version, so use `retry_change`.
+    ///
     /// # Errors
     ///
     /// `Config`. The old configuration stays, and [`reload_error`](Self::reload_error) returns the
