@@ -103,8 +103,8 @@ def a_daemon_is_left(runner):
 
 
 def a_refusal_is_explained(line, advice):
-    with Script(f"chmod +x job; {line}", "echo started") as script:
-        assert script.expect(f"{advice}|started")[0] == advice, script.shown
+    with Script(f"chmod +x job; {line}", "echo job-has-run") as script:
+        assert script.expect(f"{advice}|job-has-run")[0] == advice, script.shown
 
 
 def wrappers():
