@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, unconstrained};
 use tokio::time::Instant;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::wildcard::Pattern;
@@ -50,7 +50,8 @@ impl SilentCell {
     /// Takes the result of a probe that has finished. Returns whether the cell has responded.
     fn poll_response(&mut self) -> bool {
         if let SilentCell::Probed(probe, _) | SilentCell::Down(_, Some(probe)) = self {
-            match probe.now_or_never() {
+            // Otherwise Tokio's cooperative budget hides the results of all but the first 128 probes.
+            match unconstrained(probe).now_or_never() {
                 Some(Some(failure)) => *self = SilentCell::Down(failure, None),
                 Some(None) => return true,
                 None => {}
@@ -208,6 +209,22 @@ mod tests {
     use zkcells::{DEFAULT_TIMEOUT, MemoryConn, MetaConn, Mode, tree};
 
     use super::*;
+
+    /// Tokio lets a task see only 128 results before it must yield.
+    #[tokio::test(start_paused = true)]
+    async fn any_number_of_cells_count_as_responding_after_their_probes() {
+        let names = (0..300).map(|number| format!("c{number}"));
+        let cells =
+            names.fold(Cells::builder(), |cells, name| cells.cell(name.as_str(), "memory:"));
+        let cells = cells.build().unwrap();
+        let conn = FanOut::new(Arc::new(MetaConn::new(cells.clone())), DEFAULT_TIMEOUT);
+        conn.expect(&cells, &[Pattern::new("/zk/*/motd").unwrap()]);
+        conn.exists("/zk/c0/motd").await.unwrap();
+        tokio::time::sleep(DEFAULT_TIMEOUT).await;
+        let mut silent = cells.listed();
+        silent.retain(|cell| conn.silent_cell(&Cells::path_of(cell)).is_some());
+        assert_eq!(silent.len(), 0);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_cell_that_has_recovered_does_not_fail_with_an_old_error() {
