@@ -55,7 +55,7 @@ fn stale(hint: Option<Hint>) -> Stale {
 }
 
 fn is_stale(listing: Option<&Stale>) -> bool {
-    listing.is_none_or(|stale| stale.clone().now_or_never().is_some())
+    listing.is_none_or(|stale| tokio::task::unconstrained(stale.clone()).now_or_never().is_some())
 }
 
 /// What the clones of one `Queue` know without asking the servers.

@@ -464,7 +464,11 @@ impl<'a> Cut<'a> {
                 }
                 synced => synced?,
             };
-            let has_ended = cell.watches.iter_mut().any(|it| it.next().now_or_never().is_some());
+            // Tokio's cooperative budget must not hide an event.
+            let has_ended = cell
+                .watches
+                .iter_mut()
+                .any(|it| tokio::task::unconstrained(it.next()).now_or_never().is_some());
             if has_ended || tracker.check_events().is_err() {
                 return Ok(Err(INTERRUPTED.into()));
             }
