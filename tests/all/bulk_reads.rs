@@ -401,3 +401,48 @@ async fn the_configuration_sets_the_bound() {
     let most = most_bytes_in_flight(&proxy.log());
     assert!((MIB..=4 * MIB).contains(&most), "{most}");
 }
+
+/// Small replies make a link look fast, and the large nodes behind them need longer than a timeout.
+mod real_time {
+    use zkcells::recipes::Lock;
+    use zkcells::view::TreeView;
+
+    use super::*;
+
+    /// A session of 10 s that merges reads of unknown size, on a link that has just become slow.
+    async fn near_but_slow(proxy: &FaultProxy) -> Arc<ZkConn> {
+        let conn = connect(&proxy.addr(), Duration::from_secs(10)).await;
+        for _ in 0..300 {
+            conn.get("/d").await.unwrap();
+        }
+        proxy.throttle(Some(1_000_000));
+        conn
+    }
+
+    #[tokio::test]
+    async fn a_small_read_keeps_its_deadline_if_it_is_merged_with_large_nodes() {
+        let (_server, proxy, paths) = serve(1, 15).await;
+        let conn = near_but_slow(&proxy).await;
+        // These fill the bound, so that the next reads wait together.
+        proxy.round_trip(Duration::from_millis(20));
+        let _first: Vec<_> = (0..32).map(|_| conn.get_watch("/d")).collect();
+        let mut gets: Vec<_> = paths.iter().map(|path| conn.get(path)).collect();
+        gets.remove(0).await.unwrap();
+        assert!(requests(&proxy, OpCode::MultiRead) > 0);
+    }
+
+    #[tokio::test]
+    async fn a_view_of_large_nodes_on_a_near_slow_link_costs_no_lock_and_no_write() {
+        let (_server, proxy, _) = serve(0, 20).await;
+        let conn = near_but_slow(&proxy).await;
+        let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+        let view = TreeView::new(conn.clone(), "/d", Default::default()).unwrap();
+        let writes = async {
+            while view.get("/d/0019").is_none() {
+                conn.set("/", "x", Version::Any).await.unwrap();
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(90), writes).await.unwrap();
+        assert!(guard.loss().is_none());
+    }
+}

@@ -56,6 +56,8 @@ pub(super) struct Sending {
     pub(super) watched: bool,
     /// What the call counts as while it is in flight.
     pub(super) load: Load,
+    /// When the latest attempt was sent.
+    pub(super) sent: Option<Moment>,
     pub(super) size: ReplySize,
     /// The timeout, if it starts again whenever replies arrive.
     pub(super) idle_timeout: Option<Duration>,

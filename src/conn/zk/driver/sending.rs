@@ -5,14 +5,14 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use super::state::calls::SendTurn;
+use super::state::calls::{Calls, SendTurn};
 use super::state::ephemerals::EphemeralRoom;
 use super::state::reads::{self, ReadRequest};
 use super::{Driver, Signal, callback};
 use crate::conn::engine::unsent::Line;
 use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
+use crate::conn::zk::read_limits::ReplySize;
 use crate::conn::zk::read_many::SPLIT;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId};
 use crate::model::{
@@ -59,7 +59,8 @@ impl Driver {
             let Some(client) = self.link.client().cloned() else { return };
             let reads = self.reads.next(&self.calls, now);
             let read = reads.first().copied();
-            let Some(seq) = self.calls.choose(read.map(|(seq, _)| seq), now) else {
+            let holds_writes = |calls: &Calls| self.reads.holds_writes(calls);
+            let Some(seq) = self.calls.choose(read.map(|(seq, _)| seq), holds_writes, now) else {
                 return self.request_sizes(&client, now);
             };
             match read.filter(|(first, _)| *first == seq) {
@@ -107,6 +108,7 @@ impl Driver {
     fn take_unsent(&mut self, seq: u64, now: Moment) -> Option<Job> {
         let mut job = self.calls.take_unsent(seq)?;
         job.state.slot = None;
+        job.state.sent = Some(now);
         if job.is_withdrawn() {
             return None;
         }
@@ -145,12 +147,11 @@ impl Driver {
             Ok(watched) => watched,
             Err(err) => return job.respond(Err(err)),
         };
-        job.state.load = Load { requests: 1, bytes, data: self.reads.expected_data(&job, now) };
+        job.state.load = self.reads.load(&job, bytes, 1, now);
         self.timer.schedule(request.deadline());
         let on_reply = move |result| Signal::Replied { seq, sent: now, result };
         job.sending(self.sessions.id());
         let reply = if self.reads.sends_stats_singly(&job) {
-            job.state.load.requests = nodes_in(&request);
             let batch = request.clone();
             let stats = client.send_stats(&request);
             stats
@@ -172,11 +173,11 @@ impl Driver {
     fn start_merged(&mut self, client: &ClientHandle, calls: ReadRequest, now: Moment) {
         let mut merged = Vec::with_capacity(calls.len());
         let mut reads = Vec::with_capacity(calls.len());
-        for (seq, bytes) in calls {
+        for &(seq, bytes) in &calls {
             let Some(mut job) = self.take_unsent(seq, now) else { continue };
             reads::merge(&job.request, &mut reads);
-            let data = self.reads.expected_data(&job, now);
-            job.state.load = Load { requests: usize::from(merged.is_empty()), bytes, data };
+            job.state.load = self.reads.load(&job, bytes, calls.len(), now);
+            job.state.load.requests = usize::from(merged.is_empty());
             self.timer.schedule(job.request.deadline());
             self.calls.sent(seq, job);
             merged.push(seq);
@@ -289,7 +290,10 @@ impl Driver {
             return job.refuse();
         }
         self.report.retried(&job.request);
-        job.state.first_lost.get_or_insert_with(Moment::now);
+        // A read that was cancelled for a congestion needs more time now, and is not cancelled twice.
+        if job.state.load.presumed == 0 || !self.reads.is_link_slow() {
+            job.state.first_lost.get_or_insert_with(Moment::now);
+        }
         self.calls.put_back(seq, job);
     }
 

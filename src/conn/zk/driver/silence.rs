@@ -1,4 +1,4 @@
-//! Reports the connection's activity to `Silence`, and carries out its remedies.
+//! Reports the connection's activity to `Silence` and `Congestion`, and carries out their remedies.
 
 use std::time::Duration;
 
@@ -28,8 +28,13 @@ impl Driver {
                 Some(start) => self.on_silence(start),
                 None => {
                     // Bytes have arrived without a reply, so a large one is on its way.
-                    if self.awaits_reply() && self.silence.awaiting_reply_since().is_some() {
+                    let is_arriving =
+                        self.awaits_reply() && self.silence.awaiting_reply_since().is_some();
+                    if is_arriving {
                         self.calls.progressed(Moment::now());
+                    }
+                    if is_arriving || self.reads.has_large_nodes() {
+                        self.check_congestion();
                     }
                     self.silence.stop();
                 }
@@ -40,6 +45,19 @@ impl Driver {
         }
         if let Some(next_check) = self.silence.next_check() {
             self.timer.schedule(next_check);
+        }
+    }
+
+    /// Cancels reads that were wrongly presumed to be small, if other requests wait behind their replies.
+    fn check_congestion(&mut self) {
+        let Some(session) = self.sessions.current() else { return };
+        // A write at the head may still be on its way, or wait for its commit. Then the reads are not the cause.
+        if self.calls.first_in_flight().is_some_and(|job| !job.request.op.is_write())
+            && self.reads.check_congestion(&self.calls, session.timeout(), Moment::now())
+            && (self.leases.is_renewing() || self.calls.would_gain_from_reconnect())
+        {
+            self.report.congested(session);
+            self.link.mark_unhealthy();
         }
     }
 

@@ -38,6 +38,8 @@ pub(crate) struct Calls {
     unresolved: BTreeMap<u64, Job>,
     last_seq: u64,
     throttle: Throttle,
+    /// Whether writes have waited for bulk reads. They go next, or further bulk reads would hold them again.
+    has_held_writes: bool,
     /// Shared with the tasks that resolve outcomes.
     zxids: Arc<Mutex<SeenZxids>>,
 }
@@ -63,6 +65,11 @@ impl Progress {
         }
         job.request.deadline() <= now
     }
+}
+
+/// Whether `job` is a write whose outcome a reconnect could make unknown.
+fn needs_its_reply(job: &Job) -> bool {
+    job.request.op.is_write() && !job.request.may_repeat() && !job.is_withdrawn()
 }
 
 /// When unsent calls may be sent.
@@ -105,11 +112,26 @@ impl Calls {
     }
 
     /// Chooses the next call to send. `read` is the read of nodes for which there is room, if any.
-    pub(crate) fn choose(&self, read: Option<u64>, now: Moment) -> Option<u64> {
+    ///
+    /// While `holds_writes` returns true, a write that a reconnect could fail stops all sending.
+    pub(crate) fn choose(
+        &mut self,
+        read: Option<u64>,
+        holds_writes: impl FnOnce(&Self) -> bool,
+        now: Moment,
+    ) -> Option<u64> {
         let others = self.load(Line::Other).requests + self.load(Line::Release).requests;
         let other = (others < MAX_IN_FLIGHT)
-            .then(|| self.unsent.first_besides_reads(|seq, write| self.must_wait(seq, write)));
-        let seq = read.into_iter().chain(other.flatten()).min()?;
+            .then(|| self.unsent.first_besides_reads(|seq, write| self.must_wait(seq, write)))
+            .flatten();
+        if other.and_then(|seq| self.unsent.get(seq)).is_some_and(needs_its_reply)
+            && holds_writes(self)
+        {
+            self.has_held_writes = true;
+            return None;
+        }
+        self.has_held_writes &= other.is_some();
+        let seq = read.filter(|_| !self.has_held_writes).into_iter().chain(other).min()?;
         // The server could throttle a call in flight and still execute this write, which would break their order.
         let may_overtake = self.throttle.is_cautious(now)
             && self.unsent.get(seq)?.request.op.is_write()
@@ -182,6 +204,7 @@ impl Calls {
         load.requests += job.state.load.requests;
         load.bytes += job.state.load.bytes;
         load.data += job.state.load.data;
+        load.presumed += job.state.load.presumed;
         self.in_flight.insert(seq, job);
     }
 
@@ -207,6 +230,7 @@ impl Calls {
         load.requests -= job.state.load.requests;
         load.bytes -= job.state.load.bytes;
         load.data -= job.state.load.data;
+        load.presumed -= job.state.load.presumed;
         Some(job)
     }
 
@@ -229,6 +253,20 @@ impl Calls {
     /// The oldest call in flight.
     pub(crate) fn first_in_flight(&self) -> Option<&Job> {
         self.in_flight.values().next()
+    }
+
+    /// How many nodes in flight are presumed to be small, and were requested no later than `time`.
+    pub(crate) fn presumed_nodes_sent_by(&self, time: Moment) -> usize {
+        let states = self.in_flight.values().map(|job| &job.state);
+        states.filter(|state| state.sent <= Some(time)).map(|state| state.load.presumed).sum()
+    }
+
+    /// Whether a call with a fixed deadline is waiting, and a reconnect would fail no write.
+    pub(crate) fn would_gain_from_reconnect(&self) -> bool {
+        let mut waiting =
+            self.in_flight.values().chain(self.unsent.starting_at(0).map(|(_, job)| job));
+        waiting.any(|job| job.state.idle_timeout.is_none() && !job.is_withdrawn())
+            && !self.in_flight.values().any(needs_its_reply)
     }
 
     /// Notes that the server ignores the reads in flight. If they are never sent again, they fail with `Timeout`.
@@ -338,9 +376,7 @@ impl Calls {
     /// That can fail the writes in flight. So while they can wait, no call is more urgent than with the default timeout.
     pub(crate) fn time_left(&self) -> Option<Duration> {
         let left = |job: &Job| job.request.deadline().remaining();
-        let writes = self.in_flight.values().filter(|job| {
-            job.request.op.is_write() && !job.request.may_repeat() && !job.is_withdrawn()
-        });
+        let writes = self.in_flight.values().filter(|job| needs_its_reply(job));
         let for_writes = writes.map(left).max().unwrap_or_default().min(DEFAULT_TIMEOUT / 2);
         Some(self.pending().map(left).min()?.max(for_writes))
     }
@@ -394,7 +430,7 @@ mod tests {
     fn send(calls: &mut Calls, now: Moment) -> Vec<u64> {
         let mut sent = Vec::new();
         while calls.next_turn(now) == SendTurn::Now
-            && let Some(seq) = calls.choose(calls.unsent.first_in(Line::Read), now)
+            && let Some(seq) = calls.choose(calls.unsent.first_in(Line::Read), |_| false, now)
         {
             let mut job = calls.take_unsent(seq).unwrap();
             job.state.load.requests = 1;

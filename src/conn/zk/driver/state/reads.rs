@@ -13,19 +13,21 @@
 //!
 //! **Fairness.** Single and bulk reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so bulk reads request little more data and names than it has lately carried in a second.
+//! `Congestion` handles the nodes that were wrongly presumed to be small.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
 use super::calls::Calls;
+use super::congestion::Congestion;
 use super::round_trip::RoundTrip;
 use crate::conn::LARGE_NODE_BYTES;
 use crate::conn::engine::unsent::Line;
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::read_limits::{
-    BatchLengths, MAX_SIZED_BYTES, MAX_SIZED_NODES, ReadLimits, ReplySize, count_gets, count_lists,
-    nodes_in,
+    BatchLengths, Load, MAX_SIZED_BYTES, MAX_SIZED_NODES, ReadLimits, ReplySize, count_gets,
+    count_lists, nodes_in,
 };
 use crate::model::{
     Children, ErrorKind, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result,
@@ -34,7 +36,7 @@ use crate::model::{
 
 /// The most reads in flight to a distant server. It is the default `globalOutstandingLimit`, and most are in transit.
 const MAX_DISTANT_REQUESTS: usize = 1000;
-/// Bulk reads may have this much data in flight, besides what the link has lately carried in a second.
+/// Bulk reads may have this much data in flight, however little the link has lately carried.
 const MIN_BULK_DATA: usize = 256 * 1024;
 /// A name is expected to have at least this size. Lists of such names fill the default budget before they fill the link.
 const MIN_NAME_BYTES: usize = 32;
@@ -119,6 +121,7 @@ pub(crate) struct Reads {
     limits: Arc<ReadLimits>,
     multi_reads: MultiReads,
     round_trip: RoundTrip,
+    congestion: Congestion,
     /// By how much the latest nodes have exceeded `LARGE_NODE_BYTES` each.
     ///
     /// Later nodes must make up for all of it, or a run of small nodes would cause the next large ones to be merged.
@@ -144,6 +147,7 @@ impl Reads {
             limits,
             multi_reads,
             round_trip: RoundTrip::default(),
+            congestion: Congestion::default(),
             excess_bytes: INITIAL_EXCESS,
             lists: ListEstimate::default(),
             lengths: BatchLengths::ALONE,
@@ -153,12 +157,22 @@ impl Reads {
         }
     }
 
+    /// Starts afresh for a new network connection.
+    pub(crate) fn connected(&mut self, multi_reads: MultiReads, now: Moment) {
+        let congestion = std::mem::take(&mut self.congestion);
+        *self = Reads { congestion, ..Reads::new(self.limits.clone(), multi_reads, now) };
+    }
+
     pub(crate) fn limits(&self) -> &Arc<ReadLimits> {
         &self.limits
     }
 
     fn is_near(&self) -> bool {
-        self.round_trip.is_near()
+        self.round_trip.is_near() && !self.is_link_slow()
+    }
+
+    pub(crate) fn is_link_slow(&self) -> bool {
+        self.congestion.is_link_slow()
     }
 
     fn budget(&self) -> usize {
@@ -195,6 +209,7 @@ impl Reads {
             _ => bytes,
         };
         self.round_trip.replied(received, sent, now);
+        self.congestion.replied(self.round_trip.latest(), now);
         self.lists.replied(reply);
         self.excess_bytes = (self.excess_bytes + bytes)
             .saturating_sub(nodes * LARGE_NODE_BYTES)
@@ -206,6 +221,31 @@ impl Reads {
     pub(crate) fn timed_out(&mut self) {
         self.excess_bytes = self.excess_bytes.max(INITIAL_EXCESS);
         self.publish_lengths();
+    }
+
+    /// Whether the latest replies have shown large nodes or lists.
+    pub(crate) fn has_large_nodes(&self) -> bool {
+        self.excess_bytes > INITIAL_EXCESS
+    }
+
+    /// See `Congestion::count`.
+    pub(crate) fn check_congestion(
+        &mut self,
+        calls: &Calls,
+        session_timeout: Duration,
+        now: Moment,
+    ) -> bool {
+        let is_congested = self.congestion.count(calls, session_timeout, now);
+        self.publish_lengths();
+        is_congested
+    }
+
+    /// Whether writes should wait for the bulk reads in flight, which a reconnect may have to cancel.
+    ///
+    /// That costs a write one more round trip. So with a distant server, it needs a sign of congestion.
+    pub(crate) fn holds_writes(&self, calls: &Calls) -> bool {
+        calls.load(Line::Bulk).presumed > 1
+            && (self.round_trip.is_near() || self.congestion.is_suspected(calls))
     }
 
     fn publish_lengths(&mut self) {
@@ -250,6 +290,7 @@ impl Reads {
         if holds {
             job.state.size
         } else if self.multi_reads == MultiReads::BypassCache
+            && !self.is_link_slow()
             && !matches!(job.request.op, Op::ReadMany(_))
         {
             ReplySize::Known(SizeEstimate { bytes: 0, at: now })
@@ -296,22 +337,39 @@ impl Reads {
     /// Whether more bulk data would keep writes and renewals waiting.
     fn is_link_full(&self, calls: &Calls, now: Moment) -> bool {
         let data = calls.load(Line::Bulk).data;
-        data >= MIN_BULK_DATA && data - MIN_BULK_DATA >= self.round_trip.bytes_per_second(now)
+        data >= MIN_BULK_DATA && data >= self.round_trip.bytes_per_second(now)
+    }
+
+    /// What `job` counts as if it is sent now, in a request for so many `calls`, and its reply counts as `bytes`.
+    pub(crate) fn load(&self, job: &Job, bytes: usize, calls: usize, now: Moment) -> Load {
+        let nodes = nodes_in(&job.request);
+        if self.sends_stats_singly(job) && calls == 1 {
+            return Load { requests: nodes, bytes, ..Load::default() };
+        }
+        let data = self.expected_data(job, now);
+        // Other reads would be repeated unchanged, so cancelling them would not help.
+        let is_scheduled = calls > 1 || (job.request.is_bulk && !job.request.is_atomic);
+        let is_unsized =
+            job.state.size == ReplySize::Unknown || self.size(job, now) == ReplySize::Unknown;
+        let is_presumed =
+            is_scheduled && is_unsized && data < self.limits.node_bytes() && !self.is_link_slow();
+        Load { requests: 1, bytes, data, presumed: if is_presumed { nodes } else { 0 } }
     }
 
     /// How many bytes of data and names the reply to `job` will probably have.
-    pub(crate) fn expected_data(&self, job: &Job, now: Moment) -> usize {
+    fn expected_data(&self, job: &Job, now: Moment) -> usize {
         let (gets, lists) = match &job.request.op {
             Op::Get(_) => (1, 0),
             Op::Children(_) => (0, 1),
             Op::ReadMany(reads) => (count_gets(reads), count_lists(reads)),
             _ => (0, 0),
         };
-        // A near server is not asked for sizes. If its link is slow, the first large reply makes it distant.
+        // A near server is not asked for sizes.
         let node_bytes = if self.is_near() { 0 } else { self.limits.node_bytes() };
         match self.size(job, now) {
             _ if gets + lists == 0 => 0,
             ReplySize::Known(size) if gets > 0 => size.bytes,
+            ReplySize::Unknown if self.is_link_slow() => (gets + lists) * node_bytes,
             size => gets * node_bytes + self.lists.bytes(lists, size).min(self.budget()),
         }
     }
@@ -357,7 +415,7 @@ impl Reads {
                 break;
             }
             // A merged `children` also transfers the data of its node, which `expected_data` does not count.
-            if line == Line::Bulk && own_nodes > 1 && self.excess_bytes > INITIAL_EXCESS {
+            if line == Line::Bulk && own_nodes > 1 && self.has_large_nodes() {
                 break;
             }
             let bytes = match self.size(job, now) {
@@ -554,7 +612,6 @@ mod tests {
     use super::*;
     use crate::conn::Pending;
     use crate::conn::options::SessionOptions;
-    use crate::conn::zk::read_limits::Load;
     use crate::model::{Node, ZkPath};
 
     const GET: Op = Op::Get(LeaveWatch::No);
@@ -618,10 +675,11 @@ mod tests {
                     return lengths;
                 }
                 lengths.push(request.len());
-                for (index, (seq, bytes)) in request.into_iter().enumerate() {
+                for (index, &(seq, bytes)) in request.iter().enumerate() {
                     let mut job = self.calls.take_unsent(seq).unwrap();
-                    let data = self.reads.expected_data(&job, self.now);
-                    job.state.load = Load { requests: usize::from(index == 0), bytes, data };
+                    job.state.load = self.reads.load(&job, bytes, request.len(), self.now);
+                    job.state.load.requests = usize::from(index == 0);
+                    job.state.sent = Some(self.now);
                     self.calls.sent(seq, job);
                 }
             }
@@ -759,6 +817,62 @@ mod tests {
             }
         }
         assert!(failures.is_empty(), "{failures:?}");
+    }
+
+    #[test]
+    fn a_bulk_read_waits_while_a_second_of_data_is_in_flight() {
+        let mut rig = Rig::new(FAR);
+        rig.reads.round_trip.replied(400_000, rig.now.minus(FAR), rig.now);
+        let node_size = Some(SizeEstimate { bytes: 50_000, at: rig.now });
+        rig.push(Request { node_size, ..bulk(GET) }, 100);
+        assert_eq!(rig.send(), [5, 5]);
+    }
+
+    #[test]
+    fn only_presumed_reads_that_stay_in_flight_are_a_congestion() {
+        let is_congested = |distance, request: Request, gets_replies| {
+            let mut rig = Rig::new(distance);
+            rig.push(request, 500);
+            (0..9).any(|_| {
+                if gets_replies {
+                    rig.calls.disconnected();
+                }
+                rig.now = rig.now.plus(NEAR);
+                rig.send();
+                rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now)
+            })
+        };
+        for (distance, request, expected) in [
+            (NEAR, bulk(GET), true),
+            (NEAR, single(GET), true),
+            (FAR, bulk(LIST), true),
+            (FAR, bulk(GET), false),
+            (FAR, single(GET), false),
+            (NEAR, bulk(Op::Acl), false),
+        ] {
+            assert_eq!(is_congested(distance, request.clone(), false), expected, "{request}");
+            assert!(!is_congested(distance, request, true));
+        }
+    }
+
+    #[test]
+    fn after_a_congestion_nothing_is_presumed_until_replies_have_long_been_fast() {
+        for op in [GET, LIST] {
+            let mut rig = Rig::new(NEAR);
+            rig.push(bulk(op), 500);
+            rig.send();
+            assert!(rig.reads.holds_writes(&rig.calls));
+            for _ in 0..9 {
+                rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now);
+            }
+            rig.reads.connected(MultiReads::Preferred, rig.now);
+            for (took, expected) in [(NEAR, 1), (FAR, 1), (NEAR, 1), (NEAR, 32)] {
+                rig.calls.disconnected();
+                rig.now = rig.now.plus(Duration::from_secs(400));
+                rig.reads.replied(&stat(0), rig.now.minus(took), rig.now);
+                assert_eq!(rig.send().len(), expected);
+            }
+        }
     }
 
     #[test]
