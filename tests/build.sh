@@ -12,7 +12,7 @@ build_tests() {
     mapfile -t units < <(binary '[^/"]*' | grep -vxF "$all")
 }
 
-# Sets `zk` to the absolute path of the command: ZKCELLS_BINARY, which needs no build, or else that of `build_tests`.
+# Sets `zk` to the absolute path of the command: ZKCELLS_BINARY, which needs no build, or what `build_tests` builds.
 find_zk() {
     [[ -n ${ZKCELLS_BINARY:-} ]] || build_tests
     zk=${ZKCELLS_BINARY:-$build/zk}

@@ -35,7 +35,7 @@ const VERSIONS_PER_SWEEP: i32 = 256;
 /// Sets the node `path` exactly once, if it still has the version of `old`. Returns its new stat.
 ///
 /// If the node is ephemeral, or its ACL denies `CREATE`, it is set without a receipt. The call does not outlast
-/// `limit`. `pin` is that of the read of `old`.
+/// `limit`. `pin` comes from the read that returned `old`.
 pub(crate) async fn set_once<C: Conn + ?Sized>(
     conn: &C,
     path: &ZkPath,

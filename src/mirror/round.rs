@@ -177,7 +177,7 @@ impl<'a> Rounds<'a> {
         Ok(is_complete)
     }
 
-    /// Returns a recent time since 1970, such that the source's server has all earlier writes, and those of requests.
+    /// Returns a recent time since 1970, such that the source's server has all earlier and all requested writes.
     async fn sync(&mut self) -> Result<Duration> {
         let now = wall_clock();
         if !self.requests.is_empty()

@@ -46,7 +46,7 @@ Each line shows an event and a path:
   reset     forget the nodes at and below this path; the existing nodes follow
 With --json, each line is an object that includes the node's data.
 
-With a COMMAND, zk prints no lines. It runs the command once all reachable cells have
+With a COMMAND, zk prints no events. It runs the command once all reachable cells have
 been read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change,
 and standard input receives all lines since the previous run. After any error but an
 outage, such as an unreadable node or rejected credentials, zk fails instead of

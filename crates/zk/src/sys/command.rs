@@ -105,11 +105,11 @@ pub(crate) fn find_program(_program: &OsStr) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Fails unless the ids in `/proc` are those of this PID namespace. Others would lead to signals for wrong processes.
+/// Fails unless the ids in `/proc` belong to this PID namespace. Others would lead to signals for wrong processes.
 #[cfg(target_os = "linux")]
 pub(super) fn check_proc() -> io::Result<()> {
     use super::signals::own_status;
-    // `NSpid` has an id for each namespace, from that of `/proc` down to ours. Some kernels lack it.
+    // `NSpid` has an id for each namespace, from the namespace of `/proc` down to ours. Some kernels lack it.
     if own_status("NSpid:").or_else(|| own_status("Pid:")) == Some(std::process::id().to_string()) {
         return Ok(());
     }
