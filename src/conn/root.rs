@@ -166,7 +166,9 @@ impl Root {
         found: impl Future<Output = bool> + Send + 'static,
         provenance: Provenance,
     ) -> Arc<Probe> {
-        let probe = Arc::new(Probe { found: found.boxed().shared(), provenance });
+        // Tokio's cooperative budget must not hide the reply from callers that poll only once.
+        let found = tokio::task::unconstrained(found).boxed().shared();
+        let probe = Arc::new(Probe { found, provenance });
         *self.probe.lock() = Some(probe.clone());
         probe
     }

@@ -458,3 +458,23 @@ async fn read_at_once(
     }
     Ok(all)
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::coop::{consume_budget, has_budget_remaining};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_spent_budget_does_not_hide_that_a_listing_is_stale() {
+        let (sender, event) = tokio::sync::oneshot::channel::<()>();
+        let listing: Stale = event.map(drop).boxed().shared();
+        assert!(!is_stale(Some(&listing)));
+        sender.send(()).unwrap();
+        while has_budget_remaining() {
+            consume_budget().await;
+        }
+        assert!(listing.clone().now_or_never().is_none(), "a plain poll misses the event");
+        assert!(is_stale(Some(&listing)));
+    }
+}

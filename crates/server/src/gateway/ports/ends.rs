@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
+use futures::FutureExt as _;
 
 use super::meter::Meter;
 use super::relay::Relay;
@@ -127,8 +128,8 @@ impl LinkEnd {
     /// Sends as much of the output and of `frames` as the socket takes at once.
     pub(super) fn send_last(&mut self, frames: BytesMut) {
         self.link.socket.output.unsplit(frames);
-        // The link is about to be dropped in any case.
-        let _ = self.link.socket.write_all(&mut Context::from_waker(Waker::noop()));
+        // The link is about to be dropped, so errors do not matter, and Tokio's budget must not defer the write.
+        let _ = tokio::task::unconstrained(self.link.socket.flush()).now_or_never();
     }
 
     /// Sends the output, and closes the link.
