@@ -2,7 +2,7 @@
 //!
 //! Subcommands limit how many paths they work on at once, to bound their memory. A cell that is down would occupy such
 //! a slot for a whole timeout, and the next one only afterwards. So the first request to a cell of a pattern sends a
-//! probe to all of its cells. Until a cell responds, its requests fail with that probe. No request waits for a probe.
+//! probe to all of its cells. Until a cell responds, its reads fail with that probe. No request waits for a probe.
 //! A failure counts for one timeout. After that, the next request probes all such cells again.
 
 use std::collections::HashMap;
@@ -131,7 +131,8 @@ impl FanOut {
     fn send(&self, silent: Option<&CellName>, request: Request) -> Pending<Reply> {
         let Some(name) = silent else { return self.inner.call(request) };
         match self.cells.lock().get_mut(name) {
-            Some(SilentCell::Probed(_, deadline)) => {
+            // A write keeps its whole timeout, because cutting it short would leave its outcome unknown.
+            Some(SilentCell::Probed(_, deadline)) if !request.op.is_write() => {
                 let left = deadline.saturating_duration_since(Instant::now());
                 ScopedConn::new(self.inner.clone()).with_timeout(left).call(request)
             }
@@ -238,6 +239,21 @@ mod tests {
         tokio::time::sleep(3 * DEFAULT_TIMEOUT).await;
         late.accept();
         conn.exists("/zk/late/motd").await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_keeps_its_timeout_while_its_cell_is_probed() {
+        let cells = Cells::builder().cell("up", "memory:").cell("down", "memory:").build().unwrap();
+        let down = Arc::new(MemoryConn::new());
+        down.lose_connection();
+        let tree = MetaConn::new(cells.clone()).with_conn("down", down).unwrap();
+        let conn = FanOut::new(Arc::new(tree), DEFAULT_TIMEOUT);
+        conn.expect(&cells, &[Pattern::new("/zk/*/motd").unwrap()]);
+        conn.exists("/zk/up/motd").await.unwrap();
+        tokio::time::sleep(DEFAULT_TIMEOUT / 2).await;
+        let start = Instant::now();
+        conn.create("/zk/down/motd", "", Mode::Persistent).await.unwrap_err();
+        assert_eq!(start.elapsed().as_secs_f64().round(), 10.0);
     }
 
     #[tokio::test(start_paused = true)]
