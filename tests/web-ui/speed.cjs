@@ -1,10 +1,10 @@
-// A directory of 100,000 children, and the load of an idle page. Both print their figures.
+// A large directory, and the load of an idle page. Both print their figures.
 "use strict";
 const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
 const net = require("node:net");
 const { text } = require("node:stream/consumers");
-const { config, gateway, inspect, open, put, sleep, zk } = require("./support.cjs");
+const { config, gateway, inspect, open, put, sized, sleep, zk } = require("./support.cjs");
 
 const median = (values) => values.toSorted((one, other) => one - other)[values.length >> 1];
 
@@ -34,26 +34,27 @@ module.exports = {
     await sleep(10_000);
     const [baseline, rates] = [await rate(30), {}];
     const page = await open(browser, url);
-    for (const hash of ["/zk/global/idle/node", "/zk/*/idle/node", "/zk/*/idle?view=locks"]) {
+    for (const hash of ["/zk/global/idle/node", ...sized([], ["/zk/*/idle/node", "/zk/*/idle?view=locks"])]) {
       await page.goto(`${url}#${hash}`);
       await page.says("live");
       await sleep(2000);
-      rates[hash] = +(await rate(60) - baseline).toFixed(2);
+      rates[hash] = +(await rate(sized(30, 60)) - baseline).toFixed(2);
     }
     console.log(`        requests a second to three servers, above the gateway's own ${baseline}: ${JSON.stringify(rates)}`);
     assert.ok(Math.max(...Object.values(rates)) <= 1);
   },
 
-  async a_directory_of_100000_children_sorts_filters_and_scrolls(browser) {
+  async a_large_directory_sorts_filters_and_scrolls(browser) {
     const root = "/zk/sjc/large";
     const name = (number) => `job-${String(number).padStart(6, "0")}`;
-    put(`${root}/${name(77_777)}`, "the largest");
-    for (let start = 0; start < 100_000; start += 10_000) {
+    const [count, largest] = sized([10_000, name(7777)], [100_000, name(77_777)]);
+    put(`${root}/${largest}`, "the largest");
+    for (let start = 0; start < count; start += 10_000) {
       zk("touch", ...Array.from({ length: 10_000 }, (_, number) => `${root}/${name(start + number)}`));
     }
     const [listed, shown] = [[], []];
     let page;
-    for (let round = 0; round < 7; round += 1) {
+    for (let round = 0; round < sized(1, 7); round += 1) {
       await page?.close();
       // A new gateway has nothing in its cache.
       page = await open(browser, `${(await gateway()).url}#/zk/sjc?view=search`);
@@ -69,24 +70,25 @@ module.exports = {
       }, root));
     }
     const [ls, rows] = [median(listed), median(shown)];
-    console.log(`        first rows after ${rows.toFixed()} ms, zk ls after ${ls.toFixed()} ms: ${(rows / ls).toFixed(2)} times`);
+    console.log(`        first of ${count} rows after ${rows.toFixed()} ms, zk ls after ${ls.toFixed()} ms: ${(rows / ls).toFixed(2)} times`);
 
     const grid = page.getByRole("grid");
     await page.setViewportSize({ width: 1360, height: 4400 });
-    for (const number of [50_000, 99_999, 0]) {
+    for (const number of [count / 2, count - 1, 0]) {
       await grid.evaluate((element, top) => element.scrollTo(0, top), number * 26);
       await page.getByRole("row", { name: new RegExp(`${name(number)} 0 B`) }).waitFor();
       assert.ok(await page.getByRole("row").count() <= 200);
     }
     await page.setViewportSize({ width: 1360, height: 800 });
     await page.press("Size");
-    await page.locator("#child-0", { hasText: name(77_777) }).waitFor({ timeout: 120_000 });
+    await page.locator("#child-0", { hasText: largest }).waitFor({ timeout: 120_000 });
     await page.says("live");
     await inspect(page, "directory");
-    await page.locator("#filter").pressSequentially("JOB-0777");
-    await page.shows("100 of 100,000 children");
+    await page.locator("#filter").pressSequentially(largest.slice(0, -2).toUpperCase());
+    const summary = `100 of ${count.toLocaleString("en")} children`;
+    await page.shows(summary);
     await page.reload();
-    await page.locator("#child-0", { hasText: name(77_777) }).waitFor();
-    await page.shows("100 of 100,000 children");
+    await page.locator("#child-0", { hasText: largest }).waitFor();
+    await page.shows(summary);
   },
 };

@@ -10,6 +10,9 @@ const run = process.env.ZKCELLS_RUN;
 const config = JSON.parse(readFileSync(process.env.ZK_CLIENT_CONFIG, "utf8"));
 const sleep = (millis) => new Promise((resolve) => setTimeout(resolve, millis));
 
+/** Returns `short`, or with ZKCELLS_LONG `full`. */
+const sized = (short, full) => (process.env.ZKCELLS_LONG ? full : short);
+
 /** What to undo after the current test, and the errors of its pages. */
 const [cleanups, pageErrors] = [[], []];
 
@@ -118,11 +121,12 @@ const open = async (browser, url, options = {}) => {
   return page;
 };
 
-/** Takes screenshots, and runs axe-core: light, dark, and on a phone. */
+/** Takes screenshots, and runs axe-core: light, and at full size also dark and on a phone. */
 const inspect = async (page, name) => {
   const size = page.viewportSize();
   await page.evaluate(require("axe-core").source);
-  for (const [variant, colorScheme, viewport] of [["dark", "dark", size], ["narrow", "light", { width: 390, height: 800 }], ["light", "light", size]]) {
+  const others = sized([], [["dark", "dark", size], ["narrow", "light", { width: 390, height: 800 }]]);
+  for (const [variant, colorScheme, viewport] of [...others, ["light", "light", size]]) {
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize(viewport);
     await page.screenshot({ path: `target/web-ui/${name}-${variant}.png` });
@@ -135,5 +139,5 @@ const inspect = async (page, name) => {
 
 module.exports = {
   background, bytes, cleanups, config, countingSamples, forgetful, freePort, freeze, gateway, inspect, open, pageErrors, put, run,
-  signal, sleep, slowed, zk,
+  signal, sized, sleep, slowed, zk,
 };
