@@ -442,6 +442,16 @@ SCENARIOS = {
     wildcard_lists_healthy_cells: (BOTH_SIDES, {"zk": ()}),
 }
 
+# These mostly wait, disturb no server and have generous time limits, so two of them run at a time.
+OVERLAPPING = {
+    caches_recover,
+    caches_outlive_a_gateway,
+    caches_on_a_missing_path,
+    writes_fail_at_once,
+    retries_are_slowed,
+    locked_out_holder_loses_lock,
+}
+
 
 def run(scenario, variant, side, arguments):
     """Returns the line that reports one run."""
@@ -468,7 +478,7 @@ def run_all_variants(scenario):
             for side in sides:
                 runs.append(pool.submit(run, scenario, variant, side, arguments))
         lines = [future.result() for future in runs]
-    print("\n".join(lines), flush=True)
+    print("\n".join(lines) + "\n", end="", flush=True)
     return all(line.startswith("PASS") for line in lines)
 
 
@@ -487,7 +497,10 @@ def main():
             return 2
     threading.excepthook = log_thread_error
     sites.create_cell_roots()
-    results = [run_all_variants(by_name[name]) for name in names]
+    scenarios = [by_name[name] for name in names]
+    with ThreadPoolExecutor(2) as pool:
+        results = list(pool.map(run_all_variants, [scenario for scenario in scenarios if scenario in OVERLAPPING]))
+    results += [run_all_variants(scenario) for scenario in scenarios if scenario not in OVERLAPPING]
     if all(results):
         return 0
     print(f"outages: a scenario has failed; the logs are in {sites.LOGS}", file=sys.stderr)
