@@ -9,7 +9,7 @@ import time
 from kazoo.security import make_digest_acl
 from servers import ALL_WORDS, MNTR, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
 from support import Load, background, client, command, doctor, evidence, found, hide_names, main, offline
-from support import reconfig, replace_member, restarter, test, tls_options, unchecked, zk
+from support import reconfig, replace_member, restarter, sized, test, tls_options, unchecked, zk
 
 
 def start_with_last_as_leader(ensemble):
@@ -137,7 +137,7 @@ def a_load_balancer_with_a_frozen_member_is_neither_healthy_nor_a_second_leader(
     address = f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"
     frozen = ensemble.followers()[0]
     frozen.freeze()
-    for _ in range(8):
+    for _ in range(sized(3, 8)):
         report = doctor(address)
         assert "two-leaders" not in str(report["findings"]), report
         assert ["member-slow", frozen.id] in found(report) or report["verdict"] == "unknown", report

@@ -9,7 +9,7 @@ import shutil
 import time
 
 from servers import ALL_WORDS, CLASS_PATH, DEBIAN, RECONFIG, REPOSITORY, SUPERUSER, Ensemble, SlowLink, until
-from support import Load, client, doctor, evidence, found, main, offline, test, unchecked, zk
+from support import Load, client, doctor, evidence, found, main, offline, sized, test, unchecked, zk
 
 LAST = 2**31 - 1
 
@@ -185,7 +185,7 @@ def a_balancer_does_not_stand_in_for_a_member():
     balancer = SlowLink(*(server.port for server in ensemble.servers))
     leader = ensemble.leader()
     for verdict, findings in ("healthy", []), ("failing", [("disk-stalled", leader.id)]):
-        for _ in range(10):
+        for _ in range(sized(3, 10)):
             report = expect(f"balancer-{verdict}", f"127.0.0.1:{balancer.port}", verdict, findings)
             assert [member["address"] for member in report["members"]] == ensemble.address.split(",")
         leader.stall_disk()
@@ -322,7 +322,7 @@ def a_healthy_ensemble_under_load_has_no_finding():
     ensemble = Ensemble(settings=ALL_WORDS, observers=(4,)).start()
     loads = [Load(server.address) for server in ensemble.servers]
     start = time.monotonic()
-    checks = 100 if os.environ.get("ZKCELLS_LONG") else 15
+    checks = sized(5, 100)
     for number in range(checks):
         expect(None, ensemble.address, "healthy", [], *["--compare"] * (number % 5 == 0))
     print(f"{checks} checks at {sum(load.confirmed for load in loads) * 21 / (time.monotonic() - start):.0f} writes a second")

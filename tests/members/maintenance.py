@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from servers import ALL_WORDS, MNTR, RECONFIG, WORK, Ensemble, free_port, until
-from support import Load, background, client, command, main, replace_member, restarter, test, zk
+from support import Load, background, client, command, main, replace_member, restarter, sized, test, zk
 
 
 def configuration(address, **settings):
@@ -24,7 +24,7 @@ def hold_lock(prefix, path):
 
 @test
 def a_rolling_restart_loses_no_session_and_causes_one_election():
-    for settings in MNTR, ALL_WORDS:
+    for settings in sized([MNTR], [MNTR, ALL_WORDS]):
         ensemble = Ensemble(settings=settings, observers=(4,)).start()
         load = Load(ensemble.address)
         holders = [hold_lock(command(ensemble.address), f"/lock{number}") for number in range(3)]
@@ -114,7 +114,7 @@ def gates_refuse_without_mntr_until_the_first_restart_of_the_guide():
 @test
 def two_operators_are_never_both_approved():
     ensemble = Ensemble(ids=(129, 130, 131), settings=ALL_WORDS).start()
-    for _ in range(10):
+    for _ in range(sized(3, 10)):
         # Cells with different chroots share the members.
         asks = [(number, command(f"{ensemble.address}/{chroot}", "member", "can-stop", number)) for number in (129, 130) for chroot in "ab"]
         running = [(number, subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)) for number, words in asks]

@@ -31,6 +31,8 @@ RECONFIG = {"reconfigEnabled": "true", "standaloneEnabled": "false", "DigestAuth
 WORK = Path(tempfile.mkdtemp(prefix="zkcells-members-"))
 started = []
 taken_ports = set()
+# Concurrent scripts have separate ports, because the port of a stopped server looks free.
+FIRST_PORT = 10000 + 2500 * int(os.environ.get("ZKCELLS_SLOT", 0))
 
 
 def build_helpers():
@@ -44,7 +46,7 @@ def build_helpers():
 def free_port():
     """Returns a port below the range for outgoing connections."""
     while True:
-        port = random.randrange(10000, 20000)
+        port = random.randrange(FIRST_PORT, FIRST_PORT + 2500)
         with socket.socket() as probe:
             if port not in taken_ports and probe.connect_ex(("127.0.0.1", port)) != 0:
                 taken_ports.add(port)

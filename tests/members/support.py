@@ -24,6 +24,11 @@ def test(function):
     return function
 
 
+def sized(short, full):
+    """Returns `short`, or with ZKCELLS_LONG `full`."""
+    return full if os.environ.get("ZKCELLS_LONG") else short
+
+
 def command(address, *arguments):
     return ["zk", "--server", address, *map(str, arguments)]
 
