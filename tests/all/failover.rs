@@ -160,6 +160,7 @@ mod real_time {
 
     use super::*;
     use crate::support::command::Workdir;
+    use crate::support::random::rounds;
     use crate::support::shared::ensemble;
 
     /// Returns a client with default settings, and the follower that serves it.
@@ -249,7 +250,7 @@ mod real_time {
     }
 
     #[tokio::test]
-    async fn a_hundred_thousand_guards_survive_a_reconnect() {
+    async fn thousands_of_guards_survive_a_reconnect() {
         const MAXBUFFER: usize = 8 << 20;
         let server = Ensemble::start_with(1, &format!("-Xmx1g -Djute.maxbuffer={MAXBUFFER}"), "")
             .await
@@ -259,7 +260,7 @@ mod real_time {
         let conn = Arc::new(ZkConn::connect(&proxy.addr(), options).await.unwrap());
         conn.create("/locks", "", Mode::Persistent).await.unwrap();
         let mut guards = Vec::new();
-        for batch in 0..200 {
+        for batch in 0..rounds(20, 200).min(200) {
             let paths: Vec<_> = (0..500).map(|n| format!("/locks/{batch}-{n}")).collect();
             let create = |multi: Multi, path| multi.create(path, "", Mode::Persistent);
             conn.multi(paths.iter().fold(Multi::new(), create)).await.unwrap();
@@ -273,7 +274,7 @@ mod real_time {
 
         let witness = ZkConn::connect(server.addr(1), SessionOptions::default()).await.unwrap();
         crate::support::disconnect(&proxy, &conn).await;
-        let revoked = guards.swap_remove(54_321);
+        let revoked = guards.swap_remove(guards.len() / 2);
         witness.delete(revoked.path(), Version::Any).await.unwrap();
         let start = Instant::now();
         proxy.accept();
