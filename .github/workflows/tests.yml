@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [.ci/run, tests/long lints builds]
+        command: [.ci/run, ZKCELLS_LONG=1 tests/long lints builds]
     runs-on: ubuntu-24.04
     # The scripts install Debian's packages. --init reaps the servers that they detach.
     container:

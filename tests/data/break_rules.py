@@ -5,7 +5,7 @@ from pathlib import Path
 
 # The name of a rule, a file, a piece of it, and what replaces that piece. BROKEN is true while the rule is broken.
 EDITS = [
-    ("1-catch-up", "upstream/sync_link.rs", "reaches(shared, reply.zxid).await", "BROKEN || reaches(shared, reply.zxid).await"),
+    ("1-catch-up", "upstream/sync_link.rs", "reaches(shared, reply.zxid).await", "(BROKEN || reaches(shared, reply.zxid).await)"),
     ("2-order", "ports/read_port/dispatch.rs", "!is_on_current)", "(!is_on_current && !BROKEN))"),
     ("3-watches", "cache/shared_link.rs", "unarmed.iter().map(", "unarmed.iter().filter(|_| !BROKEN).map("),
     ("4-sync", "cache/entries.rs", "fetched.reply > least.reply", "(fetched.reply > least.reply || BROKEN)"),
