@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
+use super::state::congestion::needs_reconnect;
 use super::state::silence::{AtRisk, Remedy};
 use super::{Driver, callback};
 use crate::conn::zk::client::TrafficMark;
@@ -33,7 +34,7 @@ impl Driver {
                     if is_arriving {
                         self.calls.progressed(Moment::now());
                     }
-                    if is_arriving || self.reads.has_large_nodes() {
+                    if is_arriving || self.reads.receives_large_nodes(Moment::now()) {
                         self.check_congestion();
                     }
                     self.silence.stop();
@@ -53,8 +54,9 @@ impl Driver {
         let Some(session) = self.sessions.current() else { return };
         // A write at the head may still be on its way, or wait for its commit. Then the reads are not the cause.
         if self.calls.first_in_flight().is_some_and(|job| !job.request.op.is_write())
-            && self.reads.check_congestion(&self.calls, session.timeout(), Moment::now())
-            && (self.leases.is_renewing() || self.calls.would_gain_from_reconnect())
+            && let Some(waited) =
+                self.reads.check_congestion(&self.calls, session.timeout(), Moment::now())
+            && needs_reconnect(&self.calls, &self.leases, waited, session.timeout())
         {
             self.report.congested(session);
             self.link.mark_unhealthy();

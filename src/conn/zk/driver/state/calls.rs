@@ -113,7 +113,7 @@ impl Calls {
 
     /// Chooses the next call to send. `read` is the read of nodes for which there is room, if any.
     ///
-    /// While `holds_writes` returns true, a write that a reconnect could fail stops all sending.
+    /// While `holds_writes` returns true, a write that a reconnect could fail waits, and so do bulk reads.
     pub(crate) fn choose(
         &mut self,
         read: Option<u64>,
@@ -128,7 +128,7 @@ impl Calls {
             && holds_writes(self)
         {
             self.has_held_writes = true;
-            return None;
+            return read.filter(|seq| self.unsent.first_in(Line::Bulk) != Some(*seq));
         }
         self.has_held_writes &= other.is_some();
         let seq = read.filter(|_| !self.has_held_writes).into_iter().chain(other).min()?;
@@ -257,16 +257,26 @@ impl Calls {
 
     /// How many nodes in flight are presumed to be small, and were requested no later than `time`.
     pub(crate) fn presumed_nodes_sent_by(&self, time: Moment) -> usize {
+        if self.loads.iter().all(|load| load.presumed == 0) {
+            return 0;
+        }
         let states = self.in_flight.values().map(|job| &job.state);
         states.filter(|state| state.sent <= Some(time)).map(|state| state.load.presumed).sum()
     }
 
-    /// Whether a call with a fixed deadline is waiting, and a reconnect would fail no write.
-    pub(crate) fn would_gain_from_reconnect(&self) -> bool {
-        let mut waiting =
-            self.in_flight.values().chain(self.unsent.starting_at(0).map(|(_, job)| job));
-        waiting.any(|job| job.state.idle_timeout.is_none() && !job.is_withdrawn())
-            && !self.in_flight.values().any(needs_its_reply)
+    /// Whether a waiting call has a fixed deadline, with no more than the default timeout left.
+    pub(crate) fn has_near_deadline(&self) -> bool {
+        let unsent = self.unsent.starting_at(0).map(|(_, job)| job);
+        self.in_flight.values().chain(unsent).any(|job| {
+            job.state.idle_timeout.is_none()
+                && !job.is_withdrawn()
+                && job.request.deadline().remaining() <= DEFAULT_TIMEOUT
+        })
+    }
+
+    /// Whether a reconnect could make the outcome of a write in flight unknown.
+    pub(crate) fn has_unrepeatable_write(&self) -> bool {
+        self.in_flight.values().any(needs_its_reply)
     }
 
     /// Notes that the server ignores the reads in flight. If they are never sent again, they fail with `Timeout`.

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use super::calls::Calls;
+use super::leases::Leases;
 use super::silence::{CHECK_INTERVAL, MIN_PATIENCE, RENEWAL_DIVISOR};
 use crate::model::Moment;
 
@@ -32,19 +33,24 @@ impl Congestion {
         self.period.is_some_and(|(start, _)| calls.presumed_nodes_sent_by(start) > 1)
     }
 
-    /// Counts a check while large replies arrive. Returns whether the presumed reads have taken too long.
-    pub(super) fn count(&mut self, calls: &Calls, session_timeout: Duration, now: Moment) -> bool {
+    /// Counts a check while large replies arrive. Returns how long the presumed reads have taken, if that is too long.
+    pub(super) fn count(
+        &mut self,
+        calls: &Calls,
+        session_timeout: Duration,
+        now: Moment,
+    ) -> Option<Duration> {
         let (start, checks) = match self.period {
             Some((start, checks)) if self.is_suspected(calls) => (start, checks + 1),
             _ => (now, 0),
         };
         self.period = Some((start, checks));
-        let patience = MIN_PATIENCE.min(session_timeout / RENEWAL_DIVISOR);
-        let is_congested = CHECK_INTERVAL * checks >= patience;
-        if is_congested {
-            self.slow_until = Some(now.plus(SLOW_LINK_MEMORY));
+        let waited = CHECK_INTERVAL * checks;
+        if waited < MIN_PATIENCE.min(session_timeout / RENEWAL_DIVISOR) {
+            return None;
         }
-        is_congested
+        self.slow_until = Some(now.plus(SLOW_LINK_MEMORY));
+        Some(waited)
     }
 
     pub(super) fn replied(&mut self, round_trip: Duration, now: Moment) {
@@ -52,5 +58,19 @@ impl Congestion {
             Some(_) if round_trip > CHECK_INTERVAL => Some(now.plus(SLOW_LINK_MEMORY)),
             until => until.filter(|until| now < *until),
         };
+    }
+}
+
+/// Whether a reconnect gains more than it costs, after a congestion of `waited`. It could fail the writes in flight.
+pub(crate) fn needs_reconnect(
+    calls: &Calls,
+    leases: &Leases,
+    waited: Duration,
+    session_timeout: Duration,
+) -> bool {
+    if calls.has_unrepeatable_write() {
+        leases.is_renewing() && waited >= session_timeout / RENEWAL_DIVISOR
+    } else {
+        leases.is_renewing() || calls.has_near_deadline()
     }
 }

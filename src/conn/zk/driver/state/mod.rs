@@ -18,7 +18,7 @@
 
 pub(super) mod calls;
 pub(super) mod closing;
-mod congestion;
+pub(super) mod congestion;
 pub(super) mod dials;
 pub(super) mod ephemerals;
 pub(super) mod leases;

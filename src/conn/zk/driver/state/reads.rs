@@ -38,6 +38,8 @@ use crate::model::{
 const MAX_DISTANT_REQUESTS: usize = 1000;
 /// Bulk reads may have this much data in flight, however little the link has lately carried.
 const MIN_BULK_DATA: usize = 256 * 1024;
+/// Below this many bytes per second, a link is taken to be idle.
+const MIN_BUSY_RATE: usize = 64 * 1024;
 /// A name is expected to have at least this size. Lists of such names fill the default budget before they fill the link.
 const MIN_NAME_BYTES: usize = 32;
 /// Each line may have this many requests in flight, however many the other lines have.
@@ -224,8 +226,13 @@ impl Reads {
     }
 
     /// Whether the latest replies have shown large nodes or lists.
-    pub(crate) fn has_large_nodes(&self) -> bool {
+    fn has_large_nodes(&self) -> bool {
         self.excess_bytes > INITIAL_EXCESS
+    }
+
+    /// Whether such nodes are being transferred. Otherwise, slow replies point to the server.
+    pub(crate) fn receives_large_nodes(&self, now: Moment) -> bool {
+        self.has_large_nodes() && self.round_trip.bytes_per_second(now) > MIN_BUSY_RATE
     }
 
     /// See `Congestion::count`.
@@ -234,18 +241,19 @@ impl Reads {
         calls: &Calls,
         session_timeout: Duration,
         now: Moment,
-    ) -> bool {
-        let is_congested = self.congestion.count(calls, session_timeout, now);
+    ) -> Option<Duration> {
+        let waited = self.congestion.count(calls, session_timeout, now);
         self.publish_lengths();
-        is_congested
+        waited
     }
 
-    /// Whether writes should wait for the bulk reads in flight, which a reconnect may have to cancel.
+    /// Whether writes should wait for the reads in flight, which a reconnect may have to cancel.
     ///
-    /// That costs a write one more round trip. So with a distant server, it needs a sign of congestion.
-    pub(crate) fn holds_writes(&self, calls: &Calls) -> bool {
-        calls.load(Line::Bulk).presumed > 1
-            && (self.round_trip.is_near() || self.congestion.is_suspected(calls))
+    /// That costs a write one more round trip. So except for bulk reads on a near server, it needs a sign of congestion.
+    pub(crate) fn holds_writes(&self, calls: &Calls, now: Moment) -> bool {
+        let has_presumed_bulk = calls.load(Line::Bulk).presumed > 1;
+        (has_presumed_bulk && (self.is_near() || self.receives_large_nodes(now)))
+            || self.congestion.is_suspected(calls)
     }
 
     fn publish_lengths(&mut self) {
@@ -612,7 +620,7 @@ mod tests {
     use super::*;
     use crate::conn::Pending;
     use crate::conn::options::SessionOptions;
-    use crate::model::{Node, ZkPath};
+    use crate::model::{Node, Version, ZkPath};
 
     const GET: Op = Op::Get(LeaveWatch::No);
     const LIST: Op = Op::Children(LeaveWatch::No);
@@ -839,7 +847,7 @@ mod tests {
                 }
                 rig.now = rig.now.plus(NEAR);
                 rig.send();
-                rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now)
+                rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now).is_some()
             })
         };
         for (distance, request, expected) in [
@@ -856,12 +864,30 @@ mod tests {
     }
 
     #[test]
+    fn a_write_waits_for_presumed_bulk_reads_and_then_goes_first() {
+        let choose = |rig: &mut Rig| {
+            let read = rig.calls.unsent().first_in(Line::Bulk);
+            rig.calls.choose(read, |calls| rig.reads.holds_writes(calls, rig.now), rig.now)
+        };
+        let mut rig = Rig::new(NEAR);
+        rig.push(bulk(GET), 100);
+        rig.send();
+        rig.push(single(Op::Delete { version: Version::Any }), 1);
+        assert_eq!(choose(&mut rig), None);
+        // This reply makes the server distant, before any check has run.
+        let node = Node { data: vec![0_u8; 300_000].into(), stat: Stat::default() };
+        rig.reads.replied(&Reply::Node(node, None), rig.now.minus(FAR), rig.now);
+        assert_eq!(choose(&mut rig), None);
+        rig.calls.disconnected();
+        assert_eq!(choose(&mut rig), Some(101));
+    }
+
+    #[test]
     fn after_a_congestion_nothing_is_presumed_until_replies_have_long_been_fast() {
         for op in [GET, LIST] {
             let mut rig = Rig::new(NEAR);
             rig.push(bulk(op), 500);
             rig.send();
-            assert!(rig.reads.holds_writes(&rig.calls));
             for _ in 0..9 {
                 rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now);
             }
