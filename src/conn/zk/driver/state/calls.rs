@@ -38,8 +38,8 @@ pub(crate) struct Calls {
     unresolved: BTreeMap<u64, Job>,
     last_seq: u64,
     throttle: Throttle,
-    /// Whether writes have waited for bulk reads. They go next, or further bulk reads would hold them again.
-    has_held_writes: bool,
+    /// The writes up to this call have waited for bulk reads. They go next, or further bulk reads would hold them again.
+    last_held: u64,
     /// Shared with the tasks that resolve outcomes.
     zxids: Arc<Mutex<SeenZxids>>,
 }
@@ -127,11 +127,11 @@ impl Calls {
         if other.and_then(|seq| self.unsent.get(seq)).is_some_and(needs_its_reply)
             && holds_writes(self)
         {
-            self.has_held_writes = true;
+            self.last_held = self.last_seq;
             return read.filter(|seq| self.unsent.first_in(Line::Bulk) != Some(*seq));
         }
-        self.has_held_writes &= other.is_some();
-        let seq = read.filter(|_| !self.has_held_writes).into_iter().chain(other).min()?;
+        let was_held = other.is_some_and(|seq| seq <= self.last_held);
+        let seq = read.filter(|_| !was_held).into_iter().chain(other).min()?;
         // The server could throttle a call in flight and still execute this write, which would break their order.
         let may_overtake = self.throttle.is_cautious(now)
             && self.unsent.get(seq)?.request.op.is_write()
@@ -462,6 +462,22 @@ mod tests {
 
     fn failure(reply: Pending<Reply>) -> Option<ErrorKind> {
         reply.now_or_never().map(|result| result.unwrap_err().kind())
+    }
+
+    #[test]
+    fn only_the_writes_that_were_held_overtake_a_read() {
+        let mut calls = Calls::default();
+        let now = Moment::now();
+        let read = Request::new(READ, ZkPath::root());
+        let (read, _reply) = Job::new(Request { is_bulk: true, ..read }, None);
+        calls.push(read);
+        let _held = push(&mut calls, WRITE, "/a");
+        assert_eq!(calls.choose(Some(1), |_| true, now), None);
+        let _later = push(&mut calls, WRITE, "/a");
+        for seq in [2, 1] {
+            assert_eq!(calls.choose(Some(1), |_| false, now), Some(seq));
+            calls.take_unsent(seq).unwrap();
+        }
     }
 
     #[test]
