@@ -250,9 +250,9 @@ impl Calls {
         self.throttle.admitted();
     }
 
-    /// The oldest call in flight.
+    /// The call in flight that was sent first. It may have overtaken older calls.
     pub(crate) fn first_in_flight(&self) -> Option<&Job> {
-        self.in_flight.values().next()
+        self.in_flight.values().min_by_key(|job| job.state.sent)
     }
 
     /// How many nodes in flight are presumed to be small, and were requested no later than `time`.
@@ -478,6 +478,18 @@ mod tests {
             assert_eq!(calls.choose(Some(1), |_| false, now), Some(seq));
             calls.take_unsent(seq).unwrap();
         }
+    }
+
+    #[test]
+    fn a_write_that_has_overtaken_a_read_is_first_in_flight() {
+        let mut calls = Calls::default();
+        let _replies = [READ, WRITE].map(|op| push(&mut calls, op, "/a"));
+        for (seq, seconds) in [(2, 0), (1, 1)] {
+            let mut job = calls.take_unsent(seq).unwrap();
+            job.state.sent = Some(Moment::after(Duration::from_secs(seconds)));
+            calls.sent(seq, job);
+        }
+        assert!(calls.first_in_flight().unwrap().request.op.is_write());
     }
 
     #[test]
