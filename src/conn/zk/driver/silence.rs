@@ -56,6 +56,8 @@ impl Driver {
         if self.calls.first_in_flight().is_some_and(|job| !job.request.op.is_write())
             && let Some(waited) =
                 self.reads.check_congestion(&self.calls, session.timeout(), Moment::now())
+            // Closing never waits for a dial, so the session would be left to expire.
+            && !self.closing.has_started()
             && needs_reconnect(&self.calls, &self.leases, waited, session.timeout())
         {
             self.report.congested(session);
