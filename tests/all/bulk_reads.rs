@@ -436,7 +436,7 @@ mod real_time {
         let (_server, proxy, _) = serve(0, 20).await;
         let conn = near_but_slow(&proxy).await;
         let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
-        let connections = proxy.connections();
+        let opened = proxy.opened();
         let view = TreeView::new(conn.clone(), "/d", Default::default()).unwrap();
         let writes = async {
             while view.get("/d/0019").is_none() {
@@ -445,6 +445,6 @@ mod real_time {
         };
         tokio::time::timeout(Duration::from_secs(90), writes).await.unwrap();
         assert!(guard.loss().is_none());
-        assert!(proxy.connections() > connections, "the link was never congested");
+        assert!(proxy.opened() > opened, "the link was never congested");
     }
 }
