@@ -282,7 +282,7 @@ pub(crate) fn shows_node(reply: Result<Reply>) -> Result<bool> {
 }
 
 /// Whether a missing root would cause `reply`. A recursive watch can be set on any path.
-fn fits_missing_root(reply: &Result<Reply>) -> bool {
+pub(crate) fn fits_missing_root(reply: &Result<Reply>) -> bool {
     match reply {
         Ok(Reply::Exists(None, _) | Reply::Tree(_)) => true,
         Ok(Reply::Many(replies)) => replies.iter().all(|reply| match reply {

@@ -1,15 +1,17 @@
 //! `ReadServer`: sends the plain reads of a cell to a shared `zk gateway` instead of the cell's ensemble.
 //!
 //! Any other request, such as a write or a watch, switches the connection to the ensemble. Reads also fall back
-//! to the ensemble while the read server is unavailable.
+//! to the ensemble while the read server is unavailable, or lacks the cell.
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::cells::{CellConfig, Cells};
+use crate::conn::root::{fits_missing_root, shows_node};
 use crate::conn::zk::ZkConn;
 use crate::conn::{Conn, Pending};
 use crate::model::{Error, ErrorKind, LeaveWatch, Moment, Op, Rebase, Reply, Request, Result};
@@ -34,6 +36,8 @@ struct ReadRouter {
     server: Arc<dyn Conn>,
     /// Maps paths on `cell` to paths on `server`.
     to_server: Rebase,
+    /// Whether `server` has shown the root of the cell.
+    has_root: AtomicBool,
     state: Arc<Mutex<ReadState>>,
 }
 
@@ -127,11 +131,22 @@ impl ReadServer {
         options.accepts_stale_reads = true;
         let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
         let server = Arc::new(ZkConn::new(address, options)?);
-        Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, state })))
+        let has_root = AtomicBool::new(false);
+        Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, has_root, state })))
     }
 }
 
 impl ReadRouter {
+    /// Whether the read server has the cell. At a wrong port, all nodes would look deleted.
+    async fn serves_cell(&self, read: &Request) -> bool {
+        if !self.has_root.load(Ordering::Relaxed) {
+            let exists = read.subrequest(Op::Exists(LeaveWatch::No), self.to_server.to().clone());
+            let found = self.server.call(with_time_for_fallback(exists)).await;
+            self.has_root.fetch_or(shows_node(found).unwrap_or(false), Ordering::Relaxed);
+        }
+        self.has_root.load(Ordering::Relaxed)
+    }
+
     /// Sends a read to the target of `state`, behind a sync if that is needed.
     fn read(&self, request: Request, state: ReadState) -> Pending<Reply> {
         let send = |request: Request| match state.target {
@@ -161,6 +176,11 @@ impl ReadRouter {
     }
 }
 
+fn with_time_for_fallback(request: Request) -> Request {
+    let timeout = (request.deadline().remaining() / 2).min(READ_SERVER_TIMEOUT);
+    request.with_timeout(timeout)
+}
+
 /// Whether a server was unavailable. A `read_many` reports that in its results.
 fn shows_outage(reply: &Result<Reply>) -> bool {
     match reply {
@@ -183,12 +203,13 @@ impl Conn for ReadServer {
             let current = self.0.state.clone();
             provenance.add(move || current.lock().target == Target::Server);
         }
-        let timeout = (request.deadline().remaining() / 2).min(READ_SERVER_TIMEOUT);
-        let reply = self.0.read(request.clone().with_timeout(timeout), state);
+        let reply = self.0.read(with_time_for_fallback(request.clone()), state);
         let router = self.0.clone();
         Pending::new(async move {
             let reply = reply.await;
-            if !shows_outage(&reply) {
+            let is_miss = fits_missing_root(&reply);
+            let lacks_cell = is_miss && !router.serves_cell(&request).await;
+            if !lacks_cell && !shows_outage(&reply) {
                 return reply;
             }
             let state = router.state.lock().fall_back();
@@ -222,7 +243,7 @@ impl fmt::Debug for ReadServer {
 mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, Intercept, MemoryConn};
-    use crate::model::{Version, ZkPath};
+    use crate::model::{Mode, Version, ZkPath};
 
     /// Returns a connection whose root has `data`, and on which the operations named `failing` time out.
     async fn side(data: &'static str, failing: &'static str) -> Arc<dyn Conn> {
@@ -239,8 +260,21 @@ mod tests {
             cell: side("cell", on_cell).await,
             server: side("server", on_server).await,
             to_server: Rebase::new(ZkPath::root(), ZkPath::root()),
+            has_root: AtomicBool::new(false),
             state: Arc::default(),
         }))
+    }
+
+    #[tokio::test]
+    async fn only_a_read_server_with_the_cell_can_report_a_missing_node() {
+        for (top, falls_back) in [("/", false), ("/zk/nyc", true)] {
+            let mut conn = failing("", "").await;
+            let router = Arc::get_mut(&mut conn.0).unwrap();
+            router.to_server = Rebase::new(ZkPath::root(), ZkPath::new(top).unwrap());
+            router.cell.create("/a", "", Mode::Persistent).await.unwrap();
+            assert_eq!(conn.exists("/a").await.unwrap().is_some(), falls_back, "{top}");
+            assert_eq!(conn.get("/a").await.is_ok(), falls_back, "{top}");
+        }
     }
 
     #[tokio::test]
