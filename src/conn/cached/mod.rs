@@ -443,7 +443,7 @@ impl CacheState {
     /// A reply from the servers could be newer than the cached replies, including the replies that follow it.
     fn find_many(&self, request: &Request, reads: &[Read], max_age: Duration) -> Vec<Option<Hit>> {
         let find = |read: &Read| {
-            if request.session.is_some() || self.reuse(read.path()) != Reuse::All {
+            if self.reuse(read.path()) != Reuse::All {
                 return None;
             }
             self.find(
