@@ -7,7 +7,8 @@ use fork::Fork;
 use futures::FutureExt as _;
 use zkcells::view::{State, TreeView, ViewOptions};
 use zkcells::{
-    Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, MemoryConn, MetaConn, SessionOptions, ZkConn,
+    CacheOptions, CachedConn, Cells, Conn, ConnExt as _, ErrorKind, GlobalConn, MemoryConn,
+    MetaConn, SessionOptions, ZkConn,
 };
 use zkcells_testkit::cells::LocalCells;
 
@@ -27,8 +28,14 @@ fn calls_after_a_fork_fail_at_once_and_leave_the_parent_alone() {
         let zk = ZkConn::connect(&servers, SessionOptions::default()).await.unwrap();
         let global = GlobalConn::new(zk.clone(), "/", [(MemoryConn::new(), "/copy")]).unwrap();
         let meta = MetaConn::new(cells.clone());
-        let old: [(Arc<dyn Conn>, &str); 3] =
-            [(Arc::new(zk.clone()), "/"), (Arc::new(meta), "/zk/nyc"), (Arc::new(global), "/")];
+        let cached = CachedConn::new(zk.clone(), CacheOptions::default());
+        cached.watched("/").await;
+        let old: [(Arc<dyn Conn>, &str); 4] = [
+            (Arc::new(zk.clone()), "/"),
+            (Arc::new(meta), "/zk/nyc"),
+            (Arc::new(global), "/"),
+            (Arc::new(cached), "/"),
+        ];
         for (conn, path) in &old {
             conn.get(*path).await.unwrap();
         }

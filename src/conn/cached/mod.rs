@@ -34,6 +34,7 @@ use super::{Conn, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
 };
+use crate::runtime::background::check_not_forked;
 
 /// A connection that serves reads from memory. Everything else goes to the connection that it wraps.
 ///
@@ -365,6 +366,8 @@ impl CacheState {
 
     /// Returns the reply to `request` if it is cached and not older than `max_age`.
     fn find(&self, request: &Request, kind: ReadKind, max_age: Duration) -> Option<Hit> {
+        // No event reaches the child of a `fork`.
+        check_not_forked().ok()?;
         kind.sources().iter().find_map(|source| {
             let entry = self.entries.get(&Key { path: request.path.clone(), kind: *source })?;
             let age = entry.sent.elapsed();
