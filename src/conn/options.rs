@@ -243,6 +243,7 @@ impl SessionOptions {
     /// Each keeps its position, its error and its deadline. Has no effect in memory.
     /// Reads are merged if their nodes are known to be small, or if the server is near and the latest nodes were small.
     /// If large nodes then congest a slow link, the session reconnects after about 2 s, and repeats the reads unmerged.
+    /// They lose that time, so disable merging for short deadlines on such a link.
     /// Nothing is merged for the read port of a gateway, whose cache serves single reads.
     ///
     /// ```
