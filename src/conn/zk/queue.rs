@@ -35,6 +35,7 @@ pub(super) struct CallQueue {
 }
 
 /// A message from a `ZkConn` handle to its driver.
+#[allow(clippy::large_enum_variant, reason = "nearly all commands are calls")]
 pub(super) enum Command {
     Call(Job),
     Move(Arc<Hosts>),
