@@ -140,7 +140,12 @@ impl ReadRouter {
     /// Whether the read server has the cell. At a wrong port, all nodes would look deleted.
     async fn serves_cell(&self, read: &Request) -> bool {
         if !self.has_root.load(Ordering::Relaxed) {
-            let exists = read.subrequest(Op::Exists(LeaveWatch::No), self.to_server.to().clone());
+            let mut exists =
+                read.subrequest(Op::Exists(LeaveWatch::No), self.to_server.to().clone());
+            // The reply came in time, but its caller has awaited it late.
+            if exists.deadline().is_past() {
+                exists = exists.with_timeout(READ_SERVER_TIMEOUT);
+            }
             let found = self.server.call(with_time_for_fallback(exists)).await;
             self.has_root.fetch_or(shows_node(found).unwrap_or(false), Ordering::Relaxed);
         }
