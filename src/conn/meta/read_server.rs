@@ -106,11 +106,11 @@ impl ReadState {
 
     /// Notes the reply to a read that was sent in the state `sent`, after its sync if it needed one.
     fn replied(&mut self, sent: ReadState) {
-        if self.epoch == sent.epoch {
-            self.needs_sync = false;
-        } else if self.target != sent.target {
-            // This late reply may be newer than the last sync.
+        if self.target != sent.target {
+            // This reply may be newer than the last sync.
             self.require_sync();
+        } else if self.epoch == sent.epoch {
+            self.needs_sync = false;
         }
     }
 }
@@ -138,7 +138,7 @@ impl ReadServer {
 
 impl ReadRouter {
     /// Whether the read server has the cell. At a wrong port, all nodes would look deleted.
-    async fn serves_cell(&self, read: &Request) -> bool {
+    async fn serves_cell(&self, read: &Request) -> Result<bool> {
         if !self.has_root.load(Ordering::Relaxed) {
             let mut exists =
                 read.subrequest(Op::Exists(LeaveWatch::No), self.to_server.to().clone());
@@ -147,9 +147,9 @@ impl ReadRouter {
                 exists = exists.with_timeout(READ_SERVER_TIMEOUT);
             }
             let found = self.server.call(with_time_for_fallback(exists)).await;
-            self.has_root.fetch_or(shows_node(found).unwrap_or(false), Ordering::Relaxed);
+            self.has_root.fetch_or(shows_node(found)?, Ordering::Relaxed);
         }
-        self.has_root.load(Ordering::Relaxed)
+        Ok(self.has_root.load(Ordering::Relaxed))
     }
 
     /// Sends a read to the target of `state`, behind a sync if that is needed.
@@ -213,11 +213,13 @@ impl Conn for ReadServer {
         Pending::new(async move {
             let reply = reply.await;
             let is_miss = fits_missing_root(&reply);
-            let lacks_cell = is_miss && !router.serves_cell(&request).await;
-            if !lacks_cell && !shows_outage(&reply) {
-                return reply;
-            }
-            let state = router.state.lock().fall_back();
+            let has_cell = if is_miss { router.serves_cell(&request).await } else { Ok(true) };
+            let state = match has_cell {
+                Ok(true) if !shows_outage(&reply) => return reply,
+                Ok(_) => router.state.lock().fall_back(),
+                // Only this read is diverted. During an outage of the cell, the gateway's cache can still serve others.
+                Err(_) => ReadState { target: Target::Cell, needs_sync: true, ..state },
+            };
             router.read(request, state).await
         })
     }
@@ -248,7 +250,7 @@ impl fmt::Debug for ReadServer {
 mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, Intercept, MemoryConn};
-    use crate::model::{Mode, Version, ZkPath};
+    use crate::model::{Mode, Stat, Version, ZkPath};
 
     /// Returns a connection whose root has `data`, and on which the operations named `failing` time out.
     async fn side(data: &'static str, failing: &'static str) -> Arc<dyn Conn> {
@@ -279,6 +281,37 @@ mod tests {
             router.cell.create("/a", "", Mode::Persistent).await.unwrap();
             assert_eq!(conn.exists("/a").await.unwrap().is_some(), falls_back, "{top}");
             assert_eq!(conn.get("/a").await.is_ok(), falls_back, "{top}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_missing_node_that_is_awaited_late_causes_no_fallback() {
+        let mut conn = failing("", "").await;
+        let router = Arc::get_mut(&mut conn.0).unwrap();
+        router.server = Intercept::new(router.server.clone()).on(|request| {
+            let reply = match request.path.as_str() {
+                // This stands for a reply that arrived before the deadline.
+                "/a" => Ok(Reply::Exists(None, None)),
+                _ if request.deadline().is_past() => Err(request.error(ErrorKind::Timeout)),
+                _ => Ok(Reply::Exists(Some(Stat::default()), None)),
+            };
+            Some(Pending::ready(reply))
+        });
+        let read = Request::new(Op::Exists(LeaveWatch::No), ZkPath::new("/a").unwrap());
+        let reply = conn.call(read.with_timeout(Duration::ZERO)).await;
+        assert!(conn.0.has_root.load(Ordering::Relaxed));
+        assert!(matches!(reply, Ok(Reply::Exists(None, _))));
+    }
+
+    #[tokio::test]
+    async fn a_failed_check_for_the_cell_diverts_only_its_own_read() {
+        for (on_cell, is_found) in [("", true), ("get", false), ("sync", false)] {
+            let conn = failing("exists", on_cell).await;
+            conn.0.cell.create("/a", "", Mode::Persistent).await.unwrap();
+            let read = conn.get("/a").await.map(drop).map_err(|err| err.is_unavailable());
+            assert_eq!(read, if is_found { Ok(()) } else { Err(true) }, "{on_cell}");
+            assert_eq!(conn.0.state.lock().needs_sync, is_found, "{on_cell}");
+            assert_eq!(conn.get("/").await.unwrap().data, "server", "{on_cell}");
         }
     }
 
