@@ -447,4 +447,18 @@ mod real_time {
         assert!(guard.loss().is_none());
         assert!(proxy.opened() > opened, "the link was never congested");
     }
+
+    #[tokio::test]
+    async fn close_sends_a_write_that_waits_for_large_nodes() {
+        let (_server, proxy, _) = serve(0, 20).await;
+        let conn = near_but_slow(&proxy).await;
+        proxy.throttle(Some(250_000));
+        let _view = TreeView::new(conn.clone(), "/d", Default::default()).unwrap();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let _write = conn.set("/", "x", Version::Any);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(requests(&proxy, OpCode::SetData), 0, "the write did not wait");
+        let _ = conn.close().await;
+        assert_eq!(requests(&proxy, OpCode::SetData), 1);
+    }
 }

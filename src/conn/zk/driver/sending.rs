@@ -59,7 +59,9 @@ impl Driver {
             let Some(client) = self.link.client().cloned() else { return };
             let reads = self.reads.next(&self.calls, now);
             let read = reads.first().copied();
-            let holds_writes = |calls: &Calls| self.reads.holds_writes(calls, now);
+            // Writes wait for a possible reconnect, and a closing connection makes none.
+            let holds_writes =
+                |calls: &Calls| !self.closing.has_started() && self.reads.holds_writes(calls, now);
             let Some(seq) = self.calls.choose(read.map(|(seq, _)| seq), holds_writes, now) else {
                 return self.request_sizes(&client, now);
             };
