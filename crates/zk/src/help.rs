@@ -40,7 +40,7 @@ Paths:
   dns-srv://name/app  the same, on the servers in the SRV records of `name`
 
 Paths can have the wildcards * ? [a-z] {a,b}. Quote them so that the shell does
-not expand them. A change to several cells shows a plan and asks first; only
+not expand them. A change with a cell wildcard shows a plan and asks first; only
 Vitess's unzip does not. Scripts pass --yes, or else get the exit code 1.
 
 Printed names can be passed back to zk: special characters are escaped, such as
