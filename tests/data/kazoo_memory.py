@@ -84,14 +84,26 @@ class Cluster(common.ZookeeperCluster):
 harness.ZookeeperCluster = Cluster
 
 
+# These tests race against the server, and the test server can reply too early for them.
+NEED_SLOW_REPLIES = {
+    # It must close its connection before the reply to a write arrives.
+    "test_connection_dropped",
+    # Kazoo wakes `start` before it authenticates. If the login fails before that thread runs, `start` reports a timeout.
+    "test_invalid_sasl_auth",
+}
+
+
 @pytest.fixture(autouse=True)
-def slow_replies(request):
-    """One test expects to close its connection before the reply to a write arrives. That needs a slower server."""
-    if request.node.name != "test_connection_dropped":
-        yield
+def slow_replies(request, monkeypatch):
+    if request.node.name not in NEED_SLOW_REPLIES:
         return
-    cluster = harness.get_global_cluster()
-    cluster.start()
-    cluster.server.delay(200)
-    yield
-    cluster.server.delay(0)
+    set_up = harness.KazooTestHarness.setup_zookeeper
+
+    # The setup can replace the server, so the delay comes after it.
+    def set_up_and_delay(test, **options):
+        set_up(test, **options)
+        server = test.cluster.server
+        server.delay(200)
+        request.addfinalizer(lambda: server.delay(0))
+
+    monkeypatch.setattr(harness.KazooTestHarness, "setup_zookeeper", set_up_and_delay)
