@@ -458,7 +458,7 @@ mod real_time {
         let _write = conn.set("/", "x", Version::Any);
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(requests(&proxy, OpCode::SetData), 0, "the write did not wait");
-        let _ = conn.close().await;
+        conn.close().await.unwrap();
         assert_eq!(requests(&proxy, OpCode::SetData), 1);
     }
 }
