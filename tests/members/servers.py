@@ -30,7 +30,8 @@ RECONFIG = {"reconfigEnabled": "true", "standaloneEnabled": "false", "DigestAuth
 
 WORK = Path(tempfile.mkdtemp(prefix="zkcells-members-"))
 started = []
-taken_ports = set()
+# stall.c redirects this port, so a server that got it could not be reached there.
+taken_ports = {12181}
 # Concurrent scripts have separate ports, because the port of a stopped server looks free.
 FIRST_PORT = 10000 + 2500 * int(os.environ.get("ZKCELLS_SLOT", 0))
 
@@ -293,6 +294,14 @@ class SlowLink:
         if not self.is_abandoned:
             with contextlib.suppress(OSError):
                 target.shutdown(socket.SHUT_RDWR)
+
+
+def print_logs():
+    """Prints each server's ports, and the end of its log."""
+    for server in started:
+        log = server.directory / "log"
+        lines = log.read_text(errors="replace").splitlines() if log.exists() else []
+        print(server.line(), *lines[-20:], sep="\n  ")
 
 
 def stop_all():

@@ -196,6 +196,7 @@ def main():
                 test()
             except Exception:
                 traceback.print_exc()
+                servers.print_logs()
                 failed.append(test.__name__)
             while cleanups:
                 cleanups.pop()()
