@@ -26,7 +26,8 @@ use pool::{CellRoute, ConnCache};
 ///
 /// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk gateway`), reads go there. The
 /// first request of any other kind opens a session with the cell, which then serves all later requests. They can overtake
-/// pending reads, so await a read before a write that it must not show.
+/// pending reads, so await a read before a write that it must not show. A read server does not keep a cell available:
+/// while the cell is down, reads can be stale, and all fail once one has missed the gateway's cache.
 ///
 /// The root of a cell must exist, and a create of `/zk/<cell>` itself makes it. On an empty ensemble,
 /// [`create_all`](crate::tree::create_all) and the recipes do that for you. If the ensemble has other nodes, even those

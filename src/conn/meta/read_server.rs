@@ -106,11 +106,11 @@ impl ReadState {
 
     /// Notes the reply to a read that was sent in the state `sent`, after its sync if it needed one.
     fn replied(&mut self, sent: ReadState) {
-        if self.target != sent.target {
-            // This reply may be newer than the last sync.
-            self.require_sync();
-        } else if self.epoch == sent.epoch {
+        if self.epoch == sent.epoch {
             self.needs_sync = false;
+        } else if self.target != sent.target {
+            // This late reply may be newer than the last sync.
+            self.require_sync();
         }
     }
 }
@@ -138,7 +138,7 @@ impl ReadServer {
 
 impl ReadRouter {
     /// Whether the read server has the cell. At a wrong port, all nodes would look deleted.
-    async fn serves_cell(&self, read: &Request) -> Result<bool> {
+    async fn serves_cell(&self, read: &Request) -> bool {
         if !self.has_root.load(Ordering::Relaxed) {
             let mut exists =
                 read.subrequest(Op::Exists(LeaveWatch::No), self.to_server.to().clone());
@@ -147,9 +147,9 @@ impl ReadRouter {
                 exists = exists.with_timeout(READ_SERVER_TIMEOUT);
             }
             let found = self.server.call(with_time_for_fallback(exists)).await;
-            self.has_root.fetch_or(shows_node(found)?, Ordering::Relaxed);
+            self.has_root.fetch_or(shows_node(found).unwrap_or(false), Ordering::Relaxed);
         }
-        Ok(self.has_root.load(Ordering::Relaxed))
+        self.has_root.load(Ordering::Relaxed)
     }
 
     /// Sends a read to the target of `state`, behind a sync if that is needed.
@@ -213,13 +213,11 @@ impl Conn for ReadServer {
         Pending::new(async move {
             let reply = reply.await;
             let is_miss = fits_missing_root(&reply);
-            let has_cell = if is_miss { router.serves_cell(&request).await } else { Ok(true) };
-            let state = match has_cell {
-                Ok(true) if !shows_outage(&reply) => return reply,
-                Ok(_) => router.state.lock().fall_back(),
-                // Only this read is diverted. During an outage of the cell, the gateway's cache can still serve others.
-                Err(_) => ReadState { target: Target::Cell, needs_sync: true, ..state },
-            };
+            let lacks_cell = is_miss && !router.serves_cell(&request).await;
+            if !lacks_cell && !shows_outage(&reply) {
+                return reply;
+            }
+            let state = router.state.lock().fall_back();
             router.read(request, state).await
         })
     }
@@ -299,20 +297,8 @@ mod tests {
         });
         let read = Request::new(Op::Exists(LeaveWatch::No), ZkPath::new("/a").unwrap());
         let reply = conn.call(read.with_timeout(Duration::ZERO)).await;
-        assert!(conn.0.has_root.load(Ordering::Relaxed));
+        assert_eq!(conn.0.state.lock().target, Target::Server);
         assert!(matches!(reply, Ok(Reply::Exists(None, _))));
-    }
-
-    #[tokio::test]
-    async fn a_failed_check_for_the_cell_diverts_only_its_own_read() {
-        for (on_cell, is_found) in [("", true), ("get", false), ("sync", false)] {
-            let conn = failing("exists", on_cell).await;
-            conn.0.cell.create("/a", "", Mode::Persistent).await.unwrap();
-            let read = conn.get("/a").await.map(drop).map_err(|err| err.is_unavailable());
-            assert_eq!(read, if is_found { Ok(()) } else { Err(true) }, "{on_cell}");
-            assert_eq!(conn.0.state.lock().needs_sync, is_found, "{on_cell}");
-            assert_eq!(conn.get("/").await.unwrap().data, "server", "{on_cell}");
-        }
     }
 
     #[tokio::test]
