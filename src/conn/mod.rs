@@ -91,7 +91,8 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   forwards operations that it does not know.
 /// - **Close.** `close` ends the session and resolves when the server has confirmed that. Earlier calls get
 ///   their replies, later calls fail with `Closed`, and watches report `SessionEnded`. `close` never waits
-///   for a dial, and at most 2 s for an unresponsive server. That is not an error: the session then expires.
+///   for a dial, and gives up after 2 s without a complete reply. That is not an error, but the remaining calls
+///   fail, and the session may be left to expire.
 ///   A `GlobalConn` first waits for its copies to confirm earlier calls, at most until their deadlines.
 ///
 /// `Display` is nested, for example `meta(nyc=zk(127.0.0.1:2181))`, so that messages name the
