@@ -226,10 +226,12 @@ impl Session<'_> {
     }
 
     fn take_reply(&mut self, mut positions: Vec<usize>, call: &Call) -> Result<(), String> {
-        // This reply shows no state. The read port makes it itself, and may put it between the events of a `multi`.
-        let resumes =
-            matches!(call.request, Request::SetWatches { .. } | Request::SetWatches2 { .. });
-        if resumes && call.reply.is_ok() && !positions.is_empty() {
+        // The read port makes these replies itself, and may put them between the events of one write.
+        let shows_no_state = matches!(
+            call.request,
+            Request::SetWatches { .. } | Request::SetWatches2 { .. } | Request::CloseSession {}
+        );
+        if shows_no_state && call.reply.is_ok() && !positions.is_empty() {
             self.positions = positions;
             return Ok(());
         }
@@ -329,4 +331,35 @@ fn events_before_a_reconnect_do_not_close_the_gap_of_a_recursive_watch() {
         call(6, exists, Response::Exists { stat: changed }),
     ];
     check(&[writer, watcher].map(|seen| History { seen, starts_on_shared_link: false })).unwrap();
+}
+
+#[test]
+fn a_session_may_close_between_the_events_of_one_write() {
+    use zkcells::Stat;
+    use zkcells_wire::Response;
+
+    use crate::support::raw::{acl, sync};
+
+    let now = Instant::now();
+    let path = node_path(0);
+    let call = |request, reply| {
+        Seen::Reply(Box::new(Call { request, reply, zxid: 0, sent: now, received: now }))
+    };
+    let check_with_last = |request, response| {
+        let acl = acl("world", "anyone");
+        let create = Request::Create2 { path: path.clone(), data: None, acl, flags: 0 };
+        let stat = Stat { czxid: 1, mzxid: 1, ..Stat::default() };
+        let writer = vec![call(create, Ok(Response::Create2 { path: path.clone(), stat }))];
+        let empty = Response::GetChildren2 { children: vec![], stat: Stat::default() };
+        let watcher = vec![
+            call(Request::Exists { path: path.clone(), watch: true }, Err(ErrorCode::NO_NODE)),
+            call(Request::GetChildren2 { path: DIR.into(), watch: true }, Ok(empty)),
+            Seen::Event(WatchEvent { kind: CREATED, state: 3, path: path.clone() }, now),
+            call(request, Ok(response)),
+        ];
+        check(&[writer, watcher].map(|seen| History { seen, starts_on_shared_link: false }))
+    };
+    // The control: before other replies, the parent's event is still due.
+    check_with_last(sync(DIR), Response::Sync { path: DIR.into() }).unwrap_err();
+    check_with_last(Request::CloseSession {}, Response::CloseSession {}).unwrap();
 }
