@@ -3,7 +3,8 @@
 //! The zxids of all successful writes give the sequence of states that the tree had. A session moves through
 //! that sequence, and never back. The checker keeps all positions that explain the session's frames so far:
 //!
-//! - A reply shows the state at its position, which is never inside a `multi`.
+//! - A reply shows the state at its position, which is never inside a `multi`. The replies to `setWatches` and
+//!   `closeSession` show no state.
 //! - A write is at its own position. A write or `sync` is behind all writes that were confirmed before it was sent.
 //! - Passing a change that fires a watch takes exactly that event. So an event comes after the reply that set
 //!   the watch and before the data that shows the change, and none is lost or invented.
@@ -359,7 +360,7 @@ fn a_session_may_close_between_the_events_of_one_write() {
         ];
         check(&[writer, watcher].map(|seen| History { seen, starts_on_shared_link: false }))
     };
-    // The control: before other replies, the parent's event is still due.
+    // The control: before the reply to a `sync`, the parent's event is still due.
     check_with_last(sync(DIR), Response::Sync { path: DIR.into() }).unwrap_err();
     check_with_last(Request::CloseSession {}, Response::CloseSession {}).unwrap();
 }
