@@ -6,6 +6,7 @@
 //! - The bounds end with the network connection. The ensemble may be restored before the next one, and a session
 //!   can survive that. A gateway disconnects its clients when one of their cells goes back.
 //! - Each `/zk/<cell>` has its own bound, because the server may be a gateway.
+//! - `/zookeeper` does not count. Its `config` has the zxid of a configuration file, which can outlive the data.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +64,9 @@ impl SeenZxids {
     }
 
     fn raise(&mut self, path: &ZkPath, stat: &Stat) {
+        if is_system_node(path) {
+            return;
+        }
         let zxid = stat.czxid.max(stat.mzxid).max(stat.pzxid);
         let cell = cell_of(path);
         if let Some(bound) = self.by_cell.get_mut(cell) {
@@ -74,7 +78,38 @@ impl SeenZxids {
     }
 }
 
+/// Whether `path` is in `/zookeeper`, which a gateway shows as `/zk/<cell>/zookeeper`.
+fn is_system_node(path: &ZkPath) -> bool {
+    let mut names = path.components();
+    match names.next() {
+        Some("zk") => names.nth(1) == Some("zookeeper"),
+        top => top == Some("zookeeper"),
+    }
+}
+
 fn cell_of(path: &ZkPath) -> &str {
     let rest = path.as_str().strip_prefix("/zk/").unwrap_or_default();
     rest.split('/').next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nodes_of_the_server_itself_raise_no_bound() {
+        for (path, expected) in [
+            ("/zookeeper", 0),
+            ("/zookeeper/config", 0),
+            ("/zk/nyc/zookeeper/config", 0),
+            ("/zookeepers", 7),
+            ("/zk/zookeeper/config", 7),
+            ("/app/zookeeper", 7),
+        ] {
+            let path = ZkPath::new(path).unwrap();
+            let mut zxids = SeenZxids::default();
+            zxids.raise(&path, &Stat { mzxid: 7, ..Stat::default() });
+            assert_eq!(zxids.bound(&path), expected, "{path}");
+        }
+    }
 }
