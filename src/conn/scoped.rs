@@ -105,6 +105,9 @@ impl<C: Conn> ScopedConn<C> {
     /// do not use this to decide which client was first. A second attempt can fail with `NodeExists`, `NoNode` or
     /// `NotEmpty` like any other, but [`may_have_applied`](crate::Error::may_have_applied) is then true.
     ///
+    /// A delete is not repeated if another client may have replaced this session's ephemeral node, as the next leader
+    /// does. It fails with `OutcomeUnknown`.
+    ///
     /// If the servers have local sessions, a restart ends the session unless it holds an ephemeral node. Its writes in
     /// flight then fail despite this declaration.
     ///

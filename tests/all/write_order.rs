@@ -395,6 +395,32 @@ async fn idempotent_writes_survive_a_lost_request_or_reply() {
     assert_eq!(failures(memory.clone(), &|| memory.swallow_reply(OpKind::Write)).await, expected);
 }
 
+#[tokio::test]
+async fn an_idempotent_delete_is_not_repeated_on_the_node_of_a_successor() {
+    let hidden = vec![Acl::new(zkcells::Perms::ALL, "ip", "192.0.2.1")];
+    for (path, successor) in [
+        ("/member", CreateOptions::from(Mode::Ephemeral)),
+        ("/member", Mode::Persistent.into()),
+        ("/member", CreateOptions::from(Mode::Ephemeral).with_acl(hidden)),
+        ("/unconfirmed", Mode::Ephemeral.into()),
+    ] {
+        let (proxy, real) = relayed().await;
+        let address = address_of(&real).replace(&proxy.addr(), &first_server());
+        let other = connect(&address, PATIENT).await;
+        let conn = ScopedConn::new(real).with_timeout(LIMIT);
+        proxy.swallow_reply(OpKind::Create);
+        conn.create("/unconfirmed", "", Mode::Ephemeral).await.unwrap_err();
+        proxy.refuse();
+        proxy.swallow_reply(OpKind::Delete);
+        let deleted = conn.clone().with_idempotence().delete(path, Version::Any);
+        proxy.until(|counts| counts.swallowed == 2).await;
+        other.create(path, "", successor.clone()).await.unwrap();
+        proxy.accept();
+        assert_eq!(failure(deleted.await), Some(ErrorKind::OutcomeUnknown), "{path} {successor:?}");
+        other.delete(path, Version::Any).await.unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_idempotent_write_is_not_resent_after_its_session() {
     for event in ["nothing", "expiry", "release"] {

@@ -10,7 +10,7 @@
 //! The checks compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
 //! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
 
-use super::late_copy::LateCopy;
+use super::late_copy::{LateCopy, Origin};
 use super::node_batch::NodeBatch;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -40,7 +40,7 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 /// Finds out whether `request` was applied, by reading through `conn`.
 ///
 /// `zxid_before` is the highest zxid that was seen when the request was sent, or `i64::MIN` if that session has ended.
-/// `session` is the id of that session.
+/// `origin` describes that session.
 ///
 /// # Errors
 ///
@@ -48,7 +48,7 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 pub(crate) async fn resolve(
     conn: &dyn Conn,
     request: &Request,
-    session: i64,
+    origin: Origin,
     zxid_before: i64,
     late_copy: LateCopy,
 ) -> Result<WriteOutcome> {
@@ -66,19 +66,46 @@ pub(crate) async fn resolve(
         return Ok(WriteOutcome::Repeatable);
     }
     // A second create or delete would be rejected, so its result counts, whichever client has caused it.
+    if matches!(request.op, Op::Delete { .. }) {
+        return resolve_idempotent_delete(conn, &request.path, origin, zxid_before).await;
+    }
     Ok(match (&request.op, if_exists(conn.get(&request.path).await)) {
-        (Op::Delete { .. }, Ok(None)) => WriteOutcome::Applied(Reply::Done),
         (Op::Create { data, options }, Ok(Some(node)))
             if node.data == *data
                 && node.stat.czxid > zxid_before
                 && node.stat.is_ephemeral().then_some(node.stat.ephemeral_owner)
-                    == options.mode.is_ephemeral().then_some(session) =>
+                    == options.mode.is_ephemeral().then_some(origin.session) =>
         {
             let stat = at_creation(&node.stat, data);
             WriteOutcome::Applied(Reply::Created(request.path.clone(), stat))
         }
         (_, Err(err)) if err.kind() != ErrorKind::NoAuth => return Err(err),
         _ => WriteOutcome::Repeatable,
+    })
+}
+
+/// Allows a second delete of `path`, unless another client may have replaced an ephemeral node of `origin` there.
+async fn resolve_idempotent_delete(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    origin: Origin,
+    zxid_before: i64,
+) -> Result<WriteOutcome> {
+    let may_be_successor = match conn.exists(path).await {
+        Ok(None) => return Ok(WriteOutcome::Applied(Reply::Done)),
+        Ok(Some(stat)) => {
+            // After a create with an unknown outcome, a session can own a node without knowing it.
+            let may_have_owned =
+                origin.needs_own_node || (origin.may_be_upgraded && stat.is_ephemeral());
+            may_have_owned && stat.ephemeral_owner != origin.session && stat.czxid > zxid_before
+        }
+        Err(err) if err.kind() == ErrorKind::NoAuth => origin.needs_own_node,
+        Err(err) => return Err(err),
+    };
+    Ok(if may_be_successor {
+        WriteOutcome::Unknown("the node may belong to another client now".into())
+    } else {
+        WriteOutcome::Repeatable
     })
 }
 

@@ -75,7 +75,7 @@ impl MemoryLink {
             let zxid_before = job.origin.zxid_before(session, job.zxid_before);
             // Never pending: the ensemble replies at once.
             let outcome =
-                outcome::resolve(&reader, &job.request, job.origin.session, zxid_before, late_copy)
+                outcome::resolve(&reader, &job.request, job.origin, zxid_before, late_copy)
                     .now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);

@@ -144,11 +144,11 @@ fn resolve(
 ) -> impl Future<Output = Result<WriteOutcome>> + use<> {
     let conn = CallbackConn(Arc::new(move |read| Pending::new(reader.clone().call(read))));
     let write = job.request.clone();
-    let session = job.origin.session;
+    let origin = job.origin;
     let deadline = (!job.outlives_caller()).then(|| write.deadline());
     let resolving = async move {
         conn.sync("/").await?;
-        outcome::resolve(&conn, &write, session, zxid_before, late_copy).await
+        outcome::resolve(&conn, &write, origin, zxid_before, late_copy).await
     };
     async move {
         let Some(deadline) = deadline else { return resolving.await };
