@@ -92,7 +92,7 @@ async fn probe_connection(connected: io::Result<TcpStream>, server: &ProbedServe
     }
 }
 
-/// Sends `request` and reads the reply, until it shows another protocol or the connection closes.
+/// Sends `request` and reads the reply, until it is complete, it shows another protocol, or the connection closes.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &[u8],
@@ -101,7 +101,7 @@ async fn exchange(
     let ended = async {
         stream.write_all(request).await?;
         stream.flush().await?;
-        while reply.len() < 4096 && protocol(&reply).is_none() {
+        while reply.len() < 4096 && protocol(&reply).is_none() && !is_complete(&reply) {
             if stream.read_buf(&mut reply).await? == 0 {
                 break;
             }
@@ -111,6 +111,16 @@ async fn exchange(
     // After an error, the bytes received before it still count.
     let ended = ended.await;
     (String::from_utf8_lossy(&reply).into_owned(), ended)
+}
+
+/// Whether `reply` has all that a probe needs. Some proxies do not forward the server's close.
+///
+/// The mode is not enough, because only the node count behind it tells a gateway from a standalone server.
+fn is_complete(reply: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(reply);
+    let srvr = SrvrReply::parse(&text);
+    let is_refusal = srvr.is_not_serving || text.contains("not in the whitelist");
+    text.ends_with('\n') && (srvr.nodes.is_some() || is_refusal)
 }
 
 /// Names the protocol of a server that sent `reply`, if it is not ZooKeeper's.
@@ -177,5 +187,24 @@ mod tests {
         accepted.shutdown(std::net::Shutdown::Write).unwrap();
         drop(accepted);
         assert_eq!(probe.await.0, ProbeResult::HungUp);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_complete_reply_counts_although_a_proxy_keeps_the_connection_open() {
+        for reply in [
+            "Zookeeper version: 3.9.5\nMode: standalone\nNode count: 10\n",
+            "This ZooKeeper instance is not currently serving requests\n",
+            "srvr is not executed because it is not in the whitelist.\n",
+        ] {
+            // The reply arrives byte by byte.
+            let (client, mut proxy) = tokio::io::duplex(1);
+            let serve = async {
+                proxy.read_exact(&mut [0; 4]).await.unwrap();
+                proxy.write_all(reply.as_bytes()).await.unwrap();
+            };
+            let (received, ()) =
+                tokio::join!(timeout(CONNECT_TIMEOUT, exchange(client, b"srvr")), serve);
+            assert_eq!(received.unwrap().0, reply);
+        }
     }
 }
