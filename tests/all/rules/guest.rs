@@ -163,6 +163,22 @@ fn a_client_works_in_a_hardened_service() {
     });
 }
 
+#[test]
+fn an_error_names_the_loopback_that_a_sandbox_forbids() {
+    let rows = ["tunnel", "TLS"];
+    table(an_error_names_the_loopback_that_a_sandbox_forbids, &rows, None, async |row: &str| {
+        const EPERM: u32 = 1;
+        let no_bind = filter(&[json!({"syscall": "bind"})], json!({"errno": EPERM}), "allow");
+        seccompiler::apply_filter_all_threads(&no_bind.unwrap()).unwrap();
+        let conn = ScopedConn::new(connection(row).unwrap()).with_timeout(BRIEF);
+        until("the advice", || async {
+            let err = conn.exists("/").await.unwrap_err().to_string();
+            err.contains("itself on 127.0.0.1") && err.contains("allow loopback")
+        })
+        .await;
+    });
+}
+
 /// A lowered limit of this process. Dropping it restores the limit.
 struct Limit(Resource, Rlimit);
 

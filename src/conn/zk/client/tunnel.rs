@@ -3,8 +3,10 @@
 //! A tunnel can add TLS and preserve null data. Every tunnel also turns each `create2` in a `multi` into a `create`,
 //! which all versions of ZooKeeper apply.
 
+use std::fmt::Display;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{
@@ -12,6 +14,7 @@ use tokio::io::{
 };
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 use zkcells_os::net::{has_peer_nearby, has_socket};
 use zkcells_wire::{ClientFrame, OpCode, Request, WireError, frame, raw};
 
@@ -21,6 +24,8 @@ use crate::runtime::helpers::HELPERS;
 
 /// The size of the buffers of a tunnel, in each direction.
 const BUFFER_SIZE: usize = 64 * 1024;
+/// How long to wait for a loopback connection, whose packets a sandbox may drop.
+const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A local port that forwards to a server. Dropping it breaks the connection.
 pub(crate) struct Tunnel {
@@ -39,7 +44,9 @@ impl Tunnel {
         F: Future<Output = io::Result<S>> + Send,
     {
         let mut first = Some(connect().await.map_err(local_error)?);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(local_error)?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .map_err(|err| ConnectError::Other(no_loopback(err)))?;
         let address = listener.local_addr().map_err(local_error)?;
         let task = tokio::spawn(async move {
             // The client crate connects again if it closes a session and gets no reply.
@@ -59,21 +66,25 @@ impl Tunnel {
         Ok(Tunnel { address, task: task.abort_handle() })
     }
 
-    /// Whether a sandbox rejects connections to a local port. Other errors, such as a shortage of descriptors, pass.
-    pub(crate) async fn is_forbidden() -> bool {
+    /// Fails if a sandbox or a firewall prevents tunnels. Other errors, such as a shortage of descriptors, pass.
+    pub(crate) async fn check_loopback() -> Result<(), String> {
         use io::ErrorKind::{
             AddrNotAvailable, ConnectionRefused, NetworkUnreachable, PermissionDenied,
         };
         let connecting = async {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-            TcpStream::connect(listener.local_addr()?).await
+            let client = TcpStream::connect(listener.local_addr()?).await?;
+            let (_, peer) = listener.accept().await?;
+            // `is_own` recognizes the client by this address.
+            io::Result::Ok(peer == client.local_addr()?)
         };
-        connecting.await.is_err_and(|err| {
-            matches!(
-                err.kind(),
-                AddrNotAvailable | ConnectionRefused | NetworkUnreachable | PermissionDenied
-            )
-        })
+        let refusals = [AddrNotAvailable, ConnectionRefused, NetworkUnreachable, PermissionDenied];
+        match timeout(LOOPBACK_TIMEOUT, connecting).await {
+            Err(_) => Err(no_loopback("no response")),
+            Ok(Ok(false)) => Err(no_loopback("NAT changes the source address")),
+            Ok(Err(err)) if refusals.contains(&err.kind()) => Err(no_loopback(err)),
+            Ok(_) => Ok(()),
+        }
     }
 }
 
@@ -81,6 +92,10 @@ impl Drop for Tunnel {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+fn no_loopback(why: impl Display) -> String {
+    format!("this process cannot connect to itself on 127.0.0.1: {why}")
 }
 
 /// Forwards requests and replies until the client crate closes its connection, or either connection fails.
@@ -190,8 +205,6 @@ async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use zkcells_wire::{ErrorCode, MultiRequest, MultiResult, Response, ServerFrame, Stat};
 
     use super::*;

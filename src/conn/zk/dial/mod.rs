@@ -60,8 +60,6 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
 const WRITABLE_SEARCH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 /// How long to wait for the versions of the servers.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for a loopback connection, whose packets a sandbox may drop.
-const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A session, and the connection to a server on which it was opened or resumed.
 pub(super) struct Dialled {
@@ -279,9 +277,7 @@ impl Dial<'_> {
         self.needs_tunnel |= match found.mix {
             VersionMix::Unseen => false,
             // In a sandbox that forbids tunnels, one member that is down must not keep the client from the others.
-            VersionMix::Possible => {
-                timeout(LOOPBACK_TIMEOUT, Tunnel::is_forbidden()).await == Ok(false)
-            }
+            VersionMix::Possible => Tunnel::check_loopback().await.is_ok(),
             VersionMix::Known => true,
         };
         found
@@ -381,7 +377,17 @@ impl Dial<'_> {
         })?;
         let start = Moment::now();
         let opening = open(server, sasl.as_ref(), options, &self.wanted);
-        let Ok(opened) = timeout(wait, opening).await else {
+        let opened = timeout(wait, opening).await;
+        // A tunnel that never gets its connection looks like a server that is silent or hangs up.
+        if matches!(opened, Err(_) | Ok(Err(ConnectError::HungUp | ConnectError::Other(_))))
+            && uses_tunnel(server, options, sasl.as_ref())
+            && let Err(why) = Tunnel::check_loopback().await
+        {
+            let advice = "allow loopback connections in the firewall or the sandbox";
+            let err = DialError::of_session(ErrorKind::NotSent, why);
+            return Err(Failure::OfDial(DialError { advice, ..err }));
+        }
+        let Ok(opened) = opened else {
             return Err(Failure::OfServer(ProbeResult::Silent));
         };
         // The client crate gives up after two fifths of the session timeout, without a reason.
@@ -600,6 +606,13 @@ async fn open(
     Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
 }
 
+fn uses_tunnel(server: &ProbedServer, options: &SessionOptions, sasl: Option<&Sasl>) -> bool {
+    server.encryption.is_some()
+        || options.needs_tunnel
+        || options.null_data
+        || sasl.is_some_and(Sasl::may_block)
+}
+
 /// Does one handshake with `server`, through a tunnel if necessary, and sends nothing else.
 /// Also returns when the handshake began.
 pub(super) async fn connect(
@@ -608,11 +621,7 @@ pub(super) async fn connect(
     handshake: Handshake<'_>,
 ) -> Result<(Transport, Moment), ConnectError> {
     let mut tunnel = None;
-    if server.encryption.is_some()
-        || options.needs_tunnel
-        || options.null_data
-        || handshake.sasl.is_some_and(Sasl::may_block)
-    {
+    if uses_tunnel(server, options, handshake.sasl) {
         let server = server.clone();
         let connect = move || {
             let server = server.clone();
