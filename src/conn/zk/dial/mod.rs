@@ -464,7 +464,7 @@ pub(super) fn explain_rejection(
     match sasl.and_then(|sasl| sasl.server_principal.as_ref()) {
         Some(principal) => format!(
             "{host} rejected the Kerberos ticket for {principal}; check the server principal, \
-             and use a cell port if this is a gateway"
+             run kdestroy and kinit if the server has a new key, and use a cell port if this is a gateway"
         ),
         None if options.auth.is_empty() => {
             format!("{host} requires authentication; set \"auth\" in the configuration")
