@@ -11,7 +11,7 @@
 //! | target | level | events |
 //! |---|---|---|
 //! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `cell still unreachable`, when the reason changes to a failure of authentication or TLS; `session expired`; `session timeout shortened`; `read-only session`; `cannot follow membership changes`; `leases lost`; `connection restarted`, after a panic; `ephemeral nodes left`, if a closed cell cannot delete them from a shared session |
-//! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `link congested`, when it reconnects to cancel large replies; `session opened`, `session closed` |
+//! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |

@@ -242,8 +242,7 @@ impl SessionOptions {
     /// By default, `get` and `children` without a watch are merged into one multi-read if they wait to be sent together.
     /// Each keeps its position, its error and its deadline. Has no effect in memory.
     /// Reads are merged if their nodes are known to be small, or if the server is near and the latest nodes were small.
-    /// If large nodes then congest a slow link, the session reconnects after about 2 s, and repeats the reads unmerged.
-    /// They lose that time, so disable merging for short deadlines on such a link.
+    /// A reply arrives whole, so on a slow network a small read can time out because it was merged with large nodes.
     /// Nothing is merged for the read port of a gateway, whose cache serves single reads.
     ///
     /// ```

@@ -33,8 +33,6 @@ pub(crate) struct Load {
     pub(crate) bytes: usize,
     /// The data and names that they are expected to transfer, without margins.
     pub(crate) data: usize,
-    /// Their nodes that are only presumed to be small.
-    pub(crate) presumed: usize,
 }
 
 /// What is known about the size of the reply to a read.

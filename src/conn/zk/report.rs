@@ -137,11 +137,6 @@ impl SessionReporter {
         report!(self, INFO, "server silent", session = id(session), server = server);
     }
 
-    /// Reports that the session reconnects to cancel large replies on a slow link.
-    pub(super) fn congested(&self, session: &Session) {
-        report!(self, INFO, "link congested", session = id(session));
-    }
-
     /// Reports that the new session is with `server`, which is in read-only mode.
     pub(super) fn read_only(&self, session: &Session, server: &str) {
         let server = server.to_string();

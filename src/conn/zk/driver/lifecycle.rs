@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use super::state::ephemerals::Ephemerals;
 use super::state::link::{Link, LinkChange};
 use super::state::own_requests::OwnRequests;
-use super::state::reads::MultiReads;
+use super::state::reads::{MultiReads, Reads};
 use super::state::silence::Silence;
 use super::state::tasks::Tasks;
 use super::{Driver, callback};
@@ -76,7 +76,7 @@ impl Driver {
         } else {
             MultiReads::Avoided
         };
-        self.reads.connected(multi_reads, Moment::now());
+        self.reads = Reads::new(self.reads.limits().clone(), multi_reads, Moment::now());
         self.dials.attached(client.resume_token(), server);
         if let Some(sender) = self.sessions.sender() {
             let servers = self.dials.servers();

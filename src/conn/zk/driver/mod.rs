@@ -92,7 +92,7 @@ pub(super) struct Driver {
     options: Arc<SessionOptions>,
     report: SessionReporter,
     calls: Calls,
-    /// `dialled` resets this part, except for its `Congestion`.
+    /// `dialled` resets this part.
     reads: Reads,
     /// Whether a server has rejected a merged request. It may also close the connection, so this outlasts `reads`.
     has_rejected_merging: bool,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use super::state::calls::{Calls, SendTurn};
+use super::state::calls::SendTurn;
 use super::state::ephemerals::EphemeralRoom;
 use super::state::reads::{self, ReadRequest};
 use super::{Driver, Signal, callback};
@@ -59,10 +59,7 @@ impl Driver {
             let Some(client) = self.link.client().cloned() else { return };
             let reads = self.reads.next(&self.calls, now);
             let read = reads.first().copied();
-            // Writes wait for a possible reconnect, and a closing connection makes none.
-            let holds_writes =
-                |calls: &Calls| !self.closing.has_started() && self.reads.holds_writes(calls, now);
-            let Some(seq) = self.calls.choose(read.map(|(seq, _)| seq), holds_writes, now) else {
+            let Some(seq) = self.calls.choose(read.map(|(seq, _)| seq), now) else {
                 return self.request_sizes(&client, now);
             };
             match read.filter(|(first, _)| *first == seq) {
@@ -292,10 +289,7 @@ impl Driver {
             return job.refuse();
         }
         self.report.retried(&job.request);
-        // A read that was cancelled for a congestion needs more time now, and is not cancelled twice.
-        if job.state.load.presumed == 0 || !self.reads.is_link_slow() {
-            job.state.first_lost.get_or_insert_with(Moment::now);
-        }
+        job.state.first_lost.get_or_insert_with(Moment::now);
         self.calls.put_back(seq, job);
     }
 

@@ -1,10 +1,9 @@
-//! Reports the connection's activity to `Silence` and `Congestion`, and carries out their remedies.
+//! Reports the connection's activity to `Silence`, and carries out its remedies.
 
 use std::time::Duration;
 
 use futures::FutureExt as _;
 
-use super::state::congestion::needs_reconnect;
 use super::state::silence::{AtRisk, Remedy};
 use super::{Driver, callback};
 use crate::conn::zk::client::TrafficMark;
@@ -29,13 +28,8 @@ impl Driver {
                 Some(start) => self.on_silence(start),
                 None => {
                     // Bytes have arrived without a reply, so a large one is on its way.
-                    let is_arriving =
-                        self.awaits_reply() && self.silence.awaiting_reply_since().is_some();
-                    if is_arriving {
+                    if self.awaits_reply() && self.silence.awaiting_reply_since().is_some() {
                         self.calls.progressed(Moment::now());
-                    }
-                    if is_arriving || self.reads.receives_large_nodes(Moment::now()) {
-                        self.check_congestion();
                     }
                     self.silence.stop();
                 }
@@ -46,22 +40,6 @@ impl Driver {
         }
         if let Some(next_check) = self.silence.next_check() {
             self.timer.schedule(next_check);
-        }
-    }
-
-    /// Cancels reads that were wrongly presumed to be small, if other requests wait behind their replies.
-    fn check_congestion(&mut self) {
-        let Some(session) = self.sessions.current() else { return };
-        // A write at the head may still be on its way, or wait for its commit. Then the reads are not the cause.
-        if self.calls.first_in_flight().is_some_and(|job| !job.request.op.is_write())
-            && let Some(waited) =
-                self.reads.check_congestion(&self.calls, session.timeout(), Moment::now())
-            // Closing never waits for a dial, so the session would be left to expire.
-            && !self.closing.has_started()
-            && needs_reconnect(&self.calls, &self.leases, waited, session.timeout())
-        {
-            self.report.congested(session);
-            self.link.mark_unhealthy();
         }
     }
 

@@ -38,8 +38,6 @@ pub(crate) struct Calls {
     unresolved: BTreeMap<u64, Job>,
     last_seq: u64,
     throttle: Throttle,
-    /// The writes up to this call have waited for bulk reads. They go next, or further bulk reads would hold them again.
-    last_held: u64,
     /// Shared with the tasks that resolve outcomes.
     zxids: Arc<Mutex<SeenZxids>>,
 }
@@ -112,26 +110,12 @@ impl Calls {
     }
 
     /// Chooses the next call to send. `read` is the read of nodes for which there is room, if any.
-    ///
-    /// While `holds_writes` returns true, a write that a reconnect could fail waits, and so do bulk reads.
-    pub(crate) fn choose(
-        &mut self,
-        read: Option<u64>,
-        holds_writes: impl FnOnce(&Self) -> bool,
-        now: Moment,
-    ) -> Option<u64> {
+    pub(crate) fn choose(&mut self, read: Option<u64>, now: Moment) -> Option<u64> {
         let others = self.load(Line::Other).requests + self.load(Line::Release).requests;
         let other = (others < MAX_IN_FLIGHT)
             .then(|| self.unsent.first_besides_reads(|seq, write| self.must_wait(seq, write)))
             .flatten();
-        if other.and_then(|seq| self.unsent.get(seq)).is_some_and(needs_its_reply)
-            && holds_writes(self)
-        {
-            self.last_held = self.last_seq;
-            return read.filter(|seq| self.unsent.first_in(Line::Bulk) != Some(*seq));
-        }
-        let was_held = other.is_some_and(|seq| seq <= self.last_held);
-        let seq = read.filter(|_| !was_held).into_iter().chain(other).min()?;
+        let seq = read.into_iter().chain(other).min()?;
         // The server could throttle a call in flight and still execute this write, which would break their order.
         let may_overtake = self.throttle.is_cautious(now)
             && self.unsent.get(seq)?.request.op.is_write()
@@ -204,7 +188,6 @@ impl Calls {
         load.requests += job.state.load.requests;
         load.bytes += job.state.load.bytes;
         load.data += job.state.load.data;
-        load.presumed += job.state.load.presumed;
         self.in_flight.insert(seq, job);
     }
 
@@ -230,7 +213,6 @@ impl Calls {
         load.requests -= job.state.load.requests;
         load.bytes -= job.state.load.bytes;
         load.data -= job.state.load.data;
-        load.presumed -= job.state.load.presumed;
         Some(job)
     }
 
@@ -253,30 +235,6 @@ impl Calls {
     /// The call in flight that was sent first. It may have overtaken older calls.
     pub(crate) fn first_in_flight(&self) -> Option<&Job> {
         self.in_flight.values().min_by_key(|job| job.state.sent)
-    }
-
-    /// How many nodes in flight are presumed to be small, and were requested no later than `time`.
-    pub(crate) fn presumed_nodes_sent_by(&self, time: Moment) -> usize {
-        if self.loads.iter().all(|load| load.presumed == 0) {
-            return 0;
-        }
-        let states = self.in_flight.values().map(|job| &job.state);
-        states.filter(|state| state.sent <= Some(time)).map(|state| state.load.presumed).sum()
-    }
-
-    /// Whether a waiting call has a fixed deadline, with no more than the default timeout left.
-    pub(crate) fn has_near_deadline(&self) -> bool {
-        let unsent = self.unsent.starting_at(0).map(|(_, job)| job);
-        self.in_flight.values().chain(unsent).any(|job| {
-            job.state.idle_timeout.is_none()
-                && !job.is_withdrawn()
-                && job.request.deadline().remaining() <= DEFAULT_TIMEOUT
-        })
-    }
-
-    /// Whether a reconnect could make the outcome of a write in flight unknown.
-    pub(crate) fn has_unrepeatable_write(&self) -> bool {
-        self.in_flight.values().any(needs_its_reply)
     }
 
     /// Notes that the server ignores the reads in flight. If they are never sent again, they fail with `Timeout`.
@@ -440,7 +398,7 @@ mod tests {
     fn send(calls: &mut Calls, now: Moment) -> Vec<u64> {
         let mut sent = Vec::new();
         while calls.next_turn(now) == SendTurn::Now
-            && let Some(seq) = calls.choose(calls.unsent.first_in(Line::Read), |_| false, now)
+            && let Some(seq) = calls.choose(calls.unsent.first_in(Line::Read), now)
         {
             let mut job = calls.take_unsent(seq).unwrap();
             job.state.load.requests = 1;
@@ -462,22 +420,6 @@ mod tests {
 
     fn failure(reply: Pending<Reply>) -> Option<ErrorKind> {
         reply.now_or_never().map(|result| result.unwrap_err().kind())
-    }
-
-    #[test]
-    fn only_the_writes_that_were_held_overtake_a_read() {
-        let mut calls = Calls::default();
-        let now = Moment::now();
-        let read = Request::new(READ, ZkPath::root());
-        let (read, _reply) = Job::new(Request { is_bulk: true, ..read }, None);
-        calls.push(read);
-        let _held = push(&mut calls, WRITE, "/a");
-        assert_eq!(calls.choose(Some(1), |_| true, now), None);
-        let _later = push(&mut calls, WRITE, "/a");
-        for seq in [2, 1] {
-            assert_eq!(calls.choose(Some(1), |_| false, now), Some(seq));
-            calls.take_unsent(seq).unwrap();
-        }
     }
 
     #[test]

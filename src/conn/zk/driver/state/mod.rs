@@ -5,7 +5,6 @@
 //! | `Calls`, with `Throttle` | which call is sent next, and which has timed out | `ZkConn` |
 //! | `Dials` | where and when to dial, and when to give up | `ZkConn` |
 //! | `Closing` | how long `close` waits | `ZkConn` |
-//! | `Congestion`, in `Reads` | whether the link is too slow for reads of unknown size | `ZkConn` |
 //! | `Timer` | when the driver wakes up | `ZkConn` |
 //! | `Sessions` | which requests the current session allows | session |
 //! | `Leases` | when to renew, check and watch | session |
@@ -18,7 +17,6 @@
 
 pub(super) mod calls;
 pub(super) mod closing;
-pub(super) mod congestion;
 pub(super) mod dials;
 pub(super) mod ephemerals;
 pub(super) mod leases;

@@ -13,14 +13,12 @@
 //!
 //! **Fairness.** Single and bulk reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so bulk reads request little more data and names than it has lately carried in a second.
-//! `Congestion` handles the nodes that were wrongly presumed to be small.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
 use super::calls::Calls;
-use super::congestion::Congestion;
 use super::round_trip::RoundTrip;
 use crate::conn::LARGE_NODE_BYTES;
 use crate::conn::engine::unsent::Line;
@@ -38,8 +36,6 @@ use crate::model::{
 const MAX_DISTANT_REQUESTS: usize = 1000;
 /// Bulk reads may have this much data in flight, however little the link has lately carried.
 const MIN_BULK_DATA: usize = 256 * 1024;
-/// Below this many bytes per second, a link is taken to be idle.
-const MIN_BUSY_RATE: usize = 64 * 1024;
 /// A name is expected to have at least this size. Lists of such names fill the default budget before they fill the link.
 const MIN_NAME_BYTES: usize = 32;
 /// Each line may have this many requests in flight, however many the other lines have.
@@ -123,7 +119,6 @@ pub(crate) struct Reads {
     limits: Arc<ReadLimits>,
     multi_reads: MultiReads,
     round_trip: RoundTrip,
-    congestion: Congestion,
     /// By how much the latest nodes have exceeded `LARGE_NODE_BYTES` each.
     ///
     /// Later nodes must make up for all of it, or a run of small nodes would cause the next large ones to be merged.
@@ -149,7 +144,6 @@ impl Reads {
             limits,
             multi_reads,
             round_trip: RoundTrip::default(),
-            congestion: Congestion::default(),
             excess_bytes: INITIAL_EXCESS,
             lists: ListEstimate::default(),
             lengths: BatchLengths::ALONE,
@@ -159,22 +153,8 @@ impl Reads {
         }
     }
 
-    /// Starts afresh for a new network connection.
-    pub(crate) fn connected(&mut self, multi_reads: MultiReads, now: Moment) {
-        let congestion = std::mem::take(&mut self.congestion);
-        *self = Reads { congestion, ..Reads::new(self.limits.clone(), multi_reads, now) };
-    }
-
     pub(crate) fn limits(&self) -> &Arc<ReadLimits> {
         &self.limits
-    }
-
-    fn is_near(&self) -> bool {
-        self.round_trip.is_near() && !self.is_link_slow()
-    }
-
-    pub(crate) fn is_link_slow(&self) -> bool {
-        self.congestion.is_link_slow()
     }
 
     fn budget(&self) -> usize {
@@ -184,7 +164,7 @@ impl Reads {
     /// Whether a further single read would wait for the replies of a near server to earlier ones.
     pub(crate) fn is_saturated(&self, calls: &Calls) -> bool {
         let load = calls.load(Line::Read);
-        self.is_near()
+        self.round_trip.is_near()
             && load.requests > 0
             && (load.bytes >= self.budget() || calls.unsent().first_in(Line::Read).is_some())
     }
@@ -211,7 +191,6 @@ impl Reads {
             _ => bytes,
         };
         self.round_trip.replied(received, sent, now);
-        self.congestion.replied(self.round_trip.latest(), now);
         self.lists.replied(reply);
         self.excess_bytes = (self.excess_bytes + bytes)
             .saturating_sub(nodes * LARGE_NODE_BYTES)
@@ -230,32 +209,6 @@ impl Reads {
         self.excess_bytes > INITIAL_EXCESS
     }
 
-    /// Whether such nodes are being transferred. Otherwise, slow replies point to the server.
-    pub(crate) fn receives_large_nodes(&self, now: Moment) -> bool {
-        self.has_large_nodes() && self.round_trip.bytes_per_second(now) > MIN_BUSY_RATE
-    }
-
-    /// See `Congestion::count`.
-    pub(crate) fn check_congestion(
-        &mut self,
-        calls: &Calls,
-        session_timeout: Duration,
-        now: Moment,
-    ) -> Option<Duration> {
-        let waited = self.congestion.count(calls, session_timeout, now);
-        self.publish_lengths();
-        waited
-    }
-
-    /// Whether writes should wait for the reads in flight, which a reconnect may have to cancel.
-    ///
-    /// That costs a write one more round trip. So except for bulk reads on a near server, it needs a sign of congestion.
-    pub(crate) fn holds_writes(&self, calls: &Calls, now: Moment) -> bool {
-        let has_presumed_bulk = calls.load(Line::Bulk).presumed > 1;
-        (has_presumed_bulk && (self.is_near() || self.receives_large_nodes(now)))
-            || self.congestion.is_suspected(calls)
-    }
-
     fn publish_lengths(&mut self) {
         let per_request = self.limits.nodes_per_request();
         let sized = match self.multi_reads {
@@ -263,7 +216,7 @@ impl Reads {
             MultiReads::Preferred if per_request > 1 => MAX_SIZED_NODES,
             _ => per_request,
         };
-        let unknown = if self.is_near() { per_request.min(sized) } else { 1 };
+        let unknown = if self.round_trip.is_near() { per_request.min(sized) } else { 1 };
         let presumed_small = if self.excess_bytes <= SMALL_EXCESS { unknown } else { 1 };
         let lengths = BatchLengths { unknown, presumed_small, sized };
         if std::mem::replace(&mut self.lengths, lengths) != lengths {
@@ -298,7 +251,6 @@ impl Reads {
         if holds {
             job.state.size
         } else if self.multi_reads == MultiReads::BypassCache
-            && !self.is_link_slow()
             && !matches!(job.request.op, Op::ReadMany(_))
         {
             ReplySize::Known(SizeEstimate { bytes: 0, at: now })
@@ -337,7 +289,7 @@ impl Reads {
     /// Whether `line` may have another request in flight.
     fn has_slot(&self, calls: &Calls, line: Line) -> bool {
         let requests = |line: Line| calls.load(line).requests + self.size_requests[line as usize];
-        let limit = if self.is_near() { MAX_IN_FLIGHT } else { MAX_DISTANT_REQUESTS };
+        let limit = if self.round_trip.is_near() { MAX_IN_FLIGHT } else { MAX_DISTANT_REQUESTS };
         requests(line) < MIN_LINE_REQUESTS
             || Line::READS.into_iter().map(requests).sum::<usize>() < limit
     }
@@ -355,13 +307,7 @@ impl Reads {
             return Load { requests: nodes, bytes, ..Load::default() };
         }
         let data = self.expected_data(job, now);
-        // Other reads would be repeated unchanged, so cancelling them would not help.
-        let is_scheduled = calls > 1 || (job.request.is_bulk && !job.request.is_atomic);
-        let is_unsized =
-            job.state.size == ReplySize::Unknown || self.size(job, now) == ReplySize::Unknown;
-        let is_presumed =
-            is_scheduled && is_unsized && data < self.limits.node_bytes() && !self.is_link_slow();
-        Load { requests: 1, bytes, data, presumed: if is_presumed { nodes } else { 0 } }
+        Load { requests: 1, bytes, data }
     }
 
     /// How many bytes of data and names the reply to `job` will probably have.
@@ -373,11 +319,10 @@ impl Reads {
             _ => (0, 0),
         };
         // A near server is not asked for sizes.
-        let node_bytes = if self.is_near() { 0 } else { self.limits.node_bytes() };
+        let node_bytes = if self.round_trip.is_near() { 0 } else { self.limits.node_bytes() };
         match self.size(job, now) {
             _ if gets + lists == 0 => 0,
             ReplySize::Known(size) if gets > 0 => size.bytes,
-            ReplySize::Unknown if self.is_link_slow() => (gets + lists) * node_bytes,
             size => gets * node_bytes + self.lists.bytes(lists, size).min(self.budget()),
         }
     }
@@ -481,7 +426,7 @@ impl Reads {
         now: Moment,
     ) -> Option<(u64, Arc<Request>)> {
         let first = calls.unsent().first_in(line)?;
-        if self.is_near() || calls.is_cautious(now) || !self.has_slot(calls, line) {
+        if self.round_trip.is_near() || calls.is_cautious(now) || !self.has_slot(calls, line) {
             return None;
         }
         let is_unsized = |job: &Job| {
@@ -620,7 +565,7 @@ mod tests {
     use super::*;
     use crate::conn::Pending;
     use crate::conn::options::SessionOptions;
-    use crate::model::{Node, Version, ZkPath};
+    use crate::model::{Node, ZkPath};
 
     const GET: Op = Op::Get(LeaveWatch::No);
     const LIST: Op = Op::Children(LeaveWatch::No);
@@ -834,71 +779,6 @@ mod tests {
         let node_size = Some(SizeEstimate { bytes: 50_000, at: rig.now });
         rig.push(Request { node_size, ..bulk(GET) }, 100);
         assert_eq!(rig.send(), [5, 5]);
-    }
-
-    #[test]
-    fn only_presumed_reads_that_stay_in_flight_are_a_congestion() {
-        let is_congested = |distance, request: Request, gets_replies| {
-            let mut rig = Rig::new(distance);
-            rig.push(request, 500);
-            (0..9).any(|_| {
-                if gets_replies {
-                    rig.calls.disconnected();
-                }
-                rig.now = rig.now.plus(NEAR);
-                rig.send();
-                rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now).is_some()
-            })
-        };
-        for (distance, request, expected) in [
-            (NEAR, bulk(GET), true),
-            (NEAR, single(GET), true),
-            (FAR, bulk(LIST), true),
-            (FAR, bulk(GET), false),
-            (FAR, single(GET), false),
-            (NEAR, bulk(Op::Acl), false),
-        ] {
-            assert_eq!(is_congested(distance, request.clone(), false), expected, "{request}");
-            assert!(!is_congested(distance, request, true));
-        }
-    }
-
-    #[test]
-    fn a_write_waits_for_presumed_bulk_reads_and_then_goes_first() {
-        let choose = |rig: &mut Rig| {
-            let read = rig.calls.unsent().first_in(Line::Bulk);
-            rig.calls.choose(read, |calls| rig.reads.holds_writes(calls, rig.now), rig.now)
-        };
-        let mut rig = Rig::new(NEAR);
-        rig.push(bulk(GET), 100);
-        rig.send();
-        rig.push(single(Op::Delete { version: Version::Any }), 1);
-        assert_eq!(choose(&mut rig), None);
-        // This reply makes the server distant, before any check has run.
-        let node = Node { data: vec![0_u8; 300_000].into(), stat: Stat::default() };
-        rig.reads.replied(&Reply::Node(node, None), rig.now.minus(FAR), rig.now);
-        assert_eq!(choose(&mut rig), None);
-        rig.calls.disconnected();
-        assert_eq!(choose(&mut rig), Some(101));
-    }
-
-    #[test]
-    fn after_a_congestion_nothing_is_presumed_until_replies_have_long_been_fast() {
-        for op in [GET, LIST] {
-            let mut rig = Rig::new(NEAR);
-            rig.push(bulk(op), 500);
-            rig.send();
-            for _ in 0..9 {
-                rig.reads.check_congestion(&rig.calls, Duration::from_secs(30), rig.now);
-            }
-            rig.reads.connected(MultiReads::Preferred, rig.now);
-            for (took, expected) in [(NEAR, 1), (FAR, 1), (NEAR, 1), (NEAR, 32)] {
-                rig.calls.disconnected();
-                rig.now = rig.now.plus(Duration::from_secs(400));
-                rig.reads.replied(&stat(0), rig.now.minus(took), rig.now);
-                assert_eq!(rig.send().len(), expected);
-            }
-        }
     }
 
     #[test]

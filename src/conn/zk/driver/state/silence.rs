@@ -16,15 +16,15 @@ use std::time::Duration;
 use crate::model::Moment;
 
 /// The time between two checks while requests are pending.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The servers are probed after this fraction of the session timeout.
 const PROBE_AFTER_DIVISOR: u32 = 20;
 /// The latest time for the probe, whatever the session timeout is.
 const PROBE_AFTER_AT_MOST: Duration = Duration::from_millis(1500);
 /// A renewal may be outstanding for this fraction of the session timeout.
-pub(super) const RENEWAL_DIVISOR: u32 = 6;
+const RENEWAL_DIVISOR: u32 = 6;
 /// The shortest silence after which a call replaces the connection, however early its deadline is.
-pub(super) const MIN_PATIENCE: Duration = Duration::from_secs(2);
+const MIN_PATIENCE: Duration = Duration::from_secs(2);
 /// Larger requests may still be on their way over a slow link, which no reply shows.
 const MAX_SMALL_REQUESTS: usize = 4 * 1024;
 
