@@ -199,6 +199,33 @@ mod real_time {
     }
 
     #[tokio::test]
+    async fn a_commit_that_takes_most_of_the_timeout_costs_no_connection() {
+        let proxy = FaultProxy::start(&nyc()).await.unwrap();
+        let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
+        let path = format!("/{}", fresh_root());
+        let mut tree = conn.watch_tree("/unused").await.unwrap();
+        proxy.delay(Duration::from_millis(6500));
+        let write = conn.create(&path, "", Mode::Ephemeral);
+        let read = conn.get(&path);
+        let is_sent = || async { proxy.log().iter().any(|entry| entry.paths.contains(&path)) };
+        until("the write", is_sent).await;
+        // Probes get their replies at once.
+        proxy.delay(Duration::ZERO);
+        tokio::try_join!(write, read).unwrap();
+        assert_eq!(tree.next().now_or_never(), None, "it has connected again");
+    }
+
+    #[tokio::test]
+    async fn a_write_with_the_default_timeout_survives_a_dead_connection() {
+        let (address, stall) = stalling_proxy(nyc()).await;
+        let conn = ZkConn::connect(&address, SessionOptions::default()).await.unwrap();
+        let path = format!("/{}", fresh_root());
+        conn.create(&path, "", Mode::Ephemeral).await.unwrap();
+        stall.notify_waiters();
+        tokio::try_join!(conn.set(&path, "new", Version::Any), conn.get(&path)).unwrap();
+    }
+
+    #[tokio::test]
     async fn fifty_jobs_survive_a_frozen_follower() {
         let ensemble = ensemble().await;
         let leader = ensemble.until_one_leads().await;

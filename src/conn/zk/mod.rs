@@ -106,9 +106,9 @@ use shared_session::CellMembership;
 /// - After a twentieth of the session timeout, or 1.5 s at most, the servers are probed. The session moves if its
 ///   server ignores the probe and another one serves. Behind a load balancer, a new connection is tried after about a
 ///   second.
-/// - If its server replies to the probe, the connection is replaced when a call has used half of its time (2 s at
-///   least), or when a renewal has used a sixth of the session timeout. Some writes then fail with `OutcomeUnknown`,
-///   although the server was only slow. So a write gets up to 5 s, whatever the deadlines of other calls are.
+/// - If its server replies to the probe, the connection is replaced when a renewal has used a sixth of the session
+///   timeout, or a call half of its time. That takes at least 2 s, up to 5 s if a write is in flight, and 8 s if the
+///   next reply needs a commit. Some writes then fail with `OutcomeUnknown`, although the server was only slow.
 /// - A call above 4 KiB may still be in transit, so its connection is kept for two fifths of the session timeout. The
 ///   same applies while no server responds.
 /// - A client that sends no requests and has no lease notices a frozen server after two fifths of the session timeout.

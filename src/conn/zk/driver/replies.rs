@@ -221,7 +221,7 @@ impl Driver {
 
 /// Whether a reply to `op` proves a quorum commit. For an empty multi, the client crate replies without asking
 /// the server.
-fn is_committed(op: &Op) -> bool {
+pub(super) fn is_committed(op: &Op) -> bool {
     match op {
         Op::Multi(ops) => !ops.is_empty(),
         op => op.is_write() || matches!(op, Op::Sync | Op::Lease { .. }),

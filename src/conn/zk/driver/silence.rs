@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
+use super::replies::is_committed;
 use super::state::silence::{AtRisk, Remedy};
 use super::{Driver, callback};
 use crate::conn::zk::client::TrafficMark;
@@ -58,10 +59,14 @@ impl Driver {
 
     fn on_silence(&mut self, start: TrafficMark) {
         let Some(session) = self.sessions.current() else { return self.silence.stop() };
+        let first = self.calls.first_in_flight();
         let at_risk = AtRisk {
             has_renewal: self.leases.is_renewing(),
+            // The check of a lost write starts with a commit.
+            awaits_commit: first
+                .map_or(self.calls.has_unresolved(), |job| is_committed(&job.request.op)),
             time_left: self.calls.time_left(),
-            first_bytes: self.calls.first_in_flight().map_or(0, |job| job.request.wire_size()),
+            first_bytes: first.map_or(0, |job| job.request.wire_size()),
         };
         match self.silence.count(session.timeout(), at_risk) {
             Some(Remedy::Probe { grace }) => self.probe_servers(start, grace),

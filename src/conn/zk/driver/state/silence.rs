@@ -8,6 +8,7 @@
 //! 2. A server that responds to the probe may just be waiting for its disk or its leader. But the connection may also
 //!    be dead, or the server cut off from its leader. So the connection is replaced when a pending call has used
 //!    half of its time, or a renewal a sixth of the session timeout: there is still time for a second attempt.
+//!    A commit gets more time, because if commits are slow, so is a dial, which needs one.
 //!
 //! Silence is counted in checks, not by the clock, so that a pause of this process does not count.
 
@@ -25,6 +26,8 @@ const PROBE_AFTER_AT_MOST: Duration = Duration::from_millis(1500);
 const RENEWAL_DIVISOR: u32 = 6;
 /// The shortest silence after which a call replaces the connection, however early its deadline is.
 const MIN_PATIENCE: Duration = Duration::from_secs(2);
+/// The same while a commit is pending. The rest of the default timeout allows a second attempt.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(8);
 /// Larger requests may still be on their way over a slow link, which no reply shows.
 const MAX_SMALL_REQUESTS: usize = 4 * 1024;
 
@@ -50,6 +53,8 @@ struct SilentPeriod<M> {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct AtRisk {
     pub(crate) has_renewal: bool,
+    /// Whether the next reply to a call needs a commit.
+    pub(crate) awaits_commit: bool,
     /// The time that the pending calls have left; see `Calls::time_left`.
     pub(crate) time_left: Option<Duration>,
     /// The size of the oldest call in flight. Requests are sent in order, so later ones do not delay its reply.
@@ -141,9 +146,11 @@ impl AtRisk {
     /// Whether a pending request has waited long enough, and no large call may still be on its way.
     fn needs_second_attempt(self, silent_for: Duration, session_timeout: Duration) -> bool {
         let is_lease_at_risk = self.has_renewal && silent_for >= session_timeout / RENEWAL_DIVISOR;
+        let patience =
+            if self.awaits_commit || self.has_renewal { COMMIT_PATIENCE } else { MIN_PATIENCE };
         // A call with no more time left than the silence has lasted has used at least half of its time.
         let is_call_at_risk =
-            silent_for >= MIN_PATIENCE && self.time_left.is_some_and(|left| left <= silent_for);
+            silent_for >= patience && self.time_left.is_some_and(|left| left <= silent_for);
         (is_lease_at_risk || is_call_at_risk) && self.first_bytes <= MAX_SMALL_REQUESTS
     }
 }
@@ -189,6 +196,8 @@ mod tests {
             (renewal, Some(5000)),
             (call(0), Some(2000)),
             (call(7), Some(7000)),
+            (AtRisk { awaits_commit: true, ..call(0) }, Some(8000)),
+            (AtRisk { awaits_commit: true, ..renewal }, Some(5000)),
             (large, None),
             (AtRisk::default(), None),
         ] {
