@@ -105,6 +105,7 @@ impl Chroot {
 mod tests {
     use super::*;
     use crate::conn::{ConnExt as _, Intercept, MemoryConn};
+    use crate::model::Scheduling;
     use crate::model::{ErrorKind, Mode, Multi, MultiReply, Op, TreeEvent, Version};
 
     #[tokio::test]
@@ -135,11 +136,14 @@ mod tests {
     async fn the_probe_of_the_root_does_not_queue_behind_a_scan() {
         let (sender, sent) = std::sync::mpsc::channel();
         let inner = Intercept::new(Arc::new(MemoryConn::new())).on(move |request| {
-            sender.send((request.path.to_string(), request.is_bulk)).unwrap();
+            sender
+                .send((request.path.to_string(), request.scheduling == Scheduling::Scan))
+                .unwrap();
             None
         });
         let read = Request::new(Op::Acl, ZkPath::new("/b").unwrap());
-        let _reply = MountedConn::new(inner, "/a").call(Request { is_bulk: true, ..read });
+        let _reply =
+            MountedConn::new(inner, "/a").call(Request { scheduling: Scheduling::Scan, ..read });
         let sent: Vec<_> = sent.try_iter().collect();
         assert_eq!(sent, [("/a/b".to_string(), true), ("/a".to_string(), false)]);
     }

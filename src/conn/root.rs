@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::Pending;
 use crate::model::{
     CreateOptions, Error, ErrorKind, LeaveWatch, MultiOp, Op, Provenance, Read, ReadReply, Reply,
-    Request, Result, ZkPath,
+    Request, Result, Scheduling, ZkPath,
 };
 
 /// Sends the `exists` for the root of a cell, and returns whether it exists. Fails unless a missing root may be created.
@@ -80,7 +80,7 @@ impl Root {
         let is_chroot = matches!(self.kind, RootKind::Chroot);
         let mut exists = request.subrequest(Op::Exists(LeaveWatch::No), self.path.clone());
         // Other tasks wait for this probe, so it must not queue behind a scan.
-        exists.is_bulk = false;
+        exists.scheduling = Scheduling::Single;
         let reply = send(conn, request);
         let send_probe = || {
             let provenance = Provenance::default();

@@ -50,8 +50,7 @@ pub struct Request {
     pub(crate) is_atomic: bool,
     /// Whether the timeout of this read starts again whenever replies arrive on its connection.
     pub(crate) has_timeout_per_reply: bool,
-    /// Whether this read is one of many, which later single calls may overtake.
-    pub(crate) is_bulk: bool,
+    pub(crate) scheduling: Scheduling,
     /// The size of the reply for each node that it reads, if the caller has seen their stats.
     pub(crate) node_size: Option<SizeEstimate>,
     pub(crate) allowance: Option<Allowance>,
@@ -70,6 +69,17 @@ pub struct Request {
     pub(crate) caller: Caller,
     /// The position of a write among the writes of its cell. The first connection of that cell assigns it.
     pub(crate) turn: Option<WriteTurn>,
+}
+
+/// How a request waits to be sent. All but single calls are *bulk reads*, whose replies are bounded in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Scheduling {
+    /// In the session's FIFO.
+    Single,
+    /// One of a few reads of the library, such as the update of a view. It does not queue behind scans.
+    Short,
+    /// One of many reads. They adapt to the speed of the network.
+    Scan,
 }
 
 /// How many bytes some reads may still receive together. Once it is spent, their unsent ones fail with `TooLarge`.
@@ -422,7 +432,7 @@ impl Request {
             retryable_prefix: 0,
             is_atomic: false,
             has_timeout_per_reply: false,
-            is_bulk: false,
+            scheduling: Scheduling::Single,
             node_size: None,
             allowance: None,
             provenance: None,
@@ -438,7 +448,10 @@ impl Request {
 
     /// A request that is part of this one: same caller, deadline, session and order.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
+        let reads_nodes =
+            matches!(op, Op::Get(_) | Op::Children(_) | Op::Exists(_) | Op::Acl | Op::ReadMany(_));
         Request {
+            scheduling: if reads_nodes { self.scheduling } else { Scheduling::Single },
             turn: self.turn.clone().filter(|_| op.is_write()),
             lease: self.lease.clone(),
             allowance: self.allowance.clone(),

@@ -11,7 +11,8 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 
 use crate::conn::{Conn, Pending};
 use crate::model::{
-    Allowance, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, SizeEstimate, ZkPath,
+    Allowance, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling,
+    SizeEstimate, ZkPath,
 };
 
 /// The number of nodes of unknown size that one multi-read returns.
@@ -53,9 +54,9 @@ type Replies = Vec<Result<ReadReply>>;
 /// The path of a read, and its reply.
 type PathReply = (ZkPath, Result<ReadReply>);
 
-/// Like `read_many`, but the timeout starts again with each reply of the server.
+/// Like `read_many`, but even a few reads are bulk reads, and the timeout starts again with each reply.
 pub fn read_batch(conn: &dyn Conn, reads: Vec<Read>) -> Pending<Replies> {
-    send_batch(conn, reads, |request| request)
+    send_batch(conn, reads, |request| Request { scheduling: Scheduling::Short, ..request })
 }
 
 /// Like [`read_batch`], for nodes of at most `size`. If the whole batch fails, each read gets that error.
@@ -64,9 +65,12 @@ pub(super) async fn read_each(
     reads: Vec<Read>,
     size: Option<SizeEstimate>,
 ) -> Replies {
-    let replies =
-        send_batch(conn, reads.clone(), |it| Request { is_bulk: true, node_size: size, ..it })
-            .await;
+    let replies = send_batch(conn, reads.clone(), |it| Request {
+        scheduling: Scheduling::Scan,
+        node_size: size,
+        ..it
+    })
+    .await;
     replies
         .unwrap_or_else(|err| reads.iter().map(|read| Err(err.clone().at(read.path()))).collect())
 }
@@ -164,8 +168,11 @@ impl<'a> BatchReader<'a> {
             let reads: Vec<Read> = self.unsent.by_ref().take(self.window.reads.max(1)).collect();
             let paths = reads.iter().map(|read| read.path().clone()).collect();
             let allowance = self.allowance.clone();
-            let replies =
-                send_batch(self.conn, reads, |it| Request { is_bulk: true, allowance, ..it });
+            let replies = send_batch(self.conn, reads, |it| Request {
+                scheduling: Scheduling::Scan,
+                allowance,
+                ..it
+            });
             self.pending
                 .push_back(Box::pin(async move { ReadBatch { paths, replies: replies.await } }));
         }

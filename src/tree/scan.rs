@@ -24,7 +24,7 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Allowance, Children, Error, ErrorKind, IntoPath, LeaveWatch, Mode, Moment, Node, Op, Read,
-    ReadReply, Reply, Request, Result, SizeEstimate, Stat, ZkPath,
+    ReadReply, Reply, Request, Result, Scheduling, SizeEstimate, Stat, ZkPath,
 };
 
 /// The maximum number of nodes in one round.
@@ -539,7 +539,11 @@ async fn read_stats(conn: &dyn Conn, unread: Vec<&mut ScanItem>, max_depth: Opti
 
 /// Returns one of the many requests of a scan.
 fn bulk(op: Op, path: &ZkPath) -> Request {
-    Request { is_bulk: true, has_timeout_per_reply: true, ..Request::new(op, path.clone()) }
+    Request {
+        scheduling: Scheduling::Scan,
+        has_timeout_per_reply: true,
+        ..Request::new(op, path.clone())
+    }
 }
 
 /// Lists the children of `entry`, which was read at `at`.

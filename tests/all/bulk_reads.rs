@@ -1,4 +1,4 @@
-//! Reads that wait together are merged, and the replies in flight are bounded in bytes.
+//! Reads that wait together are merged, and the replies to bulk reads are bounded in bytes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -74,15 +74,16 @@ async fn nodes_that_are_larger_than_all_before_them_stay_within_the_bound() {
 }
 
 #[tokio::test]
-async fn all_readers_of_a_session_share_the_bound() {
-    let (_server, proxy, paths) = serve(0, 12).await;
+async fn all_bulk_readers_of_a_session_share_the_bound() {
+    let (_server, proxy, paths) = serve(0, 40).await;
     let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT * 3);
     proxy.round_trip(Duration::from_millis(40));
-    let bulk: Vec<_> =
-        (0..3).map(|_| conn.read_many(paths.iter().cloned().map(Read::Get))).collect();
-    let plain: Vec<_> = paths.iter().cycle().take(36).map(|path| conn.get(path)).collect();
-    assert!(join_all(bulk).await.into_iter().flat_map(Result::unwrap).all(|node| node.is_ok()));
-    assert!(join_all(plain).await.iter().all(Result::is_ok));
+    let long = conn.read_many(paths.iter().cloned().map(Read::Get));
+    let scans = paths
+        .iter()
+        .map(|path| tree::scan(&conn, path, Default::default()).try_collect::<Vec<_>>());
+    let (long, scans) = tokio::join!(long, join_all(scans));
+    assert!(long.unwrap().iter().all(Result::is_ok) && scans.iter().all(Result::is_ok));
     let most = most_bytes_in_flight(&proxy.log());
     assert!((MIB..=32 * MIB).contains(&most), "{most}");
 }
@@ -130,27 +131,10 @@ async fn a_new_connection_forgets_that_the_last_server_was_near() {
     proxy.round_trip(Duration::from_millis(20));
     queued(&proxy, &conn, || patient.sync("/")).await.await.unwrap();
     proxy.black_hole(Direction::ToClient);
-    let gets = join_all(paths.iter().map(|path| patient.get(path)));
+    let gets = patient.read_many(paths.iter().cloned().map(Read::Get));
     until_requested(&proxy, paths.len()).await;
     proxy.heal();
-    assert!(gets.await.iter().all(Result::is_ok));
-}
-
-#[tokio::test]
-async fn nodes_that_grow_after_their_sizes_were_read_stay_within_the_bound() {
-    let (server, proxy, paths) = serve(1000, 0).await;
-    let conn = distant(&proxy).await;
-    proxy.black_hole(Direction::ToClient);
-    let gets = join_all(paths.iter().map(|path| conn.get(path)));
-    until_requested(&proxy, paths.len()).await;
-    let direct = server.ensemble().connect();
-    for path in paths.iter().step_by(20) {
-        direct.set(path, vec![b'x'; 1_000_000], Version::Any).await.unwrap();
-    }
-    proxy.heal();
-    assert!(gets.await.iter().all(Result::is_ok));
-    let most = most_bytes_in_flight(&proxy.log());
-    assert!((1_000_000..=32 * MIB).contains(&most), "{most}");
+    assert!(gets.await.unwrap().iter().all(Result::is_ok));
 }
 
 #[tokio::test]
@@ -268,12 +252,12 @@ async fn a_scan_takes_few_rounds_whatever_its_shape_and_its_number_of_cells() {
 
 /// Repeats `attempt` until it has sent a multi-read.
 ///
-/// Its calls wait behind reads that fill the bound, so they get their sizes, and mostly get room together.
+/// Its calls wait behind reads that reach the limit of requests, so they mostly get room together.
 async fn until_merged(proxy: &FaultProxy, conn: &ZkConn, attempt: impl AsyncFn()) {
     until("a merged read", || async {
         proxy.clear_log();
-        // Reads with a watch are never merged themselves.
-        let _filling: Vec<_> = (0..32).map(|_| conn.get_watch("/")).collect();
+        // These are never merged themselves.
+        let _filling: Vec<_> = (0..1040).map(|_| conn.exists("/")).collect();
         attempt().await;
         requests(proxy, OpCode::MultiRead) > 0
     })
@@ -339,17 +323,17 @@ async fn each_merged_read_keeps_its_deadline() {
     let (proxy, conn) = real().await;
     let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
     let hasty = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(700));
-    // The hasty reads time out in their second round trip.
-    proxy.round_trip(Duration::from_millis(400));
-    until_merged(&proxy, &conn, async || {
-        let calls = [(); 8].map(|()| [patient.get("/"), hasty.get("/")]);
+    // Reads are merged once nodes have been small.
+    join_all((0..64).map(|_| patient.exists("/"))).await;
+    proxy.round_trip(Duration::from_secs(1));
+    until("a merged read that times out", || async {
+        proxy.clear_log();
+        let calls = [(); 200].map(|()| [patient.get("/"), hasty.get("/")]);
         let (patient, hasty): (Vec<_>, Vec<_>) = calls.into_iter().map(Into::into).unzip();
         let has_timed_out = join_all(hasty).await.iter().all(Result::is_err);
         assert!(join_all(patient).await.iter().all(Result::is_ok));
         // After a stall of this process, a reply can come before the timer. Such an attempt does not count.
-        if !has_timed_out {
-            proxy.clear_log();
-        }
+        has_timed_out && requests(&proxy, OpCode::MultiRead) > 0
     })
     .await;
 }
@@ -374,19 +358,22 @@ async fn reads_are_not_merged_for_a_gateway_whose_cache_would_be_bypassed() {
     let gateway = Gateway::builder(cells.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
     let proxy = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
     let conn = connect(&proxy.addr(), PATIENT).await;
-    let gets = queued(&proxy, &conn, || join_all((0..200).map(|_| conn.get("/zk/nyc/a")))).await;
+    let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
+    let gets =
+        queued(&proxy, &conn, || join_all((0..1200).map(|_| patient.get("/zk/nyc/a")))).await;
     assert!(gets.await.iter().all(Result::is_ok));
-    assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 200));
+    assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 1200));
 }
 
 #[tokio::test]
 async fn merging_can_be_turned_off() {
-    let (_server, proxy, paths) = serve(200, 0).await;
+    let (_server, proxy, paths) = serve(1200, 0).await;
     let options = SessionOptions::default().with_read_merging_disabled();
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
-    let gets = queued(&proxy, &conn, || join_all(paths.iter().map(|path| conn.get(path)))).await;
+    let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
+    let gets = queued(&proxy, &conn, || join_all(paths.iter().map(|path| patient.get(path)))).await;
     assert!(gets.await.iter().all(Result::is_ok));
-    assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 200));
+    assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 1200));
 }
 
 #[tokio::test]

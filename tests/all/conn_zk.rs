@@ -358,14 +358,14 @@ async fn deadlines_apply_to_a_silent_server() {
         let start = Instant::now();
         let read = conn.get(&root);
         let write = conn.set(&root, "x", Version::Any);
-        let more: Vec<_> = (0..300).map(|_| conn.set(&root, "y", Version::Any)).collect();
+        let more: Vec<_> = (0..1050).map(|_| conn.set(&root, "y", Version::Any)).collect();
         assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
         assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         let more = soon("writes", futures::future::join_all(more)).await;
         let not_sent = |result: &&zkcells::Result<_>| {
             result.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent)
         };
-        assert_eq!(more.iter().filter(not_sent).count(), 300 - 255, "256 writes are sent at once");
+        assert_eq!(more.iter().filter(not_sent).count(), 1050 - 998, "1,000 calls are sent");
         assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
         relay.heal();
         // A reply makes room for the next request.
@@ -376,7 +376,7 @@ async fn deadlines_apply_to_a_silent_server() {
                 }
             }
         });
-        assert_eq!(again.await.stat.version, 256);
+        assert_eq!(again.await.stat.version, 999);
     };
     // In a stall, the deadline can pass before the requests are sent.
     again_after_stall(&addrs("nyc"), Duration::from_secs(2), case).await;
@@ -400,7 +400,8 @@ async fn repeated_reads_come_before_later_writes() {
     let (relay, conn, root) = relayed().await;
     relay.black_hole(Direction::Both);
     // More requests than are in flight at the same time, so the write is not sent before the disconnection.
-    let reads: Vec<_> = (0..300).map(|_| conn.get(&root)).collect();
+    let conn = ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
+    let reads: Vec<_> = (0..1050).map(|_| conn.get(&root)).collect();
     let write = conn.set(&root, "later", Version::Any);
     // This call times out in the queue, so all places are taken then.
     let last = Request::new(Op::Sync, ZkPath::root()).with_timeout(Duration::from_millis(100));

@@ -13,6 +13,7 @@ mod backups;
 mod barriers;
 mod blocked_log;
 mod bulk_reads;
+mod call_queue;
 mod certificates;
 mod changes;
 mod cli;

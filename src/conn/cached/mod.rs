@@ -32,7 +32,8 @@ use self::order::Callers;
 use self::subtree::{Subtrees, Ticket, WatchedSubtree};
 use super::{Conn, Pending};
 use crate::model::{
-    Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
+    Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,
+    ZkPath,
 };
 use crate::runtime::background::check_not_forked;
 
@@ -419,7 +420,7 @@ impl CacheState {
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             // The read of a scan waits behind that scan and can outlast its deadline, so no other read may join it.
-            let is_scan = request.is_bulk || request.has_timeout_per_reply;
+            let is_scan = request.scheduling != Scheduling::Single;
             if let Some(response) = response.downgrade().filter(|_| !is_scan) {
                 fills.insert(key, Fill { id, ticket, deadline, response });
             }

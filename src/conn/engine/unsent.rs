@@ -1,14 +1,15 @@
 //! `UnsentCalls`: the bounded queue in which calls wait for a session.
 //!
-//! A call that must wait blocks only the later calls of its own caller. So the first call of each caller stands in the
-//! `Line` for what it may have to wait for. So does a write that may overtake its caller's releases.
+//! Single calls leave in the order in which they were queued. The exception is a write that needs the result of an earlier
+//! call, which blocks only the later calls of its own task. So the first call of each task stands in a `Line`, as does a
+//! write that may overtake its task's releases.
 //!
-//! Bulk reads wait for the earlier calls of their caller, too, but block only its later bulk reads.
+//! Bulk reads have their own lines. They wait for the earlier single calls of their task, but block no single call.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::job::Job;
-use crate::model::{Caller, Error, ErrorKind, Moment, Op, Request, Result};
+use crate::model::{Caller, Error, ErrorKind, Moment, Request, Result, Scheduling};
 
 /// The maximum number of calls in a queue. Further calls fail with `NotSent`.
 pub(crate) const MAX_CALLS: usize = 64 * 1024;
@@ -28,48 +29,34 @@ pub(crate) fn queue_is_full(request: &Request) -> Error {
 /// Calls that wait for the same thing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Line {
-    /// Single reads whose replies may be large.
-    Read,
-    /// Single reads of stats and ACLs.
-    Stat,
-    /// The reads of scans and of a long `read_many`.
-    Bulk,
+    /// Single calls other than releases.
+    Single,
     Release,
-    Other,
+    Short,
+    Scan,
 }
 
 impl Line {
-    pub(crate) const COUNT: usize = Line::Other as usize + 1;
-    pub(crate) const READS: [Line; 3] = [Line::Read, Line::Stat, Line::Bulk];
+    pub(crate) const COUNT: usize = Line::Scan as usize + 1;
+    pub(crate) const BULK: [Line; 2] = [Line::Short, Line::Scan];
 
     pub(crate) fn of<S>(job: &Job<S>) -> Line {
-        match job.request.op {
-            Op::Get(_) | Op::Children(_) | Op::ReadMany(_) | Op::Exists(_) | Op::Acl
-                if job.request.is_bulk =>
-            {
-                Line::Bulk
-            }
-            Op::Get(_) | Op::Children(_) | Op::ReadMany(_) => Line::Read,
-            Op::Exists(_) | Op::Acl => Line::Stat,
-            _ if job.is_release() => Line::Release,
-            _ => Line::Other,
+        match job.request.scheduling {
+            Scheduling::Single if job.is_release() => Line::Release,
+            Scheduling::Single => Line::Single,
+            Scheduling::Short => Line::Short,
+            Scheduling::Scan => Line::Scan,
         }
     }
 }
 
-/// Calls that are sent in order: the bulk reads of one caller, or all its other calls.
+/// Calls of one task that are sent in order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Sequence {
-    Bulk(Caller),
-    Single(Caller),
-}
+struct Sequence(Caller, Scheduling);
 
 impl Sequence {
     fn of<S>(job: &Job<S>) -> Sequence {
-        match Line::of(job) {
-            Line::Bulk => Sequence::Bulk(job.request.caller),
-            _ => Sequence::Single(job.request.caller),
-        }
+        Sequence(job.request.caller, job.request.scheduling)
     }
 }
 
@@ -177,8 +164,7 @@ impl<S> UnsentCalls<S> {
     /// The position of the first call in `line` that waits for no call of its caller.
     pub(crate) fn first_in(&self, line: Line) -> Option<u64> {
         self.lines[line as usize].iter().copied().find(|&position| {
-            line != Line::Bulk
-                || self.is_front(position)
+            self.is_front(position)
                 || self.get(position).is_some_and(|call| !self.is_blocked(call, position))
         })
     }
@@ -190,16 +176,21 @@ impl<S> UnsentCalls<S> {
 
     /// Whether `call` must wait for a call that its caller has before `position`.
     fn is_blocked(&self, call: &Job<S>, position: u64) -> bool {
-        [Sequence::of(call), Sequence::Single(call.request.caller)]
+        let ahead: &[Scheduling] = match call.request.scheduling {
+            Scheduling::Single => &[Scheduling::Single],
+            Scheduling::Short => &[Scheduling::Single, Scheduling::Short],
+            Scheduling::Scan => &[Scheduling::Single, Scheduling::Short, Scheduling::Scan],
+        };
+        ahead
             .iter()
-            .filter_map(|sequence| self.sequences.get(sequence)?.first())
+            .filter_map(|kind| self.sequences.get(&Sequence(call.request.caller, *kind))?.first())
             .any(|first| *first < position)
     }
 
-    /// The position of the first call, other than a read of nodes, that may be sent.
+    /// The position of the first single call that may be sent.
     ///
     /// `waits` returns whether the write at a position needs the result of a call in flight.
-    pub(crate) fn first_besides_reads(&self, waits: impl Fn(u64, &Job<S>) -> bool) -> Option<u64> {
+    pub(crate) fn first_single(&self, waits: impl Fn(u64, &Job<S>) -> bool) -> Option<u64> {
         let is_ready = |&position: &u64| {
             let Some(call) = self.get(position) else { return false };
             if !call.request.op.is_write() {
@@ -214,7 +205,7 @@ impl<S> UnsentCalls<S> {
         // The releases of guards wait for other releases, which therefore must not queue behind them.
         let without_guard = self.writes.first().filter(|first| releases.contains(*first));
         let release = releases.first().into_iter().chain(without_guard).copied().find(is_ready);
-        let other = self.lines[Line::Other as usize].iter().copied().find(is_ready);
+        let other = self.lines[Line::Single as usize].iter().copied().find(is_ready);
         release.into_iter().chain(other).min()
     }
 
@@ -296,24 +287,22 @@ fn for_each_head<S>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{LeaveWatch, Version, ZkPath};
+    use crate::model::{LeaveWatch, Op, Version, ZkPath};
 
     #[test]
-    fn a_waiting_read_blocks_only_its_caller_and_the_releases_behind_its_writes() {
+    fn a_waiting_write_blocks_only_its_caller_and_later_releases() {
         const WRITE: Op = Op::Delete { version: Version::Any };
         let own = |op: Op| Request::new(op, ZkPath::root());
         let foreign = || std::thread::spawn(move || own(WRITE)).join().unwrap();
         let release = Request { is_release: true, ..foreign() };
         let mut queue = UnsentCalls::<()>::default();
         for (position, request) in
-            [(2, own(WRITE)), (1, own(Op::Get(LeaveWatch::No))), (3, release), (4, foreign())]
+            [(2, own(Op::Get(LeaveWatch::No))), (1, own(WRITE)), (3, release), (4, foreign())]
         {
             queue.insert(position, Job::new(request, None).0);
         }
         let mut sent = Vec::new();
-        while let Some(next) =
-            queue.first_besides_reads(|_, _| false).or(queue.first_in(Line::Read))
-        {
+        while let Some(next) = queue.first_single(|position, _| position == 1 && sent.is_empty()) {
             queue.remove(next);
             sent.push(next);
         }
@@ -324,14 +313,15 @@ mod tests {
     #[test]
     fn a_bulk_read_waits_for_earlier_calls_of_its_caller_but_blocks_no_write() {
         let write = Request::new(Op::Delete { version: Version::Any }, ZkPath::root());
-        let read = Request { is_bulk: true, ..Request::new(Op::Acl, ZkPath::root()) };
+        let read =
+            Request { scheduling: Scheduling::Scan, ..Request::new(Op::Acl, ZkPath::root()) };
         let mut queue = UnsentCalls::<()>::default();
         for (position, request) in [(1, read.clone()), (2, write), (3, read)] {
             queue.insert(position, Job::new(request, None).0);
         }
-        assert_eq!(queue.first_besides_reads(|_, _| false), Some(2));
+        assert_eq!(queue.first_single(|_, _| false), Some(2));
         for (position, ready) in [(1, Some(1)), (2, None), (3, Some(3))] {
-            assert_eq!(queue.first_in(Line::Bulk), ready);
+            assert_eq!(queue.first_in(Line::Scan), ready);
             queue.remove(position);
         }
     }

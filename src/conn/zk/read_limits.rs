@@ -1,4 +1,4 @@
-//! `ReadLimits`: bounds the memory that a server needs for the replies to one session.
+//! `ReadLimits`: bounds the memory that a server needs for the bulk reads of one session.
 //!
 //! A server builds each reply in memory, and keeps it until the client has read it. A node of unknown size counts with the
 //! largest size. The driver's `Reads` enforces the bound, and publishes here how `read_many` should form its batches.
@@ -26,13 +26,32 @@ pub(super) const MAX_SIZED_NODES: usize = 64;
 /// The most bytes that they may have together. A reply arrives whole, so on a slow link they all wait for the last.
 pub(super) const MAX_SIZED_BYTES: usize = MAX_SIZED_NODES * LARGE_NODE_BYTES;
 
-/// Requests in flight, and the bytes that their replies count as.
+/// What some requests count as while they are in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) requests: usize,
+    /// The nodes and lists in their replies.
+    pub(crate) nodes: usize,
+    /// The bytes that are limited: the requests of single calls, or the replies to bulk reads.
     pub(crate) bytes: usize,
-    /// The data and names that they are expected to transfer, without margins.
+    /// The data and names that bulk reads are expected to transfer, without margins.
     pub(crate) data: usize,
+}
+
+impl Load {
+    pub(crate) fn add(&mut self, other: Load) {
+        self.requests += other.requests;
+        self.nodes += other.nodes;
+        self.bytes += other.bytes;
+        self.data += other.data;
+    }
+
+    pub(crate) fn subtract(&mut self, other: Load) {
+        self.requests -= other.requests;
+        self.nodes -= other.nodes;
+        self.bytes -= other.bytes;
+        self.data -= other.data;
+    }
 }
 
 /// What is known about the size of the reply to a read.

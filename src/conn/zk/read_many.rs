@@ -1,6 +1,6 @@
 //! Implements `read_many` for `ZkConn`: queues the reads in parts, for the driver's `Reads` to schedule.
 //!
-//! A call that fits the bound whatever its nodes' sizes is queued at once. A longer one is *bulk*: it queues a window of
+//! A call that fits the bound whatever its nodes' sizes is queued at once. A longer one is a scan: it queues a window of
 //! its reads, in the `BatchLengths` that suit the connection. The driver can merge single reads later, but a batch costs
 //! far less CPU time.
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::queue::CallQueue;
 use super::read_limits::{BatchLengths, ReadLimits, count_gets, count_lists};
 use crate::conn::Pending;
-use crate::model::{Error, ErrorKind, Op, Read, ReadReply, Reply, Request, Result};
+use crate::model::{Error, ErrorKind, Op, Read, ReadReply, Reply, Request, Result, Scheduling};
 
 /// The error with which the driver returns a batch that has become too long while it was queued.
 pub(super) const SPLIT: ErrorKind = ErrorKind::Cancelled;
@@ -23,8 +23,8 @@ const UNSIZED_WINDOW: usize = 512;
 const READS_PER_WAKEUP: usize = 128;
 /// With fewer reads in a call, batches of `exists` save too little to risk downloading large data.
 const MIN_BATCHED_STATS: usize = 64;
-/// A scan that reads the data or children of more nodes could fill a slow link, so it is bulk even if it fits the bound.
-const MAX_UNSCHEDULED_READS: usize = 2;
+/// The data or children of more nodes could fill a slow link, even if they fit the bound.
+const MAX_UNPACED_READS: usize = 2;
 /// The bytes of a read in a multi-read, without its path.
 const READ_OVERHEAD: usize = 16;
 
@@ -38,13 +38,16 @@ pub(super) fn read_many(
     reads: Vec<Read>,
     mut request: Request,
 ) -> Pending<Reply> {
-    request.is_bulk = reads.len() > limits.nodes()
-        || (request.is_bulk && count_gets(&reads) + count_lists(&reads) > MAX_UNSCHEDULED_READS);
+    let may_fill_link = count_gets(&reads) + count_lists(&reads) > MAX_UNPACED_READS;
+    request.scheduling = match request.scheduling {
+        _ if reads.len() > limits.nodes() => Scheduling::Scan,
+        Scheduling::Scan if !may_fill_link => Scheduling::Short,
+        other => other,
+    };
+    let is_scan = request.scheduling == Scheduling::Scan;
     let timeout = request.deadline().remaining();
     let mut call = ReadMany {
-        batches_stats: request.is_bulk
-            && request.node_size.is_none()
-            && reads.len() >= MIN_BATCHED_STATS,
+        batches_stats: is_scan && request.node_size.is_none() && reads.len() >= MIN_BATCHED_STATS,
         results: vec![Err(request.error(ErrorKind::Unexpected)); reads.len()],
         unsent: reads.into_iter().enumerate().collect(),
         singles: VecDeque::new(),
@@ -53,7 +56,7 @@ pub(super) fn read_many(
         queue,
         limits,
     };
-    let repeats = if request.is_bulk { call.take_repeats() } else { Vec::new() };
+    let repeats = if is_scan { call.take_repeats() } else { Vec::new() };
     // Requests must be queued before this function returns.
     call.fill(&request);
     Pending::new(async move {
@@ -169,11 +172,12 @@ impl ReadMany {
 
     fn lengths(&self, template: &Request) -> BatchLengths {
         let mut lengths = self.limits.batch_lengths();
-        if !template.is_bulk {
+        if template.scheduling != Scheduling::Scan {
             // A reply arrives whole, so large nodes on a slow link would all miss a fixed deadline together.
+            // The driver merges them while nodes are small.
             let gets = self.unsent.iter().filter(|(_, read)| matches!(read, Read::Get(_))).count();
-            lengths.unknown = if gets > MAX_UNSCHEDULED_READS && !template.has_timeout_per_reply {
-                lengths.presumed_small.min(MAX_UNSCHEDULED_READS)
+            lengths.unknown = if gets > MAX_UNPACED_READS && !template.has_timeout_per_reply {
+                1
             } else {
                 self.limits.nodes_per_request()
             };
@@ -208,7 +212,7 @@ impl ReadMany {
         }
         // A lone list stays a batch, because a plain `children` can be merged only with the data of its node.
         let (_, first) = self.unsent.front()?;
-        if count == 1 && (is_exists(first) || (template.is_bulk && matches!(first, Read::Get(_)))) {
+        if count == 1 && !matches!(first, Read::Children(_)) {
             return self.unsent.pop_front().map(Part::Single);
         }
         Some(Part::Batch(self.unsent.drain(..count).collect()))

@@ -294,11 +294,11 @@ impl MemoryLink {
 impl LinkState {
     /// Removes the first waiting call that needs no earlier result.
     fn pop_ready(&mut self) -> Option<(u64, Job)> {
-        let reads = Line::READS.into_iter().filter_map(|line| self.waiting.first_in(line));
-        let other = self.waiting.first_besides_reads(|seq, write| {
+        let reads = Line::BULK.into_iter().filter_map(|line| self.waiting.first_in(line));
+        let single = self.waiting.first_single(|seq, write| {
             self.delayed.iter().any(|it| it.seq < seq && write.waits_for(&it.job))
         });
-        let seq = reads.chain(other).min()?;
+        let seq = reads.chain(single).min()?;
         Some((seq, self.waiting.remove(seq)?))
     }
 

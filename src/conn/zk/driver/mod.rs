@@ -71,8 +71,6 @@ const TURNS_PER_YIELD: u64 = 64;
 const COMMANDS_PER_TURN: usize = 256;
 /// The pause after a panic, so that a panic that repeats does not occupy the thread of all sessions.
 const PANIC_PAUSE: Duration = Duration::from_millis(100);
-/// How long the driver may leave new commands unread while it cannot send anything.
-const MAX_COMMAND_DELAY: Duration = Duration::from_millis(10);
 
 /// A completion that the driver must handle, such as a reply or a watch event.
 #[expect(clippy::large_enum_variant, reason = "a box would cost each reply an allocation")]
@@ -154,7 +152,6 @@ impl Driver {
     /// Handles events until the session can be closed.
     async fn serve(&mut self, commands: &mut mpsc::UnboundedReceiver<Command>) {
         let mut is_dropped = false;
-        let mut has_recent_reply = false;
         for turn in 1_u64.. {
             // A driver that always has work must not keep its own socket and the other sessions waiting.
             if turn.is_multiple_of(TURNS_PER_YIELD) {
@@ -169,12 +166,6 @@ impl Driver {
             if self.may_end() {
                 return;
             }
-            // While a near server is saturated, its next reply comes soon. Waking up for each new call before that
-            // would cost more than the calls themselves.
-            let defers_commands = has_recent_reply && self.reads.is_saturated(&self.calls);
-            if defers_commands {
-                self.timer.schedule(Moment::after(MAX_COMMAND_DELAY));
-            }
             // Any handler may have changed these times.
             let times = [self.calls.unsent_deadline(), self.report.due(), self.closing.deadline()];
             for time in times.into_iter().flatten() {
@@ -185,17 +176,13 @@ impl Driver {
             tokio::select! {
                 biased;
                 signal = self.tasks.next() => {
-                    has_recent_reply = true;
                     self.handle_signal(signal);
                     self.drain();
                 }
                 event = self.leases.next_event() => self.on_lease_event(event),
                 change = self.link.changed() => self.on_link_change(change),
-                () = self.timer.fired() => {
-                    has_recent_reply = false;
-                    self.on_timer();
-                }
-                command = commands.recv(), if !is_dropped && !defers_commands => match command {
+                () = self.timer.fired() => self.on_timer(),
+                command = commands.recv(), if !is_dropped => match command {
                     Some(command) => self.handle_command(command),
                     None => {
                         is_dropped = true;

@@ -7,12 +7,12 @@ use futures::future::BoxFuture;
 
 use super::state::calls::SendTurn;
 use super::state::ephemerals::EphemeralRoom;
-use super::state::reads::{self, ReadRequest};
+use super::state::reads;
 use super::{Driver, Signal, callback};
 use crate::conn::engine::unsent::Line;
 use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::read_limits::ReplySize;
+use crate::conn::zk::read_limits::{Load, ReplySize};
 use crate::conn::zk::read_many::SPLIT;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId};
 use crate::model::{
@@ -57,23 +57,21 @@ impl Driver {
                 SendTurn::NotYet => return,
             }
             let Some(client) = self.link.client().cloned() else { return };
-            let reads = self.reads.next(&self.calls, now);
-            let read = reads.first().copied();
-            let Some(seq) = self.calls.choose(read.map(|(seq, _)| seq), now) else {
-                return self.request_sizes(&client, now);
-            };
-            match read.filter(|(first, _)| *first == seq) {
-                Some(_) if reads.len() > 1 => self.start_merged(&client, reads, now),
-                Some((_, bytes)) => self.start(&client, seq, bytes, now),
-                None => self.start(&client, seq, 0, now),
+            let single = self.calls.first_single(now);
+            match self.reads.next(&self.calls, single, now)[..] {
+                [] => return self.request_sizes(&client, single, now),
+                [(seq, load)] => self.start(&client, seq, load, now),
+                ref merged => self.start_merged(&client, merged, now),
             }
         }
     }
 
-    /// Requests the stats of the nodes whose reads must wait, so that more of them fit the next round trip.
-    fn request_sizes(&mut self, client: &ClientHandle, now: Moment) {
-        for line in [Line::Read, Line::Bulk] {
-            while let Some((seq, read)) = self.reads.request_size(&mut self.calls, line, now) {
+    /// Requests the stats of the bulk reads that wait before the call `single`, so that more fit the next round trip.
+    fn request_sizes(&mut self, client: &ClientHandle, single: Option<u64>, now: Moment) {
+        for line in Line::BULK {
+            while let Some((seq, read)) =
+                self.reads.request_size(&mut self.calls, line, single, now)
+            {
                 let stats = client.send_stats(&read);
                 let on_replies = move |stats: Vec<Result<Option<Stat>>>| {
                     callback(move |driver| {
@@ -107,7 +105,6 @@ impl Driver {
     fn take_unsent(&mut self, seq: u64, now: Moment) -> Option<Job> {
         let mut job = self.calls.take_unsent(seq)?;
         job.state.slot = None;
-        job.state.sent = Some(now);
         if job.is_withdrawn() {
             return None;
         }
@@ -137,8 +134,8 @@ impl Driver {
         Some(job)
     }
 
-    /// Sends the call `seq`, if it is within the session's limits. Its reply counts as `bytes`.
-    fn start(&mut self, client: &ClientHandle, seq: u64, bytes: usize, now: Moment) {
+    /// Sends the call `seq`, if it is within the session's limits. It counts as `load`.
+    fn start(&mut self, client: &ClientHandle, seq: u64, load: Load, now: Moment) {
         let Some(job) = self.take_unsent(seq, now) else { return };
         let request = job.request.clone();
         let Some(mut job) = self.reserve_ephemerals(seq, job) else { return };
@@ -146,7 +143,6 @@ impl Driver {
             Ok(watched) => watched,
             Err(err) => return job.respond(Err(err)),
         };
-        job.state.load = self.reads.load(&job, bytes, 1, now);
         self.timer.schedule(request.deadline());
         let on_reply = move |result| Signal::Replied { seq, sent: now, result };
         job.sending(self.sessions.id());
@@ -160,7 +156,7 @@ impl Driver {
             client.send(request.clone(), job.state.watched, on_reply)
         };
         // The reply may be ready at once, so the call must be in flight before its task starts.
-        self.calls.sent(seq, job);
+        self.calls.sent(seq, job, load, now);
         self.await_reply(reply, now);
         // Before 3.9, a recursive watch replaces the child watch on its path.
         if matches!(request.op, Op::WatchTree) {
@@ -169,16 +165,15 @@ impl Driver {
     }
 
     /// Sends the unsent `calls`, which are plain reads, as one multi-read.
-    fn start_merged(&mut self, client: &ClientHandle, calls: ReadRequest, now: Moment) {
+    fn start_merged(&mut self, client: &ClientHandle, calls: &[(u64, Load)], now: Moment) {
         let mut merged = Vec::with_capacity(calls.len());
         let mut reads = Vec::with_capacity(calls.len());
-        for &(seq, bytes) in &calls {
-            let Some(mut job) = self.take_unsent(seq, now) else { continue };
+        for &(seq, mut load) in calls {
+            let Some(job) = self.take_unsent(seq, now) else { continue };
             reads::merge(&job.request, &mut reads);
-            job.state.load = self.reads.load(&job, bytes, calls.len(), now);
-            job.state.load.requests = usize::from(merged.is_empty());
+            load.requests = usize::from(merged.is_empty());
             self.timer.schedule(job.request.deadline());
-            self.calls.sent(seq, job);
+            self.calls.sent(seq, job, load, now);
             merged.push(seq);
         }
         let Some(path) = reads.first().map(|read| read.path().clone()) else { return };
@@ -348,6 +343,8 @@ impl Driver {
             "throttled requests until the deadline; reduce its load, or try again later"
         } else if job.state.refusals > 1 {
             "failed each attempt; if it is a gateway, the cell is down or its name is misspelled"
+        } else if self.own_requests.is_restoring() {
+            "was still restoring this session's watches at the deadline; try again, or use fewer watches"
         } else {
             "did not accept the request by the deadline; check that the servers are up"
         };

@@ -8,7 +8,9 @@
 //!            └──────── not applied ─────── unresolved ──────────────────┘
 //! ```
 //!
-//! Each call has a sequence number, `seq`, and keeps it when it goes back. So it is sent before its caller's later calls.
+//! Each call has a sequence number, `seq`, and keeps it when it goes back. So it is sent before later calls.
+//!
+//! Single calls are one FIFO, and stop while a fixed limit in flight is reached. `Reads` schedules the bulk reads.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,18 +23,25 @@ use super::throttle::Throttle;
 use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
-use crate::conn::zk::read_limits::{Load, ReplySize};
+use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
 use crate::model::{Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request};
+
+/// The most nodes and lists that single calls read at a time.
+const MAX_NODES_IN_FLIGHT: usize = 2000;
+/// The most bytes of their requests. A renewal waits behind that upload.
+const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
 pub(crate) struct Calls {
     unsent: UnsentCalls<Sending>,
     in_flight: BTreeMap<u64, Job>,
-    /// The writes in flight whose results a later write may need. There are at most `MAX_IN_FLIGHT`.
+    /// The calls in flight whose results a later write may need.
     awaited: HashMap<Caller, BTreeSet<u64>>,
     /// What the calls in flight count as, by their line.
     loads: [Load; Line::COUNT],
+    /// How many of them are writes. Without reads among them, a new write need not examine them all.
+    writes_in_flight: usize,
     progress: Progress,
     /// Writes whose replies were lost, until their outcomes are resolved.
     unresolved: BTreeMap<u64, Job>,
@@ -68,6 +77,12 @@ impl Progress {
 /// Whether `job` is a write whose outcome a reconnect could make unknown.
 fn needs_its_reply(job: &Job) -> bool {
     job.request.op.is_write() && !job.request.may_repeat() && !job.is_withdrawn()
+}
+
+/// What the single call `job` counts as.
+pub(super) fn single_load(job: &Job) -> Load {
+    let bytes = job.request.wire_size();
+    Load { requests: 1, nodes: nodes_in(&job.request), bytes, data: 0 }
 }
 
 /// When unsent calls may be sent.
@@ -109,30 +124,36 @@ impl Calls {
         self.throttle.paused_until(now).map_or(SendTurn::Now, SendTurn::At)
     }
 
-    /// Chooses the next call to send. `read` is the read of nodes for which there is room, if any.
-    pub(crate) fn choose(&mut self, read: Option<u64>, now: Moment) -> Option<u64> {
-        let others = self.load(Line::Other).requests + self.load(Line::Release).requests;
-        let other = (others < MAX_IN_FLIGHT)
-            .then(|| self.unsent.first_besides_reads(|seq, write| self.must_wait(seq, write)))
-            .flatten();
-        let seq = read.into_iter().chain(other).min()?;
-        // The server could throttle a call in flight and still execute this write, which would break their order.
-        let may_overtake = self.throttle.is_cautious(now)
-            && self.unsent.get(seq)?.request.op.is_write()
-            && self.in_flight.values().any(|job| !job.request.is_reorderable);
-        (!may_overtake).then_some(seq)
+    /// The head of the FIFO: the first single call that needs no earlier result.
+    pub(crate) fn first_single(&self, now: Moment) -> Option<u64> {
+        self.unsent.first_single(|seq, write| self.must_wait(seq, write, now))
     }
 
-    /// Whether `write`, the unsent call `seq`, needs the result of a write in flight.
-    fn must_wait(&self, seq: u64, write: &Job) -> bool {
-        let waits_for_any = |writes: &BTreeSet<u64>| {
-            let mut earlier = writes.range(..seq).filter_map(|seq| self.in_flight.get(seq));
-            earlier.any(|job| write.waits_for(job))
+    /// Whether single calls that count as `load` fit the limits. A larger request is sent alone.
+    pub(super) fn has_room(&self, load: Load) -> bool {
+        let mut total = self.load(Line::Single);
+        total.add(self.load(Line::Release));
+        if total.requests == 0 {
+            return true;
+        }
+        total.add(load);
+        total.requests <= MAX_IN_FLIGHT
+            && total.nodes <= MAX_NODES_IN_FLIGHT
+            && total.bytes <= MAX_BYTES_IN_FLIGHT
+    }
+
+    /// Whether `write`, the unsent call `seq`, needs the result of a call in flight.
+    fn must_wait(&self, seq: u64, write: &Job, now: Moment) -> bool {
+        // The server could throttle an earlier call and still execute this write, which would break their order.
+        let is_cautious = self.is_cautious(now);
+        let waits_for_any = |calls: &BTreeSet<u64>| {
+            let mut earlier = calls.range(..seq).filter_map(|seq| self.in_flight.get(seq));
+            earlier.any(|job| write.waits_for(job) || (is_cautious && !job.request.is_reorderable))
         };
         if write.is_release() {
             return self.awaited.values().any(waits_for_any);
         }
-        write.request.turn.is_some()
+        (write.request.turn.is_some() || is_cautious)
             && self.awaited.get(&write.request.caller).is_some_and(waits_for_any)
     }
 
@@ -176,18 +197,20 @@ impl Calls {
 
     // --- in flight ----------------------------------------------------------------------------
 
-    pub(crate) fn sent(&mut self, seq: u64, mut job: Job) {
+    pub(crate) fn sent(&mut self, seq: u64, mut job: Job, load: Load, now: Moment) {
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
-            job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
+            if self.writes_in_flight < self.in_flight.len() {
+                job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
+            }
+            self.writes_in_flight += 1;
         }
-        if job.delays_releases() {
+        if job.delays_releases() || (self.is_cautious(now) && !job.request.is_reorderable) {
             self.awaited.entry(job.request.caller).or_default().insert(seq);
         }
-        let load = &mut self.loads[Line::of(&job) as usize];
-        load.requests += job.state.load.requests;
-        load.bytes += job.state.load.bytes;
-        load.data += job.state.load.data;
+        job.state.sent = Some(now);
+        job.state.load = load;
+        self.loads[Line::of(&job) as usize].add(load);
         self.in_flight.insert(seq, job);
     }
 
@@ -209,10 +232,8 @@ impl Calls {
         {
             self.awaited.remove(&job.request.caller);
         }
-        let load = &mut self.loads[Line::of(&job) as usize];
-        load.requests -= job.state.load.requests;
-        load.bytes -= job.state.load.bytes;
-        load.data -= job.state.load.data;
+        self.loads[Line::of(&job) as usize].subtract(job.state.load);
+        self.writes_in_flight -= usize::from(job.request.op.is_write());
         Some(job)
     }
 
@@ -248,6 +269,7 @@ impl Calls {
     pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Job> {
         self.zxids = Arc::default();
         self.loads = Default::default();
+        self.writes_in_flight = 0;
         self.awaited.clear();
         std::mem::take(&mut self.in_flight)
     }
@@ -398,11 +420,12 @@ mod tests {
     fn send(calls: &mut Calls, now: Moment) -> Vec<u64> {
         let mut sent = Vec::new();
         while calls.next_turn(now) == SendTurn::Now
-            && let Some(seq) = calls.choose(calls.unsent.first_in(Line::Read), now)
+            && let Some(seq) = calls.first_single(now)
+            && let load = single_load(calls.unsent.get(seq).unwrap())
+            && calls.has_room(load)
         {
-            let mut job = calls.take_unsent(seq).unwrap();
-            job.state.load.requests = 1;
-            calls.sent(seq, job);
+            let job = calls.take_unsent(seq).unwrap();
+            calls.sent(seq, job, load, now);
             sent.push(seq);
         }
         sent
@@ -427,9 +450,8 @@ mod tests {
         let mut calls = Calls::default();
         let _replies = [READ, WRITE].map(|op| push(&mut calls, op, "/a"));
         for (seq, seconds) in [(2, 0), (1, 1)] {
-            let mut job = calls.take_unsent(seq).unwrap();
-            job.state.sent = Some(Moment::after(Duration::from_secs(seconds)));
-            calls.sent(seq, job);
+            let job = calls.take_unsent(seq).unwrap();
+            calls.sent(seq, job, Load::default(), Moment::after(Duration::from_secs(seconds)));
         }
         assert!(calls.first_in_flight().unwrap().request.op.is_write());
     }
@@ -594,6 +616,32 @@ mod tests {
         succeed(&mut calls, 1);
         assert_eq!(send(&mut calls, later), [2]);
         assert_eq!(send(&mut calls, later.plus(Duration::from_secs(60))), [3]);
+    }
+
+    #[test]
+    fn after_throttling_a_write_waits_for_its_own_task_and_a_release_for_all() {
+        let mut calls = Calls::default();
+        let now = Moment::now();
+        calls.throttle.repeat(0, now.minus(Duration::from_secs(1)));
+        for _ in 0..10 {
+            calls.throttle.admitted();
+        }
+        let mut replies = Vec::new();
+        for (count, is_release) in [(2, false), (2, false), (1, true)] {
+            let request =
+                std::thread::spawn(|| Request::new(WRITE, ZkPath::root())).join().unwrap();
+            for _ in 0..count {
+                let (job, reply) = Job::new(Request { is_release, ..request.clone() }, None);
+                calls.push(job);
+                replies.push(reply);
+            }
+        }
+        for round_trip in [vec![1, 3], vec![2, 4], vec![5]] {
+            assert_eq!(send(&mut calls, now), round_trip);
+            for seq in round_trip {
+                succeed(&mut calls, seq);
+            }
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! | part | decides | starts afresh with each |
 //! |---|---|---|
-//! | `Calls`, with `Throttle` | which call is sent next, and which has timed out | `ZkConn` |
+//! | `Calls`, with `Throttle` | which single call is sent next, and which has timed out | `ZkConn` |
 //! | `Dials` | where and when to dial, and when to give up | `ZkConn` |
 //! | `Closing` | how long `close` waits | `ZkConn` |
 //! | `Timer` | when the driver wakes up | `ZkConn` |
@@ -11,7 +11,7 @@
 //! | `Ephemerals` | whether another ephemeral node fits | session |
 //! | `Link` | whether the network connection may be used | network connection |
 //! | `OwnRequests` | when to restore a watch, or to send a keep-alive | network connection |
-//! | `Reads`, with `RoundTrip` | which reads are merged, and which wait for room or sizes | network connection |
+//! | `Reads`, with `RoundTrip` | which reads are merged, and which bulk reads wait for room or sizes | network connection |
 //! | `Silence` | when to probe or leave a server | network connection |
 //! | `Tasks` | the order of replies and events | network connection |
 
@@ -30,5 +30,7 @@ pub(super) mod tasks;
 mod throttle;
 pub(super) mod timer;
 
-/// The maximum number of writes in flight, of reads on a near server, and of requests that restore watches.
-const MAX_IN_FLIGHT: usize = 256;
+/// The most requests in flight for each of these: single calls, bulk reads, and watches that are restored.
+///
+/// It is the default `globalOutstandingLimit` of a server.
+const MAX_IN_FLIGHT: usize = 1000;

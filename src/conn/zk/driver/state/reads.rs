@@ -1,24 +1,23 @@
-//! `Reads`: schedules all reads of a session within one budget for the bytes of their replies.
-//!
-//! **Sizes.** A node counts with the largest size until its stat is known, so few such nodes fit the budget. While reads
-//! wait for a distant server, the driver requests their stats, which have small replies. A size holds for a few round
-//! trips, because nodes cannot grow faster than the ensemble accepts writes. A reply that exceeds its size voids all sizes.
+//! `Reads`: merges adjacent reads, and schedules the bulk reads of a session within a budget for their replies.
 //!
 //! **Merging.** A server spends far more time on a request than on a node. So plain reads that are next to each other in
-//! the queue become one request, if their nodes are small. On a near server, asking for that would cost more than it
-//! saves, so nodes are presumed to be small while the latest ones were. No read waits for others to be called.
-//!
+//! the queue become one request while the latest nodes were small. No read waits for others to be called.
 //! A multi-read lists children without a stat, so a merged `children` also reads the node. Both see the same moment.
 //! It has no `exists` either. Unless their nodes are presumed to be small, a batch of stats is sent as single requests.
 //!
-//! **Fairness.** Single and bulk reads wait in separate lines. Free room goes to the line that has less in flight. All
-//! replies share one link, so bulk reads request little more data and names than it has lately carried in a second.
+//! **Sizes.** A node counts with the largest size until its stat is known, so few such nodes fit the budget. While bulk
+//! reads wait for a distant server, the driver requests their stats, which have small replies. On a near server, that would
+//! cost more than it saves. A size holds for a few round trips, because nodes cannot grow faster than the ensemble accepts
+//! writes. A reply that exceeds its size voids all sizes.
+//!
+//! **Fairness.** Scans and short reads wait in separate lines. Free room goes to the line that has less in flight. All
+//! replies share one link, so scans request little more data and names than it has lately carried in a second.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
-use super::calls::Calls;
+use super::calls::{Calls, single_load};
 use super::round_trip::RoundTrip;
 use crate::conn::LARGE_NODE_BYTES;
 use crate::conn::engine::unsent::Line;
@@ -29,16 +28,16 @@ use crate::conn::zk::read_limits::{
 };
 use crate::model::{
     Children, ErrorKind, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result,
-    SizeEstimate, Stat,
+    Scheduling, SizeEstimate, Stat,
 };
 
-/// The most reads in flight to a distant server. It is the default `globalOutstandingLimit`, and most are in transit.
-const MAX_DISTANT_REQUESTS: usize = 1000;
+/// The most requests for bulk reads in flight to a near server. More would only delay other calls.
+const MAX_NEAR_REQUESTS: usize = 256;
 /// Bulk reads may have this much data in flight, however little the link has lately carried.
 const MIN_BULK_DATA: usize = 256 * 1024;
 /// A name is expected to have at least this size. Lists of such names fill the default budget before they fill the link.
 const MIN_NAME_BYTES: usize = 32;
-/// Each line may have this many requests in flight, however many the other lines have.
+/// Each line may have this many requests in flight, however many the other line has.
 const MIN_LINE_REQUESTS: usize = 64;
 /// The most bytes of the reads in a merged request. `Silence` is slower to give up a larger request.
 const MAX_MERGED_BYTES: usize = 4 * 1024;
@@ -46,9 +45,7 @@ const MAX_MERGED_BYTES: usize = 4 * 1024;
 const SIZE_ROUND_TRIPS: u32 = 4;
 const SIZE_GRACE: Duration = Duration::from_millis(250);
 /// A node of a bulk read has room to grow by this fraction of the largest size.
-const BULK_MARGIN_DIVISOR: usize = 128;
-/// Single reads get more room, because many of them may read the same node, which one write can enlarge.
-const SINGLE_MARGIN_DIVISOR: usize = 8;
+const MARGIN_DIVISOR: usize = 128;
 /// Nodes are presumed to be small below this excess; see `Reads::excess_bytes`.
 const SMALL_EXCESS: usize = 8 * LARGE_NODE_BYTES;
 /// On a new connection, and after a timeout, that takes 32 empty nodes.
@@ -134,8 +131,8 @@ pub(crate) struct Reads {
     next_unsized: [u64; Line::COUNT],
 }
 
-/// The calls of one request, each with the bytes that it counts as.
-pub(crate) type ReadRequest = Vec<(u64, usize)>;
+/// The calls of one request, each with what it counts as.
+type NextRequest = Vec<(u64, Load)>;
 
 impl Reads {
     pub(crate) fn new(limits: Arc<ReadLimits>, multi_reads: MultiReads, now: Moment) -> Self {
@@ -159,14 +156,6 @@ impl Reads {
 
     fn budget(&self) -> usize {
         self.limits.nodes().saturating_mul(self.limits.node_bytes())
-    }
-
-    /// Whether a further single read would wait for the replies of a near server to earlier ones.
-    pub(crate) fn is_saturated(&self, calls: &Calls) -> bool {
-        let load = calls.load(Line::Read);
-        self.round_trip.is_near()
-            && load.requests > 0
-            && (load.bytes >= self.budget() || calls.unsent().first_in(Line::Read).is_some())
     }
 
     // --- learning -----------------------------------------------------------------------------
@@ -204,6 +193,10 @@ impl Reads {
         self.publish_lengths();
     }
 
+    fn has_small_nodes(&self) -> bool {
+        self.excess_bytes <= SMALL_EXCESS
+    }
+
     /// Whether the latest replies have shown large nodes or lists.
     fn has_large_nodes(&self) -> bool {
         self.excess_bytes > INITIAL_EXCESS
@@ -217,7 +210,7 @@ impl Reads {
             _ => per_request,
         };
         let unknown = if self.round_trip.is_near() { per_request.min(sized) } else { 1 };
-        let presumed_small = if self.excess_bytes <= SMALL_EXCESS { unknown } else { 1 };
+        let presumed_small = if self.has_small_nodes() { unknown } else { 1 };
         let lengths = BatchLengths { unknown, presumed_small, sized };
         if std::mem::replace(&mut self.lengths, lengths) != lengths {
             self.limits.set_batch_lengths(lengths);
@@ -261,57 +254,75 @@ impl Reads {
 
     // --- sending ------------------------------------------------------------------------------
 
-    /// Returns the next request for which there is room. It is empty if there is none.
-    pub(crate) fn next(&self, calls: &Calls, now: Moment) -> ReadRequest {
-        let mut lines = [Line::Read, Line::Bulk];
-        lines.sort_by_key(|line| (calls.load(*line).bytes, calls.unsent().first_in(*line)));
-        let used: usize = lines.iter().map(|line| calls.load(*line).bytes).sum();
-        let mut room = if used == 0 { usize::MAX } else { self.budget().saturating_sub(used) };
-        let mut chosen = None;
-        for line in lines {
-            // Every single read needs room, so merging them now would be wasted work.
-            if room == 0 && line == Line::Read {
-                continue;
+    /// Returns the next request for which there is room; it is empty if there is none. `single` is the head of the FIFO.
+    pub(crate) fn next(&self, calls: &Calls, single: Option<u64>, now: Moment) -> NextRequest {
+        let bulk = self.next_bulk(calls, single, now);
+        bulk.or_else(|| self.next_singles(calls, single?)).unwrap_or_default()
+    }
+
+    /// The single call `first`, and the reads that can be merged with it, if there is room for all of them.
+    fn next_singles(&self, calls: &Calls, first: u64) -> Option<NextRequest> {
+        let mut total = single_load(calls.unsent().get(first)?);
+        let mut request = vec![(first, total)];
+        if self.has_small_nodes() {
+            let run = self.mergeable(calls, first, Line::Single, self.limits.nodes_per_request());
+            for (seq, job) in run.skip(1) {
+                let load = Load { requests: 0, ..single_load(job) };
+                total.add(load);
+                request.push((seq, load));
             }
-            let Some(request) = self.first_request(calls, line, now) else { continue };
+        }
+        calls.has_room(total).then_some(request)
+    }
+
+    /// The next request of bulk reads that were queued before the call `single`, if there is room for it.
+    fn next_bulk(&self, calls: &Calls, single: Option<u64>, now: Moment) -> Option<NextRequest> {
+        let mut heads = Line::BULK.map(|line| (line, first_before(calls, line, single)));
+        heads.sort_by_key(|&(line, seq)| (calls.load(line).bytes, seq));
+        let used: usize = Line::BULK.iter().map(|line| calls.load(*line).bytes).sum();
+        let mut room = if used == 0 { usize::MAX } else { self.budget().saturating_sub(used) };
+        for (line, seq) in heads {
+            let Some(request) = seq.and_then(|seq| self.bulk_request(calls, line, seq, now)) else {
+                continue;
+            };
             // The whole request waits, even if some of its reads would fit. The reply to a smaller request would free
             // room only for another small one.
-            if request.iter().map(|(_, bytes)| bytes).sum::<usize>() <= room {
-                chosen = Some(request);
-                break;
+            if request.iter().map(|(_, load)| load.bytes).sum::<usize>() <= room {
+                return Some(request);
             }
             room = 0;
         }
-        let stat = self.first_request(calls, Line::Stat, now);
-        chosen.into_iter().chain(stat).min().unwrap_or_default()
+        None
     }
 
     /// Whether `line` may have another request in flight.
     fn has_slot(&self, calls: &Calls, line: Line) -> bool {
         let requests = |line: Line| calls.load(line).requests + self.size_requests[line as usize];
-        let limit = if self.round_trip.is_near() { MAX_IN_FLIGHT } else { MAX_DISTANT_REQUESTS };
+        let limit = if self.round_trip.is_near() { MAX_NEAR_REQUESTS } else { MAX_IN_FLIGHT };
         requests(line) < MIN_LINE_REQUESTS
-            || Line::READS.into_iter().map(requests).sum::<usize>() < limit
+            || Line::BULK.into_iter().map(requests).sum::<usize>() < limit
     }
 
     /// Whether more bulk data would keep writes and renewals waiting.
     fn is_link_full(&self, calls: &Calls, now: Moment) -> bool {
-        let data = calls.load(Line::Bulk).data;
+        let data = calls.load(Line::Scan).data;
         data >= MIN_BULK_DATA && data >= self.round_trip.bytes_per_second(now)
     }
 
-    /// What `job` counts as if it is sent now, in a request for so many `calls`, and its reply counts as `bytes`.
-    pub(crate) fn load(&self, job: &Job, bytes: usize, calls: usize, now: Moment) -> Load {
-        let nodes = nodes_in(&job.request);
-        if self.sends_stats_singly(job) && calls == 1 {
-            return Load { requests: nodes, bytes, ..Load::default() };
-        }
-        let data = self.expected_data(job, now);
-        Load { requests: 1, bytes, data }
+    /// What the bulk read `job` counts as, if its reply has so many `nodes` and is of `size`.
+    fn load(&self, job: &Job, nodes: usize, size: ReplySize) -> Load {
+        let bytes = match size {
+            ReplySize::Known(size) => {
+                let largest = nodes_in(&job.request).saturating_mul(self.limits.node_bytes());
+                size.bytes.saturating_add(largest / MARGIN_DIVISOR).min(largest)
+            }
+            _ => nodes * self.limits.node_bytes(),
+        };
+        Load { requests: 1, nodes, bytes, data: self.expected_data(job, size) }
     }
 
     /// How many bytes of data and names the reply to `job` will probably have.
-    fn expected_data(&self, job: &Job, now: Moment) -> usize {
+    fn expected_data(&self, job: &Job, size: ReplySize) -> usize {
         let (gets, lists) = match &job.request.op {
             Op::Get(_) => (1, 0),
             Op::Children(_) => (0, 1),
@@ -320,89 +331,101 @@ impl Reads {
         };
         // A near server is not asked for sizes.
         let node_bytes = if self.round_trip.is_near() { 0 } else { self.limits.node_bytes() };
-        match self.size(job, now) {
+        match size {
             _ if gets + lists == 0 => 0,
             ReplySize::Known(size) if gets > 0 => size.bytes,
             size => gets * node_bytes + self.lists.bytes(lists, size).min(self.budget()),
         }
     }
 
-    /// The first request of `line`, unless it waits for a slot, for the link or for sizes.
-    fn first_request(&self, calls: &Calls, line: Line, now: Moment) -> Option<ReadRequest> {
-        let seq = calls.unsent().first_in(line).filter(|_| self.has_slot(calls, line))?;
-        let job = calls.unsent().get(seq)?;
-        if line == Line::Bulk && self.is_link_full(calls, now) {
+    /// The request that starts with `first`, the head of `line`, unless it waits for a slot, for the link or for sizes.
+    fn bulk_request(
+        &self,
+        calls: &Calls,
+        line: Line,
+        first: u64,
+        now: Moment,
+    ) -> Option<NextRequest> {
+        if !self.has_slot(calls, line) || (line == Line::Scan && self.is_link_full(calls, now)) {
             return None;
         }
-        let bytes = match self.size(job, now) {
-            ReplySize::Requested(_) => return None,
-            ReplySize::Known(size) => self.with_margin(size, nodes_in(&job.request), line),
-            ReplySize::Unknown if self.sends_stats_singly(job) => 0,
-            ReplySize::Unknown => self.limits.nodes_of(&job.request) * self.limits.node_bytes(),
-        };
-        let merged = self.mergeable(calls, seq, line, now)?;
-        Some(if merged.len() > 1 { merged } else { vec![(seq, bytes)] })
-    }
-
-    /// The bytes that a reply of `size` with so many `nodes` counts as.
-    fn with_margin(&self, size: SizeEstimate, nodes: usize, line: Line) -> usize {
-        let largest = nodes.saturating_mul(self.limits.node_bytes());
-        let divisor = if line == Line::Bulk { BULK_MARGIN_DIVISOR } else { SINGLE_MARGIN_DIVISOR };
-        size.bytes.saturating_add(largest / divisor).min(largest)
-    }
-
-    /// The calls from `first` on that fit one multi-read; `None` if they should wait for the sizes of further calls.
-    fn mergeable(&self, calls: &Calls, first: u64, line: Line, now: Moment) -> Option<ReadRequest> {
-        let mut merged = Vec::new();
-        if self.multi_reads != MultiReads::Preferred {
+        let merged = self.merged_bulk(calls, line, first, now)?;
+        if merged.len() > 1 {
             return Some(merged);
         }
-        let per_request = self.limits.nodes_per_request();
-        let mut max_nodes = if line == Line::Bulk { self.lengths.sized } else { per_request };
+        let job = calls.unsent().get(first)?;
+        let load = match self.size(job, now) {
+            ReplySize::Requested(_) => return None,
+            _ if self.sends_stats_singly(job) => {
+                Load { requests: nodes_in(&job.request), ..Load::default() }
+            }
+            size => self.load(job, self.limits.nodes_of(&job.request), size),
+        };
+        Some(vec![(first, load)])
+    }
+
+    /// The bulk reads from `first` on that are small enough to merge; `None` if they should wait for further sizes.
+    fn merged_bulk(
+        &self,
+        calls: &Calls,
+        line: Line,
+        first: u64,
+        now: Moment,
+    ) -> Option<NextRequest> {
+        let mut merged = Vec::new();
+        let mut max_nodes = self.lengths.sized;
         let mut nodes = 0;
-        let mut request_bytes = 0;
         let mut sized_bytes = 0_usize;
-        for (seq, job) in calls.unsent().run_at(first) {
+        for (seq, job) in self.mergeable(calls, first, line, max_nodes) {
             let own_nodes = merged_nodes(&job.request);
-            if own_nodes == 0 || Line::of(job) != line {
-                break;
-            }
             // A merged `children` also transfers the data of its node, which `expected_data` does not count.
-            if line == Line::Bulk && own_nodes > 1 && self.has_large_nodes() {
+            if own_nodes > 1 && self.has_large_nodes() {
                 break;
             }
-            let bytes = match self.size(job, now) {
+            let size = self.size(job, now);
+            match size {
                 // Sizes arrive one by one, so each read would be sent alone.
-                ReplySize::Requested(_) if line == Line::Bulk && nodes < per_request => {
-                    return None;
-                }
+                ReplySize::Requested(_) if nodes < self.limits.nodes_per_request() => return None,
                 ReplySize::Requested(_) => break,
-                ReplySize::Known(size) => {
-                    sized_bytes = sized_bytes.saturating_add(size.bytes);
-                    self.with_margin(size, 1, line)
-                }
-                ReplySize::Unknown => {
-                    max_nodes = max_nodes.min(self.lengths.presumed_small);
-                    own_nodes * self.limits.node_bytes()
-                }
-            };
+                ReplySize::Known(size) => sized_bytes = sized_bytes.saturating_add(size.bytes),
+                ReplySize::Unknown => max_nodes = max_nodes.min(self.lengths.presumed_small),
+            }
             nodes += own_nodes;
-            request_bytes += own_nodes * job.request.wire_size();
-            if nodes > max_nodes
-                || sized_bytes > MAX_SIZED_BYTES
-                || request_bytes > MAX_MERGED_BYTES.min(self.limits.request_bytes())
-            {
+            if nodes > max_nodes || sized_bytes > MAX_SIZED_BYTES {
                 break;
             }
-            merged.push((seq, bytes));
+            merged.push((seq, self.load(job, own_nodes, size)));
         }
         Some(merged)
+    }
+
+    /// The adjacent plain reads of `line`, from `first` on, that fit a multi-read of `max_nodes`.
+    fn mergeable<'a>(
+        &'a self,
+        calls: &'a Calls,
+        first: u64,
+        line: Line,
+        max_nodes: usize,
+    ) -> impl Iterator<Item = (u64, &'a Job)> {
+        let max_bytes = MAX_MERGED_BYTES.min(self.limits.request_bytes());
+        let mut nodes = 0;
+        let mut bytes = 0;
+        calls.unsent().run_at(first).take_while(move |(_, job)| {
+            let own_nodes = merged_nodes(&job.request);
+            if self.multi_reads != MultiReads::Preferred || own_nodes == 0 || Line::of(job) != line
+            {
+                return false;
+            }
+            nodes += own_nodes;
+            bytes += own_nodes * job.request.wire_size();
+            nodes <= max_nodes && bytes <= max_bytes
+        })
     }
 
     /// Whether `job` is a batch of `read_many` that is too long by now: its sizes are void, or replies were large or slow.
     pub(crate) fn must_split(&self, job: &Job, now: Moment) -> bool {
         let Op::ReadMany(reads) = &job.request.op else { return false };
-        job.request.is_bulk
+        job.request.scheduling == Scheduling::Scan
             && self.size(job, now) == ReplySize::Unknown
             && reads.iter().any(|read| reads.len() > self.lengths.with(read, None))
     }
@@ -410,7 +433,7 @@ impl Reads {
     /// Whether `job` is a batch of stats that needs one `exists` for each, because a multi-read could return large data.
     pub(crate) fn sends_stats_singly(&self, job: &Job) -> bool {
         let Op::ReadMany(reads) = &job.request.op else { return false };
-        job.request.is_bulk
+        job.request.scheduling == Scheduling::Scan
             && job.state.size == ReplySize::Unknown
             && reads.len() > self.lengths.presumed_small
             && reads.iter().all(|read| matches!(read, Read::Exists(_)))
@@ -423,23 +446,26 @@ impl Reads {
         &mut self,
         calls: &mut Calls,
         line: Line,
+        single: Option<u64>,
         now: Moment,
     ) -> Option<(u64, Arc<Request>)> {
-        let first = calls.unsent().first_in(line)?;
+        let first = first_before(calls, line, single)?;
         if self.round_trip.is_near() || calls.is_cautious(now) || !self.has_slot(calls, line) {
             return None;
         }
         let is_unsized = |job: &Job| {
             Line::of(job) == line
                 && nodes_in(&job.request) > 0
-                && !job.request.is_atomic
                 && self.size(job, now) == ReplySize::Unknown
                 && !self.must_split(job, now)
                 && !job.is_withdrawn()
         };
-        // A stat would overtake this write, and so miss the size that later reads find.
-        let is_large_write =
-            |job: &Job| job.request.op.is_write() && job.request.wire_size() > LARGE_NODE_BYTES;
+        // A stat would overtake a large write, and so miss the size that later reads find. Behind the head of the FIFO,
+        // sizes would become void before their reads are sent.
+        let is_barrier = |seq: u64, job: &Job| {
+            single.is_some_and(|single| seq >= single)
+                || (job.request.op.is_write() && job.request.wire_size() > LARGE_NODE_BYTES)
+        };
         // If the first size has become void, so have those behind it.
         let start = if is_unsized(calls.unsent().get(first)?) {
             first
@@ -449,10 +475,10 @@ impl Reads {
         let found = calls
             .unsent()
             .starting_at(start)
-            .find(|&(_, job)| is_unsized(job) || is_large_write(job))
-            .map(|(seq, job)| (seq, job.request.clone()));
-        self.next_unsized[line as usize] = found.as_ref().map_or(calls.last_seq(), |(seq, _)| *seq);
-        let (seq, request) = found.filter(|(_, request)| !request.op.is_write())?;
+            .find(|&(seq, job)| is_unsized(job) || is_barrier(seq, job));
+        self.next_unsized[line as usize] = found.map_or(calls.last_seq(), |(seq, _)| seq);
+        let (seq, job) = found.filter(|&(seq, job)| !is_barrier(seq, job))?;
+        let request = job.request.clone();
         *calls.size_mut(seq)? = ReplySize::Requested(now);
         self.size_requests[line as usize] += nodes_in(&request);
         Some((seq, request))
@@ -483,12 +509,17 @@ impl Reads {
     }
 }
 
+/// The first read of the bulk `line`, unless it is behind the call `single`.
+fn first_before(calls: &Calls, line: Line, single: Option<u64>) -> Option<u64> {
+    calls.unsent().first_in(line).filter(|seq| single.is_none_or(|single| *seq < single))
+}
+
 /// How many reads of a multi-read replace `request`; 0 if it cannot be merged.
 fn merged_nodes(request: &Request) -> usize {
     match &request.op {
         Op::Get(LeaveWatch::No) => 1,
         Op::Children(LeaveWatch::No) => 2,
-        Op::ReadMany(reads) if request.is_bulk && reads.len() == 1 => 1,
+        Op::ReadMany(reads) if reads.len() == 1 => 1,
         _ => 0,
     }
 }
@@ -589,7 +620,11 @@ mod tests {
     }
 
     fn bulk(op: Op) -> Request {
-        Request { is_bulk: true, ..single(op) }
+        Request { scheduling: Scheduling::Scan, ..single(op) }
+    }
+
+    fn short(op: Op) -> Request {
+        Request { scheduling: Scheduling::Short, ..single(op) }
     }
 
     impl Rig {
@@ -623,17 +658,16 @@ mod tests {
         fn send(&mut self) -> Vec<usize> {
             let mut lengths = Vec::new();
             loop {
-                let request = self.reads.next(&self.calls, self.now);
+                let request =
+                    self.reads.next(&self.calls, self.calls.first_single(self.now), self.now);
                 if request.is_empty() {
                     return lengths;
                 }
                 lengths.push(request.len());
-                for (index, &(seq, bytes)) in request.iter().enumerate() {
-                    let mut job = self.calls.take_unsent(seq).unwrap();
-                    job.state.load = self.reads.load(&job, bytes, request.len(), self.now);
-                    job.state.load.requests = usize::from(index == 0);
-                    job.state.sent = Some(self.now);
-                    self.calls.sent(seq, job);
+                for (index, (seq, mut load)) in request.into_iter().enumerate() {
+                    let job = self.calls.take_unsent(seq).unwrap();
+                    load.requests = usize::from(index == 0);
+                    self.calls.sent(seq, job, load, self.now);
                 }
             }
         }
@@ -642,8 +676,10 @@ mod tests {
         fn round_trip(&mut self, size: i32) -> usize {
             self.send();
             let mut requested = Vec::new();
-            for line in Line::READS {
-                while let Some(call) = self.reads.request_size(&mut self.calls, line, self.now) {
+            for line in Line::BULK {
+                while let Some(call) =
+                    self.reads.request_size(&mut self.calls, line, None, self.now)
+                {
                     requested.push((line, call));
                 }
             }
@@ -664,7 +700,8 @@ mod tests {
             (bulk(GET), 20_000, 100, 20..=23),
             (bulk(LIST), 1000, 100, 2..=2),
             (single(Op::Acl), 3000, 1_000_000, 3..=3),
-            (single(GET), 1000, 100, 5..=5),
+            (single(GET), 6000, 100, 3..=3),
+            (short(GET), 1000, 100, 2..=2),
             (bulk(GET), 320, 1_000_000, 10..=10),
         ] {
             let mut rig = Rig::new(FAR).with_fast_link();
@@ -682,7 +719,7 @@ mod tests {
         {
             let mut rig = Rig::new(NEAR);
             rig.reads.replied(&stat(size), rig.now, rig.now.plus(took));
-            rig.push(single(GET), 100);
+            rig.push(short(GET), 100);
             assert_eq!(rig.send(), expected);
             let stats = bulk(Op::ReadMany(vec![Read::Exists(ZkPath::root()); 16]));
             let (stats, _caller) = Job::new(stats, None);
@@ -734,7 +771,8 @@ mod tests {
             (bulk(GET), 100, [1, 499]),
             (bulk(GET), 50_000, [1, 10]),
             (bulk(GET), 1_000_000, [1, 1]),
-            (single(GET), 1_000_000, [32, 32]),
+            (short(GET), 1_000_000, [32, 33]),
+            (single(GET), 1_000_000, [500, 0]),
         ] {
             let mut rig = Rig::new(FAR);
             rig.push(request, 500);
@@ -804,19 +842,19 @@ mod tests {
     fn reads_that_never_get_a_size_do_not_count_as_filling_the_link() {
         let mut rig = Rig::new(FAR);
         let (job, _caller) = Job::new(bulk(GET), None);
-        assert!(rig.reads.expected_data(&job, rig.now) > 1_000_000);
+        assert!(rig.reads.expected_data(&job, rig.reads.size(&job, rig.now)) > 1_000_000);
         rig.reads.multi_reads = MultiReads::BypassCache;
-        assert_eq!(rig.reads.expected_data(&job, rig.now), 0);
+        assert_eq!(rig.reads.expected_data(&job, rig.reads.size(&job, rig.now)), 0);
     }
 
     #[test]
-    fn a_single_read_gets_the_first_room_that_bulk_reads_free() {
+    fn a_short_read_gets_the_first_room_that_a_scan_frees() {
         let mut rig = Rig::new(FAR).with_fast_link();
         rig.push(bulk(GET), 100);
         rig.send();
-        rig.push(std::thread::spawn(|| single(GET)).join().unwrap(), 1);
+        rig.push(std::thread::spawn(|| short(GET)).join().unwrap(), 1);
         assert!(rig.send().is_empty());
         rig.calls.replied(1).unwrap();
-        assert_eq!(rig.reads.next(&rig.calls, rig.now)[0].0, 101);
+        assert_eq!(rig.reads.next(&rig.calls, None, rig.now)[0].0, 101);
     }
 }

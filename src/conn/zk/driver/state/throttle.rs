@@ -8,15 +8,13 @@
 //! | a read, or a write that has failed | its reply is discarded, and it is sent again after the throttled call |
 //! | a write that was applied | it stands; the throttled calls that had to precede it fail with `NotSent` |
 //!
-//! Then it pauses, and starts again with one request at a time. For a while it sends no write that could overtake.
+//! Then it pauses, and starts again with one request at a time. For a while, each write waits for the earlier calls of
+//! its task, and a release for the earlier calls of all tasks.
 
 use std::time::Duration;
 
 use crate::model::Moment;
 use crate::runtime::backoff::Backoff;
-
-/// More calls than this are rarely in flight, even if they are merged.
-const MAX_WINDOW: usize = 8192;
 
 /// How long after a throttled call a write waits for the replies to earlier calls.
 const CAUTIOUS_FOR: Duration = Duration::from_secs(30);
@@ -37,7 +35,7 @@ pub(super) struct Throttle {
 
 impl Default for Throttle {
     fn default() -> Self {
-        Throttle { repeated: Vec::new(), resume_at: None, pauses: PAUSES, window: MAX_WINDOW }
+        Throttle { repeated: Vec::new(), resume_at: None, pauses: PAUSES, window: usize::MAX }
     }
 }
 
@@ -60,7 +58,7 @@ impl Throttle {
     /// Records that the server has executed a call.
     pub(super) fn admitted(&mut self) {
         self.pauses.reset();
-        self.window = (self.window + 1).min(MAX_WINDOW);
+        self.window = self.window.saturating_add(1);
     }
 
     /// Whether a call may join `in_flight` others. Once all replies have arrived, repeated calls are ordinary again.
@@ -99,9 +97,6 @@ mod tests {
         assert!(!throttle.has_room(1));
         throttle.admitted();
         assert!(throttle.has_room(1));
-        for _ in 0..2 * MAX_WINDOW {
-            throttle.admitted();
-        }
-        assert!(!throttle.has_room(MAX_WINDOW));
+        assert!(!throttle.has_room(2));
     }
 }
