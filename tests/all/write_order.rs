@@ -312,6 +312,38 @@ async fn a_cell_without_local_sessions_resends_a_write_that_shows_no_effect() {
     assert_eq!(proxy.fault_counts().dropped, 1);
 }
 
+#[tokio::test]
+async fn only_a_large_write_is_given_up_after_two_resends() {
+    for (bytes, losses, expected) in
+        [(9000, 2, None), (9000, 3, Some(ErrorKind::NotSent)), (8000, 5, None)]
+    {
+        let conn = MemoryConn::new();
+        conn.create("/data", "", Mode::Persistent).await.unwrap();
+        for _ in 0..losses {
+            conn.drop_request(OpKind::Set);
+        }
+        assert_eq!(failure(conn.set("/data", vec![0; bytes], Version::Any).await), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_write_above_the_limit_of_the_server_fails_no_large_write_of_another_task() {
+    let proxy = FaultProxy::start(&crate::support::servers::nyc()).await.unwrap();
+    let options = zkcells::SessionOptions::default().with_max_request(4 << 20);
+    let real = ZkConn::new(&format!("{}/{}", proxy.addr(), fresh_root()), options).unwrap();
+    let conn = ScopedConn::new(real.clone()).with_timeout(LIMIT).with_idempotence();
+    conn.create("/", "", Mode::Persistent).await.unwrap();
+    disconnect(&proxy, &real).await;
+    let oversized = conn.set("/", vec![0; 1_200_000], Version::Any);
+    let other = std::thread::spawn(move || conn.set("/", vec![0; 20_000], Version::Any));
+    let other = other.join().unwrap();
+    proxy.accept();
+    let err = oversized.await.unwrap_err();
+    assert!(err.to_string().contains("jute.maxbuffer"), "{err}");
+    assert_eq!(proxy.log().iter().filter(|entry| entry.bytes > 1_200_000).count(), 3);
+    other.await.unwrap();
+}
+
 fn creates(count: usize) -> Multi {
     (0..count).fold(Multi::new(), |ops, n| ops.create(format!("/data/{n}"), "", Mode::Persistent))
 }

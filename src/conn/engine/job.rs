@@ -5,6 +5,7 @@
 //! The job decides whether that is allowed, in `check_sendable`. A write is not sent again:
 //!
 //! - behind a lost write of its task;
+//! - more than twice, if it is large;
 //! - in another session, or after its lease has lapsed;
 //! - if a later write of its task to a related node may have been applied;
 //! - if a later *release* may have been applied. That is a write that deletes the node of a guard, or any ephemeral node
@@ -31,6 +32,8 @@ use crate::runtime::reports;
 
 /// The size above which a request may have exceeded a limit of the servers.
 const LARGE_REQUEST_BYTES: usize = 8 << 10;
+/// How often such a write is resent. If it does exceed a limit, each attempt breaks the connection of all tasks.
+const MAX_LARGE_RESENDS: u32 = 2;
 
 /// A request in progress. `S` is extra state that is specific to the kind of connection.
 pub(crate) struct Job<S = ()> {
@@ -48,8 +51,8 @@ pub(crate) struct Job<S = ()> {
     abandon: Option<Call>,
     /// Whether an earlier attempt may have been applied, or may still be.
     may_be_applied: bool,
-    /// Whether a connection broke while this write was in flight.
-    was_cut: bool,
+    /// How many connections broke while this write was in flight, if it is large enough to be the cause.
+    breaks: u32,
     /// Whether a later write that may have been applied forbids a second attempt.
     pub(crate) is_overtaken: bool,
     /// The session in which this write was sent.
@@ -75,7 +78,7 @@ impl<S: Default> Job<S> {
             responder: Some(responder),
             abandon,
             may_be_applied: false,
-            was_cut: false,
+            breaks: 0,
             is_overtaken: false,
             sent_in: None,
             is_in_doubt: false,
@@ -182,7 +185,7 @@ impl<S> Job<S> {
     pub(crate) fn fail(&mut self, kind: ErrorKind, detail: impl Into<String>) {
         let mut detail = detail.into();
         // A server closes the connection on a request above its limits, without giving a reason.
-        if self.was_cut && self.request.wire_size() > LARGE_REQUEST_BYTES {
+        if self.breaks > 0 {
             let size = self.request.wire_size();
             detail += &format!(
                 "; if this repeats, check that jute.maxbuffer and largeRequestMaxBytes of the servers allow {size} bytes"
@@ -216,7 +219,7 @@ impl<S> Job<S> {
     where
         S: 'a,
     {
-        self.was_cut = true;
+        self.breaks += u32::from(self.request.wire_size() > LARGE_REQUEST_BYTES);
         // A write that conflicts with an idempotent write has waited for its result.
         let earlier = earlier.filter(|job| !job.request.may_repeat());
         let broke = "the connection broke";
@@ -239,7 +242,7 @@ impl<S> Job<S> {
         None
     }
 
-    /// Returns this write for another attempt, unless its caller is gone.
+    /// Returns this write for another attempt, unless its caller is gone or it has had its last.
     fn for_next_attempt(mut self) -> Option<Self> {
         if self.is_withdrawn() {
             // This stops the writes behind it.
@@ -247,7 +250,15 @@ impl<S> Job<S> {
             return None;
         }
         self.is_in_doubt = false;
+        if self.breaks > MAX_LARGE_RESENDS {
+            self.fail(ErrorKind::NotSent, "the connection broke at each attempt");
+            return None;
+        }
         Some(self)
+    }
+
+    pub(crate) fn is_last_attempt(&self) -> bool {
+        self.breaks == MAX_LARGE_RESENDS
     }
 
     /// Whether this call must not be executed after the `later` write.

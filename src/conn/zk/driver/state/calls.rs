@@ -81,7 +81,8 @@ fn needs_its_reply(job: &Job) -> bool {
 
 /// What the single call `job` counts as.
 pub(super) fn single_load(job: &Job) -> Load {
-    let bytes = job.request.wire_size();
+    // A last attempt is sent alone, or an oversized write would use up the attempts of the large writes beside it.
+    let bytes = if job.is_last_attempt() { MAX_BYTES_IN_FLIGHT } else { job.request.wire_size() };
     Load { requests: 1, nodes: nodes_in(&job.request), bytes, data: 0 }
 }
 
