@@ -160,6 +160,26 @@ async fn a_scan_does_not_fill_a_slow_link() {
     assert!(most < 6 * MIB, "{most}");
 }
 
+#[tokio::test]
+async fn a_scan_of_a_near_server_starts_with_few_nodes() {
+    let (_server, proxy, paths) = serve(0, 40).await;
+    let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT);
+    for _ in 0..300 {
+        conn.get("/d").await.unwrap();
+    }
+    proxy.clear_log();
+    proxy.black_hole(Direction::ToClient);
+    let mut reads = conn.read_many(paths.into_iter().map(Read::Get));
+    tokio::select! {
+        _ = &mut reads => panic!("a reply has passed the proxy"),
+        () = until_requested(&proxy, 2) => {}
+    }
+    assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
+    assert!(requests(&proxy, OpCode::GetData) <= 2);
+    proxy.heal();
+    assert!(reads.await.unwrap().iter().all(Result::is_ok));
+}
+
 fn only_stats() -> tree::ScanOptions {
     let mut options = tree::ScanOptions::default();
     options.only_stats = true;
@@ -387,4 +407,39 @@ async fn the_configuration_sets_the_bound() {
     assert!(conn.read_many(reads).await.unwrap().iter().all(Result::is_ok));
     let most = most_bytes_in_flight(&proxy.log());
     assert!((MIB..=4 * MIB).contains(&most), "{most}");
+}
+
+/// Small replies make a link look fast, and the large nodes behind them need longer than a timeout.
+mod real_time {
+    use zkcells::recipes::Lock;
+    use zkcells::view::TreeView;
+
+    use super::*;
+
+    /// A session of 10 s that merges reads of unknown size, on a link that has just become slow.
+    async fn near_but_slow(proxy: &FaultProxy) -> Arc<ZkConn> {
+        let conn = connect(&proxy.addr(), Duration::from_secs(10)).await;
+        for _ in 0..300 {
+            conn.get("/d").await.unwrap();
+        }
+        proxy.throttle(Some(1_000_000));
+        conn
+    }
+
+    #[tokio::test]
+    async fn a_view_of_large_nodes_on_a_near_slow_link_costs_no_lock_and_no_write() {
+        let (_server, proxy, _) = serve(0, 20).await;
+        let conn = near_but_slow(&proxy).await;
+        let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+        let mut tree = conn.watch_tree("/unused").await.unwrap();
+        let view = TreeView::new(conn.clone(), "/d", Default::default()).unwrap();
+        let writes = async {
+            while view.get("/d/0019").is_none() {
+                conn.set("/", "x", Version::Any).await.unwrap();
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(90), writes).await.unwrap();
+        assert!(guard.loss().is_none());
+        assert_eq!(tree.next().now_or_never(), None, "it has connected again");
+    }
 }

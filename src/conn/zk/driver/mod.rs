@@ -167,7 +167,12 @@ impl Driver {
                 return;
             }
             // Any handler may have changed these times.
-            let times = [self.calls.unsent_deadline(), self.report.due(), self.closing.deadline()];
+            let times = [
+                self.calls.unsent_deadline(),
+                self.reads.window_expiry(),
+                self.report.due(),
+                self.closing.deadline(),
+            ];
             for time in times.into_iter().flatten() {
                 self.timer.schedule(time);
             }
@@ -228,6 +233,7 @@ impl Driver {
     fn on_timer(&mut self) {
         self.report.check_outage();
         self.fail_overdue();
+        self.reads.check_window(Moment::now());
         self.check_leases();
         self.keep_alive();
         self.check_silence();

@@ -83,7 +83,7 @@ impl Driver {
                 self.requeue(seq, job);
             }
             Ok(result) => {
-                self.reads.check_size(&job, &result.reply);
+                self.reads.completed(&job, Some(&result.reply));
                 self.calls.succeeded(seq, &job, &result.reply);
                 let reply = self.on_success(&job, sent, result, feed);
                 // If the caller is gone, the reply is dropped, and a watch in it is removed.
@@ -105,6 +105,7 @@ impl Driver {
                 if is_throttled(&err) || is_premature {
                     return self.repeat_in_order(seq, job);
                 }
+                self.reads.completed(&job, None);
                 self.calls.failed();
                 self.on_failure(seq, job, err);
             }

@@ -12,6 +12,7 @@
 //!
 //! **Fairness.** Scans and short reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so scans request little more data and names than it has lately carried in a second.
+//! Without sizes, they cannot do that. So on a near server they start with a small window, which doubles with each round trip.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,10 @@ use crate::model::{
 const MAX_NEAR_REQUESTS: usize = 256;
 /// Bulk reads may have this much data in flight, however little the link has lately carried.
 const MIN_BULK_DATA: usize = 256 * 1024;
+/// How many nodes a scan of a near server requests first. Fast replies to small requests do not show the bandwidth.
+const INITIAL_WINDOW: usize = 2;
+/// After this time without a reply, the next scan starts with that window again.
+const WINDOW_LIFETIME: Duration = Duration::from_secs(1);
 /// A name is expected to have at least this size. Lists of such names fill the default budget before they fill the link.
 const MIN_NAME_BYTES: usize = 32;
 /// Each line may have this many requests in flight, however many the other line has.
@@ -121,6 +126,9 @@ pub(crate) struct Reads {
     /// Later nodes must make up for all of it, or a run of small nodes would cause the next large ones to be merged.
     excess_bytes: usize,
     lists: ListEstimate,
+    /// How many nodes scans may have in flight to a near server.
+    window: usize,
+    window_expiry: Option<Moment>,
     /// What `limits` has published.
     lengths: BatchLengths,
     /// Older sizes are void.
@@ -143,6 +151,8 @@ impl Reads {
             round_trip: RoundTrip::default(),
             excess_bytes: INITIAL_EXCESS,
             lists: ListEstimate::default(),
+            window: INITIAL_WINDOW,
+            window_expiry: None,
             lengths: BatchLengths::ALONE,
             sizes_since: now,
             size_requests: [0; Line::COUNT],
@@ -193,6 +203,18 @@ impl Reads {
         self.publish_lengths();
     }
 
+    pub(crate) fn window_expiry(&self) -> Option<Moment> {
+        self.window_expiry
+    }
+
+    /// Shrinks the window if scans have paused.
+    pub(crate) fn check_window(&mut self, now: Moment) {
+        if self.window_expiry.take_if(|expiry| *expiry <= now).is_some() {
+            self.window = INITIAL_WINDOW;
+            self.publish_lengths();
+        }
+    }
+
     fn has_small_nodes(&self) -> bool {
         self.excess_bytes <= SMALL_EXCESS
     }
@@ -209,7 +231,8 @@ impl Reads {
             MultiReads::Preferred if per_request > 1 => MAX_SIZED_NODES,
             _ => per_request,
         };
-        let unknown = if self.round_trip.is_near() { per_request.min(sized) } else { 1 };
+        let unknown =
+            if self.round_trip.is_near() { per_request.min(sized).min(self.window / 2) } else { 1 };
         let presumed_small = if self.has_small_nodes() { unknown } else { 1 };
         let lengths = BatchLengths { unknown, presumed_small, sized };
         if std::mem::replace(&mut self.lengths, lengths) != lengths {
@@ -217,12 +240,18 @@ impl Reads {
         }
     }
 
-    /// Charges `reply` to the allowance of `job`. If it is larger than it was counted, other nodes may have grown, too.
-    pub(crate) fn check_size(&mut self, job: &Job, reply: &Reply) {
-        let Some((_, bytes)) = measure(reply) else { return };
+    /// Notes that `job` has its `result`, which opens the window of scans, and counts against its allowance.
+    pub(crate) fn completed(&mut self, job: &Job, result: Option<&Reply>) {
+        if Line::of(job) == Line::Scan {
+            self.window = self.window.saturating_add(nodes_in(&job.request).max(1));
+            self.window_expiry = Some(Moment::after(WINDOW_LIFETIME));
+            self.publish_lengths();
+        }
+        let Some((_, bytes)) = result.and_then(measure) else { return };
         if let Some(allowance) = &job.request.allowance {
             allowance.spend(bytes);
         }
+        // If a reply is larger than it was counted, other nodes may have grown, too.
         if let ReplySize::Known(size) = job.state.size
             && job.state.load.bytes > 0
             && bytes > job.state.load.bytes.max(size.bytes)
@@ -305,8 +334,9 @@ impl Reads {
 
     /// Whether more bulk data would keep writes and renewals waiting.
     fn is_link_full(&self, calls: &Calls, now: Moment) -> bool {
-        let data = calls.load(Line::Scan).data;
-        data >= MIN_BULK_DATA && data >= self.round_trip.bytes_per_second(now)
+        let Load { nodes, data, .. } = calls.load(Line::Scan);
+        (self.round_trip.is_near() && nodes >= self.window)
+            || (data >= MIN_BULK_DATA && data >= self.round_trip.bytes_per_second(now))
     }
 
     /// What the bulk read `job` counts as, if its reply has so many `nodes` and is of `size`.
@@ -628,11 +658,12 @@ mod tests {
     }
 
     impl Rig {
-        /// Has seen small nodes on a server that is `round_trip` away.
+        /// Has scanned small nodes on a server that is `round_trip` away.
         fn new(round_trip: Duration) -> Rig {
             let now = Moment::now().minus(Duration::from_secs(1));
             let limits = ReadLimits::new(&SessionOptions::default());
             let mut reads = Reads::new(limits, MultiReads::Preferred, now);
+            reads.window = 1000;
             for _ in 0..32 {
                 reads.replied(&stat(0), now, now.plus(round_trip));
             }
@@ -757,7 +788,8 @@ mod tests {
             let (_, mut job) = rig.calls.pop_unsent().unwrap();
             job.state.load.bytes = 10_000;
             let data = vec![0_u8; if event == "growth" { 20_000 } else { 100 }].into();
-            rig.reads.check_size(&job, &Reply::Node(Node { data, stat: Stat::default() }, None));
+            rig.reads
+                .completed(&job, Some(&Reply::Node(Node { data, stat: Stat::default() }, None)));
             if event == "time" {
                 rig.now = rig.now.plus(FAR * 5);
             }
@@ -856,5 +888,18 @@ mod tests {
         assert!(rig.send().is_empty());
         rig.calls.replied(1).unwrap();
         assert_eq!(rig.reads.next(&rig.calls, None, rig.now)[0].0, 101);
+    }
+
+    #[test]
+    fn the_window_of_a_near_scan_doubles_and_starts_again_after_a_pause() {
+        let mut rig = Rig::new(NEAR);
+        rig.push(bulk(GET), 200);
+        for (pause, expected) in [(0, 32), (1, 2), (0, 4), (0, 8), (0, 16), (0, 32), (0, 32)] {
+            rig.reads.check_window(rig.now.plus(Duration::from_secs(3600) * pause));
+            assert_eq!(rig.send().iter().sum::<usize>(), expected);
+            for job in rig.calls.disconnected().values() {
+                rig.reads.completed(job, None);
+            }
+        }
     }
 }
