@@ -124,3 +124,21 @@ async fn distant_reads_are_merged_until_a_reply_is_large() {
     assert_eq!(reads_of("/large").await, [OpCode::MultiRead; 64]);
     assert_eq!(reads_of("/large").await, [OpCode::GetData; 64]);
 }
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_thousand_idempotent_writes_survive_a_distant_reconnect() {
+        let rig = Rig::new().await;
+        let conn = rig.conn.clone().with_timeout(Duration::from_secs(10)).with_idempotence();
+        rig.hold_replies();
+        let set = || zkcells::Multi::new().set("/n", "x", Version::Any);
+        let writes = try_join_all((0..1000).map(|_| conn.multi(set())));
+        rig.until_sent(1000).await;
+        rig.proxy.round_trip(Duration::from_millis(300));
+        rig.proxy.cut();
+        rig.proxy.heal();
+        writes.await.unwrap();
+    }
+}

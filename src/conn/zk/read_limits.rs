@@ -9,7 +9,9 @@ use parking_lot::Mutex;
 
 use crate::conn::LARGE_NODE_BYTES;
 use crate::conn::options::SessionOptions;
-use crate::model::{Moment, Op, Read, Request, SizeEstimate, largest_request};
+use crate::model::{
+    ErrorKind, Moment, Op, Read, Request, Result, SizeEstimate, Stat, largest_request,
+};
 
 /// The default bound.
 const DEFAULT_BYTES: usize = 32 << 20;
@@ -159,6 +161,24 @@ impl ReadLimits {
     pub(super) fn nodes_of(&self, request: &Request) -> usize {
         // Only an atomic multi-read is longer. It cannot be split, so its caller must keep its reply small.
         nodes_in(request).min(self.nodes_per_request())
+    }
+
+    /// Returns the size of the reply to `request`, from the `replies` to `exists` for its paths.
+    pub(super) fn reply_bytes(&self, request: &Request, replies: &[Result<Option<Stat>>]) -> usize {
+        let size_by = |index: usize, stat: &Stat| match &request.op {
+            Op::Children(_) => stat.names_bytes().saturating_add(stat.data_bytes()),
+            Op::ReadMany(reads) if matches!(reads.get(index), Some(Read::Children(_))) => {
+                stat.names_bytes()
+            }
+            _ => stat.data_bytes(),
+        };
+        let sizes = replies.iter().enumerate().map(|(index, reply)| match reply {
+            Ok(stat) => stat.as_ref().map_or(0, |stat| size_by(index, stat)),
+            // If a server denies `exists`, it denies the read, too.
+            Err(err) if err.kind() == ErrorKind::NoAuth => 0,
+            _ => self.node_bytes,
+        });
+        sizes.fold(0, usize::saturating_add)
     }
 
     /// The most bytes of a multi-read that has several nodes.

@@ -75,7 +75,8 @@ impl Driver {
                 let stats = client.send_stats(&read);
                 let on_replies = move |stats: Vec<Result<Option<Stat>>>| {
                     callback(move |driver| {
-                        let bytes = driver.reads.size_replied(&read, line, &stats);
+                        driver.reads.size_replied(&read, line);
+                        let bytes = driver.reads.limits().reply_bytes(&read, &stats);
                         driver.on_size(seq, SizeEstimate { bytes, at: now }, &stats);
                     })
                 };

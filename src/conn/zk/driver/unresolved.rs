@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::{Driver, callback};
@@ -22,6 +22,8 @@ use crate::conn::{ConnExt as _, Pending};
 use crate::model::{ErrorKind, Op, Reply, Request, Result};
 
 const UNKNOWN: &str = "unknown";
+/// So many stats or small nodes may be read in place of one node of unknown size.
+const SHARES_PER_NODE: usize = 32;
 
 impl Driver {
     /// Keeps a write whose reply was lost.
@@ -44,7 +46,8 @@ impl Driver {
             zxids: self.calls.zxids(),
             limits: self.reads.limits().clone(),
             has_multi_read: self.sessions.has_multi_read(),
-            nodes: Semaphore::new(self.reads.limits().nodes()),
+            asks_for_sizes: self.calls.pending().count() > self.reads.limits().nodes(),
+            shares: Semaphore::new(self.reads.limits().nodes() * SHARES_PER_NODE),
         });
         let mut tasks = Vec::new();
         for (&seq, job) in self.calls.prune_unresolved() {
@@ -103,8 +106,10 @@ struct Reader {
     zxids: Arc<Mutex<SeenZxids>>,
     limits: Arc<ReadLimits>,
     has_multi_read: bool,
+    /// Whether the writes are so many that reads of unknown size would keep all calls waiting for many round trips.
+    asks_for_sizes: bool,
     /// Keeps the reads for all writes within `limits`.
-    nodes: Semaphore,
+    shares: Semaphore,
 }
 
 impl Reader {
@@ -127,11 +132,31 @@ impl Reader {
     }
 
     async fn send(&self, request: Request) -> Result<Reply> {
-        // Cannot fail: the semaphore is never closed.
-        let _permits = self.nodes.acquire_many(self.limits.nodes_of(&request) as u32).await;
+        let bytes = self.reply_bytes(&request).await;
+        let _permits = self.acquire(bytes.div_ceil(self.share_bytes())).await;
         let reply = self.client.clone().send_until_admitted(request.clone()).await?.reply;
         self.zxids.lock().observe(&request, &reply);
         Ok(reply)
+    }
+
+    /// The bytes that the reply to `request` counts as.
+    async fn reply_bytes(&self, request: &Request) -> usize {
+        let nodes = self.limits.nodes_of(request);
+        let largest = nodes * self.limits.node_bytes();
+        if nodes == 0 || !self.asks_for_sizes {
+            return largest;
+        }
+        let _permits = self.acquire(nodes).await;
+        self.limits.reply_bytes(request, &self.client.send_stats(request).await).min(largest)
+    }
+
+    fn share_bytes(&self) -> usize {
+        self.limits.node_bytes().div_ceil(SHARES_PER_NODE)
+    }
+
+    async fn acquire(&self, shares: usize) -> Option<SemaphorePermit<'_>> {
+        // Cannot fail: the semaphore is never closed.
+        self.shares.acquire_many(shares as u32).await.ok()
     }
 }
 

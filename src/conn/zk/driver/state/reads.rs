@@ -514,28 +514,9 @@ impl Reads {
         Some((seq, request))
     }
 
-    /// Returns the size of the reply to `request`, from the `replies` to `exists` for its paths.
-    pub(crate) fn size_replied(
-        &mut self,
-        request: &Request,
-        line: Line,
-        replies: &[Result<Option<Stat>>],
-    ) -> usize {
+    /// Notes that the stats for `request`, a call of `line`, are no longer in flight.
+    pub(crate) fn size_replied(&mut self, request: &Request, line: Line) {
         self.size_requests[line as usize] -= nodes_in(request);
-        let size_by = |index: usize, stat: &Stat| match &request.op {
-            Op::Children(_) => stat.names_bytes().saturating_add(stat.data_bytes()),
-            Op::ReadMany(reads) if matches!(reads.get(index), Some(Read::Children(_))) => {
-                stat.names_bytes()
-            }
-            _ => stat.data_bytes(),
-        };
-        let sizes = replies.iter().enumerate().map(|(index, reply)| match reply {
-            Ok(stat) => stat.as_ref().map_or(0, |stat| size_by(index, stat)),
-            // If a server denies `exists`, it denies the read, too.
-            Err(err) if err.kind() == ErrorKind::NoAuth => 0,
-            _ => self.limits.node_bytes(),
-        });
-        sizes.fold(0, usize::saturating_add)
     }
 }
 
@@ -716,7 +697,8 @@ mod tests {
             }
             for (line, (seq, request)) in requested {
                 let stat = Stat { data_length: size, ..Stat::default() };
-                let bytes = self.reads.size_replied(&request, line, &[Ok(Some(stat))]);
+                self.reads.size_replied(&request, line);
+                let bytes = self.reads.limits.reply_bytes(&request, &[Ok(Some(stat))]);
                 *self.calls.size_mut(seq).unwrap() =
                     ReplySize::Known(SizeEstimate { bytes, at: self.now });
             }
