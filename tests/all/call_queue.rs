@@ -24,6 +24,7 @@ struct Rig {
 
 impl Rig {
     async fn new() -> Rig {
+        crate::support::enforce_invariants();
         let server = Server::memory().with_tick(LONG / 20).bind("127.0.0.1:0").await.unwrap();
         server.ensemble().connect().create("/n", "", Mode::Persistent).await.unwrap();
         let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();

@@ -170,6 +170,8 @@ impl<S> Job<S> {
 
     /// Notes that the request is about to be sent in `session`.
     pub(crate) fn sending(&mut self, session: i64) {
+        debug_assert!(!self.is_in_doubt, "a lost write is resent without its check");
+        debug_assert!(self.sent_in.is_none_or(|it| it == session), "a write changes its session");
         if self.request.op.is_write() && !self.request.only_checks() {
             self.sent_in = Some(session);
             self.is_in_doubt = true;

@@ -107,6 +107,7 @@ impl<S> UnsentCalls<S> {
 
     /// Inserts a call at `position`, which no other call has.
     pub(crate) fn insert(&mut self, position: u64, call: Job<S>) {
+        debug_assert!(!self.calls.contains_key(&position), "two calls have one position");
         let size = call.request.wire_size();
         self.deadlines.insert((call.request.deadline(), position));
         if call.request.op.is_write() && !call.request.is_release {
@@ -232,7 +233,28 @@ impl<S> UnsentCalls<S> {
         let call = self.calls.remove(&position)?;
         self.deadlines.remove(&(call.request.deadline(), position));
         self.writes.remove(&position);
+        debug_assert_eq!(self.deadlines.len(), self.calls.len());
+        debug_assert_eq!(self.is_empty(), self.lines.iter().all(BTreeSet::is_empty));
         Some(call)
+    }
+
+    /// Removes the call at `position`, whose turn it is to be sent.
+    pub(crate) fn dequeue(&mut self, position: u64) -> Option<Job<S>> {
+        let call = self.get(position)?;
+        debug_assert!(
+            self.lines[Line::of(call) as usize].contains(&position)
+                && (call.delays_releases() || !self.is_blocked(call, position)),
+            "a call overtakes its own task"
+        );
+        debug_assert!(
+            self.lines[Line::Single as usize].range(..position).all(|it| self.writes.contains(it)),
+            "a call overtakes a single read that need not wait"
+        );
+        debug_assert!(
+            !call.is_release() || self.writes.range(..position).next().is_none(),
+            "a release overtakes a write"
+        );
+        self.remove(position)
     }
 
     /// Removes the first call.

@@ -46,6 +46,7 @@ impl Drop for Clients {
 
 /// Connects to an ensemble.
 pub async fn connect(addrs: &str, session_timeout: Duration) -> Arc<ZkConn> {
+    super::enforce_invariants();
     let options = SessionOptions::default().with_session_timeout(session_timeout);
     Arc::new(ZkConn::connect(addrs, options).await.unwrap())
 }

@@ -35,6 +35,8 @@ pub mod stalls;
 
 use std::collections::HashSet;
 use std::future::Future;
+use std::io::Write as _;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use zkcells::{ConnExt as _, Session, SessionState, ZkConn};
@@ -90,4 +92,20 @@ pub fn all_replied(log: &[LogEntry]) -> bool {
     let replied: HashSet<_> = replies.map(|entry| (entry.connection, entry.xid)).collect();
     let mut requests = log.iter().filter(|entry| entry.is_request(OpKind::Read));
     requests.all(|request| replied.contains(&(request.connection, request.xid)))
+}
+
+/// Aborts the tests if an assertion of a connection fails. Its driver would recover, which looks like an injected fault.
+pub fn enforce_invariants() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if panic.location().is_some_and(|at| at.file().starts_with("src/conn/")) {
+                // The harness would capture `eprintln!`, and the abort would discard that.
+                writeln!(std::io::stderr().lock(), "{panic}").unwrap();
+                std::process::abort();
+            }
+            report(panic);
+        }));
+    });
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 /// Returns a random number generator, and prints its seed. `ZKCELLS_SEED` repeats a run.
 pub fn random(test: &str) -> fastrand::Rng {
+    super::enforce_invariants();
     let seed = match std::env::var("ZKCELLS_SEED") {
         Ok(seed) => seed.parse().unwrap(),
         Err(_) => fastrand::u64(..),

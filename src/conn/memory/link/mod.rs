@@ -299,7 +299,7 @@ impl LinkState {
             self.delayed.iter().any(|it| it.seq < seq && write.waits_for(&it.job))
         });
         let seq = reads.chain(single).min()?;
-        Some((seq, self.waiting.remove(seq)?))
+        Some((seq, self.waiting.dequeue(seq)?))
     }
 
     /// Whether a reply can be ready when its call returns.

@@ -168,7 +168,7 @@ impl Calls {
     }
 
     pub(crate) fn take_unsent(&mut self, seq: u64) -> Option<Job> {
-        self.unsent.remove(seq)
+        self.unsent.dequeue(seq)
     }
 
     pub(crate) fn pop_unsent(&mut self) -> Option<(u64, Job)> {
@@ -199,6 +199,9 @@ impl Calls {
     // --- in flight ----------------------------------------------------------------------------
 
     pub(crate) fn sent(&mut self, seq: u64, mut job: Job, load: Load, now: Moment) {
+        debug_assert!(!self.has_unresolved(), "a call overtakes a lost write");
+        debug_assert!(!self.is_behind_throttled(seq), "a call overtakes a throttled call");
+        debug_assert!(Line::BULK.contains(&Line::of(&job)) || self.has_room(load));
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
             if self.writes_in_flight < self.in_flight.len() {
@@ -235,6 +238,10 @@ impl Calls {
         }
         self.loads[Line::of(&job) as usize].subtract(job.state.load);
         self.writes_in_flight -= usize::from(job.request.op.is_write());
+        if self.in_flight.is_empty() {
+            debug_assert_eq!(self.loads, [Load::default(); Line::COUNT]);
+            debug_assert!(self.awaited.is_empty() && self.writes_in_flight == 0);
+        }
         Some(job)
     }
 
@@ -317,6 +324,7 @@ impl Calls {
 
     /// Keeps a write whose reply was lost, if anybody needs its outcome.
     pub(crate) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
+        debug_assert!(job.request.op.is_write());
         self.fail_overtaken(seq, &job);
         if job.keep_if_needed() {
             self.unresolved.insert(seq, job);
@@ -451,7 +459,7 @@ mod tests {
         let mut calls = Calls::default();
         let _replies = [READ, WRITE].map(|op| push(&mut calls, op, "/a"));
         for (seq, seconds) in [(2, 0), (1, 1)] {
-            let job = calls.take_unsent(seq).unwrap();
+            let job = calls.unsent.remove(seq).unwrap();
             calls.sent(seq, job, Load::default(), Moment::after(Duration::from_secs(seconds)));
         }
         assert!(calls.first_in_flight().unwrap().request.op.is_write());

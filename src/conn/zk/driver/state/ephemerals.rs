@@ -100,6 +100,7 @@ impl Ephemerals {
 
     /// Frees what was reserved for `request`, which is no longer in flight.
     pub(crate) fn unreserve(&mut self, request: &Request) {
+        debug_assert!(needed_by(request) <= self.reserved, "a create was sent without room");
         self.reserved = self.reserved.saturating_sub(needed_by(request));
     }
 

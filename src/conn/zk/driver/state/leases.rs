@@ -192,6 +192,7 @@ impl Leases {
 
     /// Extends all leases to `until`, because the check of `paths` that was sent at `sent` is committed.
     pub(crate) fn renewed(&mut self, paths: &[ZkPath], sent: Moment, until: Moment) {
+        debug_assert!(self.is_renewing, "a renewal has outlived its connection");
         self.is_renewing = false;
         // The commit proves the session, so it also extends the leases whose nodes were not checked this time.
         for entry in self.by_path.values().flatten() {

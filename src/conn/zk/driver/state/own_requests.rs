@@ -39,6 +39,7 @@ impl<W> OwnRequests<W> {
     }
 
     pub(crate) fn start_restoring(&mut self, watches: Vec<W>) {
+        debug_assert!(!self.is_restoring(), "a connection restores its watches twice");
         self.to_restore = Some(watches);
     }
 

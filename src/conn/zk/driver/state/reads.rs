@@ -309,6 +309,11 @@ impl Reads {
         let mut heads = Line::BULK.map(|line| (line, first_before(calls, line, single)));
         heads.sort_by_key(|&(line, seq)| (calls.load(line).bytes, seq));
         let used: usize = Line::BULK.iter().map(|line| calls.load(*line).bytes).sum();
+        // A lone request of sized nodes may exceed a tiny budget.
+        debug_assert!(
+            used <= self.budget().saturating_add(MAX_SIZED_BYTES),
+            "bulk reads exceed their budget"
+        );
         let mut room = if used == 0 { usize::MAX } else { self.budget().saturating_sub(used) };
         for (line, seq) in heads {
             let Some(request) = seq.and_then(|seq| self.bulk_request(calls, line, seq, now)) else {
@@ -604,10 +609,12 @@ fn measure(reply: &Reply) -> Option<(usize, usize)> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::calls::SendTurn;
     use super::*;
     use crate::conn::Pending;
     use crate::conn::options::SessionOptions;
-    use crate::model::{Node, ZkPath};
+    use crate::model::{Caller, Node, Version, WriteOrder, ZkPath};
+    use std::collections::VecDeque;
 
     const GET: Op = Op::Get(LeaveWatch::No);
     const LIST: Op = Op::Children(LeaveWatch::No);
@@ -882,6 +889,95 @@ mod tests {
             for job in rig.calls.disconnected().values() {
                 rig.reads.completed(job, None);
             }
+        }
+    }
+
+    fn random_request(random: &mut fastrand::Rng, caller: Caller, may_wait: bool) -> Request {
+        let set = |data: &'static [u8]| Op::Set { data: data.into(), version: Version::Any };
+        let mut request = match random.u8(..if may_wait { 10 } else { 7 }) {
+            0 => single(GET),
+            1 => single(LIST),
+            2 => single(Op::Get(LeaveWatch::Yes)),
+            3 => bulk(GET),
+            4 => short(LIST),
+            5 => single(set(b"")),
+            6 => single(set(&[0; 300_000])),
+            7 => Request { is_idempotent: true, ..single(set(b"")) },
+            8 => single(set(b"")).reorderable(),
+            _ => {
+                let delete = Op::Delete { version: Version::Any };
+                Request { is_release: true, ..single(delete) }.reorderable()
+            }
+        };
+        request.caller = caller;
+        if request.scheduling != Scheduling::Single && random.bool() {
+            let at = Moment::after(Duration::from_secs(random.u64(..100)));
+            request.node_size = Some(SizeEstimate { bytes: 1 << random.u8(..20), at });
+        }
+        request.path = ZkPath::root().child(&random.u8(..3).to_string());
+        if request.op.is_write() && !request.is_reorderable {
+            request.turn = Some(WriteOrder::default().next_turn(caller));
+        }
+        request
+    }
+
+    /// Runs random calls and replies, with the assertions of all parts. Without `exceptions`, the order must be FIFO.
+    fn simulate(seed: u64, exceptions: bool) {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let callers = [(); 3].map(|()| std::thread::spawn(Caller::current).join().unwrap());
+        let mut rig = Rig::new(if random.bool() { NEAR } else { FAR });
+        let mut wire: VecDeque<Vec<u64>> = VecDeque::new();
+        let mut singles = Vec::new();
+        for step in 0.. {
+            if step < 60 {
+                let caller = callers[random.usize(..3)];
+                let request = random_request(&mut random, caller, exceptions);
+                let is_flood = !request.op.is_write() && random.u8(..25) == 0;
+                rig.push(request, if is_flood { 2100 } else { random.usize(1..6) });
+            } else if rig.calls.are_done() {
+                break;
+            }
+            // This outlasts any pause after throttling.
+            rig.now = rig.now.plus(Duration::from_secs(1));
+            while rig.calls.next_turn(rig.now) == SendTurn::Now {
+                let request = rig.reads.next(&rig.calls, rig.calls.first_single(rig.now), rig.now);
+                if request.is_empty() {
+                    break;
+                }
+                wire.push_back(request.iter().map(|(seq, _)| *seq).collect());
+                for (seq, load) in request {
+                    let job = rig.calls.take_unsent(seq).unwrap();
+                    singles.extend((job.request.scheduling == Scheduling::Single).then_some(seq));
+                    rig.calls.sent(seq, job, load, rig.now);
+                }
+            }
+            assert!(!wire.is_empty(), "the queue is stuck");
+            if exceptions && step < 100 && random.u8(..30) == 0 {
+                wire.clear();
+                for (seq, job) in rig.calls.disconnected() {
+                    rig.calls.put_back(seq, job);
+                }
+            }
+            let is_throttled = exceptions && step < 100 && random.u8(..30) == 0;
+            for seq in wire.pop_front().unwrap_or_default() {
+                let job = rig.calls.replied(seq).unwrap();
+                let is_premature = rig.calls.is_behind_throttled(seq) && !job.request.op.is_write();
+                if is_throttled || is_premature {
+                    rig.calls.repeat_in_order(seq, job, rig.now);
+                } else {
+                    rig.calls.succeeded(seq, &job, &Reply::Done);
+                }
+            }
+        }
+        assert!(exceptions || singles.is_sorted());
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(24))]
+
+        #[test]
+        fn random_calls_keep_their_order_and_limits_and_all_complete(seed: u64, exceptions: bool) {
+            simulate(seed, exceptions);
         }
     }
 }

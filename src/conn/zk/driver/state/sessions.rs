@@ -51,6 +51,7 @@ impl Sessions {
         timeout: Duration,
         sent: Moment,
     ) -> (&SessionSender, &Session) {
+        debug_assert!(self.live.is_none(), "a session is replaced without having ended");
         self.generation += 1;
         let (sender, session) = Session::channel(cell, id, timeout, self.generation, sent);
         let live =

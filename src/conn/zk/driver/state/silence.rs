@@ -131,6 +131,7 @@ impl<M: Copy> Silence<M> {
     }
 
     pub(crate) fn probe_ended(&mut self) {
+        debug_assert!(self.is_probing, "a probe has outlived its connection");
         self.is_probing = false;
     }
 
