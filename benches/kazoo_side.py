@@ -111,19 +111,13 @@ def create_async(path, directories, leaves, data):
     return sum(1 for reply in made if reply.get())
 
 
-def get(paths, window):
-    """Reads `paths` with `window` requests in flight."""
-    replies = pipelined(client_of(paths[0]).get_async, paths, window)
-    return sum(1 for reply in replies if reply.get())
-
-
-def pipelined(call, paths, window=AT_ONCE):
+def pipelined(call, paths):
     replies = []
     for path in paths:
-        if len(replies) >= window:
-            replies[-window].wait()
+        if len(replies) >= AT_ONCE:
+            replies[-AT_ONCE].wait()
         replies.append(call(path))
-    for reply in replies[-window:]:
+    for reply in replies[-AT_ONCE:]:
         reply.wait()
     return replies
 
@@ -134,7 +128,7 @@ def version():
 
 COMMANDS = {
     command.__name__: command
-    for command in (version, connect, resolve, resolve_async, walk, walk_async, create, create_async, remove, get)
+    for command in (version, connect, resolve, resolve_async, walk, walk_async, create, create_async, remove)
 }
 
 for line in sys.stdin:

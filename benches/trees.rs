@@ -1,12 +1,10 @@
 //! Reads and writes of many nodes with this crate and with Kazoo, on the same servers.
 //!
-//! `cargo bench --bench trees [-- gets]`
+//! `cargo bench --bench trees`
 //!
 //! Five cells are spread over the servers of `cells/up`. `kazoo_side.py` does the same as a typical
 //! Python program. The rounds of both sides alternate, and the results are medians. Both sides must find
 //! and leave the same number of nodes. `benches/rivals/install` installs Kazoo below `target/`.
-//!
-//! With `gets`, it compares plain gets of distinct nodes instead, near and far, and adds the bare client crate.
 
 #[path = "support/cells.rs"]
 mod cells;
@@ -15,12 +13,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use futures::stream::{FuturesOrdered, StreamExt as _};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use zkcells::{Cells, Conn as _, ConnExt as _, MetaConn, Mode, ZkPath, tree, wildcard};
-use zkcells_testkit::proxy::FaultProxy;
 
 const CELLS: usize = 5;
 const TABLETS: usize = 2000;
@@ -90,9 +86,6 @@ async fn run() -> Result<(), Failure> {
     }
     let done = async {
         let mut kazoo = Kazoo::start(&kazoo)?;
-        if std::env::args().any(|arg| arg == "gets") {
-            return compare_gets(&conn, &mut kazoo, &names[0], &servers[0]).await;
-        }
         kazoo.ask(json!({"do": "connect", "cells": config})).await?;
         compare(&conn, &mut kazoo, &names).await
     };
@@ -221,98 +214,6 @@ async fn walk(conn: &MetaConn, kazoo: &mut Kazoo, cell: &str) -> Result<(), Fail
         _ => println!("peak memory of the walk: unknown, this system has no /proc/self/status"),
     }
     Ok(())
-}
-
-/// Compares gets in `cell`, which is on `server`. All clients read the same nodes, with the same number in flight.
-async fn compare_gets(
-    conn: &MetaConn,
-    kazoo: &mut Kazoo,
-    cell: &str,
-    server: &str,
-) -> Result<(), Failure> {
-    const MAX_ROUNDS: usize = 9;
-    let paths: Vec<String> = (0..20_000).map(|n| format!("/zk/{cell}/read/{n:05}")).collect();
-    let nodes: Vec<_> = paths.iter().map(|path| (path.clone(), DATA)).collect();
-    tree::create_many(conn, nodes, Mode::Persistent).await?;
-    // This warms up the server's JVM.
-    rust_gets(json!({cell: server}), cell.to_string(), paths.clone(), 64).await?;
-    let proxy = FaultProxy::start(server).await?;
-    proxy.round_trip(Duration::from_millis(50));
-    let far = proxy.addr();
-
-    println!("gets a second, medians; Kazoo {}", kazoo.version().await?);
-    println!("server        gets  in flight  rounds   zkcells  zookeeper-client     Kazoo");
-    for (place, address, count, window) in [
-        ("local", server, 2000, 1),
-        ("local", server, 10_000, 64),
-        ("50 ms away", far.as_str(), paths.len(), 2000),
-    ] {
-        let paths = &paths[..count];
-        let config = json!({cell: address});
-        let mut rates: [Vec<f64>; 3] = Default::default();
-        let mut rounds = 0;
-        let start = Instant::now();
-        while rounds < ROUNDS || (rounds < MAX_ROUNDS && start.elapsed() < LONG) {
-            // A service makes its calls in tasks.
-            let task =
-                tokio::spawn(rust_gets(config.clone(), cell.to_string(), paths.to_vec(), window));
-            let (ours, bare) = task.await??;
-            kazoo.ask(json!({"do": "connect", "cells": config})).await?;
-            let theirs = kazoo.ask(json!({"do": "get", "paths": paths, "window": window})).await?;
-            for (rates, measured) in rates.iter_mut().zip([ours, bare, theirs]) {
-                rates.push(measured.of(count, count)?);
-            }
-            rounds += 1;
-        }
-        let [ours, bare, theirs] = rates.map(median);
-        println!("{place:10} {count:7} {window:10} {rounds:7} {ours:9.0} {bare:17.0} {theirs:9.0}");
-    }
-    Ok(())
-}
-
-/// Reads `paths` with this crate, and then with the bare crate.
-///
-/// The sessions are new, because chance decides for each connection whether the bare crate batches its writes.
-async fn rust_gets(
-    config: Value,
-    cell: String,
-    paths: Vec<String>,
-    window: usize,
-) -> Result<(Measured, Measured), Failure> {
-    let cells =
-        Cells::builder().config_json(config.to_string()).local_cell(cell.as_str()).build()?;
-    let conn = MetaConn::new(cells);
-    // The first call connects, which is not timed for any client.
-    conn.exists(&paths[0]).await?;
-    let ours = pipelined(paths.len(), window, |n| conn.get(&paths[n])).await?;
-    conn.close().await?;
-
-    let address = config[cell.as_str()].as_str().ok_or("the cell has no address")?;
-    let client = zookeeper_client::Client::connect(address).await?;
-    let bare = pipelined(paths.len(), window, |n| client.get_data(&paths[n])).await?;
-    Ok((ours, bare))
-}
-
-/// Makes `count` calls with `window` in flight, like the function of this name in `kazoo_side.py`.
-async fn pipelined<T, E, F>(
-    count: usize,
-    window: usize,
-    call: impl Fn(usize) -> F,
-) -> Result<Measured, E>
-where
-    F: Future<Output = Result<T, E>>,
-{
-    let start = Instant::now();
-    let mut running: FuturesOrdered<F> = (0..window.min(count)).map(&call).collect();
-    let mut found = 0;
-    while let Some(reply) = running.next().await {
-        reply?;
-        if found + window < count {
-            running.push_back(call(found + window));
-        }
-        found += 1;
-    }
-    Ok(Measured { found, seconds: start.elapsed().as_secs_f64() })
 }
 
 async fn ours_walks(conn: &MetaConn, top: &str) -> Result<Measured, Failure> {
