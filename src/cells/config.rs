@@ -42,7 +42,7 @@ pub struct CellConfig {
     pub local_sessions: bool,
     /// Whether sessions [merge reads](crate::SessionOptions::with_read_merging_disabled).
     pub merge_reads: bool,
-    /// The [bound for replies in flight](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
+    /// The [bound for bulk reads](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
     /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
     pub(crate) gateway_port: Option<u16>,

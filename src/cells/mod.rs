@@ -40,7 +40,7 @@
 //! * `"local_sessions": false` [allows more resends](crate::SessionOptions::with_local_sessions_disabled).
 //! * `"merge_reads": false` [sends each read alone](crate::SessionOptions::with_read_merging_disabled).
 //! * `"tunnel": true` [makes transactions safe for all server versions](crate::SessionOptions::with_tunnel).
-//! * `max_read_bytes` [bounds the replies in flight](crate::SessionOptions::with_max_read_bytes).
+//! * `max_read_bytes` [bounds the replies to bulk reads](crate::SessionOptions::with_max_read_bytes).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above

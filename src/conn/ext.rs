@@ -300,9 +300,8 @@ pub trait ConnExt: Conn {
     /// order.
     ///
     /// The reads are not one snapshot: writes may happen between them. A [`ZkConn`](crate::ZkConn) sends them as
-    /// multi-reads within [a bound](crate::SessionOptions::with_max_read_bytes), about 1,000 small nodes per round trip,
-    /// and all within one deadline. If there are more than 32 reads, later calls can overtake them, and equal reads
-    /// share one reply.
+    /// multi-reads, all within one deadline. More than 32 reads are [bulk reads](crate::SessionOptions::with_max_read_bytes):
+    /// they get about 1,000 small nodes per round trip, later calls can overtake them, and equal reads share one reply.
     ///
     /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or
     /// set a [longer timeout](crate::ScopedConn::with_timeout).

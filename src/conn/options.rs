@@ -217,7 +217,8 @@ impl SessionOptions {
 
     /// Declares that no server has `localSessionsEnabled`. That is ZooKeeper's default, but clients cannot see it.
     ///
-    /// A write that was lost and shows no effect is then always sent again, instead of failing with `OutcomeUnknown`.
+    /// A lost write is then sent again if its nodes [prove](crate::ZkConn#lost-replies) that it was not applied, instead of
+    /// failing with `OutcomeUnknown`. That proof usually needs an earlier read or write since the last reconnect.
     /// If the declaration is wrong, a frozen follower can apply such a write a second time.
     ///
     /// ```
@@ -241,7 +242,7 @@ impl SessionOptions {
     ///
     /// By default, `get` and `children` without a watch are merged into one multi-read if they wait to be sent together.
     /// Each keeps its position, its error and its deadline. Has no effect in memory.
-    /// Reads are merged if their nodes are known to be small, or if the server is near and the latest nodes were small.
+    /// Up to 16 reads are merged, and only while the latest nodes were small.
     /// A reply arrives whole, so on a slow network a small read can time out because it was merged with large nodes.
     /// Nothing is merged for the read port of a gateway, whose cache serves single reads.
     ///
@@ -255,7 +256,10 @@ impl SessionOptions {
         self
     }
 
-    /// Sets how many bytes of data and names the replies in flight may have.
+    /// Sets how many bytes of data and names the replies to *bulk reads* in flight may have.
+    ///
+    /// Those are the reads of scans, wildcards, views, preloads, mirrors and backups, and a `read_many` of more nodes
+    /// than fit this bound. Other calls are [bounded in number](crate::promises#load-on-servers).
     ///
     /// A node of unknown size counts with the [largest size](Self::with_max_request). The default is 32 MiB, or 8 such
     /// nodes if that is more. While reads wait for a distant server, the connection asks for their sizes, 1,000 per round
@@ -265,8 +269,9 @@ impl SessionOptions {
     ///
     /// - Nodes that grow within a few round trips after their sizes were read. The first such reply voids all sizes.
     /// - ACLs, which count as small, like stats. Up to 1,000 are in flight, however many entries each has.
-    /// - Single reads on the read port of a gateway, which has its own limits.
-    /// - The lists that restore child watches after a reconnect, 256 at a time.
+    /// - Lone reads, such as the first list of a wildcard or a mirror's own nodes, which are ordinary calls.
+    /// - Reads on the read port of a gateway, which has its own limits.
+    /// - The lists that restore child watches after a reconnect, 1,000 at a time.
     /// - A list of children, which counts as 4 KiB for each name and at most as one node, although servers limit neither.
     ///   A queue lists up to 1,024 of its items in one request, because they have no children.
     /// - A consistent backup and a mirror read the nodes that have just changed in one request, of at most 8 MiB by

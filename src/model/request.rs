@@ -26,7 +26,7 @@ use super::write_order::{Caller, WriteTurn};
 
 /// One operation on one path, with a deadline for the reply.
 ///
-/// A request is ordered with the other requests of the task that has created it, whichever task forwards it.
+/// For the rules about order, a request belongs to the task that has created it, whichever task forwards it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Request {
