@@ -33,7 +33,7 @@ use crate::runtime::reports;
 /// The size above which a request may have exceeded a limit of the servers.
 const LARGE_REQUEST_BYTES: usize = 8 << 10;
 /// How often such a write is resent. If it does exceed a limit, each attempt breaks the connection of all tasks.
-const MAX_LARGE_RESENDS: u32 = 2;
+const MAX_LARGE_RESENDS: usize = 2;
 
 /// A request in progress. `S` is extra state that is specific to the kind of connection.
 pub(crate) struct Job<S = ()> {
@@ -52,7 +52,7 @@ pub(crate) struct Job<S = ()> {
     /// Whether an earlier attempt may have been applied, or may still be.
     may_be_applied: bool,
     /// How many connections broke while this write was in flight, if it is large enough to be the cause.
-    breaks: u32,
+    breaks: usize,
     /// Whether a later write that may have been applied forbids a second attempt.
     pub(crate) is_overtaken: bool,
     /// The session in which this write was sent.
@@ -221,7 +221,7 @@ impl<S> Job<S> {
     where
         S: 'a,
     {
-        self.breaks += u32::from(self.request.wire_size() > LARGE_REQUEST_BYTES);
+        self.breaks += usize::from(self.request.wire_size() > LARGE_REQUEST_BYTES);
         // A write that conflicts with an idempotent write has waited for its result.
         let earlier = earlier.filter(|job| !job.request.may_repeat());
         let broke = "the connection broke";
@@ -244,7 +244,7 @@ impl<S> Job<S> {
         None
     }
 
-    /// Returns this write for another attempt, unless its caller is gone or it has had its last.
+    /// Returns this write for another attempt, unless its caller is gone or no attempts remain.
     fn for_next_attempt(mut self) -> Option<Self> {
         if self.is_withdrawn() {
             // This stops the writes behind it.

@@ -30,6 +30,9 @@ use crate::model::{Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request};
 const MAX_NODES_IN_FLIGHT: usize = 2000;
 /// The most bytes of their requests. A renewal waits behind that upload.
 const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
+/// The last attempt of a large write counts this many times. So a write that exceeds a server's default limit is then sent
+/// alone, and does not use up the attempts of the writes beside it.
+const LAST_ATTEMPT_WEIGHT: usize = 8;
 
 /// All unfinished calls. A call is *pending* while it is in flight or unresolved.
 #[derive(Default)]
@@ -81,8 +84,8 @@ fn needs_its_reply(job: &Job) -> bool {
 
 /// What the single call `job` counts as.
 pub(super) fn single_load(job: &Job) -> Load {
-    // A last attempt is sent alone, or an oversized write would use up the attempts of the large writes beside it.
-    let bytes = if job.is_last_attempt() { MAX_BYTES_IN_FLIGHT } else { job.request.wire_size() };
+    let weight = if job.is_last_attempt() { LAST_ATTEMPT_WEIGHT } else { 1 };
+    let bytes = job.request.wire_size().saturating_mul(weight);
     Load { requests: 1, nodes: nodes_in(&job.request), bytes, data: 0 }
 }
 
