@@ -4,7 +4,7 @@ use crate::model::{CreateOptions, MultiOp, Op, Request, ZkPath};
 
 /// Whether `earlier` must not be executed after `write`. A read may, unless it would show that write.
 ///
-/// The requests of different tasks have no order.
+/// Only the writes of its own task count, because one task must not fail another's calls.
 pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
     if earlier.is_reorderable || earlier.caller != write.caller {
         return false;

@@ -24,7 +24,7 @@ use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
 use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
-use crate::model::{Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request};
+use crate::model::{Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request, Scheduling};
 
 /// The most nodes and lists that single calls read at a time.
 const MAX_NODES_IN_FLIGHT: usize = 2000;
@@ -150,9 +150,14 @@ impl Calls {
     fn must_wait(&self, seq: u64, write: &Job, now: Moment) -> bool {
         // The server could throttle an earlier call and still execute this write, which would break their order.
         let is_cautious = self.is_cautious(now);
+        // Unrelated bulk reads do not count, or the write would wait for a whole scan.
+        let keeps_order = |job: &Job| match job.request.scheduling {
+            Scheduling::Single => !job.request.is_reorderable,
+            Scheduling::Short | Scheduling::Scan => job.must_precede(write),
+        };
         let waits_for_any = |calls: &BTreeSet<u64>| {
             let mut earlier = calls.range(..seq).filter_map(|seq| self.in_flight.get(seq));
-            earlier.any(|job| write.waits_for(job) || (is_cautious && !job.request.is_reorderable))
+            earlier.any(|job| write.waits_for(job) || (is_cautious && keeps_order(job)))
         };
         if write.is_release() {
             return self.awaited.values().any(waits_for_any);
@@ -479,6 +484,17 @@ mod tests {
     }
 
     #[test]
+    fn a_request_above_the_limits_is_sent_alone() {
+        let mut calls = Calls::default();
+        let large = Op::Set { data: vec![0; MAX_BYTES_IN_FLIGHT].into(), version: Version::Any };
+        let _replies = [READ, large, READ].map(|op| push(&mut calls, op, "/a"));
+        for seq in 1..=3 {
+            assert_eq!(send(&mut calls, Moment::now()), [seq]);
+            succeed(&mut calls, seq);
+        }
+    }
+
+    #[test]
     fn the_releases_of_many_tasks_share_their_round_trips() {
         let job = |kind: &str, caller: Caller| {
             let path = match kind {
@@ -635,10 +651,13 @@ mod tests {
         let mut calls = Calls::default();
         let now = Moment::now();
         calls.throttle.repeat(0, now.minus(Duration::from_secs(1)));
+        assert!(calls.throttle.has_room(0));
         for _ in 0..10 {
             calls.throttle.admitted();
         }
         let mut replies = Vec::new();
+        let scan = Request { scheduling: Scheduling::Scan, ..Request::new(READ, ZkPath::root()) };
+        calls.sent(0, Job::new(scan, None).0, Load::default(), now);
         for (count, is_release) in [(2, false), (2, false), (1, true)] {
             let request =
                 std::thread::spawn(|| Request::new(WRITE, ZkPath::root())).join().unwrap();
