@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Conn, Pending};
-use crate::model::{IntoDeadline, Lease, Moment, Reply, Request, Session};
+use crate::model::{IntoDeadline, Lease, Moment, Reply, Request, Scheduling, Session};
 use crate::runtime::background::sleep;
 
 /// A connection that gives its settings to each request, and forwards the request.
@@ -30,6 +30,7 @@ pub struct ScopedConn<C = Arc<dyn Conn>> {
     is_reorderable: bool,
     is_idempotent: bool,
     is_release: bool,
+    has_bulk_reads: bool,
     lease: Option<Arc<Lease>>,
     before_close: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -45,6 +46,7 @@ impl<C: Conn> ScopedConn<C> {
             is_reorderable: false,
             is_idempotent: false,
             is_release: false,
+            has_bulk_reads: false,
             lease: None,
             before_close: None,
         }
@@ -150,6 +152,14 @@ impl<C: Conn> ScopedConn<C> {
         self
     }
 
+    /// Makes all plain reads bulk reads, for programs that read many nodes at once on behalf of their users.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_bulk_reads(mut self) -> Self {
+        self.has_bulk_reads = true;
+        self
+    }
+
     /// Undoes [`with_reordering`](Self::with_reordering) for this wrapper.
     #[must_use]
     pub(crate) fn without_reordering(mut self) -> Self {
@@ -195,6 +205,13 @@ impl<C: Conn> Conn for ScopedConn<C> {
         }
         if self.is_reorderable {
             request = request.reorderable();
+        }
+        if self.has_bulk_reads
+            && request.scheduling == Scheduling::Single
+            && request.op.is_plain_read()
+            && !request.is_atomic
+        {
+            request.scheduling = Scheduling::Short;
         }
         request.is_idempotent |= self.is_idempotent;
         request.is_release |= self.is_release;

@@ -241,6 +241,12 @@ impl Op {
         }
     }
 
+    /// Whether the operation reads nodes and sets no watch. Only such operations can be bulk reads.
+    pub(crate) fn is_plain_read(&self) -> bool {
+        matches!(self, Op::Get(_) | Op::Children(_) | Op::Exists(_) | Op::Acl | Op::ReadMany(_))
+            && self.watch_kind().is_none()
+    }
+
     /// Whether the operation creates an ephemeral node.
     pub(crate) fn creates_ephemeral(&self) -> bool {
         match self {
@@ -448,10 +454,8 @@ impl Request {
 
     /// A request that is part of this one: same caller, deadline, session and order.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
-        let reads_nodes =
-            matches!(op, Op::Get(_) | Op::Children(_) | Op::Exists(_) | Op::Acl | Op::ReadMany(_));
         Request {
-            scheduling: if reads_nodes { self.scheduling } else { Scheduling::Single },
+            scheduling: if op.is_plain_read() { self.scheduling } else { Scheduling::Single },
             turn: self.turn.clone().filter(|_| op.is_write()),
             lease: self.lease.clone(),
             allowance: self.allowance.clone(),
@@ -464,6 +468,11 @@ impl Request {
             is_atomic: false,
             ..*self
         }
+    }
+
+    /// Makes this read one of the many requests of a scan.
+    pub(crate) fn in_scan(self) -> Self {
+        Request { scheduling: Scheduling::Scan, has_timeout_per_reply: true, ..self }
     }
 
     pub(crate) fn pinned(self, pin: &BindingPin) -> Self {

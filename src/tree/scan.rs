@@ -24,7 +24,7 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Allowance, Children, Error, ErrorKind, IntoPath, LeaveWatch, Mode, Moment, Node, Op, Read,
-    ReadReply, Reply, Request, Result, Scheduling, SizeEstimate, Stat, ZkPath,
+    ReadReply, Reply, Request, Result, SizeEstimate, Stat, ZkPath,
 };
 
 /// The maximum number of nodes in one round.
@@ -537,19 +537,10 @@ async fn read_stats(conn: &dyn Conn, unread: Vec<&mut ScanItem>, max_depth: Opti
     }
 }
 
-/// Returns one of the many requests of a scan.
-fn bulk(op: Op, path: &ZkPath) -> Request {
-    Request {
-        scheduling: Scheduling::Scan,
-        has_timeout_per_reply: true,
-        ..Request::new(op, path.clone())
-    }
-}
-
 /// Lists the children of `entry`, which was read at `at`.
 fn list(conn: &dyn Conn, entry: &Entry, at: Moment) -> Pending<Children> {
     let bytes = entry.stat.names_bytes().saturating_add(entry.stat.data_bytes());
-    let mut request = bulk(Op::Children(LeaveWatch::No), &entry.path);
+    let mut request = Request::new(Op::Children(LeaveWatch::No), entry.path.clone()).in_scan();
     request.node_size = Some(SizeEstimate { bytes, at });
     conn.call(request).and_then(|reply| match reply {
         Reply::Children(children, _) => Ok(children),
@@ -570,8 +561,10 @@ async fn read_acls<'a>(
     unread: Vec<&'a mut ScanItem>,
     room: &mut usize,
 ) -> Vec<Chosen<'a>> {
-    let mut pending: Vec<_> =
-        unread.iter().map(|work| conn.call(bulk(Op::Acl, &work.path))).collect();
+    let mut pending: Vec<_> = unread
+        .iter()
+        .map(|work| conn.call(Request::new(Op::Acl, work.path.clone()).in_scan()))
+        .collect();
     // Replies arrive in order, so waiting for the last one first saves a wakeup for each node.
     if let Some(last) = pending.pop() {
         let reply = last.await;

@@ -82,7 +82,10 @@ async fn all_bulk_readers_of_a_session_share_the_bound() {
     let scans = paths
         .iter()
         .map(|path| tree::scan(&conn, path, Default::default()).try_collect::<Vec<_>>());
-    let (long, scans) = tokio::join!(long, join_all(scans));
+    let bulk = conn.clone().with_bulk_reads();
+    let gets = join_all(paths.iter().map(|path| bulk.get(path)));
+    let (long, scans, gets) = tokio::join!(long, join_all(scans), gets);
+    assert!(gets.iter().all(Result::is_ok));
     assert!(long.unwrap().iter().all(Result::is_ok) && scans.iter().all(Result::is_ok));
     let most = most_bytes_in_flight(&proxy.log());
     assert!((MIB..=32 * MIB).contains(&most), "{most}");

@@ -420,8 +420,8 @@ impl CacheState {
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             // The read of a scan waits behind that scan and can outlast its deadline, so no other read may join it.
-            let is_scan = request.scheduling != Scheduling::Single;
-            if let Some(response) = response.downgrade().filter(|_| !is_scan) {
+            let is_bulk = request.scheduling != Scheduling::Single;
+            if let Some(response) = response.downgrade().filter(|_| !is_bulk) {
                 fills.insert(key, Fill { id, ticket, deadline, response });
             }
             response

@@ -8,7 +8,7 @@ use futures::stream::{self, StreamExt as _};
 use super::entry::ReadKind;
 use super::{CacheState, Reuse};
 use crate::conn::Pending;
-use crate::model::{LeaveWatch, Op, Read, ReadReply, Reply, Request, Scheduling, ZkPath};
+use crate::model::{LeaveWatch, Op, Read, ReadReply, Reply, Request, ZkPath};
 use crate::runtime::background::{BACKGROUND, sleep};
 
 /// The limit for nodes that one `read_many` reads.
@@ -53,12 +53,7 @@ impl CacheState {
             let mut parents = Vec::new();
             for paths in level.chunks(MAX_NODES_PER_REQUEST) {
                 let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
-                let request = Request::new(Op::Session, paths[0].clone());
-                let request = Request {
-                    scheduling: Scheduling::Short,
-                    has_timeout_per_reply: true,
-                    ..request
-                };
+                let request = Request::new(Op::Session, paths[0].clone()).in_scan();
                 // After an error, the next round reads them.
                 let Ok(Reply::Many(found)) = self.read_many(&request, reads, max_age).await else {
                     return;
@@ -70,8 +65,7 @@ impl CacheState {
             }
             level.clear();
             let lists = parents.into_iter().map(|path| {
-                let request = Request::new(Op::Children(LeaveWatch::No), path.clone());
-                let request = Request { scheduling: Scheduling::Short, ..request };
+                let request = Request::new(Op::Children(LeaveWatch::No), path.clone()).in_scan();
                 let children = match self.find(&request, ReadKind::Children, max_age) {
                     Some(hit) => Pending::ready(hit.reply),
                     None => self.fetch(request, ReadKind::Children, Reuse::Nothing),

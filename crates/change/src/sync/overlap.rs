@@ -4,10 +4,13 @@
 
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::internal::tree::{Scope, Source, Subtree, common_scope, is_mount, repeat_if_lost};
+use zkcells::internal::tree::{
+    Scope, Source, Subtree, common_scope, is_mount, read_batch, repeat_if_lost,
+};
 use zkcells::internal::{Rebase, if_exists};
 use zkcells::{
-    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Result, Stat, Version, ZkPath,
+    Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Result, Stat, Version,
+    ZkPath,
 };
 use zkcells_data::sources::is_one_cell;
 
@@ -194,7 +197,11 @@ async fn roots_and_ancestors<'a>(tree: &Subtree<'a>) -> Result<Vec<Top<'a>>> {
 
 /// Returns the children of `path` that are in `scope`.
 async fn children(conn: &dyn Conn, scope: &Scope, path: ZkPath) -> Result<Vec<ZkPath>> {
-    let names = if_readable(conn.children(&path).await)?.map(|it| it.names).unwrap_or_default();
+    let replies = read_batch(conn, vec![Read::Children(path.clone())]).await;
+    let reply = replies.and_then(|mut replies| replies.pop().transpose());
+    let Some(ReadReply::Children(names)) = if_readable(reply)?.flatten() else {
+        return Ok(Vec::new());
+    };
     let paths = names.iter().map(|name| path.child(name));
     Ok(paths.filter(|path| !scope.excluded.contains(path)).collect())
 }

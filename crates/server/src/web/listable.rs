@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use zkcells::{Conn, ConnExt as _, ErrorKind, Read, ZkPath};
+use zkcells::internal::tree::read_batch;
+use zkcells::{Conn, ErrorKind, Read, ZkPath};
 
 /// The ancestors that could not be listed, each with the reason.
 pub(super) struct Unlistable(BTreeMap<ZkPath, ErrorKind>);
@@ -19,7 +20,7 @@ impl Unlistable {
             return Unlistable(BTreeMap::new());
         }
         // Reading the data needs the same permission as listing, and its reply has a bounded size.
-        let replies = conn.read_many(all.iter().cloned().map(Read::Get)).await;
+        let replies = read_batch(conn, all.iter().cloned().map(Read::Get).collect()).await;
         let replies = replies.unwrap_or_else(|err| vec![Err(err); all.len()]);
         let failed = all.into_iter().zip(replies);
         Unlistable(failed.filter_map(|(path, reply)| Some((path, reply.err()?.kind()))).collect())

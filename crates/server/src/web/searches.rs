@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::internal::tree::{Entry, ScanOptions, get_all, scan_all};
 use zkcells::wildcard::{self, Pattern};
-use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, ScopedConn, ZkPath};
 use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};
@@ -174,7 +174,7 @@ pub(super) fn events_of_cells(
         let each = cells.into_iter().map(|cell| async {
             let pattern = format!("/zk/{cell}{below}");
             let mut search = CellSearch {
-                conn: source.uncached.clone(),
+                conn: Arc::new(ScopedConn::new(source.uncached.clone()).with_bulk_reads()),
                 cell,
                 roots: Vec::new(),
                 unresolved: Vec::new(),

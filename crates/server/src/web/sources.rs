@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialer};
-use zkcells::{Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ZkPath};
+use zkcells::{Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ScopedConn, ZkPath};
 
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -169,7 +169,9 @@ impl HttpSource {
             let _ = sender.send(path.clone());
         });
         let options = cache.clone().with_max_bytes(max_bytes);
-        let conn = CachedConn::with_listener(uncached.clone(), options, listener);
+        // Any number of clients can miss the cache at once.
+        let bounded = ScopedConn::new(uncached.clone()).with_bulk_reads();
+        let conn = CachedConn::with_listener(bounded, options, listener);
         let reserved = (max_bytes, cached_bytes.clone());
         HttpSource { uncached, conn, user, changes, reserved }
     }

@@ -2,9 +2,9 @@
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::ZkPath;
 use zkcells::internal::recipes::{BarrierState, CyclicSnapshot, PartyInfo, SemaphoreState};
 use zkcells::recipes::{Contender, LockMode, Owner};
+use zkcells::{ScopedConn, ZkPath};
 use zkcells_data::inspect::item::{Item, session};
 use zkcells_data::inspect::recipes::member_id;
 use zkcells_data::inspect::who::{
@@ -66,7 +66,7 @@ pub(crate) struct WhoArgs {
 pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let several = targets.len() > 1;
-    let conn = context.conn.clone();
+    let conn = ScopedConn::new(context.conn.clone()).with_bulk_reads();
     let is_shallow = args.directory;
     let progress = Progress::new("nodes searched");
     let searches = targets.into_iter().map(|target| {
@@ -74,10 +74,9 @@ pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop
         let conn = conn.clone();
         async move {
             let report = if is_shallow {
-                WhoReport::at(&*conn, &target.path).await
+                WhoReport::at(&conn, &target.path).await
             } else {
-                WhoReport::below(&*conn, &target.path, usize::MAX, |count| progress.add(count))
-                    .await
+                WhoReport::below(&conn, &target.path, usize::MAX, |count| progress.add(count)).await
             };
             (target, report)
         }

@@ -344,7 +344,7 @@ impl Reads {
             || (data >= MIN_BULK_DATA && data >= self.round_trip.bytes_per_second(now))
     }
 
-    /// What the bulk read `job` counts as, if its reply has so many `nodes` and is of `size`.
+    /// What the bulk read `job` counts as, given the node count and the size of its reply.
     fn load(&self, job: &Job, nodes: usize, size: ReplySize) -> Load {
         let bytes = match size {
             ReplySize::Known(size) => {
