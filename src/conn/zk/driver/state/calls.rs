@@ -24,7 +24,9 @@ use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
 use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
-use crate::model::{Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request, Scheduling};
+use crate::model::{
+    Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request, Scheduling, ZkPath,
+};
 
 /// The most nodes and lists that single calls read at a time.
 const MAX_NODES_IN_FLIGHT: usize = 2000;
@@ -41,6 +43,8 @@ pub(crate) struct Calls {
     in_flight: BTreeMap<u64, Job>,
     /// The calls in flight whose results a later write may need.
     awaited: HashMap<Caller, BTreeSet<u64>>,
+    /// The idempotent writes among them, by their nodes and by whether they only overwrite data.
+    idempotent: BTreeSet<(ZkPath, bool, u64)>,
     /// What the calls in flight count as, by their line.
     loads: [Load; Line::COUNT],
     /// How many of them are writes. Without reads among them, a new write need not examine them all.
@@ -87,6 +91,14 @@ pub(super) fn single_load(job: &Job) -> Load {
     let weight = if job.is_last_attempt() { LAST_ATTEMPT_WEIGHT } else { 1 };
     let bytes = job.request.wire_size().saturating_mul(weight);
     Load { requests: 1, nodes: nodes_in(&job.request), bytes, data: 0 }
+}
+
+/// The entries of the call `seq` in `Calls::idempotent`.
+fn idempotent_keys(seq: u64, request: &Request) -> impl Iterator<Item = (ZkPath, bool, u64)> {
+    let paths =
+        if request.op.is_write() && request.may_repeat() { request.paths() } else { Vec::new() };
+    let only_overwrites = request.only_overwrites();
+    paths.into_iter().map(move |path| (path.clone(), only_overwrites, seq))
 }
 
 /// When unsent calls may be sent.
@@ -162,8 +174,19 @@ impl Calls {
         if write.is_release() {
             return self.awaited.values().any(waits_for_any);
         }
-        (write.request.turn.is_some() || is_cautious)
-            && self.awaited.get(&write.request.caller).is_some_and(waits_for_any)
+        let Some(own) = self.awaited.get(&write.request.caller) else { return false };
+        // A task can have 1,000 idempotent writes in flight. Two conflict only on one node, and not if both overwrite it.
+        if write.request.may_repeat() && !is_cautious && own.len() > 1 {
+            let rivals =
+                idempotent_keys(seq, &write.request).flat_map(|(path, only_overwrites, _)| {
+                    self.idempotent.range((path.clone(), false, 0)..(path, !only_overwrites, seq))
+                });
+            let earlier = rivals.filter(|(.., rival)| *rival < seq);
+            return earlier
+                .filter_map(|(.., rival)| self.in_flight.get(rival))
+                .any(|job| write.waits_for(job));
+        }
+        (write.request.turn.is_some() || is_cautious) && waits_for_any(own)
     }
 
     pub(crate) fn unsent(&self) -> &UnsentCalls<Sending> {
@@ -216,6 +239,7 @@ impl Calls {
                 job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
             }
             self.writes_in_flight += 1;
+            self.idempotent.extend(idempotent_keys(seq, &job.request));
         }
         if job.delays_releases() || (self.is_cautious(now) && !job.request.is_reorderable) {
             self.awaited.entry(job.request.caller).or_default().insert(seq);
@@ -245,10 +269,14 @@ impl Calls {
             self.awaited.remove(&job.request.caller);
         }
         self.loads[Line::of(&job) as usize].subtract(job.state.load);
+        for key in idempotent_keys(seq, &job.request) {
+            self.idempotent.remove(&key);
+        }
         self.writes_in_flight -= usize::from(job.request.op.is_write());
         if self.in_flight.is_empty() {
             debug_assert_eq!(self.loads, [Load::default(); Line::COUNT]);
-            debug_assert!(self.awaited.is_empty() && self.writes_in_flight == 0);
+            debug_assert!(self.awaited.is_empty() && self.idempotent.is_empty());
+            debug_assert_eq!(self.writes_in_flight, 0);
         }
         Some(job)
     }
@@ -287,6 +315,7 @@ impl Calls {
         self.loads = Default::default();
         self.writes_in_flight = 0;
         self.awaited.clear();
+        self.idempotent.clear();
         std::mem::take(&mut self.in_flight)
     }
 
@@ -418,7 +447,7 @@ mod tests {
 
     use super::*;
     use crate::conn::Pending;
-    use crate::model::{LeaveWatch, Op, Version, WriteOrder, ZkPath};
+    use crate::model::{LeaveWatch, Op, Version, WriteOrder};
 
     const READ: Op = Op::Get(LeaveWatch::No);
     const WRITE: Op = Op::Delete { version: Version::Any };
@@ -481,6 +510,29 @@ mod tests {
         assert_eq!(send(&mut calls, Moment::now()).len(), MAX_IN_FLIGHT);
         succeed(&mut calls, 1);
         assert_eq!(send(&mut calls, Moment::now()).len(), 1);
+    }
+
+    #[test]
+    fn an_idempotent_write_waits_only_for_a_conflict_on_its_node() {
+        const SET: Op = Op::Set { data: bytes::Bytes::new(), version: Version::Any };
+        for (first, second, path, is_sent) in [
+            (SET, SET, "/a", true),
+            (SET, WRITE, "/a", false),
+            (WRITE, SET, "/a", false),
+            (WRITE, WRITE, "/a", false),
+            (WRITE, WRITE, "/b", true),
+        ] {
+            let mut calls = Calls::default();
+            let _replies = [(first, "/a"), (SET, "/other"), (second, path)].map(|(op, path)| {
+                let mut request = Request::new(op, ZkPath::new(path).unwrap());
+                request.is_idempotent = true;
+                request.turn = Some(WriteOrder::default().next_turn(request.caller));
+                let (job, reply) = Job::new(request, None);
+                calls.push(job);
+                reply
+            });
+            assert_eq!(send(&mut calls, Moment::now()).contains(&3), is_sent);
+        }
     }
 
     #[test]
