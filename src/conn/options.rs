@@ -242,7 +242,8 @@ impl SessionOptions {
     ///
     /// By default, `get` and `children` without a watch are merged into one multi-read if they wait to be sent together.
     /// Each keeps its position, its error and its deadline. Has no effect in memory.
-    /// Up to 16 reads are merged, and only while the latest nodes were small.
+    /// Up to 16 reads are merged, and only while the latest nodes were small. While a near server has 16 to read, an
+    /// incomplete group waits for more reads, but at most 10 ms after the latest reply.
     /// A reply arrives whole, so on a slow network a small read can time out because it was merged with large nodes.
     /// Nothing is merged for the read port of a gateway, whose cache serves single reads.
     ///

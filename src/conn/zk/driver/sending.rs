@@ -59,7 +59,12 @@ impl Driver {
             let Some(client) = self.link.client().cloned() else { return };
             let single = self.calls.first_single(now);
             match self.reads.next(&self.calls, single, now)[..] {
-                [] => return self.request_sizes(&client, single, now),
+                [] => {
+                    if let Some(deadline) = self.reads.merge_deadline(&self.calls, now) {
+                        self.timer.schedule(deadline);
+                    }
+                    return self.request_sizes(&client, single, now);
+                }
                 [(seq, load)] => self.start(&client, seq, load, now),
                 ref merged => self.start_merged(&client, merged, now),
             }

@@ -259,6 +259,10 @@ impl Calls {
         self.progress.replied = Some(now);
     }
 
+    pub(super) fn last_reply(&self) -> Option<Moment> {
+        self.progress.replied
+    }
+
     /// Removes a call in flight. The caller completes it, or gives it back.
     pub(crate) fn replied(&mut self, seq: u64) -> Option<Job> {
         let job = self.in_flight.remove(&seq)?;

@@ -1,7 +1,8 @@
 //! `Reads`: merges adjacent reads, and schedules the bulk reads of a session within a budget for their replies.
 //!
 //! **Merging.** A server spends far more time on a request than on a node. So plain reads that are next to each other in
-//! the queue become one request while the latest nodes were small. No read waits for others to be called.
+//! the queue become one request while the latest nodes were small. While a near server is busy with a full group, the
+//! last few reads wait briefly for more, as in Nagle's algorithm. Otherwise the groups of a pipeline would break up over time.
 //! A multi-read lists children without a stat, so a merged `children` also reads the node. Both see the same moment.
 //! It has no `exists` either. Unless their nodes are presumed to be small, a batch of stats is sent as single requests.
 //!
@@ -46,6 +47,8 @@ const MIN_NAME_BYTES: usize = 32;
 const MIN_LINE_REQUESTS: usize = 64;
 /// The most bytes of the reads in a merged request. `Silence` is slower to give up a larger request.
 const MAX_MERGED_BYTES: usize = 4 * 1024;
+/// An incomplete group waits at most this long after the latest reply.
+const MAX_MERGE_DELAY: Duration = Duration::from_millis(10);
 /// A size holds for this many round trips, and for `SIZE_GRACE`.
 const SIZE_ROUND_TRIPS: u32 = 4;
 const SIZE_GRACE: Duration = Duration::from_millis(250);
@@ -286,22 +289,37 @@ impl Reads {
     /// Returns the next request for which there is room; it is empty if there is none. `single` is the head of the FIFO.
     pub(crate) fn next(&self, calls: &Calls, single: Option<u64>, now: Moment) -> NextRequest {
         let bulk = self.next_bulk(calls, single, now);
-        bulk.or_else(|| self.next_singles(calls, single?)).unwrap_or_default()
+        bulk.or_else(|| self.next_singles(calls, single?, now)).unwrap_or_default()
+    }
+
+    /// Until when an incomplete group waits for more reads, if it does now.
+    pub(crate) fn merge_deadline(&self, calls: &Calls, now: Moment) -> Option<Moment> {
+        let deadline = calls.last_reply()?.plus(MAX_MERGE_DELAY);
+        let is_busy = calls.load(Line::Single).nodes >= self.limits.nodes_per_request();
+        (self.round_trip.is_near() && is_busy && now < deadline).then_some(deadline)
     }
 
     /// The single call `first`, and the reads that can be merged with it, if there is room for all of them.
-    fn next_singles(&self, calls: &Calls, first: u64) -> Option<NextRequest> {
-        let mut total = single_load(calls.unsent().get(first)?);
-        let mut request = vec![(first, total)];
-        if self.has_small_nodes() {
-            let run = self.mergeable(calls, first, Line::Single, self.limits.nodes_per_request());
-            for (seq, job) in run.skip(1) {
-                let load = Load { requests: 0, ..single_load(job) };
-                total.add(load);
-                request.push((seq, load));
-            }
+    fn next_singles(&self, calls: &Calls, first: u64, now: Moment) -> Option<NextRequest> {
+        let group_len = if self.has_small_nodes() { self.limits.nodes_per_request() } else { 0 };
+        let mut request = Vec::new();
+        let mut nodes = 0;
+        for (seq, job) in self.mergeable(calls, first, Line::Single, group_len) {
+            nodes += merged_nodes(&job.request);
+            request.push((seq, single_load(job)));
         }
-        calls.has_room(total).then_some(request)
+        let ends_queue = request.last().is_some_and(|(last, _)| *last == calls.last_seq());
+        if ends_queue && nodes < group_len && self.merge_deadline(calls, now).is_some() {
+            return None;
+        }
+        if request.is_empty() {
+            request.push((first, single_load(calls.unsent().get(first)?)));
+        }
+        let mut total = Load::default();
+        for (_, load) in &request {
+            total.add(*load);
+        }
+        calls.has_room(Load { requests: 1, ..total }).then_some(request)
     }
 
     /// The next request of bulk reads that were queued before the call `single`, if there is room for it.
@@ -892,6 +910,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_incomplete_group_waits_only_briefly_and_only_for_a_busy_near_server() {
+        for (distance, event, expected) in
+            [(NEAR, "nothing", 16), (FAR, "nothing", 19), (NEAR, "time", 19), (NEAR, "call", 20)]
+        {
+            let mut rig = Rig::new(distance);
+            rig.calls.progressed(rig.now);
+            rig.push(single(GET), 19);
+            match event {
+                "time" => rig.now = rig.now.plus(MAX_MERGE_DELAY),
+                "call" => rig.push(single(Op::Sync), 1),
+                _ => {}
+            }
+            assert_eq!(rig.send().iter().sum::<usize>(), expected, "{event}");
+        }
+    }
+
     fn random_request(random: &mut fastrand::Rng, caller: Caller, may_wait: bool) -> Request {
         let set = |data: &'static [u8]| Op::Set { data: data.into(), version: Version::Any };
         let mut request = match random.u8(..if may_wait { 10 } else { 7 }) {
@@ -945,7 +980,8 @@ mod tests {
                     break;
                 }
                 wire.push_back(request.iter().map(|(seq, _)| *seq).collect());
-                for (seq, load) in request {
+                for (index, (seq, mut load)) in request.into_iter().enumerate() {
+                    load.requests = usize::from(index == 0);
                     let job = rig.calls.take_unsent(seq).unwrap();
                     singles.extend((job.request.scheduling == Scheduling::Single).then_some(seq));
                     rig.calls.sent(seq, job, load, rig.now);
