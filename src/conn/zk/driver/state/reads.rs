@@ -513,24 +513,21 @@ impl Reads {
                 && !self.must_split(job, now)
                 && !job.is_withdrawn()
         };
-        // A stat would overtake a large write, and so miss the size that later reads find. Behind the head of the FIFO,
-        // sizes would become void before their reads are sent.
-        let is_barrier = |seq: u64, job: &Job| {
-            single.is_some_and(|single| seq >= single)
-                || (job.request.op.is_write() && job.request.wire_size() > LARGE_NODE_BYTES)
-        };
         // If the first size has become void, so have those behind it.
         let start = if is_unsized(calls.unsent().get(first)?) {
             first
         } else {
             self.next_unsized[line as usize].max(first)
         };
+        // Behind the head of the FIFO, sizes could miss a write, or become void before their reads are sent.
+        let end = single.unwrap_or(calls.last_seq() + 1);
         let found = calls
             .unsent()
             .starting_at(start)
-            .find(|&(seq, job)| is_unsized(job) || is_barrier(seq, job));
-        self.next_unsized[line as usize] = found.map_or(calls.last_seq(), |(seq, _)| seq);
-        let (seq, job) = found.filter(|&(seq, job)| !is_barrier(seq, job))?;
+            .take_while(|(seq, _)| *seq < end)
+            .find(|(_, job)| is_unsized(job));
+        self.next_unsized[line as usize] = found.map_or(end, |(seq, _)| seq);
+        let (seq, job) = found?;
         let request = job.request.clone();
         *calls.size_mut(seq)? = ReplySize::Requested(now);
         self.size_requests[line as usize] += nodes_in(&request);
