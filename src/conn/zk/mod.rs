@@ -180,20 +180,16 @@ impl ZkConn {
     }
 
     fn with_lookup(hosts: Hosts, options: SessionOptions, lookup: Lookup) -> Result<Self> {
-        check_timeout(options.session_timeout).map_err(|why| {
-            Error::new("dial", hosts.to_string(), ErrorKind::Config).with_detail(why)
-        })?;
-        if options.tls.is_some() && !cfg!(feature = "tls") {
-            let err = Error::new("dial", hosts.to_string(), ErrorKind::Config);
-            return Err(
-                err.with_detail("this build has no TLS; enable the feature `tls` of zkcells")
-            );
-        }
-        check_not_forked().map_err(|why| {
-            Error::new("dial", hosts.to_string(), ErrorKind::Closed).with_detail(why)
-        })?;
-        paused_clock::never_follow();
         let shown = hosts.to_string();
+        let error = |kind| Error::new("dial", shown.as_str(), kind);
+        check_timeout(options.session_timeout)
+            .map_err(|why| error(ErrorKind::Config).with_detail(why))?;
+        if options.tls.is_some() && !cfg!(feature = "tls") {
+            let why = "this build has no TLS; enable the feature `tls` of zkcells";
+            return Err(error(ErrorKind::Config).with_detail(why));
+        }
+        check_not_forked().map_err(|why| error(ErrorKind::Closed).with_detail(why))?;
+        paused_clock::never_follow();
         let max_request = largest_request(options.max_request);
         let acl = options.acl.clone().into();
         let chroot = Chroot::of(&hosts);
@@ -205,7 +201,7 @@ impl ZkConn {
         let report = SessionReporter::new(cell, meters);
         let driver = Driver::new(hosts.clone(), lookup, options, reads.clone(), report);
         sessions::spawn(driver.run(commands))
-            .map_err(|why| Error::new("dial", shown, ErrorKind::NotSent).with_detail(why))?
+            .map_err(|why| error(ErrorKind::NotSent).with_detail(why))?
             .detach();
         let hosts = Arc::new(Mutex::new(hosts));
         let order = WriteOrder::default();
@@ -279,6 +275,20 @@ impl ZkConn {
     fn servers(&self) -> MutexGuard<'_, Arc<Hosts>> {
         self.hosts.lock()
     }
+
+    fn enqueue(&self, mut request: Request) -> Pending<Reply> {
+        request.fill_acl(&self.acl);
+        if let Err(err) = request.check(self.max_request) {
+            return Pending::ready(Err(err));
+        }
+        match &mut request.op {
+            Op::ReadMany(reads) if !request.is_atomic => {
+                let reads = std::mem::take(reads);
+                read_many::read_many(self.queue.clone(), self.reads.clone(), reads, request)
+            }
+            _ => self.order.call(request, |request| self.queue.push(request)),
+        }
+    }
 }
 
 impl Conn for ZkConn {
@@ -308,22 +318,6 @@ impl Conn for ZkConn {
             _ if check_not_forked().is_err() => Pending::ready(Ok(())),
             None => self.queue.close(),
             Some(member) => member.close(),
-        }
-    }
-}
-
-impl ZkConn {
-    fn enqueue(&self, mut request: Request) -> Pending<Reply> {
-        request.fill_acl(&self.acl);
-        if let Err(err) = request.check(self.max_request) {
-            return Pending::ready(Err(err));
-        }
-        match &mut request.op {
-            Op::ReadMany(reads) if !request.is_atomic => {
-                let reads = std::mem::take(reads);
-                read_many::read_many(self.queue.clone(), self.reads.clone(), reads, request)
-            }
-            _ => self.order.call(request, |request| self.queue.push(request)),
         }
     }
 }
