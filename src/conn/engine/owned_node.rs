@@ -430,10 +430,8 @@ pub(crate) fn unclaimed(
     let created: Vec<(ZkPath, Stat)> = match (reply, &request.op) {
         (Reply::Created(path, stat), _) => vec![(path.clone(), *stat)],
         (Reply::Multi(replies), Op::Multi(ops)) => {
-            let created = replies.iter().zip(ops).filter_map(|(reply, op)| match (reply, op) {
-                (MultiReply::Created { path, stat }, MultiOp::Create { options, .. })
-                    if options.mode.is_ephemeral() =>
-                {
+            let created = replies.iter().zip(ops).filter_map(|(reply, op)| match reply {
+                MultiReply::Created { path, stat } if op.creates_ephemeral() => {
                     Some((path.clone(), stat_of(*stat)))
                 }
                 _ => None,

@@ -114,18 +114,12 @@ impl Ephemerals {
     /// Records the nodes that `request` has created and deleted.
     pub(crate) fn applied(&mut self, request: &Request, reply: &Reply) {
         match (&request.op, reply) {
-            (Op::Create { options, .. }, Reply::Created(path, _))
-                if options.mode.is_ephemeral() =>
-            {
-                self.insert(path);
-            }
+            (op, Reply::Created(path, _)) if op.creates_ephemeral() => self.insert(path),
             (Op::Delete { .. }, _) => self.remove(&request.path),
             (Op::Multi(ops), Reply::Multi(replies)) => {
                 for step in ops.iter().zip(replies) {
                     match step {
-                        (MultiOp::Create { options, .. }, MultiReply::Created { path, .. })
-                            if options.mode.is_ephemeral() =>
-                        {
+                        (op, MultiReply::Created { path, .. }) if op.creates_ephemeral() => {
                             self.insert(path);
                         }
                         (MultiOp::Delete { path, .. }, _) => self.remove(path),
@@ -144,17 +138,12 @@ fn size(path: &ZkPath) -> usize {
 
 /// The maximum number of bytes that the ephemeral nodes of `request` can need.
 fn needed_by(request: &Request) -> usize {
-    let of_step = |op: &MultiOp| match op {
-        MultiOp::Create { path, options, .. } if options.mode.is_ephemeral() => {
-            size(path) + SEQUENCE_DIGITS
-        }
-        _ => 0,
-    };
+    let max_size = |path| size(path) + SEQUENCE_DIGITS;
     match &request.op {
-        Op::Create { options, .. } if options.mode.is_ephemeral() => {
-            size(&request.path) + SEQUENCE_DIGITS
+        Op::Multi(ops) => {
+            ops.iter().filter(|op| op.creates_ephemeral()).map(|op| max_size(op.path())).sum()
         }
-        Op::Multi(ops) => ops.iter().map(of_step).sum(),
+        op if op.creates_ephemeral() => max_size(&request.path),
         _ => 0,
     }
 }
