@@ -49,7 +49,8 @@ pub(crate) struct Calls {
     loads: [Load; Line::COUNT],
     /// How many of them are writes. Without reads among them, a new write need not examine them all.
     writes_in_flight: usize,
-    progress: Progress,
+    /// When a reply, or a part of one, has last arrived. It shows whether a connection is only slow.
+    last_reply: Option<Moment>,
     /// Writes whose replies were lost, until their outcomes are resolved.
     unresolved: BTreeMap<u64, Job>,
     last_seq: u64,
@@ -58,27 +59,17 @@ pub(crate) struct Calls {
     zxids: Arc<Mutex<SeenZxids>>,
 }
 
-/// Shows whether a connection is only slow.
-#[derive(Default)]
-struct Progress {
-    /// When a reply, or a part of one, has last arrived.
-    replied: Option<Moment>,
-}
-
-impl Progress {
-    /// Whether the deadline of `job` has passed. Postpones it first, if its timeout starts again with each reply.
-    ///
-    /// That ends two timeouts after it was first lost, because it could be repeated for ever while others succeed.
-    fn is_overdue(&self, job: &mut Job, now: Moment) -> bool {
-        if job.request.deadline() <= now
-            && let Some((timeout, replied)) = job.state.idle_timeout.zip(self.replied)
-            && job.state.first_lost.is_none_or(|at| now < at.plus(timeout.saturating_mul(2)))
-        {
-            job.request =
-                Arc::new(Request::clone(&job.request).with_deadline(replied.plus(timeout)));
-        }
-        job.request.deadline() <= now
+/// Whether the deadline of `job` has passed. Postpones it first, if its timeout starts again with each reply.
+///
+/// That ends two timeouts after it was first lost, because it could be repeated for ever while others succeed.
+fn is_overdue(job: &mut Job, last_reply: Option<Moment>, now: Moment) -> bool {
+    if job.request.deadline() <= now
+        && let Some((timeout, replied)) = job.state.idle_timeout.zip(last_reply)
+        && job.state.first_lost.is_none_or(|at| now < at.plus(timeout.saturating_mul(2)))
+    {
+        job.request = Arc::new(Request::clone(&job.request).with_deadline(replied.plus(timeout)));
     }
+    job.request.deadline() <= now
 }
 
 /// Whether `job` is a write whose outcome a reconnect could make unknown.
@@ -219,7 +210,7 @@ impl Calls {
 
     /// Whether the deadline of `job` has passed, and cannot be postponed.
     pub(crate) fn is_overdue(&self, job: &mut Job, now: Moment) -> bool {
-        self.progress.is_overdue(job, now)
+        is_overdue(job, self.last_reply, now)
     }
 
     /// The earliest deadline of an unsent call.
@@ -256,11 +247,11 @@ impl Calls {
 
     /// Notes that a reply, or a part of one, has arrived.
     pub(crate) fn progressed(&mut self, now: Moment) {
-        self.progress.replied = Some(now);
+        self.last_reply = Some(now);
     }
 
     pub(super) fn last_reply(&self) -> Option<Moment> {
-        self.progress.replied
+        self.last_reply
     }
 
     /// Removes a call in flight. The caller completes it, or gives it back.
@@ -430,7 +421,7 @@ impl Calls {
         why: impl Fn() -> String,
     ) -> Option<Moment> {
         for job in self.in_flight.values_mut().chain(self.unresolved.values_mut()) {
-            if !job.is_withdrawn() && self.progress.is_overdue(job, now) {
+            if !job.is_withdrawn() && is_overdue(job, self.last_reply, now) {
                 job.fail_without_reply(why());
             }
         }
