@@ -64,6 +64,7 @@ impl Sequence {
 ///
 /// The second order finds overdue calls without a scan. So the long queue of an unreachable cell does not
 /// slow down the thread that all sessions share.
+#[derive(Default)]
 pub(crate) struct UnsentCalls<S = ()> {
     calls: BTreeMap<u64, Job<S>>,
     deadlines: BTreeSet<(Moment, u64)>,
@@ -78,21 +79,7 @@ pub(crate) struct UnsentCalls<S = ()> {
     new_bytes: usize,
 }
 
-impl<S> Default for UnsentCalls<S> {
-    fn default() -> Self {
-        UnsentCalls {
-            calls: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            sequences: HashMap::new(),
-            lines: Default::default(),
-            writes: BTreeSet::new(),
-            new_calls: 0,
-            new_bytes: 0,
-        }
-    }
-}
-
-impl<S> UnsentCalls<S> {
+impl<S: Default> UnsentCalls<S> {
     /// Removes the abandoned calls at the front. Fails with `NotSent` if the queue then has no room for `request`.
     pub(crate) fn check_room(&mut self, request: &Request) -> Result<()> {
         while self.calls.values().next().is_some_and(Job::is_withdrawn) {
