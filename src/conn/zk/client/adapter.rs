@@ -9,7 +9,7 @@ use zookeeper_client as zk;
 
 use super::convert::{self, ConnectError, connect_error, error, is_throttled, undecodable};
 use super::null_data;
-use super::watchers::{OneShotWatcher, ServerWatch, TreeWatcher};
+use super::watchers::{ServerWatch, TreeWatcher, pending_event};
 use crate::model::{
     Children, Error, ErrorKind, Identity, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
     Request, Result, Stat, Version, ZkPath,
@@ -179,7 +179,7 @@ fn run<T: 'static>(
         }
         _ => {
             let client = client.clone();
-            async move { finish(run_other(&client, request, watched).await) }.boxed()
+            async move { finish(run_other(&client, request).await) }.boxed()
         }
     }
 }
@@ -191,23 +191,20 @@ fn reply_to<T>(
     result.map(|result| reply(result).into()).map_err(error)
 }
 
-async fn run_other(
-    client: &zk::Client,
-    request: Arc<Request>,
-    watched: bool,
-) -> Result<ServerReply> {
+/// Sends the requests that have no future of their own in `run`. So `get`, `children` and `exists` set a watch here.
+async fn run_other(client: &zk::Client, request: Arc<Request>) -> Result<ServerReply> {
     let path = request.path.as_str();
     match &request.op {
-        Op::Get(_) if watched => {
+        Op::Get(_) => {
             let (data, stat, watcher) = client.get_and_watch_data(path).await.map_err(error)?;
             Ok(with_watch(Reply::Node(node(data, &stat), None), watcher))
         }
-        Op::Children(_) if watched => {
+        Op::Children(_) => {
             let (names, stat, watcher) =
                 client.get_and_watch_children(path).await.map_err(error)?;
             Ok(with_watch(Reply::Children(children(names, &stat), None), watcher))
         }
-        Op::Exists(_) if watched => {
+        Op::Exists(_) => {
             let (stat, watcher) = client.check_and_watch_stat(path).await.map_err(error)?;
             Ok(with_watch(Reply::Exists(stat.as_ref().map(convert::stat), None), watcher))
         }
@@ -241,10 +238,9 @@ async fn run_other(
         Op::Ephemerals => {
             let mut paths = client.list_ephemerals(path).await.map_err(error)?;
             paths.sort_unstable();
+            let parsed = paths.iter().map(|path| parse_server_path(path));
+            let mut paths = parsed.collect::<Result<Vec<_>>>()?;
             // The server compares text: for /a it also lists /ab.
-            let paths: Result<Vec<ZkPath>> =
-                paths.iter().map(|path| parse_server_path(path)).collect();
-            let mut paths = paths?;
             paths.retain(|found| found.is_in(&request.path));
             Ok(Reply::Paths(paths).into())
         }
@@ -261,15 +257,12 @@ async fn run_other(
         },
         Op::Multi(ops) => Ok(Reply::Multi(multi(client, ops).await?).into()),
         Op::Set { data, version } => {
-            as_multi(
-                client,
-                MultiOp::Set { path: request.path.clone(), data: data.clone(), version: *version },
-            )
-            .await
+            let path = request.path.clone();
+            as_multi(client, MultiOp::Set { path, data: data.clone(), version: *version }).await
         }
         Op::Delete { version } => {
-            as_multi(client, MultiOp::Delete { path: request.path.clone(), version: *version })
-                .await
+            let path = request.path.clone();
+            as_multi(client, MultiOp::Delete { path, version: *version }).await
         }
         Op::Lease { czxid, .. } => {
             check(client, path).await.map_err(|err| error(err.into()))?;
@@ -464,7 +457,7 @@ async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Vec<MultiReply>> 
 }
 
 fn with_watch(reply: Reply, watcher: zk::OneshotWatcher) -> ServerReply {
-    ServerReply { reply, watcher: Some(ServerWatch::Once(OneShotWatcher(watcher))) }
+    ServerReply { reply, watcher: Some(ServerWatch::Once(pending_event(watcher))) }
 }
 
 fn node(data: Vec<u8>, stat: &zk::Stat) -> Node {

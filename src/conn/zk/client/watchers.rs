@@ -8,12 +8,9 @@ use crate::model::EventKind;
 
 /// The watch that a request has set on the server.
 pub(crate) enum ServerWatch {
-    Once(OneShotWatcher),
+    Once(PendingEvent),
     Tree(TreeWatcher),
 }
-
-/// A one-shot watch.
-pub(crate) struct OneShotWatcher(pub(super) zk::OneshotWatcher);
 
 /// A one-shot watch that has not fired. It resolves to `None` if only the state of the connection changed.
 pub(crate) type PendingEvent = BoxFuture<'static, Option<EventKind>>;
@@ -36,10 +33,8 @@ pub(crate) struct NodeEvent {
     pub(crate) path: String,
 }
 
-impl OneShotWatcher {
-    pub(crate) fn event(self) -> PendingEvent {
-        self.0.changed().map(|event| kind_of(&event)).boxed()
-    }
+pub(super) fn pending_event(watcher: zk::OneshotWatcher) -> PendingEvent {
+    watcher.changed().map(|event| kind_of(&event)).boxed()
 }
 
 impl TreeWatcher {

@@ -108,7 +108,7 @@ impl Driver {
                 driver.report.unknown_members();
             }
             if let Some(ServerWatch::Once(watcher)) = watcher {
-                let changed = watcher.event().map(|event| {
+                let changed = watcher.map(|event| {
                     callback(move |driver| {
                         if event.is_some_and(|kind| kind != EventKind::SessionEnded) {
                             driver.follow_members();

@@ -182,7 +182,7 @@ impl Driver {
         if let Some(ServerWatch::Once(watcher)) = watcher
             && let Some(unneeded) = self.watches.add_watcher(id)
         {
-            self.follow_once(id.clone(), watcher.event(), unneeded);
+            self.follow_once(id.clone(), watcher, unneeded);
         }
         self.watches.release(id);
     }
