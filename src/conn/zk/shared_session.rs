@@ -116,21 +116,6 @@ impl SharedSession {
         true
     }
 
-    /// Ends the watches and leases in `region`, and sends the deletes that `listing` returns.
-    async fn clear(
-        &self,
-        region: &ZkPath,
-        listing: Pending<Vec<Request>>,
-        ended: &watch::Sender<bool>,
-    ) {
-        let found = listing.await;
-        self.conn.queue.end_region(region.clone());
-        ended.send_replace(true);
-        if let Err(err) = self.delete_listed(found).await {
-            self.conn.queue.report_uncleared(region.clone(), err);
-        }
-    }
-
     /// Sends `deletes`, which is an error on servers without `getEphemerals`.
     async fn delete_listed(&self, deletes: Result<Vec<Request>>) -> Result<()> {
         let deleted = join_all(deletes?.into_iter().map(|delete| self.conn.call(delete))).await;
@@ -192,13 +177,19 @@ impl CellMembership {
         })
     }
 
+    /// Ends the watches and leases of this cell, deletes its ephemeral nodes, and then frees its region.
     fn clear(&self, responder: Responder<()>) {
         let listing = list_deletes(&self.shared.conn, &self.region);
         let shared = self.shared.clone();
         let region = self.region.clone();
         let ended = self.ended.clone();
         let clearing = async move {
-            shared.clear(&region, listing, &ended).await;
+            let deletes = listing.await;
+            shared.conn.queue.end_region(region.clone());
+            ended.send_replace(true);
+            if let Err(err) = shared.delete_listed(deletes).await {
+                shared.conn.queue.report_uncleared(region.clone(), err);
+            }
             shared.regions.lock().taken.retain(|taken| *taken != region);
             responder.send(Ok(()));
         };

@@ -211,13 +211,6 @@ impl SessionWatches {
         self.update(id, |shared| shared.fire(kind));
     }
 
-    /// Fires all one-shot watches on `path`, so that their callers read again.
-    fn fire_all(&mut self, path: &ZkPath) {
-        for id in OneShotId::both(path) {
-            self.fire(&id, id.watch_kind.any_change());
-        }
-    }
-
     fn update(&mut self, id: &OneShotId, change: impl FnOnce(&mut OneShots)) {
         if let Some(shared) = self.one_shots.get_mut(id) {
             change(shared);
@@ -272,7 +265,9 @@ impl SessionWatches {
         let Some(tree) = self.trees.get_mut(path) else { return };
         tree.active.remove(&id);
         if tree.active.is_empty() && tree.kept.is_none() {
-            self.fire_all(path);
+            for one_shot in OneShotId::both(path) {
+                self.fire(&one_shot, one_shot.watch_kind.any_change());
+            }
         }
         self.remove_unused(path);
     }

@@ -133,7 +133,8 @@ impl Reader {
 
     async fn send(&self, request: Request) -> Result<Reply> {
         let bytes = self.reply_bytes(&request).await;
-        let _permits = self.acquire(bytes.div_ceil(self.share_bytes())).await;
+        let share_bytes = self.limits.node_bytes().div_ceil(SHARES_PER_NODE);
+        let _permits = self.acquire(bytes.div_ceil(share_bytes)).await;
         let reply = self.client.clone().send_until_admitted(request.clone()).await?.reply;
         self.zxids.lock().observe(&request, &reply);
         Ok(reply)
@@ -148,10 +149,6 @@ impl Reader {
         }
         let _permits = self.acquire(nodes).await;
         self.limits.reply_bytes(request, &self.client.send_stats(request).await).min(largest)
-    }
-
-    fn share_bytes(&self) -> usize {
-        self.limits.node_bytes().div_ceil(SHARES_PER_NODE)
     }
 
     async fn acquire(&self, shares: usize) -> Option<SemaphorePermit<'_>> {
