@@ -300,21 +300,18 @@ impl Resolver<'_> {
         if owner.is_some_and(|owner| owner != stat.ephemeral_owner) {
             return Ok(OpOutcome::Unknown("the node belongs to another client now".into()));
         }
+        let applied = |stat| OpOutcome::Applied((path.clone(), at_creation(stat, data)));
         if has_id_in_name(path, options) {
-            return Ok(OpOutcome::Applied((path.clone(), at_creation(&stat, data))));
+            return Ok(applied(&stat));
         }
         let Some((found, stat)) = self.nodes.data(path).await? else {
             return Ok(OpOutcome::Unknown("the node cannot be read".into()));
         };
         Ok(match &options.id {
-            Some(id) if self.has_id_in_data(&found, &stat, data, id) => {
-                OpOutcome::Applied((path.clone(), at_creation(&stat, data)))
-            }
+            Some(id) if self.has_id_in_data(&found, &stat, data, id) => applied(&stat),
             // Our node may have existed before the current node.
             Some(_) => OpOutcome::Unknown("the node belongs to another client now".into()),
-            None if found == data && owner.is_some() => {
-                OpOutcome::Applied((path.clone(), at_creation(&stat, data)))
-            }
+            None if found == data && owner.is_some() => applied(&stat),
             // Without an id or an owner, another client may have created the same node.
             None if found == data => {
                 OpOutcome::Unknown("there is a node with the same data".into())

@@ -106,9 +106,7 @@ impl SessionReporter {
     /// Reports that the first dial of a connection failed. The address may have a typo.
     pub(super) fn unreached(&mut self, err: &DialError) {
         self.outage().is_reported = true;
-        let reason = err.why.clone();
-        let advice = err.advice;
-        report!(self, WARN, "cell not reached yet", reason = reason, advice = advice);
+        report!(self, WARN, "cell not reached yet", reason = err.why.clone(), advice = err.advice);
     }
 
     pub(super) fn opened(&mut self, session: &Session) {
@@ -133,26 +131,19 @@ impl SessionReporter {
 
     /// Reports that the session leaves `server`, which does not reply.
     pub(super) fn silent(&self, session: &Session, server: &str) {
-        let server = server.to_string();
-        report!(self, INFO, "server silent", session = id(session), server = server);
+        report!(self, INFO, "server silent", session = id(session), server = server.to_owned());
     }
 
     /// Reports that the new session is with `server`, which is in read-only mode.
     pub(super) fn read_only(&self, session: &Session, server: &str) {
-        let server = server.to_string();
-        report!(self, WARN, "read-only session", session = id(session), server = server);
+        report!(self, WARN, "read-only session", session = id(session), server = server.to_owned());
     }
 
     /// Reports that a server has granted a shorter session timeout than before.
     pub(super) fn shortened(&self, session: &Session) {
-        let timeout_ms = session.timeout().as_millis();
-        report!(
-            self,
-            WARN,
-            "session timeout shortened",
-            session = id(session),
-            timeout_ms = timeout_ms
-        );
+        let granted = session.timeout().as_millis();
+        let session = id(session);
+        report!(self, WARN, "session timeout shortened", session = session, timeout_ms = granted);
     }
 
     pub(super) fn panicked(&self) {
@@ -161,9 +152,8 @@ impl SessionReporter {
 
     /// Reports that a closed cell could not delete its ephemeral nodes from this shared session.
     pub(super) fn uncleared(&self, err: &Error) {
-        let reason = err.to_string();
         let advice = "they stay until the other cells of the session are closed";
-        report!(self, WARN, "ephemeral nodes left", reason = reason, advice = advice);
+        report!(self, WARN, "ephemeral nodes left", reason = err.to_string(), advice = advice);
     }
 
     pub(super) fn unknown_members(&self) {

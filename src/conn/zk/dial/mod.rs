@@ -553,16 +553,12 @@ pub(super) async fn version(servers: Arc<Servers>) -> Option<String> {
 }
 
 async fn encryption(servers: &Servers) -> Result<Option<Encryption>, DialError> {
-    match timeout(TLS_FILES_TIMEOUT, servers.encryption()).await {
-        Ok(loaded) => loaded.map_err(|why| DialError::of_session(ErrorKind::AuthFailed, why)),
-        Err(_) => Err(DialError {
-            advice: "check that their file system responds",
-            ..DialError::of_session(
-                ErrorKind::NotSent,
-                "reading the TLS files has timed out".into(),
-            )
-        }),
-    }
+    let Ok(loaded) = timeout(TLS_FILES_TIMEOUT, servers.encryption()).await else {
+        let why = "reading the TLS files has timed out".into();
+        let advice = "check that their file system responds";
+        return Err(DialError { advice, ..DialError::of_session(ErrorKind::NotSent, why) });
+    };
+    loaded.map_err(|why| DialError::of_session(ErrorKind::AuthFailed, why))
 }
 
 /// Opens or resumes a session on `server`.

@@ -100,14 +100,8 @@ impl ProbeSummary {
         }
         versions.sort_unstable();
         versions.dedup();
-        ProbeSummary {
-            candidates,
-            failures,
-            is_serving,
-            hung_up,
-            version: (!versions.is_empty()).then(|| versions.join(",")),
-            mix,
-        }
+        let version = (!versions.is_empty()).then(|| versions.join(","));
+        ProbeSummary { candidates, failures, is_serving, hung_up, version, mix }
     }
 }
 

@@ -32,9 +32,7 @@ impl Driver {
         czxid: Option<i64>,
         checked: Option<Moment>,
     ) -> Reply {
-        let Some(session) = self.sessions.current() else {
-            return Reply::Done;
-        };
+        let Some(session) = self.sessions.current() else { return Reply::Done };
         // A lease can also be granted between two dials.
         self.dials.stop_backoff();
         let lease = self.leases.grant(session, path, czxid, checked);
@@ -47,9 +45,7 @@ impl Driver {
 
     /// Ends expired leases, renews the others when due, and watches new ones.
     pub(super) fn check_leases(&mut self) {
-        let Some(session) = self.sessions.current().cloned() else {
-            return;
-        };
+        let Some(session) = self.sessions.current().cloned() else { return };
         let now = Moment::now();
         self.leases.sweep(now, |path| self.report.lease_lost(Some(&session), path, Loss::Unproven));
         if self.leases.renewal_due().is_some_and(Moment::is_past) {
