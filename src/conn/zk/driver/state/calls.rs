@@ -121,11 +121,9 @@ impl Calls {
     }
 
     pub(crate) fn next_turn(&mut self, now: Moment) -> SendTurn {
+        let has_room = self.throttle.has_room(self.in_flight.len());
         // An unresolved write may have to be sent again, and no call may overtake it.
-        if !self.throttle.has_room(self.in_flight.len()) || self.has_unresolved() {
-            return SendTurn::NotYet;
-        }
-        if self.unsent.is_empty() {
+        if !has_room || self.has_unresolved() || self.unsent.is_empty() {
             return SendTurn::NotYet;
         }
         self.throttle.paused_until(now).map_or(SendTurn::Now, SendTurn::At)
