@@ -89,7 +89,7 @@ pub trait Conn: Debug + Display + Send + Sync + 'static {
     ///
     /// It never waits for a dial, and gives up after 2 s without a complete reply. That is not an error, so a program
     /// can finish with `conn.close().await?`. The remaining calls then fail, and the session, with its ephemeral nodes,
-    /// may be left to expire.
+    /// may be left to expire. The unsent part of a long `read_many` always fails.
     ///
     /// A `GlobalConn` first waits for its copies to confirm earlier calls, at most until their deadlines.
     fn close(&self) -> Pending<()>;
