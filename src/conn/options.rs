@@ -245,6 +245,7 @@ impl SessionOptions {
     /// Up to 16 reads are merged, and only while the latest nodes were small. While a near server has 16 to read, an
     /// incomplete group waits for more reads, but at most 10 ms after the latest reply.
     /// A reply arrives whole, so on a slow network a small read can time out because it was merged with large nodes.
+    /// Multi-reads also bypass the server's response cache, so a burst of reads of a few large nodes needs more of its heap.
     /// Nothing is merged for the read port of a gateway, whose cache serves single reads.
     ///
     /// ```

@@ -330,12 +330,17 @@ async fn merged_reads_have_the_replies_and_errors_of_single_reads() {
 async fn reads_are_not_merged_across_a_write_or_a_watch() {
     let (proxy, conn) = real().await;
     until_merged(&proxy, &conn, async || {
-        let gets = || join_all([conn.get("/"), conn.get("/")]);
+        let gets = || {
+            join_all([
+                conn.get("/").and_then(|it| Ok(it.stat)),
+                conn.children("/").and_then(|it| Ok(it.stat)),
+            ])
+        };
         let (before, watched, set, after) =
             tokio::join!(gets(), conn.get_watch("/"), conn.set("/", "new", Version::Any), gets());
         let version = set.unwrap().version;
-        assert!(before.into_iter().all(|node| node.unwrap().stat.version == version - 1));
-        assert!(after.into_iter().all(|node| node.unwrap().stat.version == version));
+        assert!(before.into_iter().all(|stat| stat.unwrap().version == version - 1));
+        assert!(after.into_iter().all(|stat| stat.unwrap().version == version));
         watched.unwrap().1.await;
     })
     .await;
@@ -351,8 +356,8 @@ async fn each_merged_read_keeps_its_deadline() {
     proxy.round_trip(Duration::from_secs(1));
     until("a merged read that times out", || async {
         proxy.clear_log();
-        let calls = [(); 200].map(|()| [patient.get("/"), hasty.get("/")]);
-        let (patient, hasty): (Vec<_>, Vec<_>) = calls.into_iter().map(Into::into).unzip();
+        let calls = [(); 200].map(|()| (patient.get("/"), hasty.children("/")));
+        let (patient, hasty): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
         let has_timed_out = join_all(hasty).await.iter().all(Result::is_err);
         assert!(join_all(patient).await.iter().all(Result::is_ok));
         // After a stall of this process, a reply can come before the timer. Such an attempt does not count.

@@ -115,14 +115,16 @@ async fn distant_reads_are_merged_until_a_reply_is_large() {
     let reads_of = async |path: &str| {
         rig.hold_replies();
         let _writes: Vec<_> = (0..1001).map(|_| rig.set(0)).collect();
-        let gets = try_join_all((0..64).map(|_| rig.conn.get(path)));
-        rig.until_sent(1).await;
+        let gets = try_join_all((0..32).flat_map(|_| [rig.conn.get(path), rig.conn.get("/n")]));
+        rig.until_sent(1000).await;
         rig.proxy.heal();
-        gets.await.unwrap();
+        let sizes: Vec<_> = gets.await.unwrap().iter().map(|node| node.data.len()).collect();
+        assert_eq!(sizes, [50_000, 0].repeat(32));
         rig.sent().split_off(1001)
     };
     rig.conn.create("/large", vec![0; 50_000], Mode::Persistent).await.unwrap();
-    assert_eq!(reads_of("/large").await, [OpCode::MultiRead; 64]);
+    // A group asks for each node once. With a copy for each read, ZooKeeper 3.8.0 ran out of memory.
+    assert_eq!(reads_of("/large").await, [OpCode::MultiRead; 8]);
     assert_eq!(reads_of("/large").await, [OpCode::GetData; 64]);
 }
 

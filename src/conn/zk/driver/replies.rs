@@ -1,7 +1,7 @@
 //! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
 use super::Driver;
-use super::state::reads::unmerge;
+use super::state::reads::{restore_repeats, unmerge};
 use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
@@ -23,16 +23,17 @@ impl Driver {
         }
     }
 
-    /// Like `on_reply`, for the calls `merged` of one multi-read.
+    /// Like `on_reply`, for the calls `merged` of one multi-read, whose reads have these `positions` in it.
     pub(super) fn on_merged_reply(
         &mut self,
         merged: &[u64],
+        positions: &[usize],
         sent: Moment,
         result: Result<ServerReply>,
     ) {
         let mut results = result.and_then(|ServerReply { reply, .. }| {
             self.learn_from(&reply, sent);
-            match reply {
+            match restore_repeats(reply, positions) {
                 Reply::Many(results) => Ok(results.into_iter()),
                 _ => Err(ErrorKind::Unexpected.into()),
             }

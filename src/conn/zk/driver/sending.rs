@@ -183,9 +183,11 @@ impl Driver {
             merged.push(seq);
         }
         let Some(path) = reads.first().map(|read| read.path().clone()) else { return };
+        let positions = reads::remove_repeats(&mut reads);
         let request = Arc::new(Request::new(Op::ReadMany(reads), path));
-        let on_reply =
-            move |result| callback(move |driver| driver.on_merged_reply(&merged, now, result));
+        let on_reply = move |result| {
+            callback(move |driver| driver.on_merged_reply(&merged, &positions, now, result))
+        };
         self.await_reply(client.send(request, false, on_reply), now);
     }
 

@@ -565,6 +565,31 @@ pub(crate) fn merge(request: &Request, reads: &mut Vec<Read>) {
     }
 }
 
+/// Removes the repetitions from `reads`. Returns the new position of each original read.
+///
+/// Single replies for one node share a buffer in the server's cache, but a multi-read has a copy for each read.
+pub(crate) fn remove_repeats(reads: &mut Vec<Read>) -> Vec<usize> {
+    let mut positions = Vec::with_capacity(reads.len());
+    for read in std::mem::take(reads) {
+        let earlier = reads.iter().position(|earlier| *earlier == read);
+        positions.push(earlier.unwrap_or(reads.len()));
+        if earlier.is_none() {
+            reads.push(read);
+        }
+    }
+    positions
+}
+
+/// Gives `reply` a result for each of the `positions` that `remove_repeats` has returned.
+pub(crate) fn restore_repeats(reply: Reply, positions: &[usize]) -> Reply {
+    match reply {
+        Reply::Many(results) if results.len() < positions.len() => {
+            Reply::Many(positions.iter().map_while(|at| results.get(*at).cloned()).collect())
+        }
+        reply => reply,
+    }
+}
+
 /// Takes the results of the reads that `merge` has appended for `request`, and returns its reply.
 pub(crate) fn unmerge(
     request: &Request,
