@@ -34,8 +34,8 @@ use crate::model::{Acl, IntoPath, Result};
 /// ```
 ///
 /// The lock is not reentrant: two acquires of one process exclude each other, too. After a release the lock
-/// is free within half a second. After the death of its holder it is free within the session timeout and two
-/// server ticks.
+/// is free within half a second, unless the release [waits for earlier calls](crate::promises#order). After the death of
+/// its holder it is free within the session timeout and two server ticks.
 ///
 /// The lock never changes the data at its path. As in Curator, a missing path is created as a container, which **the
 /// servers delete with its data and ACL** while the lock is free. To store data there, create the node first.

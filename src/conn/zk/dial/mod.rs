@@ -383,7 +383,7 @@ impl Dial<'_> {
             && uses_tunnel(server, options, sasl.as_ref())
             && let Err(why) = Tunnel::check_loopback().await
         {
-            let advice = "allow loopback connections in the firewall or the sandbox";
+            let advice = "allow loopback connections, without NAT, in the firewall or the sandbox";
             let err = DialError::of_session(ErrorKind::NotSent, why);
             return Err(Failure::OfDial(DialError { advice, ..err }));
         }
