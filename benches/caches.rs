@@ -126,7 +126,9 @@ async fn first_read(server: &str, root: &str) -> Result<(), Failure> {
 /// Reads one node again and again.
 async fn gets(server: &str, root: &str) -> Result<(), Failure> {
     const ROUND: Duration = Duration::from_millis(300);
-    let plain = connect(server).await?;
+    // Merged gets of one node would share a reply.
+    let options = SessionOptions::default().with_read_merging_disabled();
+    let plain = Arc::new(ZkConn::connect(server, options).await?);
     let path = format!("{root}/000");
     let cached = CachedConn::new(plain.clone(), CacheOptions::default());
     let path = zkcells::ZkPath::new(path)?;

@@ -22,6 +22,8 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use rustix::time::{ClockId, clock_gettime};
 use zkcells::{Cells, Conn as _, ConnExt as _, MetaConn, Mode, ZkPath, tree};
 
+/// The gets rotate over this many nodes, because merged gets of one node would share a reply.
+const NODES: usize = 64;
 /// The first client is the baseline.
 const CLIENTS: [&str; 3] = ["zookeeper-client", "MetaConn", "without merging"];
 const ROUNDS: usize = 31;
@@ -58,7 +60,9 @@ async fn compare(earlier: Option<&Path>) -> Result<(), Failure> {
     for (server, address) in [("ZooKeeper", &zookeeper), ("test server", &test_server.address)] {
         let conn = connect(address, "")?;
         let path = format!("/zk/nyc/bench-routing-{}", std::process::id());
-        tree::create_all(&conn, &path, "ten bytes.", Mode::Ephemeral).await?;
+        for n in 0..NODES {
+            tree::create_all(&conn, format!("{path}-{n}"), "ten bytes.", Mode::Ephemeral).await?;
+        }
         for window in [1, 64] {
             let mut rounds = vec![Vec::new(); clients.len()];
             for _ in 0..ROUNDS {
@@ -133,15 +137,16 @@ async fn run_client(
     path: String,
     window: usize,
 ) -> Result<Measured, Failure> {
+    let paths: Vec<String> = (0..NODES).map(|n| format!("{path}-{n}")).collect();
     let conn = match name.as_str() {
         "MetaConn" => connect(&address, "")?,
         "without merging" => connect(&address, r#""merge_reads": false,"#)?,
         _ => {
             let client = zookeeper_client::Client::connect(&address).await?;
-            return measure(window, || client.get_data(&path)).await;
+            return measure(window, |n| client.get_data(&paths[n % NODES])).await;
         }
     };
-    measure(window, || conn.get(&path)).await
+    measure(window, |n| conn.get(&paths[n % NODES])).await
 }
 
 #[derive(Clone, Copy)]
@@ -153,15 +158,15 @@ struct Measured {
 }
 
 /// Calls for a while with `window` calls in flight.
-async fn measure<T, E, F>(window: usize, call: impl Fn() -> F) -> Result<Measured, Failure>
+async fn measure<T, E, F>(window: usize, call: impl Fn(usize) -> F) -> Result<Measured, Failure>
 where
     F: Future<Output = Result<T, E>>,
     E: Into<Failure>,
 {
     for _ in 0..WARM_UP_CALLS {
-        call().await.map_err(Into::into)?;
+        call(0).await.map_err(Into::into)?;
     }
-    let mut running: FuturesUnordered<F> = (0..window).map(|_| call()).collect();
+    let mut running: FuturesUnordered<F> = (0..window).map(&call).collect();
     let start = Instant::now();
     let start_cpu = processor_time();
     let mut done = 0_u32;
@@ -169,7 +174,7 @@ where
         if let Some(result) = running.next().await {
             result.map_err(Into::into)?;
             done += 1;
-            running.push(call());
+            running.push(call(done as usize));
         }
     }
     let took = start.elapsed();

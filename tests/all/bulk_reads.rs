@@ -405,6 +405,17 @@ async fn merging_can_be_turned_off() {
 }
 
 #[tokio::test]
+async fn zk_load_sends_one_request_for_each_call() {
+    let (_server, proxy, _) = serve(2, 0).await;
+    let dir = crate::support::command::Workdir::new("{}");
+    let args =
+        ["--server", &proxy.addr(), "load", "--clients=1", "--duration=1s", "/d/0000", "/d/0001"];
+    let output = tokio::process::Command::from(dir.zk(&args)).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
+}
+
+#[tokio::test]
 async fn the_configuration_sets_the_bound() {
     let (_server, proxy, paths) = serve(0, 12).await;
     let cell = json!({"addrs": proxy.addr(), "root": "/", "max_read_bytes": 4 * MIB});

@@ -46,9 +46,10 @@ async fn missing_operations_are_named_and_never_sent() {
 #[tokio::test]
 async fn reads_are_never_merged() {
     let keeper = Keeper::start(&[Flag::MultiRead]).await;
-    // The calls wait together for the dial.
+    // The last calls wait together for room, while the first show that nodes are small.
     let conn = zkcells::ZkConn::new(&keeper.address().to_string(), Default::default()).unwrap();
-    futures::future::try_join_all((0..8).map(|_| conn.get("/"))).await.unwrap();
+    let conn = zkcells::ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
+    futures::future::try_join_all((0..1100).map(|_| conn.children("/"))).await.unwrap();
     assert_eq!(keeper.refused(), []);
 }
 

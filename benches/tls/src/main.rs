@@ -51,7 +51,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let alone = Client::connector().with_tls(tls).secure_connect(&address).await?;
     let options = CreateMode::Persistent.with_acls(Acls::anyone_all());
     alone.create("/bench", &[b'x'; 100], &options).await?;
-    let ours = ZkConn::connect(&address, SessionOptions::default().with_tls(server.tls())).await?;
+    // Merged gets of one node would share a reply.
+    let unmerged = SessionOptions::default().with_read_merging_disabled();
+    let ours = ZkConn::connect(&address, unmerged.with_tls(server.tls())).await?;
 
     let mut ratios = Vec::new();
     for round in 0..ROUNDS {

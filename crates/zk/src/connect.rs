@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::internal::default_dialer;
+use zkcells::internal::{Dialer, default_dialer};
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 use crate::read_port::ReadPortAdvice;
@@ -19,7 +19,15 @@ pub(super) fn open(
     is_single_ensemble: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    let dialer = default_dialer(give_up_after);
+    open_with(cells, is_single_ensemble, default_dialer(give_up_after))
+}
+
+/// Like [`open`], with another `dialer`.
+pub(super) fn open_with(
+    cells: Cells,
+    is_single_ensemble: bool,
+    dialer: Arc<dyn Dialer>,
+) -> Result<Arc<dyn Conn>, Error> {
     if !is_single_ensemble {
         return Ok(Arc::new(MetaConn::with_dialer(cells, dialer)));
     }

@@ -133,10 +133,15 @@ impl Context {
         }
     }
 
-    /// Returns a new connection like `conn`, with separate sessions.
+    /// Returns a new connection like `conn`, with separate sessions. `wrap` gets the usual dialer.
     #[cfg(feature = "servers")]
-    pub(super) fn new_conn(&self) -> Result<Arc<dyn Conn>, Error> {
-        let tree = connect::open(self.cells.clone(), self.is_single_ensemble, self.give_up_after)?;
+    pub(super) fn new_conn<D: zkcells::internal::Dialer>(
+        &self,
+        wrap: fn(Arc<dyn zkcells::internal::Dialer>) -> D,
+    ) -> Result<Arc<dyn Conn>, Error> {
+        let dialer = wrap(zkcells::internal::default_dialer(self.give_up_after));
+        let tree =
+            connect::open_with(self.cells.clone(), self.is_single_ensemble, Arc::new(dialer))?;
         Ok(Arc::new(ScopedConn::new(tree).with_reordering().with_timeout(self.timeout)))
     }
 

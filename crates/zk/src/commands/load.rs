@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use zkcells::internal::{CellConfig, CellConnection, Dialer};
 use zkcells::{Conn, ConnExt as _, Error, Mode, Version, ZkPath};
 use zkcells_data::inspect::item::Item;
 
@@ -128,11 +129,28 @@ async fn run_client(
     [gets, sets].map(|stats| stats.into_inner())
 }
 
+/// Opens sessions that merge no reads, so that each counted call is one request to a server.
+#[derive(Debug)]
+struct Unmerged(Arc<dyn Dialer>);
+
+impl Dialer for Unmerged {
+    fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
+        let mut cell = cell.clone();
+        cell.merge_reads = false;
+        self.0.dial(&cell)
+    }
+
+    fn allows_read_servers(&self) -> bool {
+        self.0.allows_read_servers()
+    }
+}
+
 pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths: Arc<[ZkPath]> = targets.into_iter().map(|target| target.path).collect();
     let Some(first) = paths.first().cloned() else { return Ok(()) };
-    let conns: Vec<_> = (0..args.clients).map(|_| context.new_conn()).collect::<Result<_, _>>()?;
+    let conns: Vec<_> =
+        (0..args.clients).map(|_| context.new_conn(Unmerged)).collect::<Result<_, _>>()?;
     // Opens the sessions, and finds missing nodes before the clock starts.
     try_join_all(conns.iter().flat_map(|conn| paths.iter().map(|path| conn.get(path)))).await?;
     let mut write_paths = vec![None; conns.len()];
