@@ -107,8 +107,8 @@ use shared_session::CellMembership;
 ///   server ignores the probe and another one serves. Behind a load balancer, a new connection is tried after about a
 ///   second.
 /// - If its server replies to the probe, the connection is replaced when a renewal has used a sixth of the session
-///   timeout, or a call half of its time. A short deadline cannot cause that within 2 s, or within 8 s if the next reply
-///   needs a commit. Some writes then fail with `OutcomeUnknown`, although the server was only slow.
+///   timeout, or a call half of its time. Some writes then fail with `OutcomeUnknown`, although the server was only
+///   slow. So no deadline causes this within 2 s, or within 8 s if the next reply needs a commit.
 /// - A call above 4 KiB may still be in transit, so its connection is kept for two fifths of the session timeout. The
 ///   same applies while no server responds.
 /// - A client that sends no requests and has no lease notices a frozen server after two fifths of the session timeout.

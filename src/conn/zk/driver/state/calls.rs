@@ -165,6 +165,7 @@ impl Calls {
         }
         let Some(own) = self.awaited.get(&write.request.caller) else { return false };
         // A task can have 1,000 idempotent writes in flight. Two conflict only on one node, and not if both overwrite it.
+        // The index has the writes of all tasks, so a task with one call in flight is faster without it.
         if write.request.may_repeat() && !is_cautious && own.len() > 1 {
             let rivals =
                 idempotent_keys(seq, &write.request).flat_map(|(path, only_overwrites, _)| {
