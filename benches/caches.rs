@@ -151,7 +151,7 @@ async fn gets(server: &str, root: &str) -> Result<(), Failure> {
 
 /// Gets per second, with `WINDOW` of them at the same time.
 async fn rate(conn: &impl Conn, path: &zkcells::ZkPath, time: Duration) -> Result<f64, Failure> {
-    let mut running: FuturesUnordered<_> = (0..WINDOW).map(|_| conn.get(path)).collect();
+    let mut running: FuturesUnordered<_> = (0..WINDOW).map(|_| conn.get(path).start()).collect();
     let start = Instant::now();
     let mut done = 0_u32;
     while start.elapsed() < time {
@@ -159,7 +159,7 @@ async fn rate(conn: &impl Conn, path: &zkcells::ZkPath, time: Duration) -> Resul
             if let Some(node) = running.next().await {
                 node?;
                 done += 1;
-                running.push(conn.get(path));
+                running.push(conn.get(path).start());
             }
         }
     }
@@ -208,7 +208,7 @@ async fn follow(servers: &[String]) -> Result<(), Failure> {
     for _ in 0..CHANGES {
         let path = &paths[fastrand::usize(..paths.len())];
         let start = Instant::now();
-        let written = writer.set(path, DATA, Version::Any);
+        let written = writer.set(path, DATA, Version::Any).start();
         while !matches!(changes.next().await, Some(Change::Updated(changed, _)) if changed == *path)
         {
         }

@@ -92,7 +92,7 @@ async fn measure(conn: &Arc<dyn Conn>, cells: &FaultyCells) -> Result<(Vec<f64>,
         tokio::spawn(async move {
             let mut calls = Vec::new();
             while Instant::now() < end {
-                calls.push(conn.set(&path, "x", Version::Any));
+                calls.push(conn.set(&path, "x", Version::Any).start());
                 tokio::time::sleep(EVERY).await;
             }
             let results = futures::future::join_all(calls).await;

@@ -146,7 +146,7 @@ async fn run_client(
             return measure(window, |n| client.get_data(&paths[n % NODES])).await;
         }
     };
-    measure(window, |n| conn.get(&paths[n % NODES])).await
+    measure(window, |n| conn.get(&paths[n % NODES]).start()).await
 }
 
 #[derive(Clone, Copy)]

@@ -356,7 +356,7 @@ mod tests {
         let mut first = true;
         let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
             if matches!(request.op, Op::Create { .. }) && std::mem::take(&mut first) {
-                drop(other.create("/n", "theirs", Mode::Persistent));
+                drop(other.create("/n", "theirs", Mode::Persistent).start());
             }
             None
         });
@@ -377,7 +377,7 @@ mod tests {
         let mut first = true;
         let spy = Spy::meddling(conn, move |request, other| {
             if matches!(request.op, Op::Set { .. }) && std::mem::take(&mut first) {
-                drop(other.set("/n", "theirs", Version::Any));
+                drop(other.set("/n", "theirs", Version::Any).start());
             }
             None
         });
@@ -400,7 +400,7 @@ mod tests {
         let mut first = true;
         let spy = Spy::meddling(conn, move |request, other| {
             if matches!(request.op, Op::Set { .. }) && std::mem::take(&mut first) {
-                drop(other.delete("/n", Version::Any));
+                drop(other.delete("/n", Version::Any).start());
             }
             None
         });
@@ -514,8 +514,8 @@ mod tests {
             let mut first = true;
             let spy = Spy::meddling(conn, move |request, other| {
                 (request.op.is_write() && std::mem::take(&mut first)).then(|| {
-                    drop(other.set("/n", "x", Version::Any));
-                    drop(other.create("/n", "x", Mode::Persistent));
+                    drop(other.set("/n", "x", Version::Any).start());
+                    drop(other.create("/n", "x", Mode::Persistent).start());
                     request.error(ErrorKind::OutcomeUnknown)
                 })
             });
@@ -554,7 +554,7 @@ mod tests {
         let spy = Spy::meddling(conn, move |request, other| {
             if matches!(request.op, Op::Set { .. }) {
                 turn += 1;
-                drop(other.set("/n", format!("{turn}"), Version::Any));
+                drop(other.set("/n", format!("{turn}"), Version::Any).start());
             }
             None
         });
@@ -573,7 +573,7 @@ mod tests {
         let other = conn.ensemble().connect();
         let change = retry_change(&conn, "/n", Mode::Persistent, |old| {
             if old.is_none() {
-                drop(other.create("/n", "theirs", Mode::Persistent));
+                drop(other.create("/n", "theirs", Mode::Persistent).start());
             } else {
                 conn.lose_connection();
             }

@@ -43,6 +43,12 @@ impl<T: Send + 'static> Pending<T> {
         (Responder(sender), pending)
     }
 
+    /// Marks a call that must be queued now, although it is not awaited at once.
+    #[doc(hidden)]
+    pub fn start(self) -> Self {
+        self
+    }
+
     /// The reply, if it was available at once.
     pub(crate) fn peek(&self) -> Option<&Result<T>> {
         match &self.0 {

@@ -40,7 +40,7 @@ impl Trees {
         paths: &MirrorPaths,
     ) -> Result<Trees> {
         let (source_session, target_session) =
-            tokio::try_join!(source.session(from), target.session(&paths.copy))?;
+            tokio::try_join!(source.session(from).start(), target.session(&paths.copy).start())?;
         Ok(Trees {
             source: ScopedConn::new(source.clone()).with_session(&source_session),
             // A mirror awaits the writes that it depends on, so its lost writes need not stop other callers.
@@ -92,7 +92,10 @@ impl Trees {
 
     /// Returns the current stat of the source's top node.
     async fn read_top(&self) -> Result<Option<Stat>> {
-        match tokio::try_join!(self.source.sync(self.top()), self.source.get(self.top())) {
+        match tokio::try_join!(
+            self.source.sync(self.top()).start(),
+            self.source.get(self.top()).start()
+        ) {
             Ok(((), node)) => Ok(Some(node.stat)),
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => Ok(None),
             Err(err) => Err(err),
@@ -152,9 +155,9 @@ impl Trees {
         let MirrorPaths { copy, dir, .. } = &self.paths;
         // Another mirror may create both nodes between two reads, so the directory is read twice.
         let found = tokio::try_join!(
-            self.target.exists(dir),
-            self.target.exists(copy),
-            self.target.exists(dir)
+            self.target.exists(dir).start(),
+            self.target.exists(copy).start(),
+            self.target.exists(dir).start()
         )?;
         let why = match found {
             (None, None, _) => return Ok(None),
@@ -307,8 +310,11 @@ impl Claim {
             _ => err,
         })?;
         let lock = HeldLock(lock);
-        let ((lock_acl, lock_stat), (dir_acl, dir_stat), stored) =
-            tokio::try_join!(target.acl(&paths.lock), target.acl(&paths.dir), trees.read_record())?;
+        let ((lock_acl, lock_stat), (dir_acl, dir_stat), stored) = tokio::try_join!(
+            target.acl(&paths.lock).start(),
+            target.acl(&paths.dir).start(),
+            trees.read_record()
+        )?;
         let acls = CopyAcls::new(lock_acl);
         // A stranger who has prepared these nodes could replace the lock, and so choose the ACL of the copy.
         if !lock_stat.has_acl_version_of(&created)

@@ -30,8 +30,10 @@ const MAX_EXPANDED_NAMES: usize = 25_000;
 pub(super) async fn receive(trees: &Trees, inbox: &Inbox) -> Result<Infallible> {
     let dir = &trees.paths.wait;
     loop {
-        let (events, listing) =
-            tokio::try_join!(trees.target.watch_tree(dir), trees.target.children(dir))?;
+        let (events, listing) = tokio::try_join!(
+            trees.target.watch_tree(dir).start(),
+            trees.target.children(dir).start()
+        )?;
         // This ends at a gap or a change of the directory itself, which is then listed again.
         let created = stream::unfold(events, |mut events| async move {
             loop {
@@ -94,7 +96,7 @@ pub(super) async fn reply(trees: &Trees, inbox: &Inbox, requests: Vec<WaitReques
         if paths.is_none_or(|paths| paths.iter().any(|path| inbox.is_skipped(path))) {
             reply = reply.set(&node, "skipped", Version::Any);
         }
-        replies.push(trees.target.multi(reply.delete(&node, Version::Any)));
+        replies.push(trees.target.multi(reply.delete(&node, Version::Any)).start());
     }
     for reply in replies {
         match reply.await {

@@ -104,7 +104,10 @@ impl<'a> Writer<'a> {
             for (source, AclChange { path, acl, version }) in chunk {
                 if !plan.is_skipped(source) {
                     let version = Version::Exact(*version);
-                    replies.push((source, self.trees.target.set_acl(path, acl.clone(), version)));
+                    replies.push((
+                        source,
+                        self.trees.target.set_acl(path, acl.clone(), version).start(),
+                    ));
                 }
             }
             for (source, reply) in replies {

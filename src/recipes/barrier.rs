@@ -246,8 +246,8 @@ impl Barrier {
                 None => err.with_op(OP),
             };
             // Earlier requests are applied before the read, and no server lags.
-            let synced = self.conn.sync(&path);
-            let read = self.conn.get(&path);
+            let synced = self.conn.sync(&path).start();
+            let read = self.conn.get(&path).start();
             synced.await.map_err(describe)?;
             let closed = match (if_exists(read.await).map_err(describe)?, unknown) {
                 (None, None) => return Err(Error::new(OP, &path, ErrorKind::NoNode)),
@@ -326,7 +326,7 @@ impl Barrier {
     }
 
     async fn read_stat(&self, path: &ZkPath, sync_first: bool) -> Result<(Option<Stat>, Hint)> {
-        let synced = sync_first.then(|| self.conn.sync(path));
+        let synced = sync_first.then(|| self.conn.sync(path).start());
         let read = watched_read::exists(&self.conn, path.clone());
         if let Some(synced) = synced {
             synced.await?;

@@ -365,7 +365,7 @@ mod tests {
                 return None;
             }
             // As far as the connection knows, it was applied or not, before another write.
-            let set = conn.set(&request.path, &theirs, Version::Any);
+            let set = conn.set(&request.path, &theirs, Version::Any).start();
             assert!(futures::FutureExt::now_or_never(set).is_some());
             Some(request.error(ErrorKind::OutcomeUnknown))
         });

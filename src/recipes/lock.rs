@@ -220,8 +220,9 @@ mod tests {
     async fn a_guarded_multi_reports_the_indexes_of_the_caller() {
         let (conn, lock) = lock(&MemoryEnsemble::new());
         let guard = lock.acquire().await.unwrap();
-        let err =
-            guard.multi(Multi::new().check("/app", Version::Any).check("/none", Version::Any));
+        let err = guard
+            .multi(Multi::new().check("/app", Version::Any).check("/none", Version::Any))
+            .start();
         let err = err.await.unwrap_err();
         assert_eq!((err.kind(), err.index()), (ErrorKind::NoNode, Some(1)));
         let done = guard.multi(Multi::new().create("/job", "", Mode::Persistent)).await.unwrap();
@@ -246,11 +247,15 @@ mod tests {
         let theirs = second.acquire().await.unwrap();
         assert_eq!(theirs.path(), guard.path());
         // A request of the old guard before it reports the loss.
-        let multi = guard.held().conn.multi(Multi::new().check(guard.path(), Version::Any).create(
-            "/job",
-            "",
-            Mode::Persistent,
-        ));
+        let multi = guard
+            .held()
+            .conn
+            .multi(Multi::new().check(guard.path(), Version::Any).create(
+                "/job",
+                "",
+                Mode::Persistent,
+            ))
+            .start();
         assert_eq!(multi.await.unwrap_err().kind(), ErrorKind::SessionExpired);
         assert!(conn.exists("/job").await.unwrap().is_none());
         assert_eq!(guard.release().await, Released::WasLost);

@@ -276,8 +276,8 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
 /// The position of this client's node. The record is read before the list, so its holder is listed unless the
 /// node is deleted.
 async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
-    let read = waiter.conn.get(dir);
-    let listed = waiter.conn.children(dir);
+    let read = waiter.conn.get(dir).start();
+    let listed = waiter.conn.children(dir).start();
     let node = read.await?;
     let names = listed.await?.names;
     let own = waiter.path.name();

@@ -108,7 +108,7 @@ impl Directory {
     pub(crate) fn read(conn: &dyn Conn, dir: &ZkPath) -> Pending<Directory> {
         let reads = [Read::Children(dir.clone()), Read::Get(dir.clone())];
         let dir = dir.clone();
-        conn.read_many(reads).and_then(move |replies| {
+        conn.read_many(reads).start().and_then(move |replies| {
             let mut replies = replies.into_iter();
             match (replies.next().transpose()?, replies.next().transpose()?) {
                 (Some(ReadReply::Children(names)), Some(ReadReply::Node(node))) => {
@@ -208,7 +208,7 @@ impl Semaphore {
         let dir = &in_leases.path;
         let stem = |id: &str| Ok(format!("_c_{id}-lease-"));
         let (mut waiter, first) =
-            leases.enter_as(&in_leases, stem, |conn| conn.children(dir)).await?;
+            leases.enter_as(&in_leases, stem, |conn| conn.children(dir).start()).await?;
         let own = curator_lease_number(waiter.path.name()).unwrap_or(0);
         // Curator counts all children. A later lease counts this one, so the mutex is not needed for safety.
         let is_ahead = |name: &&String| {

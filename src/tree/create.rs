@@ -396,8 +396,8 @@ mod tests {
     async fn a_node_that_another_client_creates_meanwhile_is_an_error() {
         let spy = Spy::meddling(aged_ensemble().connect(), |request, other| {
             if request.op.is_write() && request.path == "/a" {
-                drop(other.create("/a", "", Mode::Persistent));
-                drop(other.create("/a/b", "", Mode::Persistent));
+                drop(other.create("/a", "", Mode::Persistent).start());
+                drop(other.create("/a/b", "", Mode::Persistent).start());
             }
             None
         });
@@ -414,8 +414,8 @@ mod tests {
             if request.op.is_write() && request.path != "/a/b/c" {
                 turn += 1;
                 match turn {
-                    1 => drop(other.delete("/a", Version::Any)),
-                    2 => drop(other.create("/a", "theirs", Mode::Persistent)),
+                    1 => drop(other.delete("/a", Version::Any).start()),
+                    2 => drop(other.create("/a", "theirs", Mode::Persistent).start()),
                     _ => {}
                 }
             }
@@ -431,8 +431,8 @@ mod tests {
         let conn = aged_ensemble().connect();
         let spy = Spy::meddling(conn, |request, other| {
             match request.op {
-                Op::ReadMany(_) => drop(other.create("/a", "", Mode::Persistent)),
-                Op::Create { .. } => drop(other.delete("/a", Version::Any)),
+                Op::ReadMany(_) => drop(other.create("/a", "", Mode::Persistent).start()),
+                Op::Create { .. } => drop(other.delete("/a", Version::Any).start()),
                 _ => {}
             }
             None
@@ -492,7 +492,7 @@ mod tests {
         let mut first = true;
         let spy = Spy::meddling(aged_ensemble().connect(), move |request, other| {
             if matches!(request.op, Op::Create { .. }) && std::mem::take(&mut first) {
-                drop(other.create("/a", "theirs", Mode::Persistent));
+                drop(other.create("/a", "theirs", Mode::Persistent).start());
             }
             None
         });

@@ -271,9 +271,9 @@ mod tests {
         let mut next = 0;
         let spy = Spy::meddling(aged_ensemble().connect(), move |request, other| {
             if matches!(request.op, Op::Multi(_)) {
-                drop(other.create("/d", "", Mode::Persistent));
+                drop(other.create("/d", "", Mode::Persistent).start());
                 for _ in 0..10 {
-                    drop(other.create(format!("/d/{next}"), "theirs", Mode::Persistent));
+                    drop(other.create(format!("/d/{next}"), "theirs", Mode::Persistent).start());
                     next += 1;
                 }
             }
@@ -384,7 +384,7 @@ mod tests {
         let spy = Spy::meddling(conn, |request, other| {
             let is_set = matches!(&request.op, Op::Multi(steps) if steps[0].name() == "set");
             if is_set {
-                drop(other.delete("/d/a", Version::Any));
+                drop(other.delete("/d/a", Version::Any).start());
             }
             None
         });

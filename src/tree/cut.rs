@@ -194,7 +194,7 @@ impl AclCache {
         }
         let request = |path: &ZkPath| match self.by_path.get(path) {
             Some((acl, stat)) => Pending::ready(Ok((acl.to_vec(), *stat))),
-            None => conn.acl(path),
+            None => conn.acl(path).start(),
         };
         paths.iter().map(request).collect()
     }
@@ -211,7 +211,7 @@ impl AclCache {
         }
         let request = |path: &ZkPath| {
             if replaced.contains(path) {
-                conn.acl(path)
+                conn.acl(path).start()
             } else {
                 Pending::ready(Err(ErrorKind::NoNode.into()))
             }

@@ -84,7 +84,7 @@ impl TreeIdentity {
     ///
     /// It fails only if the cell is unavailable.
     pub async fn recognize(&self, conn: &dyn Conn) -> Result<Recognition> {
-        let stats = join_all(self.anchors.iter().map(|anchor| conn.exists(&*anchor.path)));
+        let stats = join_all(self.anchors.iter().map(|anchor| conn.exists(&*anchor.path).start()));
         for (anchor, stat) in self.anchors.iter().zip(stats.await) {
             if unless_unavailable(stat)?.flatten().is_some_and(|stat| anchor.matches(&stat)) {
                 return Ok(Recognition::Same);
@@ -132,7 +132,7 @@ impl TreeIdentity {
         let paths = names.iter().map(|name| top.child(name));
         let paths: Vec<_> =
             paths.filter(|path| !is_deleted(path.as_str())).take(MAX_TOP_NODES).collect();
-        let stats = join_all(paths.iter().map(|path| conn.exists(path)));
+        let stats = join_all(paths.iter().map(|path| conn.exists(path).start()));
         for (path, stat) in paths.iter().zip(stats.await) {
             let stat = unless_unavailable(stat)?.flatten().filter(|stat| !stat.is_ephemeral());
             self.anchors.extend(stat.and_then(|stat| Anchor::of(path, &stat)));
@@ -170,11 +170,11 @@ impl TreePin {
     /// It fails only if the cell is unavailable. The operation itself reports all other errors.
     pub async fn take(conn: &dyn Conn, path: &ZkPath) -> Result<TreePin> {
         // The session comes first. If it ends before the reads, no write is sent in it.
-        let session = conn.session(path);
+        let session = conn.session(path).start();
         let binding = BindingPin::default();
         let synced = conn.call(Request::new(Op::Sync, path.clone()).pinned(&binding));
         let paths: Vec<_> = std::iter::successors(Some(path.clone()), ZkPath::parent).collect();
-        let stats = join_all(paths.iter().map(|path| conn.exists(path)));
+        let stats = join_all(paths.iter().map(|path| conn.exists(path).start()));
         let session = unless_unavailable(session.await)?;
         unless_unavailable(synced.await)?;
         let mut anchors = Vec::new();

@@ -108,7 +108,7 @@ async fn remove_until_done(
         if !is_interrupted(&err) || interruptions > MAX_INTERRUPTIONS {
             return Err(err);
         }
-        let now = pin.sync(conn, path).and_then(|()| conn.exists(path)).await;
+        let now = pin.sync(conn, path).and_then(|()| conn.exists(path).start()).await;
         match (pin.czxid_of(path), now) {
             // Nothing was sent, so the next attempt is as good as the first.
             (_, Ok(None)) if !has_written => {}
@@ -305,7 +305,7 @@ mod tests {
                 if matches!(request.op, Op::Multi(_)) {
                     for path in ["/a/b/c", "/a/b", "/a"].map(|path| ZkPath::new(path).unwrap()) {
                         if path.is_in(&victim) {
-                            drop(other.delete(path, Version::Any));
+                            drop(other.delete(path, Version::Any).start());
                         }
                     }
                 }
@@ -318,8 +318,8 @@ mod tests {
         create_all(&conn, "/a/b", "", Mode::Persistent).await.unwrap();
         let spy = Spy::meddling(conn, |request, other| {
             if matches!(request.op, Op::Children(_)) {
-                drop(other.delete("/a/b", Version::Any));
-                drop(other.delete("/a", Version::Any));
+                drop(other.delete("/a/b", Version::Any).start());
+                drop(other.delete("/a", Version::Any).start());
             }
             None
         });
@@ -332,7 +332,7 @@ mod tests {
         let spy = Spy::meddling(wide(3000).await, move |request, other| {
             if matches!(request.op, Op::Multi(_)) {
                 for _ in 0..100 {
-                    drop(other.delete(format!("/top/{}/{next}", next % 7), Version::Any));
+                    drop(other.delete(format!("/top/{}/{next}", next % 7), Version::Any).start());
                     next += 1;
                 }
             }
@@ -361,7 +361,7 @@ mod tests {
         let spy = Spy::meddling(conn, move |request, other| {
             if matches!(request.op, Op::Multi(_)) {
                 turn += 1;
-                drop(other.create(format!("/a/b/{turn}"), "", Mode::Persistent));
+                drop(other.create(format!("/a/b/{turn}"), "", Mode::Persistent).start());
             }
             None
         });
@@ -377,7 +377,7 @@ mod tests {
         let mut first = true;
         let spy = Spy::meddling(conn, move |request, other| {
             if matches!(request.op, Op::Multi(_)) && std::mem::take(&mut first) {
-                drop(other.create("/a/b/new", "", Mode::Persistent));
+                drop(other.create("/a/b/new", "", Mode::Persistent).start());
             }
             None
         });

@@ -117,7 +117,7 @@ mod tests {
         }
         let spy = Spy::meddling(conn, |request, other| {
             if matches!(request.op, Op::ReadMany(_)) {
-                drop(other.delete("/t/b", Version::Any));
+                drop(other.delete("/t/b", Version::Any).start());
             }
             None
         });

@@ -387,7 +387,7 @@ mod tests {
         Intercept::new(conn.clone()).on(move |request| {
             let Op::ReadMany(_) = request.op else { return None };
             let reply = conn.call(request.clone());
-            let changed = conn.set("/a/busy", "", Version::Any);
+            let changed = conn.set("/a/busy", "", Version::Any).start();
             Some(Pending::new(async move {
                 changed.await?;
                 tokio::task::yield_now().await;

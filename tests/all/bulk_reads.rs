@@ -78,12 +78,12 @@ async fn all_bulk_readers_of_a_session_share_the_bound() {
     let (_server, proxy, paths) = serve(0, 40).await;
     let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT * 3);
     proxy.round_trip(Duration::from_millis(40));
-    let long = conn.read_many(paths.iter().cloned().map(Read::Get));
+    let long = conn.read_many(paths.iter().cloned().map(Read::Get)).start();
     let scans = paths
         .iter()
         .map(|path| tree::scan(&conn, path, Default::default()).try_collect::<Vec<_>>());
     let bulk = conn.clone().with_bulk_reads();
-    let gets = join_all(paths.iter().map(|path| bulk.get(path)));
+    let gets = join_all(paths.iter().map(|path| bulk.get(path).start()));
     let (long, scans, gets) = tokio::join!(long, join_all(scans), gets);
     assert!(gets.iter().all(Result::is_ok));
     assert!(long.unwrap().iter().all(Result::is_ok) && scans.iter().all(Result::is_ok));
@@ -112,11 +112,11 @@ async fn a_thousand_nodes_share_a_round_trip_and_a_write_does_not_wait_for_more(
     let (server, proxy, paths) = serve(3000, 0).await;
     let conn = distant(&proxy).await;
     proxy.black_hole(Direction::ToClient);
-    let reads = conn.read_many(paths.into_iter().map(Read::Get));
+    let reads = conn.read_many(paths.into_iter().map(Read::Get)).start();
     until_requested(&proxy, 1000).await;
     let direct = server.ensemble().connect();
     let (_, written) = direct.get_watch("/d").await.unwrap();
-    let write = conn.set("/d", "new", Version::Any);
+    let write = conn.set("/d", "new", Version::Any).start();
     soon("the write", written).await;
     proxy.heal();
     write.await.unwrap();
@@ -132,9 +132,9 @@ async fn a_new_connection_forgets_that_the_last_server_was_near() {
         patient.get(path).await.unwrap();
     }
     proxy.round_trip(Duration::from_millis(20));
-    queued(&proxy, &conn, || patient.sync("/")).await.await.unwrap();
+    queued(&proxy, &conn, || patient.sync("/").start()).await.await.unwrap();
     proxy.black_hole(Direction::ToClient);
-    let gets = patient.read_many(paths.iter().cloned().map(Read::Get));
+    let gets = patient.read_many(paths.iter().cloned().map(Read::Get)).start();
     until_requested(&proxy, paths.len()).await;
     proxy.heal();
     assert!(gets.await.unwrap().iter().all(Result::is_ok));
@@ -172,7 +172,7 @@ async fn a_scan_of_a_near_server_starts_with_few_nodes() {
     }
     proxy.clear_log();
     proxy.black_hole(Direction::ToClient);
-    let mut reads = conn.read_many(paths.into_iter().map(Read::Get));
+    let mut reads = conn.read_many(paths.into_iter().map(Read::Get)).start();
     tokio::select! {
         _ = &mut reads => panic!("a reply has passed the proxy"),
         () = until_requested(&proxy, 2) => {}
@@ -196,7 +196,9 @@ async fn large_data_is_not_read_for_a_stat_or_merged_with_a_small_node() {
     let entries: Vec<_> = tree::scan(&conn, "/d", only_stats()).try_collect().await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.stat.data_length).sum::<i32>(), 15_000_000);
     assert!(most_bytes_in_flight(&proxy.log()) < 10_000);
-    assert!(join_all(paths.iter().map(|path| conn.get(path))).await.iter().all(Result::is_ok));
+    assert!(
+        join_all(paths.iter().map(|path| conn.get(path).start())).await.iter().all(Result::is_ok)
+    );
     assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
 }
 
@@ -280,7 +282,7 @@ async fn until_merged(proxy: &FaultProxy, conn: &ZkConn, attempt: impl AsyncFn()
     until("a merged read", || async {
         proxy.clear_log();
         // These are never merged themselves.
-        let _filling: Vec<_> = (0..1040).map(|_| conn.exists("/")).collect();
+        let _filling: Vec<_> = (0..1040).map(|_| conn.exists("/").start()).collect();
         attempt().await;
         requests(proxy, OpCode::MultiRead) > 0
     })
@@ -318,7 +320,7 @@ async fn merged_reads_have_the_replies_and_errors_of_single_reads() {
     }
     until_merged(&proxy, &conn, async || {
         let mut merged = Vec::new();
-        for (node, children) in paths.map(|it| (conn.get(it), conn.children(it))) {
+        for (node, children) in paths.map(|it| (conn.get(it).start(), conn.children(it).start())) {
             merged.push(format!("{:?} {:?}", node.await, children.await));
         }
         assert_eq!(merged, singly);
@@ -332,12 +334,16 @@ async fn reads_are_not_merged_across_a_write_or_a_watch() {
     until_merged(&proxy, &conn, async || {
         let gets = || {
             join_all([
-                conn.get("/").and_then(|it| Ok(it.stat)),
-                conn.children("/").and_then(|it| Ok(it.stat)),
+                conn.get("/").start().and_then(|it| Ok(it.stat)),
+                conn.children("/").start().and_then(|it| Ok(it.stat)),
             ])
         };
-        let (before, watched, set, after) =
-            tokio::join!(gets(), conn.get_watch("/"), conn.set("/", "new", Version::Any), gets());
+        let (before, watched, set, after) = tokio::join!(
+            gets(),
+            conn.get_watch("/").start(),
+            conn.set("/", "new", Version::Any).start(),
+            gets()
+        );
         let version = set.unwrap().version;
         assert!(before.into_iter().all(|stat| stat.unwrap().version == version - 1));
         assert!(after.into_iter().all(|stat| stat.unwrap().version == version));
@@ -352,11 +358,11 @@ async fn each_merged_read_keeps_its_deadline() {
     let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
     let hasty = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(700));
     // Reads are merged once nodes have been small.
-    join_all((0..64).map(|_| patient.exists("/"))).await;
+    join_all((0..64).map(|_| patient.exists("/").start())).await;
     proxy.round_trip(Duration::from_secs(1));
     until("a merged read that times out", || async {
         proxy.clear_log();
-        let calls = [(); 200].map(|()| (patient.get("/"), hasty.children("/")));
+        let calls = [(); 200].map(|()| (patient.get("/").start(), hasty.children("/").start()));
         let (patient, hasty): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
         let has_timed_out = join_all(hasty).await.iter().all(Result::is_err);
         assert!(join_all(patient).await.iter().all(Result::is_ok));
@@ -372,7 +378,12 @@ async fn a_throttled_merged_read_is_repeated() {
     let conn = connect(&proxy.addr(), PATIENT).await;
     server.throttle_request(Some(OpCode::MultiRead), "").unwrap();
     until_merged(&proxy, &conn, async || {
-        assert!(join_all(paths.iter().map(|path| conn.get(path))).await.iter().all(Result::is_ok));
+        assert!(
+            join_all(paths.iter().map(|path| conn.get(path).start()))
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
     })
     .await;
     assert!(proxy.log().iter().any(|it| it.error.is_some()));
@@ -388,7 +399,8 @@ async fn reads_are_not_merged_for_a_gateway_whose_cache_would_be_bypassed() {
     let conn = connect(&proxy.addr(), PATIENT).await;
     let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
     let gets =
-        queued(&proxy, &conn, || join_all((0..1200).map(|_| patient.get("/zk/nyc/a")))).await;
+        queued(&proxy, &conn, || join_all((0..1200).map(|_| patient.get("/zk/nyc/a").start())))
+            .await;
     assert!(gets.await.iter().all(Result::is_ok));
     assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 1200));
 }
@@ -399,7 +411,9 @@ async fn merging_can_be_turned_off() {
     let options = SessionOptions::default().with_read_merging_disabled();
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
-    let gets = queued(&proxy, &conn, || join_all(paths.iter().map(|path| patient.get(path)))).await;
+    let gets =
+        queued(&proxy, &conn, || join_all(paths.iter().map(|path| patient.get(path).start())))
+            .await;
     assert!(gets.await.iter().all(Result::is_ok));
     assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 1200));
 }

@@ -38,7 +38,7 @@ impl Rig {
 
     /// Shows the connection enough small nodes for it to merge reads.
     async fn read_small_nodes(&self) {
-        try_join_all((0..64).map(|_| self.conn.get("/n"))).await.unwrap();
+        try_join_all((0..64).map(|_| self.conn.get("/n").start())).await.unwrap();
     }
 
     fn hold_replies(&self) {
@@ -66,7 +66,7 @@ impl Rig {
     }
 
     fn set(&self, bytes: usize) -> Pending<()> {
-        self.conn.set("/n", vec![0; bytes], Version::Any).and_then(|_| Ok(()))
+        self.conn.set("/n", vec![0; bytes], Version::Any).start().and_then(|_| Ok(()))
     }
 }
 
@@ -78,7 +78,7 @@ async fn single_reads_wait_for_no_sizes_and_no_scan() {
     let _scan = zkcells::internal::tree::read_batch(&rig.conn, missing.collect());
     rig.until_sent(32).await;
     rig.proxy.clear_log();
-    let gets = join_all((0..700).map(|_| rig.conn.get_watch("/n")));
+    let gets = join_all((0..700).map(|_| rig.conn.get_watch("/n").start()));
     assert!(rig.until_sent(700).await == [OpCode::GetData; 700]);
     rig.proxy.heal();
     assert!(gets.await.iter().all(Result::is_ok));
@@ -89,7 +89,7 @@ async fn a_read_never_overtakes_an_earlier_write_of_another_task() {
     let rig = Rig::new().await;
     rig.hold_replies();
     let _writes: Vec<_> = (0..1200).map(|_| rig.set(1)).collect();
-    let read = rig.in_other_task(|rig| rig.conn.get("/n"));
+    let read = rig.in_other_task(|rig| rig.conn.get("/n").start());
     rig.until_sent(1).await;
     rig.proxy.heal();
     assert_eq!(read.await.unwrap().stat.version, 1200);
@@ -115,7 +115,9 @@ async fn distant_reads_are_merged_until_a_reply_is_large() {
     let reads_of = async |path: &str| {
         rig.hold_replies();
         let _writes: Vec<_> = (0..1001).map(|_| rig.set(0)).collect();
-        let gets = try_join_all((0..32).flat_map(|_| [rig.conn.get(path), rig.conn.get("/n")]));
+        let gets = try_join_all(
+            (0..32).flat_map(|_| [rig.conn.get(path).start(), rig.conn.get("/n").start()]),
+        );
         rig.until_sent(1000).await;
         rig.proxy.heal();
         let sizes: Vec<_> = gets.await.unwrap().iter().map(|node| node.data.len()).collect();
@@ -137,7 +139,7 @@ mod real_time {
         let conn = rig.conn.clone().with_timeout(Duration::from_secs(10)).with_idempotence();
         rig.hold_replies();
         let set = || zkcells::Multi::new().set("/n", "x", Version::Any);
-        let writes = try_join_all((0..1000).map(|_| conn.multi(set())));
+        let writes = try_join_all((0..1000).map(|_| conn.multi(set()).start()));
         rig.until_sent(1000).await;
         rig.proxy.round_trip(Duration::from_millis(300));
         rig.proxy.cut();

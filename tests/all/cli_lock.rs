@@ -494,7 +494,7 @@ fn leaders_of_other_systems_are_shown_with_data_or_session() {
     let zk = Site::new();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let conn = runtime.block_on(ZkConn::connect(&zk.nyc, Default::default())).unwrap();
-    let session = format!("{:#x}", runtime.block_on(conn.session("/")).unwrap().id());
+    let session = format!("{:#x}", runtime.block_on(conn.session("/").start()).unwrap().id());
     let make = |path: &str, data: &str, mode| {
         let path = zk.path(path);
         runtime.block_on(zkcells::tree::create_all(&conn, path, data, mode)).unwrap();
@@ -710,7 +710,7 @@ fn barriers_show_present_and_missing_parties() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let conn = runtime.block_on(ZkConn::connect(&zk.nyc, Default::default())).unwrap();
     let conn = std::sync::Arc::new(conn);
-    let session = format!("{:#x}", runtime.block_on(conn.session("/")).unwrap().id());
+    let session = format!("{:#x}", runtime.block_on(conn.session("/").start()).unwrap().id());
     // Closed by a live session.
     let bound = Barrier::new(conn.clone(), &gate).with_mode(Mode::Ephemeral);
     runtime.block_on(bound.set()).unwrap();
@@ -774,8 +774,8 @@ fn barriers_show_present_and_missing_parties() {
     // Nodes of another system, without data.
     let round = zk.path("round");
     let party = zk.path("round/x");
-    runtime.block_on(conn.create(&round, "", Mode::Persistent)).unwrap();
-    runtime.block_on(conn.create(&party, "", Mode::Ephemeral)).unwrap();
+    runtime.block_on(conn.create(&round, "", Mode::Persistent).start()).unwrap();
+    runtime.block_on(conn.create(&party, "", Mode::Ephemeral).start()).unwrap();
     let (_, output, _) = zk.run(&["who", &round]);
     assert!(output.starts_with("1 ephemeral node\nx: owned by session "), "{output}");
     runtime.block_on(conn.close()).unwrap();

@@ -107,7 +107,7 @@ async fn a_client_can_start_before_its_servers() {
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let addr = port.local_addr().unwrap().to_string();
     let conn = ZkConn::new(&addr, SessionOptions::default()).unwrap();
-    let early = conn.exists("/");
+    let early = conn.exists("/").start();
     let ready = conn.until_ready("/", Duration::from_secs(20));
     error_with(&conn, "connection refused").await;
     start_at(port);
@@ -122,7 +122,7 @@ async fn a_server_that_hangs_up_is_tried_again_and_reported() {
     // The first dial may reach a short deadline, but not with this call.
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
     let conn = ZkConn::new(&relay.addr(), hasty).unwrap();
-    let patient = conn.exists("/");
+    let patient = conn.exists("/").start();
     let err = error_with(&conn, "closed the connection immediately").await;
     assert_eq!(err.kind(), ErrorKind::NotSent);
     assert!(err.to_string().contains("maxClientCnxns or maxCnxns"), "{err}");
@@ -258,7 +258,7 @@ async fn a_second_close_waits_for_the_first() {
     let first = conn.close();
     let mut second = conn.close();
     // A call is refused after both closes have been accepted.
-    let err = soon("the refusal", conn.exists("/")).await.unwrap_err();
+    let err = soon("the refusal", conn.exists("/").start()).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Closed);
     let mut third = conn.close();
     assert!((&mut second).now_or_never().is_none(), "the session still exists");
@@ -297,7 +297,7 @@ async fn close_is_short_without_a_server() {
 async fn calls_during_close_are_refused_at_once() {
     let (relay, conn, root) = relayed().await;
     relay.black_hole(Direction::Both);
-    let _pending = conn.get(&root);
+    let _pending = conn.get(&root).start();
     let mut close = conn.close();
     for _ in 0..3 {
         let err = conn.exists("/").await.unwrap_err();
@@ -330,8 +330,8 @@ async fn a_sent_write_has_an_unknown_outcome_after_close() {
     conn.session("/").await.unwrap();
     let conn = ScopedConn::new(conn).with_timeout(Duration::from_secs(60));
     relay.black_hole(Direction::Both);
-    let write = conn.set("/zk-no-such-node", "x", Version::Any);
-    let read = conn.get("/");
+    let write = conn.set("/zk-no-such-node", "x", Version::Any).start();
+    let read = conn.get("/").start();
     soon("the end", conn.close()).await.unwrap();
     assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
@@ -356,9 +356,9 @@ async fn deadlines_apply_to_a_silent_server() {
         relay.black_hole(Direction::Both);
         let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
         let start = Instant::now();
-        let read = conn.get(&root);
-        let write = conn.set(&root, "x", Version::Any);
-        let more: Vec<_> = (0..1050).map(|_| conn.set(&root, "y", Version::Any)).collect();
+        let read = conn.get(&root).start();
+        let write = conn.set(&root, "x", Version::Any).start();
+        let more: Vec<_> = (0..1050).map(|_| conn.set(&root, "y", Version::Any).start()).collect();
         assert_eq!(soon("a read", read).await.unwrap_err().kind(), ErrorKind::Timeout);
         assert_eq!(soon("a write", write).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         let more = soon("writes", futures::future::join_all(more)).await;
@@ -401,8 +401,8 @@ async fn repeated_reads_come_before_later_writes() {
     relay.black_hole(Direction::Both);
     // More requests than are in flight at the same time, so the write is not sent before the disconnection.
     let conn = ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
-    let reads: Vec<_> = (0..1050).map(|_| conn.get(&root)).collect();
-    let write = conn.set(&root, "later", Version::Any);
+    let reads: Vec<_> = (0..1050).map(|_| conn.get(&root).start()).collect();
+    let write = conn.set(&root, "later", Version::Any).start();
     // This call times out in the queue, so all places are taken then.
     let last = Request::new(Op::Sync, ZkPath::root()).with_timeout(Duration::from_millis(100));
     assert_eq!(conn.call(last).await.unwrap_err().kind(), ErrorKind::NotSent);
@@ -419,7 +419,7 @@ async fn repeated_reads_come_before_later_writes() {
 #[tokio::test]
 async fn reads_are_repeated_after_a_disconnection() {
     let (relay, conn, root) = relayed().await;
-    let reads: Vec<_> = (0..200).map(|_| conn.get(&root)).collect();
+    let reads: Vec<_> = (0..200).map(|_| conn.get(&root).start()).collect();
     outage(&relay, &conn, async {}).await;
     for read in reads {
         soon("a read", read).await.unwrap();
@@ -432,7 +432,8 @@ async fn an_applied_write_is_never_reported_as_failed() {
     let witness = connect(&addrs("nyc")).await;
     for round in 0..10 {
         let path = |n| format!("{root}/{round}-{n}");
-        let writes: Vec<_> = (0..300).map(|n| conn.create(path(n), "", Mode::Persistent)).collect();
+        let writes: Vec<_> =
+            (0..300).map(|n| conn.create(path(n), "", Mode::Persistent).start()).collect();
         outage(&relay, &conn, async {}).await;
         for (n, write) in writes.into_iter().enumerate() {
             let result = soon("a write", write).await;
@@ -518,8 +519,8 @@ async fn a_one_shot_watch_below_a_tree_watch_reports_changes_during_a_disconnect
 async fn a_watch_survives_a_dropped_tree_watch_on_its_path() {
     let (relay, conn, root) = relayed().await;
     relay.black_hole(Direction::Both);
-    let tree = conn.watch_tree(&root);
-    let reads: Vec<_> = (0..10).map(|_| conn.get_watch(&root)).collect();
+    let tree = conn.watch_tree(&root).start();
+    let reads: Vec<_> = (0..10).map(|_| conn.get_watch(&root).start()).collect();
     // Replies come in call order, so the server has all watches.
     conn.session("/").await.unwrap();
     drop(tree);
@@ -535,8 +536,8 @@ async fn a_watch_survives_a_dropped_tree_watch_on_its_path() {
 async fn a_children_watch_survives_a_concurrent_tree_watch() {
     let (relay, conn, root) = relayed().await;
     relay.black_hole(Direction::Both);
-    let children = conn.children_watch(&root);
-    let tree = conn.watch_tree(&root);
+    let children = conn.children_watch(&root).start();
+    let tree = conn.watch_tree(&root).start();
     conn.session("/").await.unwrap();
     relay.heal();
     let (_, watch) = soon("the read", children).await.unwrap();
@@ -599,10 +600,11 @@ async fn the_total_length_of_watched_paths_is_limited() {
 async fn calls_before_the_session_are_sent_in_call_order() {
     let conn = ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap();
     let root = format!("/{}", fresh_root());
-    let top = conn.create(&root, "", Mode::Persistent);
-    let creates: Vec<_> =
-        (0..600).map(|_| conn.create(format!("{root}/"), "", Mode::PersistentSequential)).collect();
-    let children = conn.children(&root);
+    let top = conn.create(&root, "", Mode::Persistent).start();
+    let creates: Vec<_> = (0..600)
+        .map(|_| conn.create(format!("{root}/"), "", Mode::PersistentSequential).start())
+        .collect();
+    let children = conn.children(&root).start();
     top.await.unwrap();
     for (n, create) in creates.into_iter().enumerate() {
         assert_eq!(create.await.unwrap().0.as_str(), format!("{root}/{n:010}"));
@@ -615,7 +617,7 @@ async fn a_call_dropped_before_it_was_sent_is_not_sent() {
     let conn = ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap();
     let root = format!("/{}", fresh_root());
     // There is no session yet, and this thread does not yield before the drop.
-    drop(conn.create(&root, "", Mode::Persistent));
+    drop(conn.create(&root, "", Mode::Persistent).start());
     assert_eq!(conn.exists(&root).await.unwrap(), None);
 }
 
@@ -647,7 +649,7 @@ async fn the_ephemeral_nodes_of_a_session_fit_into_one_request() {
     let root = format!("/{}", fresh_root());
     witness.create(&root, "", Mode::Persistent).await.unwrap();
     let prefix = format!("{root}/{}", "x".repeat(200));
-    let create = || conn.create(&prefix, "", Mode::EphemeralSequential);
+    let create = || conn.create(&prefix, "", Mode::EphemeralSequential).start();
     let results = futures::future::join_all((0..40).map(|_| create())).await;
     let (created, refused): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
     assert_eq!(created.len(), 4096 / (4 + prefix.len() + 10));
@@ -700,7 +702,7 @@ async fn one_write_renews_more_leases_than_it_checks() {
     let mut leases = Vec::new();
     for _ in 0..6 {
         let lease = async |_| {
-            let create = conn.create(format!("{root}/"), "", Mode::EphemeralSequential);
+            let create = conn.create(format!("{root}/"), "", Mode::EphemeralSequential).start();
             let (path, stat) = create.await.unwrap();
             conn.lease_seen(path, &stat).await.unwrap()
         };

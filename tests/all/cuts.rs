@@ -161,7 +161,7 @@ async fn compare_cuts_with_all_states(counter: Option<i32>) {
             // There is an ACL request for each node, and the same rate for them would only cost time.
             let odds = if matches!(op, Op::Acl) { 12 * odds } else { odds };
             while bank.random.u8(..odds + 1) <= 1 {
-                now(writer.multi(bank.transaction())).unwrap();
+                now(writer.multi(bank.transaction()).start()).unwrap();
                 record(writer, &recorded);
             }
         });
@@ -237,7 +237,7 @@ async fn many_changes_during_a_scan_are_read_in_ordinary_batches_first() {
     let reader = busy(&conn, move |Request { op, .. }, writer| {
         while matches!(op, Op::Children(_)) && left > 0 {
             left -= 1;
-            now(writer.multi(bank.transaction())).unwrap();
+            now(writer.multi(bank.transaction()).start()).unwrap();
         }
     });
     let live = at(&*reader, "/bank");
@@ -260,12 +260,12 @@ async fn large_changed_nodes_are_not_read_in_one_request() {
         Op::Children(_) => {
             lists += 1;
             for path in paths.take_if(|_| lists == 3).into_iter().flatten() {
-                now(writer.set(path, vec![1; 500_000], Version::Any)).unwrap();
+                now(writer.set(path, vec![1; 500_000], Version::Any).start()).unwrap();
             }
         }
         Op::ReadMany(reads) => {
             let gets = reads.iter().filter(|read| matches!(read, Read::Get(_)));
-            let stats = gets.filter_map(|read| now(writer.exists(read.path())).unwrap());
+            let stats = gets.filter_map(|read| now(writer.exists(read.path()).start()).unwrap());
             largest.fetch_max(stats.map(|it| it.data_length as usize).sum(), Ordering::Relaxed);
         }
         _ => {}
@@ -300,8 +300,8 @@ async fn a_new_acl_is_in_the_cut_although_it_raises_no_event() {
     let reader = busy(&conn, move |Request { op, .. }, writer| {
         lists += usize::from(matches!(op, Op::Children(_)));
         if let Some(acl) = new_acl.take_if(|_| lists == 3) {
-            now(writer.set_acl("/app", acl, Version::Any)).unwrap();
-            now(writer.set("/app/z/last", "after the ACL", Version::Any)).unwrap();
+            now(writer.set_acl("/app", acl, Version::Any).start()).unwrap();
+            now(writer.set("/app/z/last", "after the ACL", Version::Any).start()).unwrap();
         }
     });
     let saved = nodes(&backup(&at(&*reader, "/app")).await).await;
@@ -323,7 +323,7 @@ async fn a_node_that_moves_behind_an_acl_is_not_lost_silently() {
     let reader = Intercept::new(conn.clone()).on(move |request| {
         let multi = multi
             .take_if(|_| matches!(request.op, Op::Children(_)) && request.path.as_str() == last)?;
-        let moved = conn.multi(multi);
+        let moved = conn.multi(multi).start();
         let listed = conn.call(request.clone());
         Some(Pending::new(async { moved.await.and(listed.await) }))
     });
@@ -425,7 +425,7 @@ async fn a_directory_with_a_full_counter_has_a_cut_while_it_grows() {
     let reader = busy(&conn, move |Request { op, .. }, writer| {
         if matches!(op, Op::ReadMany(_)) {
             count += 1;
-            now(writer.create(format!("/log/{count}"), "", Mode::Persistent)).unwrap();
+            now(writer.create(format!("/log/{count}"), "", Mode::Persistent).start()).unwrap();
         }
     });
     let saved = backup(&at(&*reader, "/log")).await;
@@ -470,9 +470,9 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
             }
             for _ in 0..5 * requests.div_ceil(2) {
                 let path = partition(random.usize(..1500));
-                now(writer.set(&path, "", Version::Any)).unwrap();
+                now(writer.set(&path, "", Version::Any).start()).unwrap();
                 if load == Load::NeverSettles {
-                    now(writer.set(&path, "", Version::Any)).unwrap();
+                    now(writer.set(&path, "", Version::Any).start()).unwrap();
                 }
             }
             if load == Load::NeverSettles {

@@ -335,7 +335,7 @@ mod real_time {
         let conn = connect(old).await;
         let committed = conn.set("/", "committed", Version::Any).await.unwrap().mzxid;
         servers.cut_from_peers(old);
-        let _lost = conn.set("/", "lost", Version::Any);
+        let _lost = conn.set("/", "lost", Version::Any).start();
         until("the log record", || async { dir.run(&["log", &files]).1.contains("4 bytes") }).await;
         servers.kill(old);
         conn.close().await.unwrap_or_default();

@@ -119,7 +119,7 @@ async fn a_request_is_not_repeated_after_its_deadline() {
         proxy.heal();
         proxy.clear_log();
         proxy.accept();
-        soon("service", conn.sync("/")).await.unwrap();
+        soon("service", conn.sync("/").start()).await.unwrap();
         let log = proxy.log();
         let late = |kind| log.iter().filter(|entry| entry.is_request(kind)).count();
         assert_eq!(late(OpKind::Create), 0, "{log:?}");
@@ -135,7 +135,7 @@ async fn at_most_1000_reads_are_in_flight() {
     proxy.black_hole(Direction::ToClient);
     proxy.clear_log();
     // Unlike gets, these are neither merged nor held back by the bound on replies.
-    let calls: Vec<_> = (0..2000).map(|_| conn.exists(&root)).collect();
+    let calls: Vec<_> = (0..2000).map(|_| conn.exists(&root).start()).collect();
     // The connection may also read the root, as a check that it works.
     let is_ours = |entry: &LogEntry| {
         entry.kind == Some(OpKind::Read) && entry.paths.iter().all(|path| *path == root)
@@ -349,7 +349,7 @@ mod real_time {
                 proxy.heal();
                 proxy.accept();
                 let back = Instant::now();
-                soon("service", conn.sync("/")).await.unwrap();
+                soon("service", conn.sync("/").start()).await.unwrap();
                 let took = back.elapsed();
                 println!("away {length:?}, refusing: {refusing}: {took:?}, {dials} dials");
                 assert!(took < Duration::from_secs(1) + SLACK, "{took:?} after {length:?}");
@@ -377,7 +377,7 @@ mod real_time {
             ensemble.restart(1);
             ensemble.until_serving(1).await;
             let back = Instant::now();
-            soon("service", conn.sync("/")).await.unwrap();
+            soon("service", conn.sync("/").start()).await.unwrap();
             let took = back.elapsed();
             println!("down {millis} ms: {took:?}");
             assert!(took < Duration::from_secs(1) + SLACK, "{took:?} after {millis} ms");
@@ -397,7 +397,7 @@ mod real_time {
             soon("a silent connection", silenced.wait_for(|count| *count > 0)).await.unwrap();
             proxy.silence.send_replace(None);
             let back = Instant::now();
-            soon("service", conn.sync("/")).await.unwrap();
+            soon("service", conn.sync("/").start()).await.unwrap();
             let took = back.elapsed();
             println!("{silence:?} silent: {took:?}");
             assert!(took < Duration::from_secs(4) + SLACK, "{took:?} after {silence:?}");
@@ -427,7 +427,7 @@ mod real_time {
         assert!(steps.len() > 20, "clients reconnected together: {times:?}");
         proxy.accept();
         for conn in conns {
-            soon("service", conn.sync("/")).await.unwrap();
+            soon("service", conn.sync("/").start()).await.unwrap();
         }
     }
 

@@ -123,7 +123,7 @@ async fn assert_one_at_a_time(listener: TcpListener) {
 async fn a_session_has_one_pending_handshake_at_a_silent_server() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let conn = alice(&listener.local_addr().unwrap().to_string(), "");
-    let _call = conn.exists("/");
+    let _call = conn.exists("/").start();
     assert_one_at_a_time(listener).await;
 }
 
@@ -224,7 +224,7 @@ async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credenti
     let accepting = with_password("right").await;
     accepting.stop().await;
     let conn = alice(&format!("{},{}", front.address, accepting.address()), "right");
-    let call = conn.exists("/");
+    let call = conn.exists("/").start();
     let has_failed = || async { front.opened.load(Ordering::SeqCst) >= 4 };
     until("a probe and a rejection in each of two dials", has_failed).await;
     accepting.start().await.unwrap();

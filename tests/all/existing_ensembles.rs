@@ -106,8 +106,8 @@ async fn misses_in_a_healthy_cell_need_no_second_round_trip() {
     let server = server_with(json!({ "/kafka": "", "/zk/prod/a": "" })).await;
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = MetaConn::new(cells(json!({ "prod": proxy.addr() })));
-    let first = conn.exists("/zk/prod/b");
-    let second = conn.exists("/zk/prod/c");
+    let first = conn.exists("/zk/prod/b").start();
+    let second = conn.exists("/zk/prod/c").start();
     conn.sync("/zk/prod").await.unwrap();
     proxy.down();
     assert_eq!(first.await.unwrap(), None);

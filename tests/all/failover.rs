@@ -63,7 +63,7 @@ async fn stalling_proxy(server: String) -> (String, Arc<Notify>) {
 
 /// Sends a call whose deadline is so early that a silent connection is replaced as soon as possible.
 fn impatient_call(conn: &ZkConn) -> Pending<Option<Stat>> {
-    ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(1)).exists("/")
+    ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(1)).exists("/").start()
 }
 
 #[tokio::test]
@@ -85,7 +85,8 @@ async fn the_connection_to_the_only_server_is_kept_while_that_server_is_frozen()
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let before = proxy.opened();
     proxy.black_hole(Direction::ToClient);
-    let write = ScopedConn::new(conn.clone()).with_timeout(LIMIT).set("/", "x", Version::Any);
+    let write =
+        ScopedConn::new(conn.clone()).with_timeout(LIMIT).set("/", "x", Version::Any).start();
     let _impatient = impatient_call(&conn);
     until("a second probe", || async { proxy.opened() >= before + 2 }).await;
     proxy.heal();
@@ -108,11 +109,11 @@ async fn a_slow_connection_that_delivers_bytes_is_kept() {
         proxy.throttle(Some(50_000));
         let slow = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
         if is_upload {
-            let write = slow.set(&path, &data, Version::Any);
+            let write = slow.set(&path, &data, Version::Any).start();
             let _impatient = impatient_call(&conn);
             write.await.unwrap();
         } else {
-            let read = slow.get(&path);
+            let read = slow.get(&path).start();
             let _impatient = impatient_call(&conn);
             assert!(read.await.unwrap().data == data);
         }
@@ -191,7 +192,7 @@ mod real_time {
         let mut tree = conn.watch_tree(format!("/{}", fresh_root())).await.unwrap();
         let leader = ensemble.until_one_leads().await;
         ensemble.stop(leader);
-        let synced = conn.sync("/");
+        let synced = conn.sync("/").start();
         tokio::time::sleep(Duration::from_millis(3800)).await;
         ensemble.cont(leader);
         synced.await.unwrap();
@@ -205,8 +206,8 @@ mod real_time {
         let path = format!("/{}", fresh_root());
         let mut tree = conn.watch_tree("/unused").await.unwrap();
         proxy.delay(Duration::from_millis(6500));
-        let write = conn.create(&path, "", Mode::Ephemeral);
-        let read = conn.get(&path);
+        let write = conn.create(&path, "", Mode::Ephemeral).start();
+        let read = conn.get(&path).start();
         let is_sent = || async { proxy.log().iter().any(|entry| entry.paths.contains(&path)) };
         until("the write", is_sent).await;
         // Probes get their replies at once.
@@ -222,7 +223,8 @@ mod real_time {
         let path = format!("/{}", fresh_root());
         conn.create(&path, "", Mode::Ephemeral).await.unwrap();
         stall.notify_waiters();
-        tokio::try_join!(conn.set(&path, "new", Version::Any), conn.get(&path)).unwrap();
+        tokio::try_join!(conn.set(&path, "new", Version::Any).start(), conn.get(&path).start())
+            .unwrap();
     }
 
     #[tokio::test]

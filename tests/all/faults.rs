@@ -113,7 +113,7 @@ async fn refused_clients_connect_after_join() {
 async fn a_black_hole_to_the_server_holds_requests() {
     let (proxy, conn, witness, root) = through().await;
     proxy.black_hole(Direction::ToServer);
-    let made = conn.create(format!("{root}/x"), "", Mode::Persistent);
+    let made = conn.create(format!("{root}/x"), "", Mode::Persistent).start();
     proxy.until(|counts| counts.held > 0).await;
     assert_eq!(witness.exists(format!("{root}/x")).await.unwrap(), None);
     proxy.heal();
@@ -127,7 +127,7 @@ async fn a_black_hole_to_the_client_holds_replies() {
     let (_, made) = witness.exists_watch(&path).await.unwrap();
     proxy.black_hole(Direction::ToClient);
     assert_eq!(timed_out_read(&conn, &root).await, ErrorKind::Timeout);
-    let create = conn.create(&path, "", Mode::Persistent);
+    let create = conn.create(&path, "", Mode::Persistent).start();
     soon("the node", made).await;
     proxy.until(|counts| counts.held > 0).await;
     proxy.heal();
@@ -139,7 +139,8 @@ async fn delays_keep_the_order_of_frames() {
     let (proxy, conn, _, root) = through().await;
     let start = Instant::now();
     proxy.round_trip(Duration::from_millis(200));
-    let both = [conn.set(&root, "1", Version::Any), conn.set(&root, "2", Version::Any)];
+    let both =
+        [conn.set(&root, "1", Version::Any).start(), conn.set(&root, "2", Version::Any).start()];
     let [one, two] = both.map(|set| async { set.await.unwrap().version });
     assert_eq!((one.await, two.await), (1, 2));
     let took = start.elapsed();
@@ -186,7 +187,7 @@ const WRITES: [Write; 5] = [
             call(conn, op, &format!("{root}/new"))
         },
         |conn, root| {
-            let found = conn.exists(format!("{root}/new"));
+            let found = conn.exists(format!("{root}/new")).start();
             Pending::new(async move { Ok(found.await?.is_some()) })
         },
     ),
@@ -197,7 +198,7 @@ const WRITES: [Write; 5] = [
             call(conn, op, root)
         },
         |conn, root| {
-            let found = conn.get(root);
+            let found = conn.get(root).start();
             Pending::new(async move { Ok(found.await?.data == "x") })
         },
     ),
@@ -208,7 +209,7 @@ const WRITES: [Write; 5] = [
             call(conn, op, root)
         },
         |conn, root| {
-            let found = conn.acl(root);
+            let found = conn.acl(root).start();
             Pending::new(async move { Ok(found.await?.1.aversion > 0) })
         },
     ),
@@ -220,7 +221,7 @@ const WRITES: [Write; 5] = [
             call(conn, Op::Multi(ops.into_ops().unwrap()), "/")
         },
         |conn, root| {
-            let found = conn.exists(format!("{root}/by-multi"));
+            let found = conn.exists(format!("{root}/by-multi")).start();
             Pending::new(async move { Ok(found.await?.is_some()) })
         },
     ),
@@ -231,7 +232,7 @@ const WRITES: [Write; 5] = [
             call(conn, op, &format!("{root}/old"))
         },
         |conn, root| {
-            let found = conn.exists(format!("{root}/old"));
+            let found = conn.exists(format!("{root}/old")).start();
             Pending::new(async move { Ok(found.await?.is_none()) })
         },
     ),
@@ -402,7 +403,7 @@ mod real_time {
         proxy.refuse();
         proxy.black_hole(Direction::Both);
         let session = conn.session("/").await.unwrap();
-        let create = conn.create(&path, "", Mode::Persistent);
+        let create = conn.create(&path, "", Mode::Persistent).start();
         broken(&session).await;
         assert_eq!(witness.exists(&path).await.unwrap(), None);
         proxy.heal();

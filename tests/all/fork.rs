@@ -44,9 +44,9 @@ fn calls_after_a_fork_fail_at_once_and_leave_the_parent_alone() {
         let session = zk.session("/").await.unwrap().id();
         let Fork::Parent(child) = fork::fork().unwrap() else {
             let mut checks: Vec<_> =
-                old.iter().map(|(conn, path)| fails_at_once(conn.get(*path))).collect();
+                old.iter().map(|(conn, path)| fails_at_once(conn.get(*path).start())).collect();
             checks.push(fails_at_once(ZkConn::connect(&servers, SessionOptions::default())));
-            checks.push(fails_at_once(MetaConn::new(cells).get("/zk/nyc")));
+            checks.push(fails_at_once(MetaConn::new(cells).get("/zk/nyc").start()));
             checks.extend(old.iter().map(|(conn, _)| conn.close().now_or_never().is_some()));
             checks.push(fails_at_once(view.ready()));
             checks

@@ -128,7 +128,7 @@ async fn a_watcher_uses_other_cells_while_its_cell_is_down_and_then_gets_its_eve
     proxy.down();
     direct.set(&root, "2", Version::Any).await.unwrap();
     // Each retry of the first read reconnects, and must not take the second one with it.
-    let down = conn.get(&path);
+    let down = conn.get(&path).start();
     until("the other cell", || async { conn.get("/zk/sjc").await.is_ok() }).await;
     proxy.accept();
     assert_eq!(soon("the event", watch).await.kind, EventKind::DataChanged);
@@ -190,7 +190,7 @@ async fn calls_continue_when_the_cell_of_an_unresolved_create_is_back() {
         proxy.accept();
     };
     // Its outcome does not matter.
-    let _ = tokio::join!(conn.create(&path, "", Mode::Persistent), outage);
+    let _ = tokio::join!(conn.create(&path, "", Mode::Persistent).start(), outage);
     until("a reply", || async { conn.exists(&path).await.is_ok() }).await;
 }
 
@@ -201,7 +201,7 @@ async fn calls_continue_after_the_reply_to_a_rejected_write_is_lost() {
     let conn = ZkConn::connect(&front.addr(), SessionOptions::default()).await.unwrap();
     let path = format!("/zk/nyc{root}");
     front.swallow_reply(OpKind::Write);
-    let lost = soon("the outcome", conn.set(&path, "2", Version::Any)).await.unwrap_err();
+    let lost = soon("the outcome", conn.set(&path, "2", Version::Any).start()).await.unwrap_err();
     assert!(matches!(lost.kind(), ErrorKind::ReadOnly | ErrorKind::OutcomeUnknown), "{lost}");
     assert_eq!(front.fault_counts().swallowed, 1);
     assert_eq!(conn.get(&path).await.unwrap().data, "1");
@@ -384,12 +384,12 @@ async fn requests_of_a_client_take_effect_in_their_order() {
     // Sent without waiting.
     for round in 0..20 {
         let node = format!("{root}/{round}");
-        let made = conn.create(&node, "1", Mode::Persistent);
-        let below = conn.create(format!("{node}/e"), "", Mode::Ephemeral);
-        let before = conn.get(&node);
-        let set = conn.set(&node, "2", Version::Any);
-        let after = conn.get(&node);
-        let listed = conn.children(&node);
+        let made = conn.create(&node, "1", Mode::Persistent).start();
+        let below = conn.create(format!("{node}/e"), "", Mode::Ephemeral).start();
+        let before = conn.get(&node).start();
+        let set = conn.set(&node, "2", Version::Any).start();
+        let after = conn.get(&node).start();
+        let listed = conn.children(&node).start();
         made.await.unwrap();
         below.await.unwrap();
         assert_eq!(before.await.unwrap().data, "1");

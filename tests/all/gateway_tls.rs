@@ -156,7 +156,7 @@ async fn large_replies_arrive_completely() {
     writer.create("/a", data.clone(), Mode::Ephemeral).await.unwrap();
     let reader = ZkConn::connect(&ports[0], options).await.unwrap();
     for (conn, path) in [(reader, "/zk/nyc/a"), (writer, "/a")] {
-        for node in futures::future::join_all([(); 8].map(|()| conn.get(path))).await {
+        for node in futures::future::join_all([(); 8].map(|()| conn.get(path).start())).await {
             assert!(node.unwrap().data == data);
         }
     }

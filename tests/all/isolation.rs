@@ -48,7 +48,7 @@ async fn call_other_cells(conn: &dyn Conn, cells: &FaultyCells, client: &str) {
             made.await;
             conn.set(&new, "x", Version::Exact(0)).await.unwrap();
             conn.sync(&new).await.unwrap();
-            gets.extend((0..10).map(|_| conn.get(&new)));
+            gets.extend((0..10).map(|_| conn.get(&new).start()));
             assert!(conn.children(cells.at(cell, "")).await.unwrap().names.len() > 2);
             conn.session(&new).await.unwrap();
         }

@@ -49,7 +49,7 @@ async fn reads_are_never_merged() {
     // The last calls wait together for room, while the first show that nodes are small.
     let conn = zkcells::ZkConn::new(&keeper.address().to_string(), Default::default()).unwrap();
     let conn = zkcells::ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
-    futures::future::try_join_all((0..1100).map(|_| conn.children("/"))).await.unwrap();
+    futures::future::try_join_all((0..1100).map(|_| conn.children("/").start())).await.unwrap();
     assert_eq!(keeper.refused(), []);
 }
 

@@ -234,7 +234,7 @@ async fn a_slow_dial_delays_neither_close_nor_other_cells() {
     let cells = cells.cell("nyc", "memory:").local_cell("nyc").build().unwrap();
     let conn = MetaConn::new(cells);
     let start = Instant::now();
-    let waits = conn.get("/zk/sjc/a");
+    let waits = conn.get("/zk/sjc/a").start();
     conn.create("/zk/nyc/a", "", Mode::Persistent).await.unwrap();
     conn.close().await.unwrap();
     assert_eq!(waits.await.unwrap_err().kind(), ErrorKind::Closed);

@@ -131,16 +131,20 @@ fn deletes_original(request: &Request) -> bool {
 type Write = fn(&MemoryConn) -> Option<&'static str>;
 
 fn set(conn: &MemoryConn) -> Option<&'static str> {
-    conn.set("/old/null", "late", Version::Any).now_or_never()?.ok().map(|_| "null")
+    conn.set("/old/null", "late", Version::Any).start().now_or_never()?.ok().map(|_| "null")
 }
 
 fn create(conn: &MemoryConn) -> Option<&'static str> {
-    conn.create("/old/null/a", "late", Mode::Persistent).now_or_never()?.ok().map(|_| "null/a")
+    conn.create("/old/null/a", "late", Mode::Persistent)
+        .start()
+        .now_or_never()?
+        .ok()
+        .map(|_| "null/a")
 }
 
 fn replace(conn: &MemoryConn) -> Option<&'static str> {
-    conn.delete("/old/null", Version::Any).now_or_never()?.ok()?;
-    conn.create("/old/null", "late", Mode::Persistent).now_or_never()?.ok().map(|_| "null")
+    conn.delete("/old/null", Version::Any).start().now_or_never()?.ok()?;
+    conn.create("/old/null", "late", Mode::Persistent).start().now_or_never()?.ok().map(|_| "null")
 }
 
 /// The new path of a move in one transaction, and of a move to another cell.
@@ -206,7 +210,14 @@ async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_rolled_back
             let stranger = ensemble.connect();
             let mut left = allowed;
             let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
-                assert!(stranger.get(format!("{new}/vault/key")).now_or_never().unwrap().is_err());
+                assert!(
+                    stranger
+                        .get(format!("{new}/vault/key"))
+                        .start()
+                        .now_or_never()
+                        .unwrap()
+                        .is_err()
+                );
                 left -= 1;
                 (left < 0).then(|| Pending::ready(Err(request.error(ErrorKind::Timeout))))
             });
@@ -253,7 +264,7 @@ async fn copies_stay_if_another_client_deletes_an_original() {
         let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
             assert!(!deletes_original(request));
             if request.op.is_write() {
-                drop(other.delete("/old/null", Version::Any));
+                drop(other.delete("/old/null", Version::Any).start());
             }
             None
         });
@@ -271,7 +282,7 @@ async fn no_original_is_deleted_if_a_copy_is_gone() {
     let other = ensemble.connect_with(ann());
     let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
         assert!(!deletes_original(request));
-        drop(other.delete("/new/null", Version::Any));
+        drop(other.delete("/new/null", Version::Any).start());
         None
     });
     assert_eq!(apply(&conn, &mut rollout).await.unwrap_err().path(), "/new/null");

@@ -192,8 +192,8 @@ fn a_repeated_request_is_logged_with_its_operation() {
         let path = format!("/{}", fresh_root());
         conn.create(&path, "", Mode::Persistent).await.unwrap();
         relay.black_hole(Direction::ToServer);
-        let read = conn.exists("/");
-        let write = conn.set(&path, "x", Version::Exact(0));
+        let read = conn.exists("/").start();
+        let write = conn.set(&path, "x", Version::Exact(0)).start();
         disconnect(&relay, &conn).await;
         relay.heal();
         relay.accept();
@@ -289,7 +289,7 @@ fn no_event_of_any_level_shows_data_or_a_secret() {
         conn.multi(Multi::new().set(&path, data, Version::Any)).await.unwrap();
         let lease = conn.lease(&path).await.unwrap();
         relay.black_hole(Direction::ToServer);
-        let written = conn.set(&path, data, Version::Exact(2));
+        let written = conn.set(&path, data, Version::Exact(2)).start();
         disconnect(&relay, &conn).await;
         relay.heal();
         relay.accept();
@@ -344,7 +344,7 @@ fn metrics_have_labels_for_cell_and_operation_only() {
         conn.create(format!("{root}/x"), "", Mode::Ephemeral).await.unwrap();
         soon("the change", fires).await;
         relay.black_hole(Direction::ToServer);
-        let read = conn.exists(&root);
+        let read = conn.exists(&root).start();
         disconnect(&relay, &conn).await;
         relay.heal();
         relay.accept();

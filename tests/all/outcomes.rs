@@ -474,7 +474,7 @@ impl Round {
             _ => {}
         }
         let Ok(reply) = response else { return None };
-        let now = |path: &str| witness.exists(path);
+        let now = |path: &str| witness.exists(path).start();
         match reply {
             Reply::Created(path, stat) => {
                 let Some(node) = now(path.as_str()).await.unwrap() else {
@@ -563,7 +563,7 @@ async fn a_create_that_another_client_undid_is_not_reported_as_refused() {
     ring.proxy.swallow_reply(OpKind::Create);
     ring.proxy.refuse();
     let options = CreateOptions::from(Mode::Persistent).with_id(id);
-    let response = ring.conn.create(format!("{dir}/node"), id, options);
+    let response = ring.conn.create(format!("{dir}/node"), id, options).start();
     ring.proxy.until(|counts| counts.swallowed == 1).await;
     ring.witness.delete(format!("{dir}/node"), Version::Any).await.unwrap();
     ring.witness.delete(&dir, Version::Any).await.unwrap();
@@ -581,14 +581,14 @@ async fn a_connection_continues_if_its_session_ends_during_an_unknown_write() {
     let path = format!("/{}", fresh_root());
     proxy.refuse();
     proxy.swallow_reply(OpKind::Create);
-    let create = conn.create(&path, "", Mode::Persistent);
+    let create = conn.create(&path, "", Mode::Persistent).start();
     proxy.until(|counts| counts.swallowed == 1 && counts.refused > 0).await;
     proxy.fake_expiry();
     proxy.accept();
     proxy.until(|counts| counts.false_expirations == 1).await;
     let err = soon("the response", create).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
-    assert!(soon("the node", conn.exists(&path)).await.unwrap().is_some());
+    assert!(soon("the node", conn.exists(&path).start()).await.unwrap().is_some());
     assert_eq!(conn.session("/").await.unwrap().generation(), 2);
 }
 
@@ -636,7 +636,7 @@ mod real_time {
             let held = ensemble.held();
             ensemble.cut_from_peers(follower);
             first.clear_log();
-            let created = conn.create(format!("{root}/n-"), "", Mode::PersistentSequential);
+            let created = conn.create(format!("{root}/n-"), "", Mode::PersistentSequential).start();
             let is_sent = || first.log().iter().any(|it| it.is_request(OpKind::Create));
             until("the write", || async { is_sent() && ensemble.held() > held }).await;
             first.cut();

@@ -67,10 +67,10 @@ async fn delays_of_recipes_follow_the_paused_clock() {
 async fn calls_follow_the_paused_clock() {
     let conn = Arc::new(MemoryConn::new());
     conn.delay(3 * SECOND);
-    takes(3 * SECOND, conn.get("/")).await.unwrap();
-    times_out(SECOND, ScopedConn::new(conn.clone()).with_timeout(SECOND).get("/")).await;
+    takes(3 * SECOND, conn.get("/").start()).await.unwrap();
+    times_out(SECOND, ScopedConn::new(conn.clone()).with_timeout(SECOND).get("/").start()).await;
     conn.lose_connection();
-    let err = takes(DEFAULT_TIMEOUT, conn.get("/")).await.unwrap_err();
+    let err = takes(DEFAULT_TIMEOUT, conn.get("/").start()).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NotSent);
 }
 
@@ -106,7 +106,10 @@ async fn background_work_runs_before_the_clock_jumps() {
     let conn = GlobalConn::new(source.connect(), "/app", [(site.connect(), "/app")]).unwrap();
     sleep(HOUR).await;
     let _mirrors = conn.start_mirrors().unwrap();
-    timeout(5 * SECOND, conn.create("/app/motd", "hi", Mode::Persistent)).await.unwrap().unwrap();
+    timeout(5 * SECOND, conn.create("/app/motd", "hi", Mode::Persistent).start())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(site.connect().get("/app/motd").await.unwrap().data, "hi");
 }
 

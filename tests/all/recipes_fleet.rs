@@ -76,7 +76,7 @@ fn without_polls(proxy: &FaultProxy) -> Vec<LogEntry> {
 /// Waits until all events have been delivered, and all reads that follow from them.
 async fn settle(conns: &[Arc<ZkConn>], proxy: &FaultProxy) {
     for _ in 0..3 {
-        let synced = join_all(conns.iter().map(|conn| conn.sync("/"))).await;
+        let synced = join_all(conns.iter().map(|conn| conn.sync("/").start())).await;
         synced.into_iter().for_each(|synced| synced.unwrap());
         until("the replies", || async { all_replied(&without_polls(proxy)) }).await;
     }

@@ -91,7 +91,7 @@ async fn another_address_of_the_same_ensemble_keeps_session_and_leases() {
     let lease = tree.lease(&path).await.unwrap();
     let (_, watch) = tree.get_watch(&path).await.unwrap();
     let mut subtree = tree.watch_tree(&path).await.unwrap();
-    let under_way: Vec<_> = (0..500).map(|_| tree.exists(&path)).collect();
+    let under_way: Vec<_> = (0..500).map(|_| tree.exists(&path).start()).collect();
 
     config.write(&format!(r#"{{"nyc": "{}"}}"#, second.addr()));
     tree.reload().unwrap();
@@ -187,7 +187,7 @@ async fn a_slow_file_does_not_delay_calls() {
         }
     })
     .await;
-    soon("a reply meanwhile", tree.exists("/zk/nyc")).await.unwrap();
+    soon("a reply meanwhile", tree.exists("/zk/nyc").start()).await.unwrap();
     let text = format!(r#"{{"nyc": "{nyc}", "sjc": "{nyc}"}}"#);
     pipe.write_all(text.as_bytes()).await.unwrap();
     drop(pipe);
@@ -212,8 +212,8 @@ async fn reloads_under_load_lose_no_event_and_leak_no_session() {
     let swaps = if std::env::var_os("ZKCELLS_LONG").is_some() { 1000 } else { 99 };
     for round in 1..=swaps {
         let (_, watch) = tree.get_watch(&path).await.unwrap();
-        let reads: Vec<_> = (0..50).map(|_| tree.get(&path)).collect();
-        let set = tree.set(&path, round.to_string(), Version::Any);
+        let reads: Vec<_> = (0..50).map(|_| tree.get(&path).start()).collect();
+        let set = tree.set(&path, round.to_string(), Version::Any).start();
         let with_sjc = format!(r#", "sjc": "{sjc}""#);
         let relay = if round % 2 == 0 { &first } else { &second };
         config.write(&text(relay, if round % 3 == 0 { &with_sjc } else { "" }));

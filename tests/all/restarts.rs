@@ -125,10 +125,11 @@ async fn a_sync_has_the_same_result_whichever_write_is_lost() {
 
 #[tokio::test]
 async fn a_sync_leaves_what_another_client_writes_after_the_lost_write() {
-    let overwrite: fn(&MemoryConn) = |other| drop(other.set("/b/c/n", "theirs", Version::Any));
+    let overwrite: fn(&MemoryConn) =
+        |other| drop(other.set("/b/c/n", "theirs", Version::Any).start());
     let replace: fn(&MemoryConn) = |other| {
-        drop(other.delete("/b/c/n", Version::Any));
-        drop(other.create("/b/c/n", "theirs", Mode::Persistent));
+        drop(other.delete("/b/c/n", Version::Any).start());
+        drop(other.create("/b/c/n", "theirs", Mode::Persistent).start());
     };
     for trees in [
         r#"{"/a/n": "ours", "/b/c": ""}"#,
@@ -154,11 +155,13 @@ async fn a_sync_leaves_what_another_client_writes_after_the_lost_write() {
 
 #[tokio::test]
 async fn a_node_of_another_client_does_not_pass_for_a_lost_create() {
-    let ephemeral: fn(&MemoryConn) = |other| drop(other.create("/b/c/n", "same", Mode::Ephemeral));
-    let open: fn(&MemoryConn) = |other| drop(other.create("/b/c/n", "same", Mode::Persistent));
+    let ephemeral: fn(&MemoryConn) =
+        |other| drop(other.create("/b/c/n", "same", Mode::Ephemeral).start());
+    let open: fn(&MemoryConn) =
+        |other| drop(other.create("/b/c/n", "same", Mode::Persistent).start());
     let unreadable: fn(&MemoryConn) = |other| {
         let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::WRITE)]);
-        drop(other.create("/b/c/n", "same", options));
+        drop(other.create("/b/c/n", "same", options).start());
     };
     let private = vec![Acl::creator(Perms::ALL)];
     for (case, acl, meddle) in [
@@ -183,7 +186,7 @@ async fn a_secret_is_not_copied_to_a_node_that_stays_readable_after_a_lost_acl()
         |request: &Request| matches!(request.op, Op::SetAcl { .. }) && request.path == "/b/c/n";
     let conn = lossy(conn, Fate::Dropped, is_lost, |other| {
         let acl = vec![Acl::creator(Perms::ALL), Acl::world(Perms::READ)];
-        drop(other.set_acl("/b/c/n", acl, Version::Any));
+        drop(other.set_acl("/b/c/n", acl, Version::Any).start());
     });
     assert_eq!(sync(&conn).await.unwrap_err().kind(), ErrorKind::BadVersion);
     assert_eq!(conn.get("/b/c/n").await.unwrap().data, "old");
@@ -210,8 +213,8 @@ async fn remove_all_leaves_a_tree_that_replaces_the_deleted_one() {
     for (old, lost) in [(r#"{"/a": ""}"#, 0), (r#"{"/a/b": ""}"#, 1)] {
         let conn = MemoryEnsemble::from_json(old).unwrap().connect();
         let conn = lossy(conn, Fate::Applied, nth_write(lost).0, |other| {
-            drop(other.create("/a", "", Mode::Persistent));
-            drop(other.create("/a/b", "theirs", Mode::Persistent));
+            drop(other.create("/a", "", Mode::Persistent).start());
+            drop(other.create("/a/b", "theirs", Mode::Persistent).start());
         });
         assert_eq!(tree::remove_all(&conn, "/a").await.unwrap(), lost + 1);
         assert_eq!(conn.get("/a/b").await.unwrap().data, "theirs");
@@ -336,7 +339,7 @@ async fn a_sync_fails_if_a_restore_has_undone_its_confirmed_writes() {
         if batches == 1 {
             first_batch = Some(ops.clone());
         } else if let Some(ops) = first_batch.take() {
-            ops.iter().for_each(|op| drop(restored.delete(op.path(), Version::Any)));
+            ops.iter().for_each(|op| drop(restored.delete(op.path(), Version::Any).start()));
             restored.cut();
         }
         None
@@ -353,7 +356,7 @@ async fn a_lost_write_is_not_sent_again_in_a_later_session() {
     let (path, _) = conn.create(format!("/{}", fresh_root()), "", Mode::Persistent).await.unwrap();
     proxy.refuse();
     proxy.drop_request(OpKind::Delete);
-    let deleted = conn.delete(&path, Version::Any);
+    let deleted = conn.delete(&path, Version::Any).start();
     proxy.until(|counts| counts.refused > 0).await;
     proxy.give_another_session();
     proxy.accept();

@@ -39,7 +39,8 @@ fn check(name: &str, samples: &str, nodes: &[(Option<usize>, &str, &str)]) {
                 conns[0].set(&path, data, Version::Any).await.unwrap();
             }
         });
-        let ids = conns.each_ref().map(|conn| runtime.block_on(conn.session("/")).unwrap().id());
+        let ids =
+            conns.each_ref().map(|conn| runtime.block_on(conn.session("/").start()).unwrap().id());
         let file = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/search").join(name);
         let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
         transcript::check(&file, Sandbox::new(&format!("search-{name}")).path(), |command| {

@@ -496,7 +496,7 @@ async fn a_release_wakes_two_of_twenty_waiters() {
     }
     let settle = async || {
         for _ in 0..5 {
-            join_all(conns.iter().map(|conn| conn.sync("/"))).await;
+            join_all(conns.iter().map(|conn| conn.sync("/").start())).await;
             until("the replies", || async { all_replied(&proxy.log()) }).await;
         }
     };

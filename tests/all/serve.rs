@@ -161,7 +161,7 @@ async fn a_full_server_takes_only_transactions_that_write_no_data() {
     let address = server.address().to_string();
     let conn = ZkConn::connect(&address, SessionOptions::default()).await.unwrap();
     conn.create("/big", vec![0; 1000], Mode::Persistent).await.unwrap();
-    let create = || conn.multi(Multi::new().create("/more", "", Mode::Persistent));
+    let create = || conn.multi(Multi::new().create("/more", "", Mode::Persistent)).start();
     assert_eq!(create().await.unwrap_err().kind(), ErrorKind::QuotaExceeded);
     conn.multi(Multi::new().delete("/big", Version::Any)).await.unwrap();
     create().await.unwrap();

@@ -331,7 +331,7 @@ async fn the_tls_port_stops_and_starts_with_its_member() {
     server.stop().await;
     assert!(TcpStream::connect(&secure).await.is_err());
     server.start().await.unwrap();
-    assert!(soon("a reply", conn.exists("/mine")).await.unwrap().is_some());
+    assert!(soon("a reply", conn.exists("/mine").start()).await.unwrap().is_some());
 }
 
 #[tokio::test]

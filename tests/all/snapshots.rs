@@ -443,7 +443,8 @@ mod real_time {
                 conn.set_acl(&path, acl, Version::Any).await.unwrap();
                 for _ in 0..random.u8(..3) {
                     conn.set(&path, data.clone(), Version::Any).await.unwrap();
-                    let child = conn.create(format!("{path}/n-"), "", Mode::PersistentSequential);
+                    let child =
+                        conn.create(format!("{path}/n-"), "", Mode::PersistentSequential).start();
                     conn.delete(child.await.unwrap().0, Version::Any).await.unwrap();
                 }
             }

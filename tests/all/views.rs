@@ -87,8 +87,9 @@ async fn change(conn: &ZkConn, root: &str, rng: &mut Rng) {
             6..8 => conn.delete(&path, Version::Any).await,
             8 => tree::remove_all(conn, &path).await.map(drop),
             _ => {
-                let burst = (0..100)
-                    .map(|_| conn.create(format!("{path}-"), "burst", Mode::PersistentSequential));
+                let burst = (0..100).map(|_| {
+                    conn.create(format!("{path}-"), "burst", Mode::PersistentSequential).start()
+                });
                 join_all(burst).await;
                 Ok(())
             }
@@ -147,7 +148,7 @@ fn without_gaps(conn: &Arc<ZkConn>) -> Arc<Intercept<ZkConn>> {
     let inner = conn.clone();
     Intercept::new(conn.clone()).on(move |request| {
         let Op::WatchTree = request.op else { return None };
-        let watched = inner.watch_tree(&request.path);
+        let watched = inner.watch_tree(&request.path).start();
         let path = request.path.clone();
         Some(Pending::new(async move {
             let mut watched = watched.await?;
@@ -180,7 +181,7 @@ async fn a_view_that_ignores_gaps_is_detected() {
         change(&writer, &root, &mut rng).await;
         proxy.accept();
         // The watch is set again before this returns.
-        soon("the connection", conn.sync("/")).await.unwrap();
+        soon("the connection", conn.sync("/").start()).await.unwrap();
         follower.catch_up(&writer, &root).await;
         if listing(&follower.replayed) != read(&writer, &root).await {
             return tree::remove_all(&writer, &root).await.map(drop).unwrap();

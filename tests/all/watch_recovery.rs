@@ -61,7 +61,7 @@ impl Watched {
         let made = std::iter::once(root.clone())
             .chain((0..TREES).map(|n| directory(&root, n)))
             .chain((0..NODES).map(|n| node(&root, n)))
-            .map(|path| witness.create(path, "", Mode::Persistent));
+            .map(|path| witness.create(path, "", Mode::Persistent).start());
         for made in join_all(made).await {
             made.unwrap();
         }
@@ -82,8 +82,8 @@ impl Watched {
         let left = which.into_iter().map(|(n, of_children)| {
             let path = node(&self.root, n);
             let (children, data) = match of_children {
-                true => (Some(self.conn.children_watch(path)), None),
-                false => (None, Some(self.conn.get_watch(path))),
+                true => (Some(self.conn.children_watch(path).start()), None),
+                false => (None, Some(self.conn.get_watch(path).start())),
             };
             async move {
                 let watch = match (children, data) {
@@ -231,8 +231,9 @@ async fn watches_survive_a_disconnection(count: usize) {
     witness.create(&root, "", Mode::Persistent).await.unwrap();
     let mut watches = Vec::new();
     while watches.len() < count {
-        let batch =
-            (watches.len()..).take(500).map(|n| conn.exists_watch(format!("{root}/{n:050}")));
+        let batch = (watches.len()..)
+            .take(500)
+            .map(|n| conn.exists_watch(format!("{root}/{n:050}")).start());
         watches.extend(join_all(batch).await.into_iter().map(|read| read.unwrap().1));
         proxy.clear_log();
     }
@@ -288,7 +289,7 @@ mod real_time {
             let during = soon("changes during the outage", during).await;
             ensemble.restart(follower);
             ensemble.until_serving(follower).await;
-            soon("service", watched.conn.sync("/")).await.unwrap();
+            soon("service", watched.conn.sync("/").start()).await.unwrap();
             watched.check(&during, &witness, true).await;
             let after = watched.change(&witness, &mut rng).await;
             watched.check(&after, &witness, false).await;

@@ -63,8 +63,8 @@ async fn a_ready_node_is_not_set_if_the_data_before_it_was_lost() {
     let memory = in_memory().await;
     memory.drop_request(OpKind::Set);
     for conn in [&real as &dyn Conn, &memory] {
-        let data = conn.set("/data", "new", Version::Any);
-        let ready = conn.set("/ready", "new", Version::Exact(0));
+        let data = conn.set("/data", "new", Version::Any).start();
+        let ready = conn.set("/ready", "new", Version::Exact(0)).start();
         assert_eq!(failure(data.await), Some(ErrorKind::OutcomeUnknown), "{conn}");
         assert!(ready.await.is_err(), "{conn}");
         assert_eq!(conn.get("/ready").await.unwrap().data, "old", "{conn}");
@@ -78,11 +78,13 @@ async fn writes_that_wait_behind_a_lost_one_are_not_sent_unless_they_are_indepen
     let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
     proxy.refuse();
     proxy.drop_request(OpKind::Set);
-    let data = conn.set("/data", "new", Version::Any);
+    let data = conn.set("/data", "new", Version::Any).start();
     proxy.until(|counts| counts.refused > 0).await;
-    let ready = conn.set("/ready", "new", Version::Any);
-    let independent =
-        ScopedConn::new(conn.clone()).with_reordering().create("/other", "", Mode::Persistent);
+    let ready = conn.set("/ready", "new", Version::Any).start();
+    let independent = ScopedConn::new(conn.clone())
+        .with_reordering()
+        .create("/other", "", Mode::Persistent)
+        .start();
     let accept = async { proxy.accept() };
     let (released, ()) = tokio::join!(guard.release(), accept);
     assert_eq!(released, Released::Released);
@@ -97,9 +99,11 @@ async fn a_write_that_times_out_in_an_outage_stops_those_behind_it() {
     let (proxy, conn) = relayed().await;
     disconnect(&proxy, &conn).await;
     let impatient = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100));
-    let data = impatient.set("/data", "new", Version::Any);
-    let ready =
-        ScopedConn::new(conn.clone()).with_timeout(LIMIT).set("/ready", "new", Version::Any);
+    let data = impatient.set("/data", "new", Version::Any).start();
+    let ready = ScopedConn::new(conn.clone())
+        .with_timeout(LIMIT)
+        .set("/ready", "new", Version::Any)
+        .start();
     assert_eq!(failure(data.await), Some(ErrorKind::NotSent));
     proxy.accept();
     assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
@@ -110,8 +114,8 @@ async fn a_lost_write_stops_those_behind_it_even_if_its_caller_is_gone() {
     let conn = in_memory().await;
     conn.refuse();
     conn.drop_request(OpKind::Set);
-    let data = conn.set("/data", "new", Version::Any);
-    let ready = conn.set("/ready", "new", Version::Any);
+    let data = conn.set("/data", "new", Version::Any).start();
+    let ready = conn.set("/ready", "new", Version::Any).start();
     drop(data);
     conn.accept();
     assert_eq!(failure(ready.await), Some(ErrorKind::NotSent));
@@ -121,7 +125,7 @@ async fn a_lost_write_stops_those_behind_it_even_if_its_caller_is_gone() {
 async fn an_error_that_is_never_awaited_stops_only_one_write_of_its_own_task() {
     let conn = in_memory().await;
     conn.drop_request(OpKind::Set);
-    let _forgotten = conn.set("/data", "new", Version::Any);
+    let _forgotten = conn.set("/data", "new", Version::Any).start();
     let set = |conn: Arc<MemoryConn>| async move { conn.set("/ready", "", Version::Any).await };
     tokio::spawn(set(conn.clone())).await.unwrap().unwrap();
     assert_eq!(failure(set(conn.clone()).await), Some(ErrorKind::NotSent));
@@ -136,11 +140,11 @@ async fn writes_that_are_proved_applied_stop_nothing() {
     proxy.black_hole(Direction::ToClient);
     // The check of the first needs one round trip more, because its id is in its data.
     let with_id = CreateOptions::from(Mode::Persistent).with_id("mine");
-    let parent = conn.create("/parent", "mine", with_id.clone());
-    let child = conn.create("/parent/mine", "", with_id);
+    let parent = conn.create("/parent", "mine", with_id.clone()).start();
+    let child = conn.create("/parent/mine", "", with_id).start();
     until("the writes", || async { witness.exists("/parent/mine").await.unwrap().is_some() }).await;
     disconnect(&proxy, &conn).await;
-    let ready = conn.set("/ready", "new", Version::Any);
+    let ready = conn.set("/ready", "new", Version::Any).start();
     proxy.heal();
     proxy.accept();
     tokio::try_join!(parent, child, ready).unwrap();
@@ -152,13 +156,13 @@ async fn a_read_is_not_repeated_behind_a_later_write_to_its_node() {
     let witness =
         connect(&address_of(&conn).replace(&proxy.addr(), &first_server()), PATIENT).await;
     proxy.black_hole(Direction::ToClient);
-    let same = conn.get("/data");
-    let parent = conn.children("/");
-    let other = conn.get("/ready");
-    let _set = conn.set("/data", "new", Version::Any);
-    let _check = conn.multi(Multi::new().check("/ready", Version::Any));
-    let _set_child = conn.set("/ready/child", "", Version::Any);
-    let _create = conn.create("/new", "", Mode::Persistent);
+    let same = conn.get("/data").start();
+    let parent = conn.children("/").start();
+    let other = conn.get("/ready").start();
+    let _set = conn.set("/data", "new", Version::Any).start();
+    let _check = conn.multi(Multi::new().check("/ready", Version::Any)).start();
+    let _set_child = conn.set("/ready/child", "", Version::Any).start();
+    let _create = conn.create("/new", "", Mode::Persistent).start();
     until("the writes", || async { witness.exists("/new").await.unwrap().is_some() }).await;
     disconnect(&proxy, &conn).await;
     proxy.heal();
@@ -173,8 +177,8 @@ async fn a_write_ahead_of_one_of_unknown_outcome_is_sent_again() {
     let (proxy, conn) = relayed().await;
     proxy.black_hole(Direction::ToServer);
     proxy.clear_log();
-    let data = conn.set("/data", "new", Version::Exact(0));
-    let ready = conn.set("/ready", "new", Version::Any);
+    let data = conn.set("/data", "new", Version::Exact(0)).start();
+    let ready = conn.set("/ready", "new", Version::Any).start();
     until_sent(&proxy, OpKind::Set, 2).await;
     proxy.cut();
     proxy.heal();
@@ -190,7 +194,7 @@ async fn a_lost_write_is_checked_if_the_servers_change_while_watches_are_restore
     proxy.black_hole(Direction::ToServer);
     proxy.clear_log();
     let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT * 10);
-    let lost = patient.set("/data", "new", Version::Exact(0));
+    let lost = patient.set("/data", "new", Version::Exact(0)).start();
     until_sent(&proxy, OpKind::Set, 1).await;
     disconnect(&proxy, &conn).await;
     proxy.heal();
@@ -206,7 +210,7 @@ async fn a_lost_write_is_checked_if_the_servers_change_while_watches_are_restore
 async fn a_lost_write_stops_neither_ensure_path_nor_a_new_counter() {
     let conn = in_memory().await;
     conn.swallow_reply(OpKind::Set);
-    let lost = conn.set("/data", "new", Version::Any);
+    let lost = conn.set("/data", "new", Version::Any).start();
     tree::ensure_path(&conn, "/dir").await.unwrap();
     Counter::new(conn.clone(), "/count").add(1).await.unwrap();
     assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
@@ -222,8 +226,8 @@ async fn a_rejected_write_is_not_repeated_after_a_later_one_has_removed_its_obst
     let conn = in_memory().await;
     conn.create("/data/child", "", Mode::Persistent).await.unwrap();
     conn.delay(Duration::from_secs(5));
-    let parent = conn.delete("/data", Version::Any);
-    let child = conn.delete("/data/child", Version::Any);
+    let parent = conn.delete("/data", Version::Any).start();
+    let child = conn.delete("/data/child", Version::Any).start();
     conn.delay(Duration::ZERO);
     conn.cut();
     assert!(parent.await.is_err());
@@ -243,9 +247,9 @@ async fn a_lost_write_does_not_stop_another_cell_in_the_same_session() {
     }
     assert_eq!(proxy.sessions().len(), 1);
     proxy.drop_request(OpKind::SetAcl);
-    let lost = conn.set_acl("/zk/nyc/data", Acl::open(), Version::Any);
-    let other_cell = conn.set("/zk/sjc/data", "new", Version::Exact(0));
-    let alias = conn.set("/zk/local/data", "new", Version::Exact(0));
+    let lost = conn.set_acl("/zk/nyc/data", Acl::open(), Version::Any).start();
+    let other_cell = conn.set("/zk/sjc/data", "new", Version::Exact(0)).start();
+    let alias = conn.set("/zk/local/data", "new", Version::Exact(0)).start();
     other_cell.await.unwrap();
     assert!(alias.await.is_err());
     assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
@@ -260,8 +264,8 @@ async fn the_history_checker_catches_writes_that_ignore_the_order() {
         let conn = history.conn(wrap(memory.clone()));
         conn.create("/data", "old", Mode::Persistent).await.unwrap();
         memory.drop_request(OpKind::Set);
-        let data = conn.set("/data", "new", Version::Any);
-        let ready = conn.create("/ready", "", Mode::Persistent);
+        let data = conn.set("/data", "new", Version::Any).start();
+        let ready = conn.create("/ready", "", Mode::Persistent).start();
         drop(tokio::join!(data, ready));
         conn.sync("/data").await.unwrap();
         conn.get("/data").await.unwrap();
@@ -334,8 +338,8 @@ async fn a_write_above_the_limit_of_the_server_fails_no_large_write_of_another_t
     let conn = ScopedConn::new(real.clone()).with_timeout(LIMIT).with_idempotence();
     conn.create("/", "", Mode::Persistent).await.unwrap();
     disconnect(&proxy, &real).await;
-    let oversized = conn.set("/", vec![0; 1_200_000], Version::Any);
-    let other = std::thread::spawn(move || conn.set("/", vec![0; 20_000], Version::Any));
+    let oversized = conn.set("/", vec![0; 1_200_000], Version::Any).start();
+    let other = std::thread::spawn(move || conn.set("/", vec![0; 20_000], Version::Any).start());
     let other = other.join().unwrap();
     proxy.accept();
     let err = oversized.await.unwrap_err();
@@ -373,11 +377,13 @@ async fn the_check_of_a_lost_write_ends_at_its_deadline() {
     proxy.round_trip(Duration::from_millis(300));
     proxy.swallow_reply(OpKind::Multi);
     proxy.clear_log();
-    let lost =
-        ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(5)).multi(creates(3200));
+    let lost = ScopedConn::new(conn.clone())
+        .with_timeout(Duration::from_secs(5))
+        .multi(creates(3200))
+        .start();
     assert_eq!(failure(lost.await), Some(ErrorKind::OutcomeUnknown));
     let patient = ScopedConn::new(conn).with_timeout(LIMIT);
-    soon("the next reply", patient.get("/ready")).await.unwrap();
+    soon("the next reply", patient.get("/ready").start()).await.unwrap();
     let nodes: usize = reads(&proxy).iter().sum();
     assert!(nodes < 1600, "{nodes}");
 }
@@ -392,8 +398,8 @@ async fn idempotent_writes_survive_a_lost_request_or_reply() {
             lose();
             let failed = match write {
                 0 => {
-                    let created = conn.create("/pair", "first", Mode::Persistent);
-                    let set = conn.set("/pair", "second", Version::Any);
+                    let created = conn.create("/pair", "first", Mode::Persistent).start();
+                    let set = conn.set("/pair", "second", Version::Any).start();
                     failure(tokio::try_join!(created, set))
                 }
                 1 => failure(conn.set("/data", "second", Version::Any).await),
@@ -444,7 +450,7 @@ async fn an_idempotent_delete_is_not_repeated_on_the_node_of_a_successor() {
         conn.create("/unconfirmed", "", Mode::Ephemeral).await.unwrap_err();
         proxy.refuse();
         proxy.swallow_reply(OpKind::Delete);
-        let deleted = conn.clone().with_idempotence().delete(path, Version::Any);
+        let deleted = conn.clone().with_idempotence().delete(path, Version::Any).start();
         proxy.until(|counts| counts.swallowed == 2).await;
         other.create(path, "", successor.clone()).await.unwrap();
         proxy.accept();
@@ -460,8 +466,10 @@ async fn an_idempotent_write_is_not_resent_after_its_session() {
         let other = conn.ensemble().connect();
         let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
         conn.delay(LIMIT);
-        let set =
-            ScopedConn::new(conn.clone()).with_idempotence().set("/data", "ours", Version::Any);
+        let set = ScopedConn::new(conn.clone())
+            .with_idempotence()
+            .set("/data", "ours", Version::Any)
+            .start();
         if event == "release" {
             tokio::spawn(async move { drop(guard) }).await.unwrap();
         }
@@ -489,9 +497,9 @@ async fn a_release_waits_for_idempotent_writes_without_stalling_other_tasks() {
         let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
         let node = guard.path().clone();
         hold();
-        let earlier = conn.set("/data", "earlier", Version::Any);
+        let earlier = conn.set("/data", "earlier", Version::Any).start();
         tokio::spawn(async move { drop(guard) }).await.unwrap();
-        let later = conn.set("/ready", "later", Version::Any);
+        let later = conn.set("/ready", "later", Version::Any).start();
         until("the later write", || async { other.get("/ready").await.unwrap().data == "later" })
             .await;
         assert!(other.exists(&node).await.unwrap().is_some());
@@ -564,8 +572,8 @@ async fn close_sends_a_release_that_waits() {
     let conn = ScopedConn::new(memory.clone()).with_idempotence();
     conn.create("/held", "", Mode::Ephemeral).await.unwrap();
     memory.delay(LIMIT);
-    let set = conn.set("/data", "", Version::Any);
-    let released = conn.delete("/held", Version::Any);
+    let set = conn.set("/data", "", Version::Any).start();
+    let released = conn.delete("/held", Version::Any).start();
     tokio::try_join!(conn.close(), set, released).unwrap();
 }
 
@@ -574,9 +582,9 @@ async fn idempotent_calls_are_resent_in_order() {
     let memory = in_memory().await;
     let conn = ScopedConn::new(memory.clone()).with_idempotence();
     memory.delay(LIMIT);
-    let read = conn.get("/data");
-    let deleted = conn.delete("/data", Version::Any);
-    let created = conn.create("/data", "new", Mode::Persistent);
+    let read = conn.get("/data").start();
+    let deleted = conn.delete("/data", Version::Any).start();
+    let created = conn.create("/data", "new", Mode::Persistent).start();
     memory.delay(Duration::ZERO);
     memory.cut();
     // The read is resent behind the delete, which was applied, and before the create, which has waited.
@@ -590,10 +598,12 @@ async fn pipelined_idempotent_writes_to_one_node_end_as_without_a_fault() {
     const WRITES: [&str; 4] = ["create", "set", "multi", "delete"];
     fn send(conn: &dyn Conn, write: &str, path: &str, data: &str) -> Pending<()> {
         match write {
-            "create" => conn.create(path, data, Mode::Persistent).and_then(|_| Ok(())),
-            "set" => conn.set(path, data, Version::Any).and_then(|_| Ok(())),
-            "multi" => conn.multi(Multi::new().set(path, data, Version::Any)).and_then(|_| Ok(())),
-            _ => conn.delete(path, Version::Any),
+            "create" => conn.create(path, data, Mode::Persistent).start().and_then(|_| Ok(())),
+            "set" => conn.set(path, data, Version::Any).start().and_then(|_| Ok(())),
+            "multi" => {
+                conn.multi(Multi::new().set(path, data, Version::Any)).start().and_then(|_| Ok(()))
+            }
+            _ => conn.delete(path, Version::Any).start(),
         }
     }
     let run = async |first: &str, second: &str, is_declared: bool, delay: Duration| {
@@ -629,9 +639,11 @@ async fn a_write_that_waits_for_an_idempotent_write_delays_no_other_task() {
     let other = memory.ensemble().connect();
     let conn = ScopedConn::new(memory.clone()).with_idempotence();
     memory.delay(LIMIT);
-    let created = conn.create("/new", "first", Mode::Persistent);
-    let _waiting = conn.set("/new", "second", Version::Any);
-    tokio::spawn(async move { drop(conn.set("/new", "theirs", Version::Any)) }).await.unwrap();
+    let created = conn.create("/new", "first", Mode::Persistent).start();
+    let _waiting = conn.set("/new", "second", Version::Any).start();
+    tokio::spawn(async move { drop(conn.set("/new", "theirs", Version::Any).start()) })
+        .await
+        .unwrap();
     let node = other.get("/new").await.unwrap();
     assert_eq!((&node.data[..], node.stat.version), (&b"theirs"[..], 1));
     // The other task has hidden the result of the create, so the error must not deny it.

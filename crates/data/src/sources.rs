@@ -10,8 +10,11 @@ pub fn is_above_cells(entry: &Entry) -> bool {
 
 /// Whether two paths are known to be in the same cell.
 pub async fn is_one_cell(conn: &dyn Conn, from: &ZkPath, to: &ZkPath) -> Result<bool> {
-    let (source, target, cells) =
-        tokio::try_join!(conn.session(from), conn.session(to), CellList::find(conn))?;
+    let (source, target, cells) = tokio::try_join!(
+        conn.session(from).start(),
+        conn.session(to).start(),
+        CellList::find(conn)
+    )?;
     Ok(cells.history_of(from, &source) == cells.history_of(to, &target))
 }
 
@@ -26,7 +29,11 @@ pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
 pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
     let Some(conn) = source.conn() else { return Ok((0, 0)) };
     // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
-    match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
+    match tokio::join!(
+        conn.sync(root).start(),
+        conn.exists(root).start(),
+        conn.session(root).start()
+    ) {
         (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
         (_, stat, session) => {
             Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))

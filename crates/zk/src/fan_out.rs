@@ -119,7 +119,7 @@ impl FanOut {
     fn probe(&self, cell: &CellName) -> Probe {
         // A task, because a call can have further steps, which nobody else would poll before the deadline.
         let mut task = JoinSet::new();
-        let failure = self.inner.exists(Cells::path_of(cell)).map(|reply| {
+        let failure = self.inner.exists(Cells::path_of(cell)).start().map(|reply| {
             let err = reply.err().filter(Error::is_unavailable)?;
             Some(Failure { err, at: Instant::now() })
         });
@@ -292,7 +292,7 @@ mod tests {
 
         down.accept();
         // This starts the next probe, if none is pending.
-        drop(conn.exists("/zk/a"));
+        drop(conn.exists("/zk/a").start());
         tokio::time::sleep(Duration::from_secs(1)).await;
         conn.exists("/zk/a/motd").await.unwrap();
     }

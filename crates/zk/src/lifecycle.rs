@@ -219,7 +219,7 @@ mod tests {
         let mut listed = false;
         let spy = Spy::meddling(conn, move |request, other| {
             if listed {
-                drop(other.delete("/zk/nyc/d/b", Version::Any));
+                drop(other.delete("/zk/nyc/d/b", Version::Any).start());
             }
             listed |= matches!(request.op, Op::Children(_));
             None

@@ -73,8 +73,8 @@ async fn a_read_sees_earlier_writes_by_any_name_of_the_cell() {
     for (number, paths) in
         [["/zk/nyc/a", "/zk/local/a"], ["/zk/local/a", "/zk/nyc/a"]].iter().enumerate()
     {
-        let written = conn.set(paths[0], number.to_string(), Version::Any);
-        let read = conn.get(paths[1]);
+        let written = conn.set(paths[0], number.to_string(), Version::Any).start();
+        let read = conn.get(paths[1]).start();
         assert_eq!(read.await.unwrap().data, number.to_string());
         written.await.unwrap();
     }
@@ -103,13 +103,13 @@ async fn callers_share_a_read_unless_the_node_has_changed() {
     conn.exists("/a").await.unwrap();
     conn.watched("/a").await;
     let conn = ScopedConn::new(conn).with_idempotence();
-    let one = conn.get("/a");
-    let two = conn.get("/a");
+    let one = conn.get("/a").start();
+    let two = conn.get("/a").start();
     let first = replies.recv().await.unwrap();
     assert!(replies.try_recv().is_err(), "two reads for one path");
     inner.set("/a", "2", Version::Any).await.unwrap();
     // The first read may be older than the change.
-    let three = conn.get("/a");
+    let three = conn.get("/a").start();
     replies.recv().await.unwrap().send(()).unwrap();
     assert_eq!(three.await.unwrap().data, "2");
     first.send(()).unwrap();
@@ -131,10 +131,10 @@ async fn a_read_does_not_depend_on_an_earlier_read_that_fails_or_is_dropped() {
                 matches!(request.op, Op::Get(_)) && reads.fetch_add(1, Ordering::SeqCst) == 0;
             fails.then(|| Pending::ready(Err(request.error(crate::ErrorKind::Timeout))))
         });
-        let first = cache.get("/a");
+        let first = cache.get("/a").start();
         let conn = ScopedConn::new(cache);
         let conn = if is_shared { conn.with_idempotence() } else { conn };
-        let second = conn.get("/a");
+        let second = conn.get("/a").start();
         if is_dropped {
             drop(first);
         }
@@ -200,7 +200,7 @@ async fn a_dropped_cache_ends_its_session() {
         let (conn, other, _) = cached().await;
         conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
         let (_, deleted) = other.exists_watch("/mine").await.unwrap();
-        let reads: Vec<_> = (0..abandoned_reads).map(|_| conn.fresh(get("/a"))).collect();
+        let reads: Vec<_> = (0..abandoned_reads).map(|_| conn.fresh(get("/a")).start()).collect();
         drop(reads);
         drop(conn);
         let deleted = tokio::time::timeout(Duration::from_secs(60), deleted).await;
@@ -242,9 +242,9 @@ async fn data_of(read: Pending<Vec<Result<ReadReply, Error>>>) -> Vec<bytes::Byt
 #[tokio::test]
 async fn a_read_does_not_overtake_a_sync() {
     let (conn, _inner) = cache_behind_its_server().await;
-    let synced = conn.sync("/");
-    let one = conn.get("/x");
-    let many = conn.read_many([get("/y")]);
+    let synced = conn.sync("/").start();
+    let one = conn.get("/x").start();
+    let many = conn.read_many([get("/y")]).start();
     let read = conn.read(get("/x"));
     assert_eq!(one.await.unwrap().data, "new");
     assert_eq!(data_of(many).await, ["new"]);
@@ -255,7 +255,7 @@ async fn a_read_does_not_overtake_a_sync() {
 #[tokio::test]
 async fn a_read_does_not_overtake_a_write_of_another_node() {
     let (conn, _inner) = cache_behind_its_server().await;
-    let written = conn.set("/z", "", Version::Any);
+    let written = conn.set("/z", "", Version::Any).start();
     assert_eq!(conn.get("/x").await.unwrap().data, "new");
     written.await.unwrap();
     assert!(conn.read(get("/y")).await.unwrap().is_cached);
@@ -267,7 +267,12 @@ async fn a_read_after_a_sync_is_sent_after_it() {
     let conn = CachedConn::new(spy.clone(), CacheOptions::default());
     conn.watched("/").await;
     spy.take();
-    let _calls = (conn.sync("/"), conn.get("/"), conn.sync("/"), conn.get("/"));
+    let _calls = (
+        conn.sync("/").start(),
+        conn.get("/").start(),
+        conn.sync("/").start(),
+        conn.get("/").start(),
+    );
     assert_eq!(spy.take(), ["sync /", "get /", "sync /", "get /"]);
 }
 
@@ -285,7 +290,7 @@ async fn a_write_in_flight_affects_only_its_cell_under_any_name() {
     }
     conn.create("/zk/nyc/b", "", Mode::Persistent).await.unwrap();
     conn.read_many(paths.map(get)).await.unwrap();
-    let _written = conn.set("/zk/nyc/b", "", Version::Any);
+    let _written = conn.set("/zk/nyc/b", "", Version::Any).start();
     for (path, is_cached) in paths.into_iter().zip([false, false, true]) {
         assert_eq!(conn.read(get(path)).await.unwrap().is_cached, is_cached, "{path}");
     }
@@ -294,8 +299,8 @@ async fn a_write_in_flight_affects_only_its_cell_under_any_name() {
 #[tokio::test]
 async fn read_many_does_not_mix_cached_and_fresh_nodes() {
     let (conn, _inner) = cache_behind_its_server().await;
-    assert_eq!(data_of(conn.read_many([get("/x"), get("/y")])).await, ["old", "old"]);
-    assert_eq!(data_of(conn.read_many([get("/z"), get("/x")])).await, ["new", "new"]);
+    assert_eq!(data_of(conn.read_many([get("/x"), get("/y")]).start()).await, ["old", "old"]);
+    assert_eq!(data_of(conn.read_many([get("/z"), get("/x")]).start()).await, ["new", "new"]);
 }
 
 /// A cache that has read `/a` and the missing `/a/secret`. Then another client has created `/a/secret`,

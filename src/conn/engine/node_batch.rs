@@ -52,7 +52,7 @@ impl<'a> NodeBatch<'a> {
                 _ => {}
             }
         }
-        let stats = join_all(unreadable.iter().map(|path| self.conn.exists(path))).await;
+        let stats = join_all(unreadable.iter().map(|path| self.conn.exists(path).start())).await;
         self.batch.extend(unreadable.into_iter().zip(stats.into_iter().map(Found::WithoutData)));
     }
 

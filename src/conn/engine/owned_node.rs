@@ -334,16 +334,20 @@ impl Owned {
                 let write = write.clone().into_ops().unwrap_or_default();
                 let steps: Multi = std::iter::once(delete).chain(write).collect();
                 let timeout = by.map_or(DEFAULT_TIMEOUT, Moment::remaining);
-                ScopedConn::new(conn).with_timeout(timeout).multi(steps).and_then(|_| Ok(()))
+                ScopedConn::new(conn)
+                    .with_timeout(timeout)
+                    .multi(steps)
+                    .start()
+                    .and_then(|_| Ok(()))
             }
-            _ => conn.delete(&self.path, Version::Any),
+            _ => conn.delete(&self.path, Version::Any).start(),
         }
     }
 
     /// Reads the stat after all earlier requests of the session, including requests on an earlier connection.
     async fn read(&self) -> Result<Option<Stat>> {
-        let synced = self.conn.sync(&self.path);
-        let read = self.conn.exists(&self.path);
+        let synced = self.conn.sync(&self.path).start();
+        let read = self.conn.exists(&self.path).start();
         synced.await?;
         read.await
     }

@@ -211,9 +211,9 @@ impl TreeCopy {
         let acl = vec![Acl::world(Perms::READ | Perms::WRITE)];
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl).with_id(id);
         let (_, _, (stat, changed)) = {
-            let checked = conn.multi(has_mirror.clone());
-            let created = conn.create(&node, paths, options);
-            tokio::try_join!(checked, created, conn.exists_watch(&node))?
+            let checked = conn.multi(has_mirror.clone()).start();
+            let created = conn.create(&node, paths, options).start();
+            tokio::try_join!(checked, created, conn.exists_watch(&node).start())?
         };
         self.queue.lock().problem = None;
         if stat.is_none_or(|stat| stat.version != 0 || !session.owns(&stat)) {
@@ -227,9 +227,9 @@ impl TreeCopy {
 
         // The end of the session deletes the request, too, so a transaction must show that it is alive.
         let (_, state, top) = tokio::try_join!(
-            conn.multi(has_mirror),
-            conn.get(&self.paths.state),
-            self.source.exists(&self.top)
+            conn.multi(has_mirror).start(),
+            conn.get(&self.paths.state).start(),
+            self.source.exists(&self.top).start()
         )?;
         let record = Record::parse(&self.paths.state, &state.data)?;
         if top.is_none_or(|top| SourceId::of(&self.top, &top) != record.source) {

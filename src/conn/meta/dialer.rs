@@ -187,7 +187,7 @@ impl CellConfig {
         if let Some(acl) = &self.acl {
             let conn = ensemble.connect_with(self.session_options(None));
             // In memory, the write is applied at once. If the ACL is invalid, each create reports that.
-            drop(conn.set_acl(root, acl.clone(), Version::Any));
+            drop(conn.set_acl(root, acl.clone(), Version::Any).start());
         }
         Ok(ensemble)
     }

@@ -304,7 +304,7 @@ mod tests {
     #[tokio::test]
     async fn a_failed_read_does_not_undo_the_switch_to_the_cell() {
         let conn = failing("get", "").await;
-        let read = conn.get("/");
+        let read = conn.get("/").start();
         let _watched = conn.get_watch("/").await.unwrap();
         read.await.unwrap();
         let state = *conn.0.state.lock();
@@ -316,8 +316,8 @@ mod tests {
         for (on_server, expected) in [("", "server"), ("sync", "cell"), ("get", "cell")] {
             let conn = failing(on_server, "").await;
             conn.0.state.lock().switch(Target::Cell, Some(Moment::now()));
-            drop(conn.get("/"));
-            for read in [conn.get("/"), conn.get("/")] {
+            drop(conn.get("/").start());
+            for read in [conn.get("/").start(), conn.get("/").start()] {
                 assert_eq!(read.await.unwrap().data, expected, "{on_server}");
             }
             assert!(!conn.0.state.lock().needs_sync);
@@ -335,7 +335,7 @@ mod tests {
     #[tokio::test]
     async fn a_late_reply_from_the_other_side_needs_another_sync() {
         let conn = failing("", "").await;
-        let late = conn.get("/");
+        let late = conn.get("/").start();
         let _watched = conn.get_watch("/").await.unwrap();
         assert!(!conn.0.state.lock().needs_sync);
         late.await.unwrap();

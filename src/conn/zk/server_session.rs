@@ -174,7 +174,7 @@ mod tests {
         let options = SessionOptions::default().with_session_timeout(limit);
         let session = ServerSession::open(&ensemble.servers[0], &options).await.unwrap();
         let path = format!("/{}", fresh_root());
-        let created = session.create(&path, "", Mode::Ephemeral);
+        let created = session.create(&path, "", Mode::Ephemeral).start();
         assert!(session.exists(&path).await.unwrap().is_some());
         created.await.unwrap();
         session.close().await.unwrap();

@@ -72,10 +72,10 @@ async fn silent_addresses_do_not_delay_sessions() {
     let (full, _listener, _waiting) = full().await;
     let addresses = vec![silent.local_addr().unwrap(), full, address(&server)];
     let (conn, _) = connection(addresses);
-    let session = soon("a session", conn.session("/")).await.unwrap();
+    let session = soon("a session", conn.session("/").start()).await.unwrap();
     for _ in 0..5 {
         cut(&[&server], &session).await;
-        soon("service", conn.sync("/")).await.unwrap();
+        soon("service", conn.sync("/").start()).await.unwrap();
         assert_eq!(conn.session("/").await.unwrap().id(), session.id());
     }
 }
@@ -126,7 +126,7 @@ async fn a_session_follows_its_name_to_another_address() {
     *addresses.lock() = vec![address(&after)];
     before.refuse();
     cut(&[&before], &session).await;
-    soon("service", conn.sync("/")).await.unwrap();
+    soon("service", conn.sync("/").start()).await.unwrap();
     assert_eq!(after.sessions(), [session.id()]);
 }
 
@@ -137,7 +137,7 @@ async fn a_session_survives_a_hanging_resolver() {
     let session = conn.session("/").await.unwrap();
     addresses.lock().clear();
     cut(&[&server], &session).await;
-    soon("service", conn.sync("/")).await.unwrap();
+    soon("service", conn.sync("/").start()).await.unwrap();
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());
 }
 
@@ -153,7 +153,7 @@ async fn a_driver_that_panics_ends_its_session_and_opens_another() {
     assert!(conn.move_to("zk.test".parse().unwrap()));
     assert_eq!(soon("the end", first.lost()).await, crate::model::SessionState::Expired);
     assert!(conn.move_to("other.test".parse().unwrap()));
-    let err = soon("the failure", conn.get("/")).await.unwrap_err();
+    let err = soon("the failure", conn.get("/").start()).await.unwrap_err();
     assert!(err.kind() == ErrorKind::NotSent && err.to_string().contains("panicked"), "{err}");
 
     assert!(conn.move_to(hosts));

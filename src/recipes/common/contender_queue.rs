@@ -169,7 +169,7 @@ impl ContenderQueue {
             // `with_layout` and `NameChoice::check` accept only names that have this role.
             self.names.stem(self.role, id).ok_or_else(|| limit.error(ErrorKind::BadArguments))
         };
-        self.enter_as(limit, stem, |conn| conn.children(&limit.path)).await
+        self.enter_as(limit, stem, |conn| conn.children(&limit.path).start()).await
     }
 
     /// Creates this client's node, and sends `read` in the same round trip. `stem` makes the node's name from its id.
@@ -270,7 +270,7 @@ struct DirectoryRemoval {
 
 impl Drop for DirectoryRemoval {
     fn drop(&mut self) {
-        let deleted = self.conn.delete(&self.dir, Version::Exact(0));
+        let deleted = self.conn.delete(&self.dir, Version::Exact(0)).start();
         // If the directory stays, the next contender to leave deletes it.
         let _ = BACKGROUND.spawn(async { _ = deleted.await });
     }
@@ -382,9 +382,9 @@ impl Place<'_> {
         let what = format!("{ahead} ahead, the next of them {nearest}");
         let woken = waiter.until_deleted(&dir.child(nearest), &what).await?;
         // Both requests are sent before either is awaited.
-        let listing = waiter.conn.children(dir);
+        let listing = waiter.conn.children(dir).start();
         let lease = EarlyLease::is_worthwhile(ahead, woken)
-            .then(|| waiter.conn.lease_seen(&waiter.path, &waiter.stat));
+            .then(|| waiter.conn.lease_seen(&waiter.path, &waiter.stat).start());
         let listing = listing.await;
         if let Some(lease) = lease {
             // After an error, `take_turn` asks again.

@@ -158,7 +158,7 @@ impl Grant {
         let check = MultiOp::Check { path: path.clone(), version: Version::Any };
         let ops: Multi = std::iter::once(check).chain(ops).collect();
         let conn = conn.with_lease(&self.lease);
-        let written = conn.multi(ops).map_err(move |err| match err.index() {
+        let written = conn.multi(ops).start().map_err(move |err| match err.index() {
             Some(0) if err.kind() == ErrorKind::NoNode => {
                 loss_error("multi", &path, Loss::Deleted).after_write_if(err.may_have_applied())
             }

@@ -139,8 +139,8 @@ async fn is_curator_semaphore(conn: &dyn Conn, dir: &ZkPath, listing: &Children)
         return Ok(false);
     }
     // A contender creates its lease before it releases the mutex, so reads in this order cannot miss it.
-    let mutex = conn.children(dir.child(CURATOR_MUTEX));
-    let leases = conn.children(dir.child(CURATOR_LEASES));
+    let mutex = conn.children(dir.child(CURATOR_MUTEX)).start();
+    let leases = conn.children(dir.child(CURATOR_LEASES)).start();
     let mutex = if_readable(mutex.await)?.map(|children| children.names);
     let leases = if_readable(leases.await)?.map(|children| children.names);
     let is_idle =

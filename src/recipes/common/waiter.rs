@@ -167,7 +167,7 @@ impl Waiter {
     ///
     /// This client's node is deleted, or the session has ended.
     pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken> {
-        let watched = self.conn.exists_watch(next);
+        let watched = self.conn.exists_watch(next).start();
         let deleted = async {
             let watched = watched.await;
             // Without a reason, a timeout would be reported as an outage.

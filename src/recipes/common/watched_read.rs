@@ -54,7 +54,7 @@ pub(crate) fn exists(
     conn: &dyn Conn,
     path: ZkPath,
 ) -> impl Future<Output = Result<(Option<Stat>, Hint)>> + Send {
-    or_unwatched(conn.exists_watch(&path), move || conn.exists(&path))
+    or_unwatched(conn.exists_watch(&path).start(), move || conn.exists(&path).start())
 }
 
 /// Same as [`ConnExt::get_watch`]: the request is queued before this returns.
@@ -62,7 +62,7 @@ pub(crate) fn get(
     conn: &dyn Conn,
     path: ZkPath,
 ) -> impl Future<Output = Result<(Node, Hint)>> + Send {
-    or_unwatched(conn.get_watch(&path), move || conn.get(&path))
+    or_unwatched(conn.get_watch(&path).start(), move || conn.get(&path).start())
 }
 
 /// Same as [`ConnExt::children_watch`]: the request is queued before this returns.
@@ -70,7 +70,7 @@ pub(crate) fn children(
     conn: &dyn Conn,
     path: ZkPath,
 ) -> impl Future<Output = Result<(Children, Hint)>> + Send {
-    or_unwatched(conn.children_watch(&path), move || conn.children(&path))
+    or_unwatched(conn.children_watch(&path).start(), move || conn.children(&path).start())
 }
 
 async fn or_unwatched<T: Send + 'static>(

@@ -218,9 +218,9 @@ impl<'a> Entrant<'a> {
     async fn view(&self) -> Result<EntryView> {
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.
-        let synced = self.may_have_stepped_back.then(|| conn.sync(self.dir));
+        let synced = self.may_have_stepped_back.then(|| conn.sync(self.dir).start());
         let stat = watched_read::exists(conn, self.dir.child(READY));
-        let listed = conn.children(self.dir);
+        let listed = conn.children(self.dir).start();
         if let Some(synced) = synced {
             synced.await?;
         }
@@ -228,7 +228,7 @@ impl<'a> Entrant<'a> {
         // The list must not be older than the read of `ready`.
         let listed = match changed {
             Hint::Watch(_) => listed,
-            Hint::Poll => conn.children(self.dir),
+            Hint::Poll => conn.children(self.dir).start(),
         };
         let children = listed.await?;
         let ready = match stat {
@@ -294,7 +294,7 @@ impl<'a> Entrant<'a> {
             self.agreed = true;
             return Ok(EntryStep::Wait);
         }
-        let dir = (count >= ours).then(|| self.waiter.conn.get(self.dir));
+        let dir = (count >= ours).then(|| self.waiter.conn.get(self.dir).start());
         let mut members = members(&self.waiter.conn, self.dir, &view.children.names).await?;
         // The earlier members decide the number of parties. One of them alone may not know yet that others
         // disagree.
@@ -330,9 +330,9 @@ impl<'a> Entrant<'a> {
     ) -> Result<EntryStep> {
         // Each round writes the directory. Its version shows whether `ready` is left from the earlier
         // round.
-        let dir = self.waiter.conn.get(self.dir);
-        let stat = self.waiter.conn.exists(self.dir.child(READY));
-        let listed = self.waiter.conn.children(self.dir);
+        let dir = self.waiter.conn.get(self.dir).start();
+        let stat = self.waiter.conn.exists(self.dir.child(READY)).start();
+        let listed = self.waiter.conn.children(self.dir).start();
         let dir = dir.await?;
         if stat.await?.is_none_or(|stat| stat.czxid != ready.czxid) {
             return Ok(EntryStep::ReadAgain);

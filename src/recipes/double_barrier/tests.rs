@@ -67,10 +67,10 @@ async fn a_member_counted_while_it_steps_back_is_inside() {
                 .delete("/step/a", Version::Any)
                 .delete("/step/ready", Version::Any)
                 .set("/step", "", Version::Any);
-            drop(other.multi(over));
-            drop(other.create("/step/d", "", Mode::Ephemeral));
+            drop(other.multi(over).start());
+            drop(other.create("/step/d", "", Mode::Ephemeral).start());
             let next = r#"{"parties":2,"members":["c","d"],"id":"2"}"#;
-            drop(other.create("/step/ready", next, Mode::Persistent));
+            drop(other.create("/step/ready", next, Mode::Persistent).start());
         }
         None
     });
@@ -96,7 +96,7 @@ async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
         }
         let watched =
             other.call(request.subrequest(request.op.clone(), ZkPath::root().child("earlier")));
-        drop(other.create("/earlier", "", Mode::Persistent));
+        drop(other.create("/earlier", "", Mode::Persistent).start());
         Some(watched)
     });
     let first = DoubleBarrier::new(conn, "/step", "a", 2);

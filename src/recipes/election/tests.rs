@@ -274,8 +274,8 @@ async fn a_run_repairs_its_leader_node_once_the_acl_allows_it() {
             let node = "/denied/leader";
             let closed = [Acl::world(Perms::READ | Perms::ADMIN)];
             // The repair cannot start in between, because calls are sent in order.
-            let cleared = conn.set(node, "", Version::Any);
-            let closing = conn.set_acl(node, closed, Version::Any);
+            let cleared = conn.set(node, "", Version::Any).start();
+            let closing = conn.set_acl(node, closed, Version::Any).start();
             cleared.await.unwrap();
             closing.await.unwrap();
             tokio::time::sleep(Duration::from_secs(5)).await;

@@ -624,7 +624,7 @@ mod tests {
         let mut is_first = true;
         let spy = Spy::meddling(conn, move |request, other| {
             if matches!(request.op, Op::Exists(_)) && std::mem::take(&mut is_first) {
-                drop(other.delete(PATH, Version::Any));
+                drop(other.delete(PATH, Version::Any).start());
             }
             None
         });

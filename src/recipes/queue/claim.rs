@@ -344,10 +344,10 @@ impl Attempt {
         let dirs = &self.site.dirs;
         let paths: Vec<ZkPath> =
             tickets.iter().map(|ticket| dirs.claims.child(ticket.item.name())).collect();
-        let written = self.conn.multi(self.ops(&tickets, &paths));
+        let written = self.conn.multi(self.ops(&tickets, &paths)).start();
         // Older servers return no stat for a multi, so one claim is read too.
         let reads = paths.iter().take(1).chain(tickets.iter().map(|ticket| &ticket.item));
-        let read = || self.conn.read_many(reads.clone().cloned().map(Read::Get));
+        let read = || self.conn.read_many(reads.clone().cloned().map(Read::Get)).start();
         // Reads that are pipelined behind the transaction save a round trip. Under contention they wait for its result,
         // because a lost race would transfer the items' data for nothing.
         let early = (!is_contended).then(read);
@@ -379,8 +379,10 @@ impl Attempt {
             Some(found) => found,
             None => nodes(read().await)?,
         };
-        let leases =
-            paths.iter().zip(&owned).map(|(path, (_, stat))| self.conn.lease_seen(path, stat));
+        let leases = paths
+            .iter()
+            .zip(&owned)
+            .map(|(path, (_, stat))| self.conn.lease_seen(path, stat).start());
         let leases = try_join_all(leases).await?;
         if let Some(late) = leases.iter().find(|lease| !lease.is_valid()) {
             return Err(Error::new("take", late.path(), ErrorKind::Timeout));
@@ -426,8 +428,8 @@ impl Attempt {
     async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>> {
         loop {
             // After a reconnect, the server may not have applied the transaction yet.
-            let synced = self.conn.sync(&self.site.dirs.claims);
-            let claims = paths.iter().map(|path| self.conn.get(path)).collect::<Vec<_>>();
+            let synced = self.conn.sync(&self.site.dirs.claims).start();
+            let claims = paths.iter().map(|path| self.conn.get(path).start()).collect::<Vec<_>>();
             let claims =
                 try_join_all(claims.into_iter().map(|claim| FutureExt::map(claim, if_exists)));
             match synced.await.and(claims.await) {

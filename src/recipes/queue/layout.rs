@@ -136,8 +136,8 @@ impl Dirs {
             return Err(Error::new("queue", &self.claims, ErrorKind::CrossCell).with_detail(why));
         }
         let dirs = [&self.items, &self.claims, &self.failed, &self.receipts];
-        let children = conn.children(&self.root);
-        let stats = dirs.map(|dir| conn.exists(dir));
+        let children = conn.children(&self.root).start();
+        let stats = dirs.map(|dir| conn.exists(dir).start());
         self.check(&if_exists(children.await)?.unwrap_or_default().names)?;
         for (dir, stat) in dirs.into_iter().zip(stats) {
             if stat.await?.is_none() {

@@ -284,7 +284,7 @@ async fn len_and_version(queue: &Queue, dirs: &Dirs) -> Result<(usize, i32)> {
     if lanes.stat.data_length > 0 {
         return Err(foreign_data::refusal("a queue", &dirs.items));
     }
-    let stats = dirs.lanes(&lanes.names).into_iter().map(|lane| queue.conn.exists(lane));
+    let stats = dirs.lanes(&lanes.names).into_iter().map(|lane| queue.conn.exists(lane).start());
     let stats = try_join_all(stats).await?.into_iter().flatten();
     Ok((stats.map(|stat| stat.num_children.unsigned_abs() as usize).sum(), lanes.stat.version))
 }

@@ -95,7 +95,7 @@ async fn check_held(claims: &[Claim]) -> Result<()> {
     // Other libraries' item names repeat if their directory is deleted and created again.
     let foreign = claims.iter().filter(|claim| !claim.site.dirs.is_native());
     let reads: Vec<_> =
-        foreign.map(|claim| (claim, claim.conn.exists(&claim.ticket.item))).collect();
+        foreign.map(|claim| (claim, claim.conn.exists(&claim.ticket.item).start())).collect();
     for (claim, item) in reads {
         if item.await?.is_none_or(|item| item.czxid != claim.stat.czxid) {
             return Err(changed_by_others(claim.ticket.item.as_str()));
@@ -164,9 +164,9 @@ async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<boo
     }
     let conn = &claim.site.conn;
     let item = &claim.ticket.item;
-    let synced = conn.sync(item);
-    let item = conn.exists(item);
-    let own = conn.exists(claim.path());
+    let synced = conn.sync(item).start();
+    let item = conn.exists(item).start();
+    let own = conn.exists(claim.path()).start();
     synced.await?;
     let is_unremoved = |item: Stat| {
         item.czxid == claim.stat.czxid && (claim.rest.is_empty() || item.mzxid == claim.stat.mzxid)

@@ -76,9 +76,9 @@ async fn a_put_is_not_repeated_if_its_item_is_consumed_before_the_lost_reply_is_
         if std::mem::replace(&mut is_lost, true) {
             return None;
         }
-        other.multi(ops.clone()).now_or_never().unwrap().unwrap();
+        other.multi(ops.clone()).start().now_or_never().unwrap().unwrap();
         let item = format!("{}0000000001", ops[1].path());
-        other.delete(item, Version::Any).now_or_never().unwrap().unwrap();
+        other.delete(item, Version::Any).start().now_or_never().unwrap().unwrap();
         refuse(request, ErrorKind::OutcomeUnknown)
     });
     Queue::new(producer, "/q").put("second").await.unwrap();
@@ -281,7 +281,7 @@ async fn writes_that_were_lost_are_not_reported_as_applied_when_the_item_is_gone
         ops.iter().find(|op| *op.path() == "/result")?;
         // An operator deletes the claim, and another worker removes the item.
         for op in ops.iter().filter(|op| matches!(op, MultiOp::Delete { .. })) {
-            other.delete(op.path(), Version::Any).now_or_never()?.ok()?;
+            other.delete(op.path(), Version::Any).start().now_or_never()?.ok()?;
         }
         refuse(request, ErrorKind::OutcomeUnknown)
     });

@@ -194,8 +194,8 @@ impl<'a> GroupMember<'a> {
         let group = self.group.name();
         let what = format!("{group} is not published yet, and {ahead} are ahead");
         self.waiter.limit.set_wait_reason(what);
-        let group_read = self.waiter.conn.get_watch(&self.group);
-        let predecessor_read = self.waiter.conn.exists_watch(predecessor);
+        let group_read = self.waiter.conn.get_watch(&self.group).start();
+        let predecessor_read = self.waiter.conn.exists_watch(predecessor).start();
         let (node, published) = group_read.await?;
         if list::decode(&self.group, &node)?.is_none() {
             let predecessor_left = async {

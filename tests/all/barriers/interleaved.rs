@@ -64,11 +64,11 @@ async fn a_ready_node_that_existed_between_two_reads_opens_the_barrier() {
         if creates(request, "/step/ready") {
             let made = made.fetch_add(1, Ordering::SeqCst);
             assert_eq!(made, 0, "`ready` was created twice");
-            let _: (_, _) = at_once(other.create("/step/ready", "", Mode::Persistent));
+            let _: (_, _) = at_once(other.create("/step/ready", "", Mode::Persistent).start());
         } else if request.path == "/step/ready"
             && made.compare_exchange(1, 2, Ordering::SeqCst, Ordering::SeqCst).is_ok()
         {
-            other.delete("/step/ready", Version::Any).now_or_never().unwrap().unwrap();
+            other.delete("/step/ready", Version::Any).start().now_or_never().unwrap().unwrap();
         }
         None
     });

@@ -176,7 +176,7 @@ async fn our_own_client_recovers_from_a_lost_reply() {
     conn.create("/first", "", Mode::Ephemeral).await.unwrap();
     front.swallow_reply(OpKind::Create);
     let options = CreateOptions::from(Mode::Ephemeral).with_id("second");
-    soon("the outcome", conn.create("/second", "", options)).await.unwrap();
+    soon("the outcome", conn.create("/second", "", options).start()).await.unwrap();
     assert_eq!(front.fault_counts().swallowed, 1);
     assert_eq!(conn.ephemerals("/").await.unwrap().len(), 2);
 }

@@ -49,7 +49,9 @@ async fn neither_the_old_nor_the_new_reader_sees_the_data_of_the_other() {
     let log = seen.clone();
     target.on(move |_| {
         log.lock().push(
-            readers.each_ref().map(|it| now(it.get("/copy/a")).ok().map(|node| node.data[0])),
+            readers
+                .each_ref()
+                .map(|it| now(it.get("/copy/a").start()).ok().map(|node| node.data[0])),
         );
         None
     });
@@ -268,8 +270,8 @@ async fn a_request_for_a_very_deep_path_is_not_read() {
     let _mirror = sites.mirror().await;
     let request = format!("{WAIT}/request");
     let paths = format!("[{:?}]", "/a".repeat(300));
-    now(sites.target.create(&request, paths, Mode::Ephemeral)).unwrap();
-    let (_, reply) = now(sites.target.get_watch(&request)).unwrap();
+    now(sites.target.create(&request, paths, Mode::Ephemeral).start()).unwrap();
+    let (_, reply) = now(sites.target.get_watch(&request).start()).unwrap();
     assert_eq!(reply.await.kind, zkcells::EventKind::DataChanged);
 }
 

@@ -45,11 +45,11 @@ async fn a_move_is_one_transaction_on_the_copy() {
     let _mirror = sites.mirror().await;
     let rename =
         Multi::new().delete("/config/a", Version::Any).create("/config/b", "1", Mode::Persistent);
-    let version = now(sites.target.get(STATE)).unwrap().stat.version;
+    let version = now(sites.target.get(STATE).start()).unwrap().stat.version;
     sites.source.multi(rename).await.unwrap();
     sleep(ROUND).await;
     sites.assert_equal();
-    assert_eq!(now(sites.target.get(STATE)).unwrap().stat.version, version + 1);
+    assert_eq!(now(sites.target.get(STATE).start()).unwrap().stat.version, version + 1);
     assert!(sites.status().is_consistent);
 }
 
@@ -58,7 +58,7 @@ async fn a_recreated_node_is_an_update() {
     let sites = Sites::new();
     let _mirror = sites.mirror().await;
     let (_, watch) = sites.target.get_watch("/copy/a").await.unwrap();
-    now(sites.source.delete("/config/a", Version::Any)).unwrap();
+    now(sites.source.delete("/config/a", Version::Any).start()).unwrap();
     sites.put("/config/a", "2");
     assert_eq!(soon("the event", watch).await.kind, EventKind::DataChanged);
     sites.assert_equal();

@@ -58,7 +58,7 @@ async fn pipelined_writes_share_requests() {
     let sites = Sites::new();
     let _mirror = slow_mirror(&sites).await;
     let conn = connect(&sites);
-    let create = |name: u32| conn.create(format!("/config/{name}"), "", Mode::Persistent);
+    let create = |name: u32| conn.create(format!("/config/{name}"), "", Mode::Persistent).start();
     try_join_all((0..300).map(create)).await.unwrap();
     sites.assert_equal();
     assert!(sites.target.get(WAIT).await.unwrap().stat.next_sequence() < 10);
@@ -87,7 +87,7 @@ async fn an_unreachable_copy_is_named_and_delays_no_other() {
     let _mirrors = conn.start_mirrors().unwrap();
     conn.set("/config/a", "2", Version::Any).await.unwrap();
     far.lose_connection();
-    let write = conn.set("/config/a", "3", Version::Any);
+    let write = conn.set("/config/a", "3", Version::Any).start();
     sleep(ROUND).await;
     sites.assert_equal();
     let err = write.await.unwrap_err();
@@ -113,7 +113,7 @@ async fn a_skipped_node_fails_only_its_own_write() {
     let _mirror = slow_mirror(&sites).await;
     let conn = connect(&sites);
     let unreadable = CreateOptions::default().with_acl(vec![user("alice", Perms::ALL)]);
-    let skipped = conn.create("/config/secret", "", unreadable);
+    let skipped = conn.create("/config/secret", "", unreadable).start();
     conn.set("/config/a", "2", Version::Any).await.unwrap();
     assert_error(&skipped.await.unwrap_err(), ErrorKind::NotReplicated, "cannot copy the node");
 }
@@ -134,7 +134,7 @@ async fn requests_neither_pile_up_nor_confirm_by_expiring() {
     let _mirror = stuck_mirror(&sites).await;
     let target = sites.target_conn();
     let conn = GlobalConn::new(sites.source_conn(), SOURCE, [(target.clone(), COPY)]).unwrap();
-    let write = conn.set("/config/a", "2", Version::Any);
+    let write = conn.set("/config/a", "2", Version::Any).start();
     sleep(ROUND).await;
     assert_eq!(sites.target.children(WAIT).await.unwrap().names.len(), 1);
     target.expire();
@@ -149,7 +149,7 @@ async fn close_waits_for_the_confirmation_of_earlier_writes() {
     let sites = Sites::new();
     let _mirror = slow_mirror(&sites).await;
     let conn = connect(&sites);
-    let write = conn.set("/config/a", "2", Version::Any);
+    let write = conn.set("/config/a", "2", Version::Any).start();
     conn.close().await.unwrap();
     sites.assert_equal();
     write.await.unwrap();
@@ -189,7 +189,7 @@ async fn a_compared_read_ignores_ephemeral_nodes_and_nodes_that_change_meanwhile
     conn.get("/config/e").await.unwrap();
     assert_eq!(conn.children(SOURCE).await.unwrap().names, ["a", "e"]);
     sites.put("/config/a", "2");
-    let read = conn.get("/config/a");
+    let read = conn.get("/config/a").start();
     sleep(ROUND).await;
     sites.put("/config/a", "3");
     assert_eq!(read.await.unwrap().data, "2");

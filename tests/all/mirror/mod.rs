@@ -44,9 +44,9 @@ fn read_tree(conn: &MemoryConn, top: &str) -> Tree {
     let mut unread = vec![String::new()];
     while let Some(relative) = unread.pop() {
         let path = format!("{top}{relative}");
-        let Ok(node) = now(conn.get(&path)) else { continue };
+        let Ok(node) = now(conn.get(&path).start()) else { continue };
         if node.stat.num_children > 0 {
-            let children = now(conn.children(&path)).unwrap();
+            let children = now(conn.children(&path).start()).unwrap();
             unread.extend(children.names.iter().map(|name| format!("{relative}/{name}")));
         }
         tree.insert(relative, node.data);
@@ -123,14 +123,14 @@ impl Sites {
 
     /// Sets or creates a node of the source.
     fn put(&self, path: &str, data: &str) {
-        if now(self.source.set(path, data, Version::Any)).is_err() {
-            now(self.source.create(path, data, Mode::Persistent)).unwrap();
+        if now(self.source.set(path, data, Version::Any).start()).is_err() {
+            now(self.source.create(path, data, Mode::Persistent).start()).unwrap();
         }
     }
 
     /// Sets an ACL at the source.
     fn set_acl(&self, path: &str, acl: Vec<Acl>) {
-        now(self.source.set_acl(path, acl, Version::Any)).unwrap();
+        now(self.source.set_acl(path, acl, Version::Any).start()).unwrap();
     }
 
     fn copy(&self) -> Tree {

@@ -51,7 +51,7 @@ enum Flaw {
 
 /// Returns who may read the node `path`.
 fn readers(conn: &MemoryConn, path: String) -> BTreeSet<&'static str> {
-    let (acl, _) = now(conn.acl(path)).unwrap();
+    let (acl, _) = now(conn.acl(path).start()).unwrap();
     let may_read =
         |name: &&str| acl.iter().any(|it| it.scheme == "world" || it.id.starts_with(*name));
     ["alice", "bob", "stranger"].into_iter().filter(may_read).collect()
@@ -161,35 +161,35 @@ impl World {
         match rng.u8(..12) {
             0 => {
                 for node in PATHS.into_iter().rev().filter(|node| node.starts_with(path)) {
-                    self.record(source.delete(node, Version::Any));
+                    self.record(source.delete(node, Version::Any).start());
                 }
             }
             1 => {
                 let recreate = Multi::new().delete(path, Version::Any).create(path, data, options);
-                self.record(source.multi(recreate));
+                self.record(source.multi(recreate).start());
             }
             2 => {
-                self.record(source.set_acl(path, acl, Version::Any));
-                self.record(source.set(path, data, Version::Any));
+                self.record(source.set_acl(path, acl, Version::Any).start());
+                self.record(source.set(path, data, Version::Any).start());
             }
             3 => {
-                self.record(source.set(path, data, Version::Any));
-                self.record(source.set_acl(path, acl, Version::Any));
+                self.record(source.set(path, data, Version::Any).start());
+                self.record(source.set_acl(path, acl, Version::Any).start());
             }
             4 => {
-                self.record(source.set_acl(path, acl, Version::Any));
+                self.record(source.set_acl(path, acl, Version::Any).start());
             }
             5..8 => {
                 let [left, right] = PLACES;
-                let is_left = now(source.exists(left)).unwrap().is_some();
+                let is_left = now(source.exists(left).start()).unwrap().is_some();
                 let (from, to) = if is_left { (left, right) } else { (right, left) };
                 let ops =
                     Multi::new().delete(from, Version::Any).create(to, data, Mode::Persistent);
-                assert!(self.record(source.multi(ops)));
+                assert!(self.record(source.multi(ops).start()));
             }
             _ => {
-                if !self.record(source.set(path, data, Version::Any)) {
-                    self.record(source.create(path, data, options));
+                if !self.record(source.set(path, data, Version::Any).start()) {
+                    self.record(source.create(path, data, options).start());
                 }
             }
         }
@@ -213,7 +213,7 @@ impl World {
     fn tamper_with_step(&self, flaw: Flaw, op: &mut MultiOp) {
         let nothing = MultiOp::Check { path: COPY.parse().unwrap(), version: Version::Any };
         let write_alone = |op: MultiOp| {
-            if now(self.sites.target.multi(vec![op])).is_ok() {
+            if now(self.sites.target.multi(vec![op]).start()).is_ok() {
                 self.check();
             }
         };

@@ -72,18 +72,18 @@ async fn with_timeout_replaces_only_the_default_deadline() {
     let session = down.session("/").await.unwrap();
     down.lose_connection();
     let conn = ScopedConn::new(down).with_timeout(Duration::from_secs(60));
-    assert_eq!(seconds(conn.get("/")).await, 60);
+    assert_eq!(seconds(conn.get("/").start()).await, 60);
     assert_eq!(seconds(conn.until_ready("/", Duration::from_secs(1))).await, 1);
     for (wait, bound) in [(2, 2), (30, 30), (90, 60)] {
         let timeout = Duration::from_secs(wait);
         assert_eq!(
-            seconds(ScopedConn::new(conn.clone()).with_timeout(timeout).get("/")).await,
+            seconds(ScopedConn::new(conn.clone()).with_timeout(timeout).get("/").start()).await,
             wait
         );
         let limited = ScopedConn::new(conn.clone())
             .with_session(&session)
             .with_deadline(tokio::time::Instant::now() + timeout);
-        assert_eq!(seconds(limited.get("/")).await, bound);
+        assert_eq!(seconds(limited.get("/").start()).await, bound);
     }
 }
 

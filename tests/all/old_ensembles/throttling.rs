@@ -18,9 +18,9 @@ use crate::support::{LIMIT, soon, until};
 async fn pipelined_requests_see_a_throttled_write_before_them() {
     let (server, conn) = serve(Server::memory()).await;
     server.throttle_request(Some(OpCode::Create), "/a").unwrap();
-    let parent = conn.create("/a", "1", Mode::Persistent);
-    let child = conn.create("/a/b", "", Mode::Persistent);
-    let listed = conn.children_watch("/");
+    let parent = conn.create("/a", "1", Mode::Persistent).start();
+    let child = conn.create("/a/b", "", Mode::Persistent).start();
+    let listed = conn.children_watch("/").start();
     parent.await.unwrap();
     child.await.unwrap();
     let (listed, watch) = listed.await.unwrap();
@@ -36,8 +36,8 @@ async fn a_throttled_write_is_never_applied_after_a_later_one() {
     let conn = connect(&proxy.addr(), PATIENT).await;
     proxy.black_hole(Direction::ToClient);
     server.throttle_request(Some(OpCode::SetData), "/").unwrap();
-    let first = conn.set("/", "1", Version::Any);
-    let second = conn.set("/", "2", Version::Any);
+    let first = conn.set("/", "1", Version::Any).start();
+    let second = conn.set("/", "2", Version::Any).start();
     let direct = server.ensemble().connect();
     until("the second write", || async { direct.get("/").await.unwrap().data == "2" }).await;
     proxy.heal();
@@ -53,7 +53,7 @@ async fn a_server_that_throttles_everything_is_not_flooded() {
     let conn =
         ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(Duration::from_secs(1));
     server.throttle(100);
-    let results = join_all((0..100).map(|_| conn.get("/"))).await;
+    let results = join_all((0..100).map(|_| conn.get("/").start())).await;
     assert!(results.iter().all(Result::is_err));
     let sent = proxy.log().iter().filter(|entry| entry.is_request(OpKind::Read)).count();
     assert!(sent < 130, "{sent}");
@@ -72,7 +72,8 @@ async fn recipes_and_tree_operations_finish_directly_and_through_a_gateway() {
         let nodes = (0..2000).map(|number| (format!("/app/tree/{number}"), ""));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         reader.sync("/zk/nyc").await.unwrap();
-        let reads = (0..2000).map(|number| reader.get(format!("/zk/nyc/app/tree/{number}")));
+        let reads =
+            (0..2000).map(|number| reader.get(format!("/zk/nyc/app/tree/{number}")).start());
         futures::future::try_join_all(reads).await.unwrap();
         let lock = Lock::new(conn.clone(), "/app/lock");
         let queue = Queue::new(conn.clone(), "/app/queue");

@@ -352,9 +352,9 @@ impl Hook {
             if place == "callback" {
                 tree.deliver_to(move |_| self.run());
             }
-            let written = conn.set(&path, "2", Version::Any);
+            let written = conn.set(&path, "2", Version::Any).start();
             match place {
-                "waker of a call" => self.in_waker(conn.sync("/")).await,
+                "waker of a call" => self.in_waker(conn.sync("/").start()).await,
                 "waker of a watch" => self.in_waker(watch).await,
                 "waker of a tree watch" => self.in_waker(tree.next()).await,
                 "waker of a timer" => self.in_waker(time_out()).await,

@@ -43,10 +43,13 @@ impl Create {
     fn send(self, conn: &MemoryConn) -> Pending<()> {
         let options = CreateOptions::from(self.mode).with_id(ID);
         match self.kind {
-            OpKind::Create => conn.create(self.path, self.data, options).and_then(|_| Ok(())),
-            _ => {
-                conn.multi(Multi::new().create(self.path, self.data, options)).and_then(|_| Ok(()))
+            OpKind::Create => {
+                conn.create(self.path, self.data, options).start().and_then(|_| Ok(()))
             }
+            _ => conn
+                .multi(Multi::new().create(self.path, self.data, options))
+                .start()
+                .and_then(|_| Ok(())),
         }
     }
 }

@@ -68,7 +68,7 @@ async fn a_root_counts_as_seen_only_in_the_session_that_saw_it() {
             let mut waiter = Box::pin(async { Barrier::new(conn.clone(), path).wait().await });
             assert!(waiter.as_mut().now_or_never().is_none());
             link.lose_connection();
-            let queued = conn.exists(path);
+            let queued = conn.exists(path).start();
             link.expire();
             tree::remove_all(&admin, deleted).await.unwrap();
             link.accept();
@@ -116,7 +116,7 @@ async fn the_check_costs_one_request_per_session_and_no_round_trip() {
     }));
     for _ in 0..2 {
         for requests in [2, 1] {
-            let read = conn.exists("/zk/nyc/a");
+            let read = conn.exists("/zk/nyc/a").start();
             assert_eq!(sent.swap(0, Ordering::Relaxed), requests);
             assert_eq!(read.await.unwrap(), None);
             assert_eq!(sent.load(Ordering::Relaxed), 0);
@@ -124,7 +124,7 @@ async fn the_check_costs_one_request_per_session_and_no_round_trip() {
         link.expire();
     }
     // A read that outlives its session needs no full lookup, which would bypass a read server.
-    let read = conn.exists("/zk/nyc/a");
+    let read = conn.exists("/zk/nyc/a").start();
     link.expire();
     sent.store(0, Ordering::Relaxed);
     assert_eq!(read.await.unwrap(), None);
@@ -149,10 +149,10 @@ async fn a_recipe_at_a_missing_root_does_not_create_it() {
 async fn the_first_writes_into_a_cell_keep_their_order() {
     for creates_root in [true, false] {
         let conn = as_cell(MemoryConn::new());
-        let _root = creates_root.then(|| conn.create("/zk/nyc", "", Mode::Persistent));
-        let parent = conn.multi(Multi::new().create("/zk/nyc/conf", "", Mode::Persistent));
-        let child = conn.create("/zk/nyc/conf/a", "", Mode::Persistent);
-        let ready = conn.create("/zk/nyc/ready", "", Mode::Persistent);
+        let _root = creates_root.then(|| conn.create("/zk/nyc", "", Mode::Persistent).start());
+        let parent = conn.multi(Multi::new().create("/zk/nyc/conf", "", Mode::Persistent)).start();
+        let child = conn.create("/zk/nyc/conf/a", "", Mode::Persistent).start();
+        let ready = conn.create("/zk/nyc/ready", "", Mode::Persistent).start();
         let applied = [ready.await.is_ok(), child.await.is_ok(), parent.await.is_ok()];
         assert_eq!(applied, [creates_root; 3]);
     }

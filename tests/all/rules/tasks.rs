@@ -125,14 +125,17 @@ fn failure<T>(result: Result<T>) -> Option<ErrorKind> {
 #[tokio::test]
 async fn a_missed_deadline_stops_only_the_writes_of_its_task() {
     let writes: [(&str, Call); 5] = [
-        ("create", |conn| done(conn.create("/c", "", Mode::Persistent))),
-        ("set", |conn| done(conn.set("/b", "", Version::Any))),
-        ("delete", |conn| conn.delete("/b", Version::Any)),
-        ("set_acl", |conn| done(conn.set_acl("/b", Acl::open(), Version::Any))),
-        ("multi", |conn| done(conn.multi(Multi::new().delete("/b", Version::Any)))),
+        ("create", |conn| done(conn.create("/c", "", Mode::Persistent).start())),
+        ("set", |conn| done(conn.set("/b", "", Version::Any).start())),
+        ("delete", |conn| conn.delete("/b", Version::Any).start()),
+        ("set_acl", |conn| done(conn.set_acl("/b", Acl::open(), Version::Any).start())),
+        ("multi", |conn| done(conn.multi(Multi::new().delete("/b", Version::Any)).start())),
     ];
     let impatient: Call = |conn| {
-        ScopedConn::new(conn).with_timeout(Duration::from_millis(20)).delete("/b", Version::Any)
+        ScopedConn::new(conn)
+            .with_timeout(Duration::from_millis(20))
+            .delete("/b", Version::Any)
+            .start()
     };
     let mut wrong = Vec::new();
     for (name, write) in writes {
@@ -156,12 +159,12 @@ async fn a_missed_deadline_stops_only_the_writes_of_its_task() {
 #[tokio::test]
 async fn a_read_is_resent_unless_its_own_task_has_overwritten_it() {
     let reads: [(&str, Call); 6] = [
-        ("get", |conn| done(conn.get("/a"))),
-        ("exists", |conn| done(conn.exists("/a"))),
-        ("children", |conn| done(conn.children("/a"))),
-        ("acl", |conn| done(conn.acl("/a"))),
-        ("get_watch", |conn| done(conn.get_watch("/a"))),
-        ("watch_tree", |conn| done(conn.watch_tree("/a"))),
+        ("get", |conn| done(conn.get("/a").start())),
+        ("exists", |conn| done(conn.exists("/a").start())),
+        ("children", |conn| done(conn.children("/a").start())),
+        ("acl", |conn| done(conn.acl("/a").start())),
+        ("get_watch", |conn| done(conn.get_watch("/a").start())),
+        ("watch_tree", |conn| done(conn.watch_tree("/a").start())),
     ];
     let mut wrong = Vec::new();
     for caller in CALLERS {
@@ -169,8 +172,9 @@ async fn a_read_is_resent_unless_its_own_task_has_overwritten_it() {
             for rig in Rig::both().await {
                 rig.hold_replies();
                 let reply = read(rig.conn.clone());
-                let _write =
-                    rig.call_from(caller, |conn| conn.delete("/a/child", Version::Any)).await;
+                let _write = rig
+                    .call_from(caller, |conn| conn.delete("/a/child", Version::Any).start())
+                    .await;
                 rig.until_deleted("/a/child").await;
                 rig.disconnect().await;
                 rig.accept();
@@ -194,8 +198,9 @@ async fn a_throttled_write_fails_only_behind_its_own_task_or_a_release() {
             rig.conn.create("/own", "", mode).await.unwrap();
             rig.hold_replies();
             server.throttle_request(Some(OpCode::SetData), "/b").unwrap();
-            let throttled = rig.conn.set("/b", "", Version::Any);
-            let _later = rig.call_from(caller, |conn| conn.delete("/own", Version::Any)).await;
+            let throttled = rig.conn.set("/b", "", Version::Any).start();
+            let _later =
+                rig.call_from(caller, |conn| conn.delete("/own", Version::Any).start()).await;
             rig.until_deleted("/own").await;
             proxy.heal();
             let seen = failure(throttled.await);
@@ -232,9 +237,10 @@ async fn a_write_is_not_resent_after_another_task_has_released_the_guard() {
                 rig.conn.get("/a").await.unwrap();
                 rig.hold_replies();
                 // The server rejects this, but would accept a second attempt.
-                let deleted = rig.conn.delete("/a", Version::Any);
-                let _marker =
-                    rig.call_from(Caller::OtherTask, |conn| conn.delete("/b", Version::Any)).await;
+                let deleted = rig.conn.delete("/a", Version::Any).start();
+                let _marker = rig
+                    .call_from(Caller::OtherTask, |conn| conn.delete("/b", Version::Any).start())
+                    .await;
                 rig.until_deleted("/b").await;
                 if is_released {
                     tokio::spawn(guard.release());
@@ -265,7 +271,7 @@ async fn a_fenced_write_is_resent_ahead_of_the_release_but_not_after_its_lease()
             rig.conn.get("/b").await.unwrap();
             memory.refuse();
             memory.drop_request(OpKind::Multi);
-            let written = guard.multi(Multi::new().delete("/b", Version::Any));
+            let written = guard.multi(Multi::new().delete("/b", Version::Any)).start();
             if has_lapsed {
                 memory.ensemble().advance(guard.valid_until().remaining() + Duration::from_secs(1));
             }

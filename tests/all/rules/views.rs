@@ -353,7 +353,8 @@ async fn watches_on_one_path_are_restored_as_one() {
     let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let conn = connect(&proxy.addr(), PATIENT).await;
     let path = format!("/{}", fresh_root());
-    let mut watches = try_join_all((0..500).map(|_| conn.exists_watch(&path))).await.unwrap();
+    let mut watches =
+        try_join_all((0..500).map(|_| conn.exists_watch(&path).start())).await.unwrap();
     disconnect(&proxy, &conn).await;
     proxy.clear_log();
     proxy.accept();

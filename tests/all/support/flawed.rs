@@ -51,7 +51,7 @@ struct Own {
 
 impl Drop for Own {
     fn drop(&mut self) {
-        let deleted = self.conn.delete(&self.path, Version::Any);
+        let deleted = self.conn.delete(&self.path, Version::Any).start();
         tokio::spawn(async move { deleted.await.ok() });
     }
 }

@@ -132,7 +132,7 @@ pub async fn run(ensemble: &Ensemble, mut entries: Vec<Entry>, rng: &mut Rng) {
         let Entry { name, run } = entry;
         (name.clone(), async move { stalls.retry(&name, move || run(place.clone())).await }.boxed())
     };
-    let probe = || join_all(witnesses.iter().map(|witness| witness.sync("/")));
+    let probe = || join_all(witnesses.iter().map(|witness| witness.sync("/").start()));
     // A lease lasts half a session. A grant and its first renewal take three round trips.
     Stalls::measure(TIMEOUT / 6, probe, |stalls| {
         run_concurrently(entries.into_iter().map(|entry| case(entry, stalls.clone())).collect())

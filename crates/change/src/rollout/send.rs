@@ -192,7 +192,7 @@ async fn send_transaction(
     let sent = pin.send_batch(conn, ops.clone());
     // All nodes that one transaction creates have the same `czxid`, which its reply may lack.
     let created = group.iter().find(|edit| matches!(edit, Edit::Create(_)));
-    let created = created.map(|edit| conn.exists(edit.path()));
+    let created = created.map(|edit| conn.exists(edit.path()).start());
     let replies = match sent.await {
         Ok(Reply::Multi(replies)) if replies.len() == ops.len() => replies,
         Ok(_) => return Err(Error::unexpected_reply(OPERATION, "").after_write()),

@@ -312,12 +312,14 @@ async fn no_write_of_a_rival_is_lost_at_any_moment() {
                     *noted.lock() = if is_create {
                         rival
                             .create(path("b", node), "rival", Mode::Persistent)
+                            .start()
                             .now_or_never()
                             .unwrap()
                             .is_ok()
                     } else {
                         rival
                             .set(path("b", node), "rival", Version::Any)
+                            .start()
                             .now_or_never()
                             .unwrap()
                             .is_ok()
@@ -436,8 +438,8 @@ async fn a_refill_that_is_killed_at_any_write_is_finished_by_the_next_attempt() 
 }
 
 fn create_again(conn: &MemoryConn, path: &ZkPath, data: &str) {
-    drop(conn.delete(path, Version::Any));
-    drop(conn.create(path, data, Mode::Persistent));
+    drop(conn.delete(path, Version::Any).start());
+    drop(conn.create(path, data, Mode::Persistent).start());
 }
 
 #[tokio::test]
@@ -484,7 +486,7 @@ async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
         let rival = conn.ensemble().connect();
         let meddled = Intercept::new(Arc::new(conn)).on(move |request| {
             if request.op.is_write() && request.path == path("a", "config") {
-                drop(rival.set(path("a", "jobs/kept"), "rival", Version::Any));
+                drop(rival.set(path("a", "jobs/kept"), "rival", Version::Any).start());
             }
             None
         });
@@ -567,7 +569,7 @@ impl Supervisor for Colleague {
         if wave[0].cell != self.during {
             return future::ok(()).boxed();
         }
-        drop(self.conn.set(path("a", "config"), self.data, Version::Any));
+        drop(self.conn.set(path("a", "config"), self.data, Version::Any).start());
         future::ready(if self.is_passing { Ok(()) } else { Err(ErrorKind::Cancelled.into()) })
             .boxed()
     }
@@ -708,7 +710,7 @@ async fn a_source_that_is_created_again_does_not_stop_a_move() {
     let mut rollout = move_of_jobs(&conn, &["b", "c"]).await;
     let other = conn.ensemble().connect();
     let conn = Intercept::new(Arc::new(conn)).on(move |_| {
-        drop(other.create(path("b", "jobs"), "", Mode::Persistent));
+        drop(other.create(path("b", "jobs"), "", Mode::Persistent).start());
         None
     });
     let report = rollout.run(&conn, &RolloutOptions::default(), &Unsupervised).await;
@@ -786,7 +788,7 @@ async fn a_node_whose_delete_is_skipped_does_not_keep_its_temporary_acl() {
     let other = conn.ensemble().connect();
     let conn = Intercept::new(Arc::new(conn)).on(move |request| {
         if request.op.is_write() {
-            drop(other.create(path("a", "new/child"), "", Mode::Persistent));
+            drop(other.create(path("a", "new/child"), "", Mode::Persistent).start());
         }
         None
     });

@@ -53,7 +53,7 @@ async fn add_missing_acls(
     chunk: Vec<Result<Entry, Error>>,
 ) -> Vec<Result<Entry, Error>> {
     let request = |entry: &Result<Entry, Error>| {
-        entry.as_ref().ok().filter(|it| it.acl.is_empty()).map(|it| conn.acl(&it.path))
+        entry.as_ref().ok().filter(|it| it.acl.is_empty()).map(|it| conn.acl(&it.path).start())
     };
     let replies: Vec<_> = chunk.iter().map(request).collect();
     let mut entries = Vec::with_capacity(chunk.len());

@@ -116,7 +116,7 @@ struct CellCut {
 impl CellCut {
     /// Sets a recursive watch on each root of `scope`. Unreadable roots become errors among the changes.
     async fn watch(conn: &dyn Conn, scope: Scope, options: CutOptions<'_>) -> Self {
-        let replies = join_all(scope.roots.iter().map(|root| conn.watch_tree(root))).await;
+        let replies = join_all(scope.roots.iter().map(|root| conn.watch_tree(root).start())).await;
         let tracker = Tracker::new(scope.clone(), !options.no_acl);
         let mut roots = Vec::new();
         let mut watches = Vec::new();
@@ -337,7 +337,11 @@ impl<'a> Cut<'a> {
             self.exclude(Reserved::at(conn, &ZkPath::root()).await?);
         }
         let probes = roots.iter().map(|root| {
-            try_join3(conn.session(root), Reserved::at(conn, root), list.check_root(conn, root))
+            try_join3(
+                conn.session(root).start(),
+                Reserved::at(conn, root),
+                list.check_root(conn, root),
+            )
         });
         let probes = join_all(probes).await;
         let mut cells = BTreeMap::<_, Vec<ZkPath>>::new();
@@ -458,7 +462,7 @@ impl<'a> Cut<'a> {
                 changes => changes?,
             };
             // The end of a session is not among the recorded events, and a gap may be reported late.
-            match try_join_all(cell.roots.first().map(|root| conn.sync(root))).await {
+            match try_join_all(cell.roots.first().map(|root| conn.sync(root).start())).await {
                 Err(err) if err.kind() == ErrorKind::ReadOnly => {
                     return Ok(Err("the server is in read-only mode".into()));
                 }

@@ -168,10 +168,10 @@ async fn a_busy_node_is_equal_only_if_both_members_show_one_history() {
             let conn = if member == "lacking" { MemoryConn::new() } else { ensemble.connect() };
             Spy::meddling(conn, move |_, writer| {
                 if member == "written" {
-                    drop(writer.set("/busy", "", Version::Any));
+                    drop(writer.set("/busy", "", Version::Any).start());
                 } else if member == "recreated" {
-                    drop(writer.delete("/busy", Version::Any));
-                    drop(writer.create("/busy", "", Mode::Persistent));
+                    drop(writer.delete("/busy", Version::Any).start());
+                    drop(writer.create("/busy", "", Mode::Persistent).start());
                 }
                 None
             })

@@ -34,7 +34,7 @@ pub async fn a_too_large_request_is_refused_without_side_effects(b: Bench) {
     let id = b.session().await.id();
     let large = vec![b'x'; MAX_REQUEST + 1];
     let half = vec![b'x'; MAX_REQUEST / 2 + 1];
-    let under_way = b.conn.create(b.at("/b"), "", Mode::Persistent);
+    let under_way = b.conn.create(b.at("/b"), "", Mode::Persistent).start();
     let refused = ErrorKind::TooLarge;
     b.refused(b.conn.create(b.at("/c"), &large, Mode::Persistent).await, refused);
     b.refused(b.conn.set(b.at("/a"), &large, Version::Any).await, refused);
@@ -131,16 +131,16 @@ pub async fn bad_paths_are_refused_before_sending(b: Bench) {
     let paths = below.iter().map(|bad| b.at(bad)).chain(["".into(), "relative".into()]);
     for path in paths {
         let p = path.as_str();
-        refused(b.conn.get(p).now_or_never().map(|r| r.map(drop)), p);
-        refused(b.conn.children(p).now_or_never().map(|r| r.map(drop)), p);
-        refused(b.conn.exists_watch(p).now_or_never().map(|r| r.map(drop)), p);
-        refused(b.conn.acl(p).now_or_never().map(|r| r.map(drop)), p);
-        refused(b.conn.watch_tree(p).now_or_never().map(|r| r.map(drop)), p);
-        let create = b.conn.create(p, "", Mode::Persistent);
+        refused(b.conn.get(p).start().now_or_never().map(|r| r.map(drop)), p);
+        refused(b.conn.children(p).start().now_or_never().map(|r| r.map(drop)), p);
+        refused(b.conn.exists_watch(p).start().now_or_never().map(|r| r.map(drop)), p);
+        refused(b.conn.acl(p).start().now_or_never().map(|r| r.map(drop)), p);
+        refused(b.conn.watch_tree(p).start().now_or_never().map(|r| r.map(drop)), p);
+        let create = b.conn.create(p, "", Mode::Persistent).start();
         refused(create.now_or_never().map(|r| r.map(drop)), p);
-        refused(b.conn.set(p, "", Version::Any).now_or_never().map(|r| r.map(drop)), p);
-        refused(b.conn.delete(p, Version::Any).now_or_never().map(|r| r.map(drop)), p);
-        let check = b.conn.multi(Multi::new().check(p, Version::Any));
+        refused(b.conn.set(p, "", Version::Any).start().now_or_never().map(|r| r.map(drop)), p);
+        refused(b.conn.delete(p, Version::Any).start().now_or_never().map(|r| r.map(drop)), p);
+        let check = b.conn.multi(Multi::new().check(p, Version::Any)).start();
         refused(check.now_or_never().map(|r| r.map(drop)), p);
     }
 }

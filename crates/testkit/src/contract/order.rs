@@ -12,8 +12,9 @@ use super::Bench;
 const MANY: usize = 300;
 
 pub async fn many_creates_are_numbered_in_the_order_of_the_calls(b: Bench) {
-    let calls: Vec<_> =
-        (0..MANY).map(|_| b.conn.create(b.at("/n-"), "", Mode::PersistentSequential)).collect();
+    let calls: Vec<_> = (0..MANY)
+        .map(|_| b.conn.create(b.at("/n-"), "", Mode::PersistentSequential).start())
+        .collect();
     for (n, call) in calls.into_iter().enumerate() {
         let (path, _) = b.ok(call.await);
         assert_eq!(path.name(), format!("n-{n:010}"), "{b}");
@@ -21,8 +22,9 @@ pub async fn many_creates_are_numbered_in_the_order_of_the_calls(b: Bench) {
 }
 
 pub async fn replies_may_be_awaited_in_any_order(b: Bench) {
-    let calls: Vec<_> =
-        (0..MANY).map(|_| b.conn.create(b.at("/n-"), "", Mode::PersistentSequential)).collect();
+    let calls: Vec<_> = (0..MANY)
+        .map(|_| b.conn.create(b.at("/n-"), "", Mode::PersistentSequential).start())
+        .collect();
     for (n, call) in calls.into_iter().enumerate().rev() {
         let (path, _) = b.ok(call.await);
         assert_eq!(path.name(), format!("n-{n:010}"), "{b}");
@@ -34,8 +36,8 @@ pub async fn a_read_sees_the_write_called_before_it(b: Bench) {
     // Each turn waits for the last, which is slow on a busy machine if mirrors confirm it.
     for n in 0..MANY / 10 {
         let data = n.to_string();
-        let set = b.conn.set(b.at("/a"), &data, Version::Any);
-        let get = b.conn.get(b.at("/a"));
+        let set = b.conn.set(b.at("/a"), &data, Version::Any).start();
+        let get = b.conn.get(b.at("/a")).start();
         assert_eq!(b.ok(get.await).data, data, "{b}");
         b.ok(set.await);
     }
@@ -43,16 +45,17 @@ pub async fn a_read_sees_the_write_called_before_it(b: Bench) {
 
 pub async fn a_read_does_not_see_the_write_called_after_it(b: Bench) {
     b.make("/a", "old").await;
-    let get = b.conn.get(b.at("/a"));
-    let set = b.conn.set(b.at("/a"), "new", Version::Any);
+    let get = b.conn.get(b.at("/a")).start();
+    let set = b.conn.set(b.at("/a"), "new", Version::Any).start();
     b.ok(set.await);
     assert_eq!(b.ok(get.await).data, "old", "{b}");
 }
 
 pub async fn writes_apply_in_the_order_of_the_calls(b: Bench) {
     b.make("/a", "").await;
-    let calls: Vec<_> =
-        (0..100).map(|n| b.conn.set(b.at("/a"), n.to_string(), Version::Exact(n))).collect();
+    let calls: Vec<_> = (0..100)
+        .map(|n| b.conn.set(b.at("/a"), n.to_string(), Version::Exact(n)).start())
+        .collect();
     for call in calls {
         b.ok(call.await);
     }
@@ -61,14 +64,14 @@ pub async fn writes_apply_in_the_order_of_the_calls(b: Bench) {
 
 pub async fn operations_of_all_kinds_keep_their_order(b: Bench) {
     let path = b.at("/a");
-    let create = b.conn.create(&path, "1", Mode::Persistent);
-    let exists = b.conn.exists(&path);
-    let multi = b.conn.multi(Multi::new().set(&path, "2", Version::Exact(0)));
-    let get = b.conn.get(&path);
-    let children = b.conn.children(b.at(""));
-    let delete = b.conn.delete(&path, Version::Exact(1));
-    let gone = b.conn.exists(&path);
-    let again = b.conn.create(&path, "3", Mode::Persistent);
+    let create = b.conn.create(&path, "1", Mode::Persistent).start();
+    let exists = b.conn.exists(&path).start();
+    let multi = b.conn.multi(Multi::new().set(&path, "2", Version::Exact(0))).start();
+    let get = b.conn.get(&path).start();
+    let children = b.conn.children(b.at("")).start();
+    let delete = b.conn.delete(&path, Version::Exact(1)).start();
+    let gone = b.conn.exists(&path).start();
+    let again = b.conn.create(&path, "3", Mode::Persistent).start();
     assert!(b.ok(gone.await).is_none(), "{b}");
     assert!(b.ok(exists.await).is_some(), "{b}");
     assert_eq!(b.ok(get.await).data, "2", "{b}");
@@ -81,17 +84,17 @@ pub async fn operations_of_all_kinds_keep_their_order(b: Bench) {
 }
 
 pub async fn a_refused_call_does_not_delay_the_next(b: Bench) {
-    let refused = b.conn.get(b.at("/none"));
-    let create = b.conn.create(b.at("/a"), "", Mode::Persistent);
+    let refused = b.conn.get(b.at("/none")).start();
+    let create = b.conn.create(b.at("/a"), "", Mode::Persistent).start();
     b.ok(create.await);
     b.refused(refused.await, ErrorKind::NoNode);
 }
 
 pub async fn a_watch_is_set_in_the_order_of_the_calls(b: Bench) {
     b.make("/a", "").await;
-    let first = b.conn.set(b.at("/a"), "first", Version::Any);
-    let watched = b.conn.get_watch(b.at("/a"));
-    let second = b.conn.set(b.at("/a"), "second", Version::Any);
+    let first = b.conn.set(b.at("/a"), "first", Version::Any).start();
+    let watched = b.conn.get_watch(b.at("/a")).start();
+    let second = b.conn.set(b.at("/a"), "second", Version::Any).start();
     let (node, watch) = b.ok(watched.await);
     assert_eq!(node.data, "first", "{b}");
     assert_eq!(b.fires(watch).await, EventKind::DataChanged, "{b}");
@@ -127,8 +130,8 @@ pub async fn a_write_behind_one_that_was_not_sent_is_not_sent(b: Bench) {
     b.make("/data", "old").await;
     b.make("/ready", "old").await;
     let impatient = ScopedConn::new(b.conn.clone()).with_timeout(Duration::ZERO);
-    let data = impatient.set(b.at("/data"), "new", Version::Any);
-    let ready = b.conn.set(b.at("/ready"), "new", Version::Any);
+    let data = impatient.set(b.at("/data"), "new", Version::Any).start();
+    let ready = b.conn.set(b.at("/ready"), "new", Version::Any).start();
     b.refused(ready.await, ErrorKind::NotSent);
     b.refused(data.await, ErrorKind::NotSent);
     assert_eq!(b.data("/ready").await, "old", "{b}");

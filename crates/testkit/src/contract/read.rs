@@ -57,7 +57,7 @@ pub async fn thousands_of_children_are_listed(b: Bench) {
     let path = b.at("/a/a-child-with-a-long-name-");
     // A request's time limit starts with its call, so a slow machine cannot do all of them at once.
     for _ in 0..30 {
-        let made = (0..100).map(|_| b.conn.create(&path, "", Mode::PersistentSequential));
+        let made = (0..100).map(|_| b.conn.create(&path, "", Mode::PersistentSequential).start());
         for created in join_all(made).await {
             b.ok(created);
         }

@@ -54,7 +54,7 @@ pub async fn read_many_reports_errors_per_read(b: Bench) {
 
 pub async fn read_many_reads_hundreds_of_nodes(b: Bench) {
     let made: Vec<_> = (0..400)
-        .map(|n| b.conn.create(b.at(&format!("/{n:03}")), n.to_string(), Mode::Persistent))
+        .map(|n| b.conn.create(b.at(&format!("/{n:03}")), n.to_string(), Mode::Persistent).start())
         .collect();
     for pending in made {
         b.ok(pending.await);
@@ -110,9 +110,9 @@ pub async fn read_many_can_exceed_the_size_of_one_reply(b: Bench) {
 
 pub async fn read_many_sees_the_write_called_before_it(b: Bench) {
     b.make("/a", "old").await;
-    let set = b.conn.set(b.at("/a"), "new", Version::Any);
-    let many = b.conn.read_many([Read::Get(b.path("/a")), Read::Exists(b.path("/a"))]);
-    let delete = b.conn.delete(b.at("/a"), Version::Any);
+    let set = b.conn.set(b.at("/a"), "new", Version::Any).start();
+    let many = b.conn.read_many([Read::Get(b.path("/a")), Read::Exists(b.path("/a"))]).start();
+    let delete = b.conn.delete(b.at("/a"), Version::Any).start();
     let found = b.ok(many.await);
     let [Ok(ReadReply::Node(node)), Ok(ReadReply::Exists(Some(_)))] = found.as_slice() else {
         panic!("{b}: {found:?}");

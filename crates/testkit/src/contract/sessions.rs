@@ -183,8 +183,9 @@ pub async fn calls_made_before_close_get_replies(b: Bench) {
     let other = b.another().await;
     // Only with a session, because closing never waits for a dial.
     b.ok(other.session(b.at("")).await);
-    let made: Vec<_> =
-        (0..300).map(|_| other.create(b.at("/n-"), "", Mode::PersistentSequential)).collect();
+    let made: Vec<_> = (0..300)
+        .map(|_| other.create(b.at("/n-"), "", Mode::PersistentSequential).start())
+        .collect();
     let close = other.close();
     for pending in made {
         b.ok(pending.await);

@@ -101,8 +101,9 @@ pub async fn a_tree_watch_reports_changes_by_others(b: Bench) {
 pub async fn a_tree_watch_reports_many_changes_in_order(b: Bench) {
     b.make("/p", "").await;
     let mut tree = b.ok(b.conn.watch_tree(b.at("/p")).await);
-    let made: Vec<_> =
-        (0..1000).map(|_| b.conn.create(b.at("/p/"), "", Mode::PersistentSequential)).collect();
+    let made: Vec<_> = (0..1000)
+        .map(|_| b.conn.create(b.at("/p/"), "", Mode::PersistentSequential).start())
+        .collect();
     for n in 0..1000 {
         assert_eq!(b.next_change(&mut tree).await, (Created, format!("/p/{n:010}")), "{b}");
     }

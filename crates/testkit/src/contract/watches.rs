@@ -235,7 +235,7 @@ pub async fn a_watch_is_no_later_than_the_read_that_shows_the_change(b: Bench) {
     b.make("/a", "").await;
     for n in 1..=20 {
         let (_, watch) = b.ok(b.conn.get_watch(b.at("/a")).await);
-        let set = other.set(b.at("/a"), "x", Version::Any);
+        let set = other.set(b.at("/a"), "x", Version::Any).start();
         while b.stat("/a").await.version < n {
             // A `MemoryEnsemble` never yields, and the suite's timeout must get a chance to fire.
             tokio::task::yield_now().await;
@@ -307,7 +307,7 @@ pub async fn a_watch_set_while_another_is_dropped_fires(b: Bench) {
     b.make("/a", "").await;
     for _ in 0..50 {
         let (_, dropped) = b.ok(b.conn.get_watch(b.at("/a")).await);
-        let kept = b.conn.get_watch(b.at("/a"));
+        let kept = b.conn.get_watch(b.at("/a")).start();
         drop(dropped);
         let (_, kept) = b.ok(kept.await);
         b.set("/a", "x").await;
@@ -319,9 +319,9 @@ pub async fn a_watch_set_while_another_is_dropped_fires(b: Bench) {
 pub async fn a_watch_can_be_dropped_after_it_fired(b: Bench) {
     b.make("/a", "").await;
     for _ in 0..20 {
-        drop(b.conn.get_watch(b.at("/a")));
-        drop(b.conn.exists_watch(b.at("/none")));
-        drop(b.conn.children_watch(b.at("/a")));
+        drop(b.conn.get_watch(b.at("/a")).start());
+        drop(b.conn.exists_watch(b.at("/none")).start());
+        drop(b.conn.children_watch(b.at("/a")).start());
         let (_, kept) = b.ok(b.conn.get_watch(b.at("/a")).await);
         b.set("/a", "x").await;
         assert_eq!(b.fires(kept).await, EventKind::DataChanged, "{b}");
@@ -329,18 +329,19 @@ pub async fn a_watch_can_be_dropped_after_it_fired(b: Bench) {
 }
 
 pub async fn watches_on_many_paths_all_fire(b: Bench) {
-    let made: Vec<_> =
-        (0..200).map(|n| b.conn.create(b.at(&format!("/{n}")), "", Mode::Persistent)).collect();
+    let made: Vec<_> = (0..200)
+        .map(|n| b.conn.create(b.at(&format!("/{n}")), "", Mode::Persistent).start())
+        .collect();
     for pending in made {
         b.ok(pending.await);
     }
-    let left: Vec<_> = (0..200).map(|n| b.conn.get_watch(b.at(&format!("/{n}")))).collect();
+    let left: Vec<_> = (0..200).map(|n| b.conn.get_watch(b.at(&format!("/{n}"))).start()).collect();
     let mut watches = Vec::new();
     for pending in left {
         watches.push(b.ok(pending.await).1);
     }
     let set: Vec<_> =
-        (0..200).map(|n| b.conn.set(b.at(&format!("/{n}")), "x", Version::Any)).collect();
+        (0..200).map(|n| b.conn.set(b.at(&format!("/{n}")), "x", Version::Any).start()).collect();
     for pending in set {
         b.ok(pending.await);
     }

@@ -77,7 +77,7 @@ pub async fn set_acl_compares_the_acl_version(b: Bench) {
     b.make("/a", "").await;
     b.set("/a", "x").await;
     b.set("/a", "y").await;
-    let set = |version| b.conn.set_acl(b.at("/a"), Acl::open(), Version::Exact(version));
+    let set = |version| b.conn.set_acl(b.at("/a"), Acl::open(), Version::Exact(version)).start();
     assert_eq!(b.ok(set(0).await).aversion, 1, "{b}");
     b.refused(set(0).await, ErrorKind::BadVersion);
     b.refused(set(2).await, ErrorKind::BadVersion);

@@ -238,7 +238,7 @@ impl WorkloadClient {
     async fn set_twice(&mut self, nodes: &NodesInUse, place: usize) -> Result<(), ErrorKind> {
         let key = nodes.take(place);
         let [first, second] =
-            [self.data(), self.data()].map(|data| self.conn.set(&key, data, Version::Any));
+            [self.data(), self.data()].map(|data| self.conn.set(&key, data, Version::Any).start());
         if first.await.is_err_and(|err| leaves_open(err.kind())) {
             nodes.count_unknown(place);
         }

@@ -172,7 +172,7 @@ async fn check_history(
     let names = live.children(cell).await.unwrap_or_default().names;
     paths.extend(names.iter().take(MAX_COMPARED).map(|name| cell.child(name)));
     paths.retain(|path| path.is_in(cell));
-    let reads: Vec<_> = paths.iter().map(|path| live.exists(path)).collect();
+    let reads: Vec<_> = paths.iter().map(|path| live.exists(path).start()).collect();
     let stats = join_all(reads).await;
     let mut has_match = false;
     for (path, stat) in paths.iter().zip(stats) {

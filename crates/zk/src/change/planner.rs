@@ -535,7 +535,7 @@ fn concurrency(depth: Depth) -> usize {
 
 /// Returns the ACL of each of `paths` that has a readable ACL. The reads of the data report errors.
 async fn read_acls(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Option<(Vec<Acl>, Stat)>> {
-    let reads: Vec<_> = paths.iter().map(|path| conn.acl(path)).collect();
+    let reads: Vec<_> = paths.iter().map(|path| conn.acl(path).start()).collect();
     join_all(reads).await.into_iter().map(Result::ok).collect()
 }
 

@@ -24,7 +24,7 @@ pub(crate) async fn related(route: &Route, path: &ZkPath) -> Result<Vec<ZkPath>,
     let above = std::iter::successors(own.parent(), ZkPath::parent);
     let above = above.take_while(|directory| directory.is_in(&quota_root()));
     let mut limits: Vec<_> = above.map(|directory| directory.child(LIMITS_NODE)).collect();
-    let stats: Vec<_> = limits.iter().map(|path| route.conn.exists(path)).collect();
+    let stats: Vec<_> = limits.iter().map(|path| route.conn.exists(path).start()).collect();
     let below = if_exists(tree::walk(&*route.conn, &own).await)?.unwrap_or_default();
     let mut stats = try_join_all(stats).await?.into_iter();
     limits.retain(|_| stats.next().flatten().is_some());

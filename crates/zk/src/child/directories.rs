@@ -48,13 +48,13 @@ impl DirectoryConn {
         {
             return;
         }
-        let reads: Vec<_> = created.keys().map(|dir| self.inner.exists(dir)).collect();
+        let reads: Vec<_> = created.keys().map(|dir| self.inner.exists(dir).start()).collect();
         let stats = join_all(reads).await;
         let mut deletes = Vec::new();
         for ((dir, czxid), stat) in created.iter().zip(stats).rev() {
             // The delete itself checks the data version and the children.
             if matches!(stat, Ok(Some(stat)) if stat.czxid == *czxid && stat.aversion == 0) {
-                deletes.push(self.inner.delete(dir, Version::Exact(0)));
+                deletes.push(self.inner.delete(dir, Version::Exact(0)).start());
             }
         }
         // A directory that stays does no harm, so errors are ignored.

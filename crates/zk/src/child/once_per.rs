@@ -240,9 +240,9 @@ async fn try_claim(
 ) -> Result<Option<LastRun>, Error> {
     // Only a write shows the servers' clock.
     let own_data = lock.session_conn().get(lock.path()).await?.data;
-    let own_node = lock.session_conn().set(lock.path(), own_data, Version::Any);
-    let directory = lock.session_conn().get(record.parent().unwrap_or_else(ZkPath::root));
-    let node = lock.session_conn().get(record);
+    let own_node = lock.session_conn().set(lock.path(), own_data, Version::Any).start();
+    let directory = lock.session_conn().get(record.parent().unwrap_or_else(ZkPath::root)).start();
+    let node = lock.session_conn().get(record).start();
     let own_node = own_node.await?;
     let now = own_node.mtime;
     let lock_created_ms = directory.await?.stat.ctime;

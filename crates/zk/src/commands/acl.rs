@@ -205,7 +205,7 @@ async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop
     progress.add_total(targets.len());
     let paths: Vec<_> = targets.iter().map(|target| target.path.clone()).collect();
     let mut lists =
-        stream::iter(paths).map(move |path| conn.acl(path)).buffered(MAX_CONCURRENT_READS);
+        stream::iter(paths).map(move |path| conn.acl(path).start()).buffered(MAX_CONCURRENT_READS);
     for target in targets {
         let Some(list) = lists.next().await else { break };
         progress.add(1);

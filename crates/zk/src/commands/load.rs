@@ -152,12 +152,13 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
     let conns: Vec<_> =
         (0..args.clients).map(|_| context.new_conn(Unmerged)).collect::<Result<_, _>>()?;
     // Opens the sessions, and finds missing nodes before the clock starts.
-    try_join_all(conns.iter().flat_map(|conn| paths.iter().map(|path| conn.get(path)))).await?;
+    try_join_all(conns.iter().flat_map(|conn| paths.iter().map(|path| conn.get(path).start())))
+        .await?;
     let mut write_paths = vec![None; conns.len()];
     if args.sets > 0 {
         let creates = conns
             .iter()
-            .map(|conn| conn.create(first.child("load-"), "", Mode::PersistentSequential));
+            .map(|conn| conn.create(first.child("load-"), "", Mode::PersistentSequential).start());
         write_paths =
             try_join_all(creates).await?.into_iter().map(|(path, _)| Some(path)).collect();
     }
@@ -180,8 +181,9 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
         all.iter_mut().zip(stats).for_each(|(all, one)| all.add(one));
     }
     let seconds = start.elapsed().as_secs_f64();
-    let deleted =
-        join_all(write_paths.iter().flatten().map(|path| context.conn.delete(path, Version::Any)));
+    let deleted = join_all(
+        write_paths.iter().flatten().map(|path| context.conn.delete(path, Version::Any).start()),
+    );
     for result in deleted.await {
         context.check(Missing::Ignore, result);
     }

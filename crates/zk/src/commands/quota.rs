@@ -184,7 +184,7 @@ async fn check_exists(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
 
 async fn row(route: &Route, directory: &ZkPath) -> Result<Row, Error> {
     let [limits, usage] =
-        [LIMITS_NODE, STATS_NODE].map(|name| route.conn.get(directory.child(name)));
+        [LIMITS_NODE, STATS_NODE].map(|name| route.conn.get(directory.child(name)).start());
     let limits = Fields::parse(&if_exists(limits.await)?.unwrap_or_default().data);
     let usage = Fields::parse(&if_exists(usage.await)?.unwrap_or_default().data);
     let numbers = [

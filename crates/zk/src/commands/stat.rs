@@ -30,7 +30,7 @@ pub(super) async fn run(context: &mut Context, args: StatArgs) -> Result<(), Sto
     let targets = target::resolve(context, &args.nodes).await;
     let conn = context.conn.clone();
     let requests = targets.into_iter().map(move |target| {
-        let reply = conn.acl(&target.path);
+        let reply = conn.acl(&target.path).start();
         async move { (target, reply.await) }
     });
     let mut replies = stream::iter(requests).buffered(MAX_CONCURRENT_READS);

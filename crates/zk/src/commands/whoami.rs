@@ -38,7 +38,8 @@ pub(super) async fn run(context: &mut Context, args: WhoamiArgs) -> Result<(), S
     let is_single = context.is_single_ensemble;
     let path = |cell| if is_single { ZkPath::root() } else { Cells::path_of(cell) };
     // Concurrently, so that several dead cells cost only one timeout.
-    let replies = join_all(cells.iter().map(|cell| context.conn.who_am_i(path(cell)))).await;
+    let replies =
+        join_all(cells.iter().map(|cell| context.conn.who_am_i(path(cell)).start())).await;
     let first_column = usize::from(is_single);
     let mut rows = Vec::new();
     for (cell, reply) in cells.iter().zip(replies) {

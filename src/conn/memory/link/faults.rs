@@ -405,13 +405,13 @@ mod tests {
         let (conn, rival) = with_node("/a").await;
         conn.refuse();
         conn.drop_request(OpKind::Set);
-        let lost = conn.set("/a", "ours", Version::Exact(0));
+        let lost = conn.set("/a", "ours", Version::Exact(0)).start();
         rival.set("/a", "theirs", Version::Exact(0)).await.unwrap();
         conn.accept();
         assert_eq!(lost.await.unwrap_err().kind(), ErrorKind::BadVersion);
         conn.refuse();
         conn.drop_request(OpKind::Set);
-        let lost = conn.set("/a", "same", Version::Exact(1));
+        let lost = conn.set("/a", "same", Version::Exact(1)).start();
         rival.set("/a", "same", Version::Exact(1)).await.unwrap();
         conn.accept();
         is_unknown(lost.await);
@@ -423,8 +423,8 @@ mod tests {
         let (conn, rival) = with_node("/a").await;
         conn.refuse();
         conn.drop_request(OpKind::Create);
-        let made = conn.create("/b", "", PERSISTENT);
-        let read = conn.exists("/b");
+        let made = conn.create("/b", "", PERSISTENT).start();
+        let read = conn.exists("/b").start();
         let mut made = made;
         let mut read = read;
         assert!((&mut made).now_or_never().is_none() && (&mut read).now_or_never().is_none());
@@ -440,7 +440,7 @@ mod tests {
         conn.refuse();
         conn.swallow_reply(OpKind::Read.below("/a"));
         conn.exists("/other").await.unwrap();
-        let read = conn.get_watch("/a");
+        let read = conn.get_watch("/a").start();
         rival.set("/a", "newer", ANY).await.unwrap();
         conn.accept();
         let (node, mut watch) = read.await.unwrap();
@@ -457,7 +457,7 @@ mod tests {
         let first = conn.session("/").await.unwrap();
         conn.refuse();
         conn.swallow_reply(OpKind::Write);
-        let mine = conn.create("/a/6f1a", "", with_id(Mode::Ephemeral));
+        let mine = conn.create("/a/6f1a", "", with_id(Mode::Ephemeral)).start();
         assert!(rival.exists("/a/6f1a").await.unwrap().is_some());
         conn.ensemble().advance(first.timeout());
         assert_eq!(rival.exists("/a/6f1a").await.unwrap(), None);
@@ -471,15 +471,15 @@ mod tests {
     async fn delayed_replies_come_in_order() {
         let (conn, rival) = with_node("/a").await;
         conn.delay(MINUTE);
-        let mut set = conn.set("/a", "x", ANY);
+        let mut set = conn.set("/a", "x", ANY).start();
         conn.delay(Duration::ZERO);
-        let mut read = conn.get("/a");
+        let mut read = conn.get("/a").start();
         assert_eq!(rival.get("/a").await.unwrap().data, "x");
         assert!((&mut set).now_or_never().is_none() && (&mut read).now_or_never().is_none());
         conn.ensemble().advance(MINUTE);
         set.now_or_never().unwrap().unwrap();
         assert_eq!(read.now_or_never().unwrap().unwrap().data, "x");
-        assert_eq!(conn.get("/a").now_or_never().unwrap().unwrap().data, "x");
+        assert_eq!(conn.get("/a").start().now_or_never().unwrap().unwrap().data, "x");
         assert_eq!(conn.fault_counts().delayed, 2);
     }
 
@@ -487,8 +487,8 @@ mod tests {
     async fn delayed_replies_are_lost_with_the_connection() {
         let (conn, _) = with_node("/a").await;
         conn.delay(MINUTE);
-        let set = conn.set("/a", "x", ANY);
-        let read = conn.get("/a");
+        let set = conn.set("/a", "x", ANY).start();
+        let read = conn.get("/a").start();
         conn.delay(Duration::ZERO);
         conn.cut();
         is_unknown(set.await);
@@ -501,8 +501,8 @@ mod tests {
         let (conn, rival) = with_node("/a").await;
         conn.delay(MINUTE);
         let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(500));
-        let set = conn.set("/a", "x", ANY);
-        let read = conn.get("/a");
+        let set = conn.set("/a", "x", ANY).start();
+        let read = conn.get("/a").start();
         is_unknown(set.await);
         assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Timeout);
         assert_eq!(rival.get("/a").await.unwrap().data, "x");

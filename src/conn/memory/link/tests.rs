@@ -57,7 +57,12 @@ async fn waiting_calls_are_executed_in_order() {
     conn.create("/q", "", PERSISTENT).await.unwrap();
     conn.lose_connection();
     let calls: Vec<_> = (0..20)
-        .map(|_| (conn.create("/q/n-", "", Mode::PersistentSequential), conn.children("/q")))
+        .map(|_| {
+            (
+                conn.create("/q/n-", "", Mode::PersistentSequential).start(),
+                conn.children("/q").start(),
+            )
+        })
         .collect();
     conn.accept();
     for (n, (create, list)) in calls.into_iter().enumerate() {
@@ -71,8 +76,8 @@ async fn waiting_calls_are_executed_in_order() {
 async fn a_dropped_call_is_cancelled() {
     let (conn, rival) = two();
     conn.lose_connection();
-    drop(conn.create("/dropped", "", PERSISTENT));
-    let kept = conn.create("/kept", "", PERSISTENT);
+    drop(conn.create("/dropped", "", PERSISTENT).start());
+    let kept = conn.create("/kept", "", PERSISTENT).start();
     conn.accept();
     kept.await.unwrap();
     assert_eq!(rival.exists("/dropped").await.unwrap(), None);
@@ -154,7 +159,7 @@ async fn a_disconnected_session_expires_by_the_clock() {
     // A disconnected client does not learn of it.
     assert_eq!(session.state(), SessionState::Disconnected);
     assert!(session.valid_until().is_past());
-    let waiting = conn.create("/mine", "", Mode::Ephemeral);
+    let waiting = conn.create("/mine", "", Mode::Ephemeral).start();
     conn.accept();
     assert_eq!(session.lost().await, SessionState::Expired);
     assert_eq!(watch.await.kind, EventKind::SessionEnded);
@@ -251,7 +256,7 @@ async fn close_without_a_connection_leaves_the_session_to_its_timeout() {
     conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
     let (_, watch) = conn.exists_watch("/none").await.unwrap();
     conn.lose_connection();
-    let waiting = conn.get("/");
+    let waiting = conn.get("/").start();
     conn.close().await.unwrap();
     assert_eq!(waiting.await.unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(session.state(), SessionState::Closed);

@@ -308,7 +308,7 @@ async fn members_that_left_before_the_publication_are_not_listed() {
     let gone = "/sys/group-0000000000/node-0000000001";
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
         if matches!(&request.op, Op::ReadMany(_)) && request.path.as_str() == gone {
-            other.delete(gone, Version::Any).now_or_never().unwrap().unwrap();
+            other.delete(gone, Version::Any).start().now_or_never().unwrap().unwrap();
         }
         None
     });

@@ -43,7 +43,7 @@ async fn no_worker_joins_a_published_group() {
             && ops.len() == 2
             && counted.fetch_add(1, Ordering::SeqCst) == 0
         {
-            other.set(group, [0; 4], Version::Any).now_or_never().unwrap().unwrap();
+            other.set(group, [0; 4], Version::Any).start().now_or_never().unwrap().unwrap();
         }
         None
     });
@@ -70,7 +70,7 @@ async fn every_member_is_in_the_list() {
             && counted.fetch_add(1, Ordering::SeqCst) == 0
         {
             let path = "/sys/group-0000000000/node-";
-            let made = other.create(path, "", Mode::EphemeralSequential).now_or_never();
+            let made = other.create(path, "", Mode::EphemeralSequential).start().now_or_never();
             made.unwrap().unwrap();
         }
         None
@@ -93,12 +93,13 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
             {
                 let join = |stem: &str| {
                     let path = format!("/sys/group-0000000000/{stem}");
-                    let made = other.create(path, "", Mode::EphemeralSequential).now_or_never();
+                    let made =
+                        other.create(path, "", Mode::EphemeralSequential).start().now_or_never();
                     made.unwrap().unwrap().0
                 };
                 let gone = join(leaves);
                 join(stays);
-                other.delete(gone, Version::Any).now_or_never().unwrap().unwrap();
+                other.delete(gone, Version::Any).start().now_or_never().unwrap().unwrap();
             }
             None
         });
@@ -135,7 +136,7 @@ async fn only_one_group_is_published_at_a_time() {
                 .create("/sys/group-0000000001/node-0000000000", "", Mode::Ephemeral)
                 .set(group, [0; 4], Version::Any)
                 .set(BASE, "", Version::Any);
-            other.multi(publish).now_or_never().unwrap().unwrap();
+            other.multi(publish).start().now_or_never().unwrap().unwrap();
         }
         None
     });
@@ -165,7 +166,7 @@ async fn a_worker_that_finds_another_held_group_backs_off() {
                 .create("/sys/group-0000000001/node-0000000000", "", Mode::Ephemeral)
                 .set(group, [0; 4], Version::Any);
             // The second attempt finds it.
-            let _ = other.multi(publish).now_or_never().unwrap();
+            let _ = other.multi(publish).start().now_or_never().unwrap();
         }
         None
     });
@@ -252,7 +253,7 @@ async fn a_group_deleted_after_its_listing_is_ignored() {
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
         if matches!(request.op, Op::ReadMany(_)) {
             // The second read does not find it.
-            let _ = other.delete(gone, Version::Any).now_or_never().unwrap();
+            let _ = other.delete(gone, Version::Any).start().now_or_never().unwrap();
         }
         None
     });

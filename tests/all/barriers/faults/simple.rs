@@ -262,7 +262,7 @@ async fn delete_denied(rig: SimpleRig) {
 async fn session_expired(rig: SimpleRig) {
     let waiter = rig.wait().await;
     assert_eq!(rig.proxy.end_sessions().await.unwrap(), 1);
-    soon("another session", rig.faulty.sync("/")).await.unwrap();
+    soon("another session", rig.faulty.sync("/").start()).await.unwrap();
     rig.open(waiter).await;
 }
 

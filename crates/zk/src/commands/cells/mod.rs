@@ -174,7 +174,7 @@ async fn probe_cell(conn: &dyn Conn, cell: &CellConfig, wait: Duration) -> Resul
     let session = conn.session(&path).await?;
     let left = wait.saturating_sub(start.elapsed());
     let sent = Instant::now();
-    let root = conn.exists(&path);
+    let root = conn.exists(&path).start();
     let round_trip = async {
         // A read-only server rejects `sync`.
         if session.is_read_only() {

@@ -119,7 +119,7 @@ async fn secrets_of(conn: &dyn Conn, node: &ComparedNode<'_>, secrets: Secrets) 
         return secrets;
     }
     let reads: Vec<_> =
-        node.cells().map(|cell| conn.acl(format!("/zk/{cell}{}", node.below))).collect();
+        node.cells().map(|cell| conn.acl(format!("/zk/{cell}{}", node.below)).start()).collect();
     let acls = join_all(reads).await.into_iter().map(|read| read.map(|(acl, _)| acl));
     acls.fold(secrets, |secrets, acl| secrets.under(&acl.unwrap_or_default()))
 }
