@@ -24,7 +24,7 @@ use tracing::{Level, trace};
 use super::late_copy::Origin;
 use super::meters::Meters;
 use super::outcome::WriteOutcome;
-use super::owned_node::{Call, unclaimed};
+use super::owned_node::{SendRequest, unclaimed};
 use super::precedence::{hinders_repetition, must_precede};
 use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Loss, Op, Reply, Request, Result, ZkPath};
@@ -48,7 +48,7 @@ pub(crate) struct Job<S = ()> {
     /// `None` after the reply. A call that times out gets its error before the server replies.
     responder: Option<Responder<Reply>>,
     /// Sends the deletes if the reply is not claimed. `None` unless the request deletes abandoned nodes.
-    abandon: Option<Call>,
+    abandon: Option<SendRequest>,
     /// Whether an earlier attempt may have been applied, or may still be.
     may_be_applied: bool,
     /// How many connections broke while this write was in flight, if it is large enough to be the cause.
@@ -64,7 +64,7 @@ pub(crate) struct Job<S = ()> {
 
 impl<S: Default> Job<S> {
     /// A call and its future reply.
-    pub(crate) fn new(request: Request, abandon: Option<Call>) -> (Self, Pending<Reply>) {
+    pub(crate) fn new(request: Request, abandon: Option<SendRequest>) -> (Self, Pending<Reply>) {
         let request = Arc::new(request);
         let for_error = request.clone();
         let (responder, pending) = Pending::channel(move || for_error.error(ErrorKind::Closed));

@@ -418,7 +418,7 @@ impl Owned {
 }
 
 /// A callback that sends a request, for a connection's own requests such as cleanup.
-pub(crate) type Call = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
+pub(crate) type SendRequest = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
 
 /// Wraps `result` so that dropping it unclaimed deletes the nodes that `request` created.
 ///
@@ -426,7 +426,7 @@ pub(crate) type Call = Arc<dyn Fn(Request) -> Pending<Reply> + Send + Sync>;
 pub(crate) fn unclaimed(
     result: Result<Reply>,
     request: &Request,
-    call: Option<&Call>,
+    call: Option<&SendRequest>,
 ) -> Result<Reply> {
     let (Ok(reply), Some(call)) = (&result, call) else { return result };
     let stat_of =
@@ -457,8 +457,8 @@ pub(crate) fn unclaimed(
     result.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))
 }
 
-/// An adapter that implements `Conn` with a `Call`.
-pub(crate) struct CallbackConn(pub(crate) Call);
+/// An adapter that implements `Conn` with a `SendRequest`.
+pub(crate) struct CallbackConn(pub(crate) SendRequest);
 
 impl Conn for CallbackConn {
     fn call(&self, request: Request) -> Pending<Reply> {
@@ -490,7 +490,7 @@ mod tests {
     #[tokio::test]
     async fn an_abandoned_node_is_deleted_only_in_its_own_session() {
         let (sender, mut sessions) = tokio::sync::mpsc::unbounded_channel();
-        let call: Call = Arc::new(move |request| {
+        let call: SendRequest = Arc::new(move |request| {
             // The test ends after the first request.
             let _ = sender.send(request.session);
             Pending::ready(Err(request.error(ErrorKind::SessionExpired)))

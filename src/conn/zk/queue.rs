@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::read_limits::{Load, ReplySize};
 use crate::conn::engine::job;
 use crate::conn::engine::meters::Meters;
-use crate::conn::engine::owned_node::Call;
+use crate::conn::engine::owned_node::SendRequest;
 use crate::conn::engine::unsent::{MAX_CALLS, queue_is_full};
 use crate::conn::{Pending, Responder};
 use crate::model::{Error, ErrorKind, Hosts, Moment, Reply, Request, ZkPath};
@@ -128,7 +128,7 @@ impl CallQueue {
     }
 
     /// Returns a callback that queues requests without keeping the connection alive.
-    fn weak_call(&self) -> Call {
+    fn weak_call(&self) -> SendRequest {
         let CallQueue { commands, waiting, meters } = self.clone();
         let commands = commands.downgrade();
         Arc::new(move |request| match commands.upgrade() {

@@ -29,7 +29,7 @@ use super::ensemble::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
 use crate::conn::engine::late_copy::Origin;
-use crate::conn::engine::owned_node::{Call, unclaimed};
+use crate::conn::engine::owned_node::{SendRequest, unclaimed};
 use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::model::fault::{FaultCounts, OpKind, Target};
@@ -165,13 +165,13 @@ impl MemoryLink {
     }
 
     /// Returns the callback through which the nodes of `request` are deleted if its reply is not claimed.
-    fn abandon_callback(self: &Arc<Self>, request: &Request) -> Option<Call> {
+    fn abandon_callback(self: &Arc<Self>, request: &Request) -> Option<SendRequest> {
         let link = Arc::downgrade(self);
         let call = move |request: Request| match link.upgrade() {
             Some(link) => link.call(request),
             None => Pending::ready(Err(request.error(ErrorKind::Closed))),
         };
-        request.delete_if_abandoned.then(|| Arc::new(call) as Call)
+        request.delete_if_abandoned.then(|| Arc::new(call) as SendRequest)
     }
 
     fn check(&self, state: &LinkState, request: &Request) -> Result<()> {
