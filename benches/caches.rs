@@ -151,7 +151,7 @@ async fn gets(server: &str, root: &str) -> Result<(), Failure> {
 
 /// Gets per second, with `WINDOW` of them at the same time.
 async fn rate(conn: &impl Conn, path: &zkcells::ZkPath, time: Duration) -> Result<f64, Failure> {
-    let mut running: FuturesUnordered<_> = (0..WINDOW).map(|_| conn.get(path).start()).collect();
+    let mut running: FuturesUnordered<_> = (0..WINDOW).map(|_| conn.get(path)).collect();
     let start = Instant::now();
     let mut done = 0_u32;
     while start.elapsed() < time {
@@ -159,7 +159,7 @@ async fn rate(conn: &impl Conn, path: &zkcells::ZkPath, time: Duration) -> Resul
             if let Some(node) = running.next().await {
                 node?;
                 done += 1;
-                running.push(conn.get(path).start());
+                running.push(conn.get(path));
             }
         }
     }

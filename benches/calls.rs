@@ -101,8 +101,8 @@ async fn with_zkcells(row: Row, address: String, paths: Arc<[String]>) -> Result
     if row.name.contains("idempotent") {
         conn = conn.with_idempotence();
     }
-    let set = |n: usize| conn.set(&paths[n], DATA, Version::Any).start().map_ok(drop);
-    let rate = rate(row, |n| conn.get(&paths[n]).start().map_ok(drop), set).await?;
+    let set = |n: usize| conn.set(&paths[n], DATA, Version::Any).map_ok(drop);
+    let rate = rate(row, |n| conn.get(&paths[n]).map_ok(drop), set).await?;
     conn.close().await?;
     Ok(rate)
 }

@@ -164,7 +164,7 @@ pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
 pub use conn::scoped::ScopedConn;
 pub use conn::zk::ZkConn;
-pub use conn::{Conn, ConnExt, Intercept, MemoryConn, MemoryEnsemble, Pending};
+pub use conn::{Call, Conn, ConnExt, Intercept, MemoryConn, MemoryEnsemble, Pending};
 pub use model::{
     Acl, Auth, BoxError, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind,
     Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, receipt};
 use crate::model::{
-    BindingPin, BoxError, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoDeadline, IntoPath,
-    LeaveWatch, Mode, Moment, Node, Op, Reply, Request, Result, Stat, Version, ZkPath,
+    BindingPin, BoxError, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch,
+    Mode, Moment, Node, Op, Reply, Request, Result, Stat, Version, ZkPath,
 };
 use crate::runtime::backoff;
 
@@ -45,7 +45,6 @@ impl Changed {
 pub struct ChangeOptions {
     create: CreateOptions,
     is_exactly_once: bool,
-    deadline: Option<Moment>,
 }
 
 impl ChangeOptions {
@@ -74,20 +73,11 @@ impl ChangeOptions {
     /// child. Writers need the permissions `CREATE` and `DELETE` on the node.
     ///
     /// The outcome can still be unknown if no server is reachable for a minute, or by the
-    /// [deadline](Self::with_deadline), or if the node cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. A client
+    /// [deadline](crate::Call::within), or if the node cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. A client
     /// that deletes the node with its receipt during the call can make the change apply again.
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
         self.is_exactly_once = true;
-        self
-    }
-
-    /// Makes the call and all its requests time out at `deadline`. By default, conflicts are retried for 10 s.
-    ///
-    /// A `Duration` counts from this call, so do not keep such options for later changes.
-    #[must_use]
-    pub fn with_deadline(mut self, deadline: impl IntoDeadline) -> Self {
-        self.deadline = Some(deadline.into_deadline());
         self
     }
 }
@@ -117,51 +107,47 @@ pub(crate) fn retry_change<D: Into<Bytes>>(
     options: impl Into<ChangeOptions>,
     compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError>,
 ) -> impl Future<Output = Result<Changed>> {
-    change(conn, path.into_path(), options.into(), compute)
+    change(conn, path.into_path(), options.into(), None, compute)
 }
 
 /// `retry_change` for any type of connection, which the method of `ConnExt` needs.
-pub(super) fn change<C: Conn + ?Sized, D: Into<Bytes>>(
+pub(super) async fn change<C: Conn + ?Sized, D: Into<Bytes>>(
     conn: &C,
     path: Result<ZkPath>,
     options: ChangeOptions,
+    limit: Option<Moment>,
     mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError>,
-) -> impl Future<Output = Result<Changed>> {
-    let limit = options.deadline;
+) -> Result<Changed> {
     let deadline = limit.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT));
-    async move {
-        let path = path.map_err(|err| err.with_op(OPERATION))?;
-        let refusal = match options.create.mode {
-            mode if mode.is_sequential() => {
-                Some("each sequential node gets a new name; use create")
-            }
-            mode if options.is_exactly_once && mode != Mode::Persistent => {
-                Some("only a persistent node can have a receipt; leave out exactly_once")
-            }
-            _ => None,
+    let path = path.map_err(|err| err.with_op(OPERATION))?;
+    let refusal = match options.create.mode {
+        mode if mode.is_sequential() => Some("each sequential node gets a new name; use create"),
+        mode if options.is_exactly_once && mode != Mode::Persistent => {
+            Some("only a persistent node can have a receipt; leave out exactly_once")
+        }
+        _ => None,
+    };
+    if let Some(why) = refusal {
+        return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
+    }
+    let pin = BindingPin::default();
+    let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, pin, conflicts: 0 };
+    loop {
+        let old = attempt.get().await?;
+        let data =
+            compute(old.as_ref()).map_err(|err| Error::of_caller(OPERATION, &attempt.path, err))?;
+        let Some(data) = data else { return Ok(Changed::Unchanged(old)) };
+        let data: Bytes = data.into();
+        let done = match old {
+            Some(old) if old.data == data => return Ok(Changed::Unchanged(Some(old))),
+            Some(old) => attempt.set(data, old.stat).await?,
+            None => attempt.create(data).await?,
         };
-        if let Some(why) = refusal {
-            return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
+        if let Some(change) = done {
+            return Ok(change);
         }
-        let pin = BindingPin::default();
-        let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, pin, conflicts: 0 };
-        loop {
-            let old = attempt.get().await?;
-            let data = compute(old.as_ref())
-                .map_err(|err| Error::of_caller(OPERATION, &attempt.path, err))?;
-            let Some(data) = data else { return Ok(Changed::Unchanged(old)) };
-            let data: Bytes = data.into();
-            let done = match old {
-                Some(old) if old.data == data => return Ok(Changed::Unchanged(Some(old))),
-                Some(old) => attempt.set(data, old.stat).await?,
-                None => attempt.create(data).await?,
-            };
-            if let Some(change) = done {
-                return Ok(change);
-            }
-            attempt.conflicts += 1;
-            attempt.pause().await?;
-        }
+        attempt.conflicts += 1;
+        attempt.pause().await?;
     }
 }
 
@@ -174,7 +160,7 @@ struct ChangeAttempt<'a, C: ?Sized> {
     options: ChangeOptions,
     /// When to stop trying again.
     deadline: Moment,
-    /// The latest deadline of each request.
+    /// The caller's deadline, which each request gets.
     limit: Option<Moment>,
     pin: BindingPin,
     /// How many tries have failed because of other clients.
@@ -242,7 +228,8 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
     }
 
     async fn call(&self, op: Op) -> Result<Reply> {
-        let request = Request::new(op, self.path.clone()).no_later_than(self.limit).reorderable();
+        let request =
+            Request::new(op, self.path.clone()).with_chosen_deadline(self.limit).reorderable();
         self.conn.call(request.pinned(&self.pin)).await
     }
 
@@ -539,9 +526,7 @@ mod tests {
         let start = tokio::time::Instant::now();
         let options = ChangeOptions::default().exactly_once();
         let deadline = Moment::after(Duration::from_secs(3));
-        let change = retry_change(&spy, "/n", options.with_deadline(deadline), |_| -> Never {
-            Ok(Some("x"))
-        });
+        let change = spy.retry_change("/n", options, |_| Ok(Some("x"))).within(deadline);
         assert_eq!(change.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         assert!(start.elapsed() < Duration::from_secs(4));
     }
@@ -559,9 +544,11 @@ mod tests {
             None
         });
         let deadline = Moment::after(Duration::from_millis(500));
-        let options = ChangeOptions::from(file()).with_deadline(deadline);
-        let err =
-            retry_change(&spy, "/n", options, |_| -> Never { Ok(Some("ours")) }).await.unwrap_err();
+        let err = spy
+            .retry_change("/n", file(), |_| Ok(Some("ours")))
+            .within(deadline)
+            .await
+            .unwrap_err();
         assert_eq!((err.kind(), err.path()), (ErrorKind::Contended, "/n"), "{err}");
         assert!(err.detail().unwrap().contains("other clients changed it on each of"), "{err}");
         assert!(spy.count("set") < 200, "tried {} times", spy.count("set"));

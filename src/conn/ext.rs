@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::change::{ChangeOptions, Changed, change};
-use super::{Conn, Pending};
+use super::{Call, Conn, Pending};
 use crate::model::{
     Acl, BoxError, Children, CreateOptions, Error, ErrorKind, Identity, IntoDeadline, IntoPath,
     Lease, LeaseFrom, LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
@@ -26,9 +27,8 @@ macro_rules! expect {
 
 /// The operations of a connection, one method each. Every [`Conn`] has them.
 ///
-/// Each method queues its request before it returns. The returned future borrows nothing, so
-/// several requests can run at once: make all calls, then await. Each has a deadline of 10 s; wrap
-/// the connection in a [`ScopedConn`](crate::ScopedConn::with_timeout) to change that.
+/// A [`Call`] does nothing until it is awaited. Its deadline is 10 s, unless you set another with
+/// [`within`](Call::within). To send several requests in one round trip, await their calls with `join!`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -54,7 +54,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `NoNode`, `NoAuth` without `READ`.
-    fn get(&self, path: impl IntoPath) -> Pending<Node> {
+    fn get(&self, path: impl IntoPath) -> Call<'_, Node> {
         send(self, Op::Get(LeaveWatch::No), path.into_path(), expect!(Reply::Node(node, _) => node))
     }
 
@@ -65,7 +65,7 @@ pub trait ConnExt: Conn {
     ///
     /// `NoNode` (no watch is left then), `NoAuth` without `READ`, `TooManyWatches`.
     #[doc(alias = "GetW")]
-    fn get_watch(&self, path: impl IntoPath) -> Pending<(Node, Watch)> {
+    fn get_watch(&self, path: impl IntoPath) -> Call<'_, (Node, Watch)> {
         send(
             self,
             Op::Get(LeaveWatch::Yes),
@@ -80,7 +80,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `NoNode`, `NoAuth` without `READ`.
-    fn children(&self, path: impl IntoPath) -> Pending<Children> {
+    fn children(&self, path: impl IntoPath) -> Call<'_, Children> {
         send(
             self,
             Op::Children(LeaveWatch::No),
@@ -96,7 +96,7 @@ pub trait ConnExt: Conn {
     ///
     /// `NoNode` (no watch is left then), `NoAuth` without `READ`, `TooManyWatches`.
     #[doc(alias = "ChildrenW")]
-    fn children_watch(&self, path: impl IntoPath) -> Pending<(Children, Watch)> {
+    fn children_watch(&self, path: impl IntoPath) -> Call<'_, (Children, Watch)> {
         send(
             self,
             Op::Children(LeaveWatch::Yes),
@@ -111,7 +111,7 @@ pub trait ConnExt: Conn {
     ///
     /// `NoAuth` without `READ`, from servers since 3.8.4 and 3.9.2. Older servers reply regardless of
     /// the ACL.
-    fn exists(&self, path: impl IntoPath) -> Pending<Option<Stat>> {
+    fn exists(&self, path: impl IntoPath) -> Call<'_, Option<Stat>> {
         send(
             self,
             Op::Exists(LeaveWatch::No),
@@ -129,7 +129,7 @@ pub trait ConnExt: Conn {
     ///
     /// `TooManyWatches`, and the errors of [`exists`](Self::exists).
     #[doc(alias = "ExistsW")]
-    fn exists_watch(&self, path: impl IntoPath) -> Pending<(Option<Stat>, Watch)> {
+    fn exists_watch(&self, path: impl IntoPath) -> Call<'_, (Option<Stat>, Watch)> {
         send(
             self,
             Op::Exists(LeaveWatch::Yes),
@@ -143,7 +143,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `NoNode`, `NoAuth` without `READ` or `ADMIN`.
-    fn acl(&self, path: impl IntoPath) -> Pending<(Vec<Acl>, Stat)> {
+    fn acl(&self, path: impl IntoPath) -> Call<'_, (Vec<Acl>, Stat)> {
         send(self, Op::Acl, path.into_path(), expect!(Reply::Acl(acl, stat) => (acl, stat)))
     }
 
@@ -160,7 +160,7 @@ pub trait ConnExt: Conn {
         path: impl IntoPath,
         acl: impl Into<Vec<Acl>>,
         version: Version,
-    ) -> Pending<Stat> {
+    ) -> Call<'_, Stat> {
         let op = Op::SetAcl { acl: acl.into(), version };
         send(self, op, path.into_path(), expect!(Reply::Stat(stat) => stat))
     }
@@ -170,7 +170,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `Unsupported` before ZooKeeper 3.6.
-    fn watch_tree(&self, path: impl IntoPath) -> Pending<TreeWatch> {
+    fn watch_tree(&self, path: impl IntoPath) -> Call<'_, TreeWatch> {
         send(self, Op::WatchTree, path.into_path(), expect!(Reply::Tree(tree) => tree))
     }
 
@@ -188,12 +188,12 @@ pub trait ConnExt: Conn {
         path: impl IntoPath,
         data: impl AsRef<[u8]>,
         options: impl Into<CreateOptions>,
-    ) -> Pending<(ZkPath, Stat)> {
+    ) -> Call<'_, (ZkPath, Stat)> {
         let options = options.into();
         let path = create_path(path, &options);
         let op = Op::Create { data: null::copy(data.as_ref()), options };
         let created = send(self, op, path, expect!(Reply::Created(path, stat) => (path, stat)));
-        created.map_err(|err| missing_parent(err, |_| true))
+        created.map_result(|created| created.map_err(|err| missing_parent(err, |_| true)))
     }
 
     /// Replaces the data of a node and returns its new [`Stat`].
@@ -201,7 +201,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `NoNode`, `BadVersion`, `NoAuth` without `WRITE`, `TooLarge`, `QuotaExceeded`.
-    fn set(&self, path: impl IntoPath, data: impl AsRef<[u8]>, version: Version) -> Pending<Stat> {
+    fn set(&self, path: impl IntoPath, data: impl AsRef<[u8]>, version: Version) -> Call<'_, Stat> {
         let op = Op::Set { data: null::copy(data.as_ref()), version };
         send(self, op, path.into_path(), expect!(Reply::Stat(stat) => stat))
     }
@@ -235,7 +235,7 @@ pub trait ConnExt: Conn {
     ///
     /// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
     ///   crate is returned as it is. Nothing is written then.
-    /// - `Contended` if other clients change the node on every try for 10 s. A distant client never succeeds while
+    /// - `Contended` if other clients change the node on every try until the deadline. A distant client never succeeds while
     ///   others write more often than once in its round trip; then let all writers take a [`Lock`](crate::recipes::Lock).
     /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
     ///   [`ChangeOptions::exactly_once`].
@@ -247,13 +247,15 @@ pub trait ConnExt: Conn {
     /// If the future is dropped, the data may or may not be written.
     #[doc(alias = "RetryChange")]
     #[doc(alias = "ChangeFunc")]
-    fn retry_change<D: Into<Bytes> + Send>(
-        &self,
+    fn retry_change<'a, D: Into<Bytes> + Send + 'a>(
+        &'a self,
         path: impl IntoPath,
         options: impl Into<ChangeOptions>,
-        compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError> + Send,
-    ) -> impl Future<Output = Result<Changed>> + Send {
-        change(self, path.into_path(), options.into(), compute)
+        compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError> + Send + 'a,
+    ) -> Call<'a, Changed, BoxFuture<'a, Result<Changed>>> {
+        let path = path.into_path();
+        let options = options.into();
+        Call::new(move |limit| Box::pin(change(self, path, options, limit, compute)) as _)
     }
 
     /// Deletes a node without children.
@@ -262,7 +264,7 @@ pub trait ConnExt: Conn {
     ///
     /// `NoNode`, `NotEmpty`, `BadVersion`, `NoAuth` without `DELETE` on the parent, `BadArguments`
     /// for `/`.
-    fn delete(&self, path: impl IntoPath, version: Version) -> Pending<()> {
+    fn delete(&self, path: impl IntoPath, version: Version) -> Call<'_, ()> {
         send(self, Op::Delete { version }, path.into_path(), expect!(Reply::Done => ()))
     }
 
@@ -271,7 +273,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `Unsupported` before ZooKeeper 3.6.
-    fn ephemerals(&self, path: impl IntoPath) -> Pending<Vec<ZkPath>> {
+    fn ephemerals(&self, path: impl IntoPath) -> Call<'_, Vec<ZkPath>> {
         send(self, Op::Ephemerals, path.into_path(), expect!(Reply::Paths(paths) => paths))
     }
 
@@ -292,7 +294,7 @@ pub trait ConnExt: Conn {
     ///
     /// `Unsupported` before ZooKeeper 3.7.
     #[doc(alias = "whoAmI")]
-    fn who_am_i(&self, path: impl IntoPath) -> Pending<Vec<Identity>> {
+    fn who_am_i(&self, path: impl IntoPath) -> Call<'_, Vec<Identity>> {
         send(self, Op::WhoAmI, path.into_path(), expect!(Reply::Identities(all) => all))
     }
 
@@ -304,15 +306,15 @@ pub trait ConnExt: Conn {
     /// they get about 1,000 small nodes per round trip, later calls can overtake them, and equal reads share one reply.
     ///
     /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or
-    /// set a [longer timeout](crate::ScopedConn::with_timeout).
+    /// set a [later deadline](Call::within).
     ///
     /// # Errors
     ///
     /// Errors of single reads are in the list. An unreachable cell fails only its own reads.
     #[doc(alias = "GetV")]
-    fn read_many(&self, reads: impl IntoIterator<Item = Read>) -> Pending<Vec<Result<ReadReply>>> {
+    fn read_many(&self, reads: impl IntoIterator<Item = Read>) -> Call<'_, Vec<Result<ReadReply>>> {
         let reads: Vec<Read> = reads.into_iter().collect();
-        let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
+        let Some(first) = reads.first() else { return Call::ready(Ok(Vec::new())) };
         let path = first.path().clone();
         send(self, Op::ReadMany(reads), Ok(path), expect!(Reply::Many(results) => results))
     }
@@ -323,21 +325,19 @@ pub trait ConnExt: Conn {
     ///
     /// The error of the first operation that failed, with its [`index`](Error::index); `CrossCell`
     /// before anything is sent; `TooLarge`.
-    fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
+    fn multi(&self, ops: impl Into<Multi>) -> Call<'_, Vec<MultiReply>> {
         let ops = match ops.into().into_ops() {
-            Err(err) => return Pending::ready(Err(err.with_op("multi"))),
+            Err(err) => return Call::ready(Err(err.with_op("multi"))),
             Ok(ops) => ops,
         };
-        let Some(first) = ops.first() else { return Pending::ready(Ok(Vec::new())) };
+        let Some(first) = ops.first() else { return Call::ready(Ok(Vec::new())) };
         let path = first.path().clone();
         let creates: Vec<bool> =
             ops.iter().map(|op| matches!(op, MultiOp::Create { .. })).collect();
         let done = send(self, Op::Multi(ops), Ok(path), expect!(Reply::Multi(replies) => replies));
-        done.map_err(move |err| {
-            missing_parent(err, |index| {
-                index.is_some_and(|index| creates.get(index) == Some(&true))
-            })
-        })
+        let is_create =
+            move |index: Option<usize>| index.and_then(|it| creates.get(it)) == Some(&true);
+        done.map_result(|done| done.map_err(|err| missing_parent(err, is_create)))
     }
 
     /// Waits until this connection sees every write that was confirmed to any client before this
@@ -345,7 +345,7 @@ pub trait ConnExt: Conn {
     ///
     /// `path` selects the cell; the node need not exist. ZooKeeper's own `sync` does not guarantee
     /// this on the leader; this method waits for a commit by a quorum.
-    fn sync(&self, path: impl IntoPath) -> Pending<()> {
+    fn sync(&self, path: impl IntoPath) -> Call<'_, ()> {
         send(self, Op::Sync, path.into_path(), expect!(Reply::Done => ()))
     }
 
@@ -395,7 +395,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// `NoNode`, `NoAuth` without `READ`.
-    fn lease(&self, path: impl IntoPath) -> Pending<Lease> {
+    fn lease(&self, path: impl IntoPath) -> Call<'_, Lease> {
         send(
             self,
             Op::Lease { from: LeaseFrom::Check, czxid: None },
@@ -410,7 +410,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// The errors of [`lease`](Self::lease), if a check is needed.
-    fn lease_seen(&self, path: impl IntoPath, stat: &Stat) -> Pending<Lease> {
+    fn lease_seen(&self, path: impl IntoPath, stat: &Stat) -> Call<'_, Lease> {
         let op = Op::Lease { from: LeaseFrom::LastWrite, czxid: Some(stat.czxid) };
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
     }
@@ -418,13 +418,13 @@ pub trait ConnExt: Conn {
     /// Takes a lease that is never renewed, on a node that the caller has seen with this `stat`.
     ///
     /// It reports the end of the node or the session ([`Lease::lost`]) and proves nothing.
-    fn lease_unrenewed(&self, path: impl IntoPath, stat: &Stat) -> Pending<Lease> {
+    fn lease_unrenewed(&self, path: impl IntoPath, stat: &Stat) -> Call<'_, Lease> {
         let op = Op::Lease { from: LeaseFrom::Nothing, czxid: Some(stat.czxid) };
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
     }
 
     /// Returns the session that serves the cell of `path`. Opens a session if there is none.
-    fn session(&self, path: impl IntoPath) -> Pending<Session> {
+    fn session(&self, path: impl IntoPath) -> Call<'_, Session> {
         send(self, Op::Session, path.into_path(), expect!(Reply::Session(session) => session))
     }
 }
@@ -447,14 +447,16 @@ fn send<C: Conn + ?Sized, T: Send + 'static>(
     op: Op,
     path: Result<ZkPath>,
     extract: fn(Reply) -> Option<T>,
-) -> Pending<T> {
+) -> Call<'_, T> {
     let name = op.name();
     let path = match path {
         Ok(path) => path,
-        Err(err) => return Pending::ready(Err(err.with_op(name))),
+        Err(err) => return Call::ready(Err(err.with_op(name))),
     };
-    let shown = path.clone();
-    typed(conn.call(Request::new(op, path)), name, shown, extract)
+    Call::new(move |deadline| {
+        let request = Request::new(op, path.clone()).with_chosen_deadline(deadline);
+        typed(conn.call(request), name, path, extract)
+    })
 }
 
 /// Converts a reply to the result of an operation.

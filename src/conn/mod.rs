@@ -6,6 +6,7 @@
 
 #[cfg(feature = "cache")]
 pub(crate) mod cached;
+mod call;
 pub(crate) mod change;
 pub(crate) mod engine;
 mod ext;
@@ -37,11 +38,12 @@ use std::fmt::{Debug, Display};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use call::Call;
 pub use ext::ConnExt;
 pub use intercept::Intercept;
 pub use memory::{MemoryConn, MemoryEnsemble};
 pub use pending::Pending;
-pub(crate) use pending::Responder;
+pub(crate) use pending::{Responder, yield_once};
 
 use crate::model::{Reply, Request};
 
@@ -91,6 +93,7 @@ pub trait Conn: Debug + Display + Send + Sync + 'static {
     /// can finish with `conn.close().await?`. The remaining calls then fail, and the session, with its ephemeral nodes,
     /// may be left to expire. The unsent part of a long `read_many` always fails.
     ///
+    /// Unlike a [`Call`], it starts at once, even if it is never awaited.
     /// A `GlobalConn` first waits for its copies to confirm earlier calls, at most until their deadlines.
     fn close(&self) -> Pending<()>;
 }

@@ -1,6 +1,6 @@
 //! The order of writes: how a connection applies a `WriteOrder`.
 
-use super::Pending;
+use super::{Pending, yield_once};
 use crate::model::{ErrorKind, Reply, Request, Result, Seen, WriteOrder, WriteTurn};
 
 impl WriteOrder {
@@ -29,10 +29,20 @@ impl WriteOrder {
         }
         Pending::new(async move {
             let result = reply.await;
+            if is_lost(&result) {
+                // This may be the first poll of a `join!`, whose later writes are stopped only if they are queued
+                // before the task sees the loss.
+                report(&write.turn, &result);
+                yield_once().await;
+            }
             write.finish(&result);
             result
         })
     }
+}
+
+fn is_lost(result: &Result<Reply>) -> bool {
+    matches!(result, Err(err) if matches!(err.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotSent))
 }
 
 /// Reports a failure, unless `turn` is stopped already.
@@ -53,9 +63,7 @@ struct UnfinishedWrite {
 impl UnfinishedWrite {
     fn finish(mut self, result: &Result<Reply>) {
         report(&self.turn, result);
-        if let Err(err) = result
-            && matches!(err.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotSent)
-        {
+        if is_lost(result) {
             self.seen = Seen::Loss;
         }
     }

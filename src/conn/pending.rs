@@ -1,4 +1,4 @@
-//! `Pending`, the future that every connection call returns, and `Responder`, which completes it.
+//! `Pending`, the future that `Conn::call` returns, and `Responder`, which completes it.
 
 use std::fmt;
 use std::future::Future;
@@ -43,12 +43,6 @@ impl<T: Send + 'static> Pending<T> {
         (Responder(sender), pending)
     }
 
-    /// Marks a call that must be queued now, although it is not awaited at once.
-    #[doc(hidden)]
-    pub fn start(self) -> Self {
-        self
-    }
-
     /// The reply, if it was available at once.
     pub(crate) fn peek(&self) -> Option<&Result<T>> {
         match &self.0 {
@@ -62,15 +56,15 @@ impl<T: Send + 'static> Pending<T> {
         self,
         next: impl FnOnce(T) -> Result<U> + Send + 'static,
     ) -> Pending<U> {
-        self.map(|reply| reply.and_then(next))
+        self.map_result(|reply| reply.and_then(next))
     }
 
     /// Maps the error with `change`.
     pub fn map_err(self, change: impl FnOnce(Error) -> Error + Send + 'static) -> Pending<T> {
-        self.map(|reply| reply.map_err(change))
+        self.map_result(|reply| reply.map_err(change))
     }
 
-    fn map<U: Send + 'static>(
+    pub(crate) fn map_result<U: Send + 'static>(
         self,
         change: impl FnOnce(Result<T>) -> Result<U> + Send + 'static,
     ) -> Pending<U> {
@@ -108,6 +102,19 @@ impl<T> fmt::Debug for Pending<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pending")
     }
+}
+
+/// Returns `Poll::Pending` once, so that other futures get a turn. It needs no runtime.
+pub(crate) async fn yield_once() {
+    let mut has_yielded = false;
+    let yielding = std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    });
+    yielding.await;
 }
 
 /// Sends the reply of a [`Pending`].

@@ -249,7 +249,7 @@ impl<'a> Receipt<'a> {
 
     fn call(&self, request: Request) -> Pending<Reply> {
         let request = Request { pin: self.pin.clone(), ..request };
-        (self.send)(request.no_later_than(self.limit).reorderable())
+        (self.send)(request.with_chosen_deadline(self.limit).reorderable())
     }
 
     /// Returns when to stop repeating a request that is first sent now.

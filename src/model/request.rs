@@ -529,6 +529,11 @@ impl Request {
         self.with_deadline(Moment::after(wait))
     }
 
+    /// Sets the deadline, if the caller has chosen one.
+    pub(crate) fn with_chosen_deadline(self, deadline: Option<Moment>) -> Self {
+        deadline.into_iter().fold(self, Request::with_deadline)
+    }
+
     /// Whether this is a `read_many` that must reach its server as one request.
     pub fn is_atomic(&self) -> bool {
         self.is_atomic

@@ -30,7 +30,7 @@ pub(crate) use self::subtree::Listener;
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
 use self::subtree::{Subtrees, Ticket, WatchedSubtree};
-use super::{Conn, Pending};
+use super::{Call, Conn, ConnExt as _, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,
     ZkPath,
@@ -195,16 +195,28 @@ impl CachedConn {
     /// # Errors
     ///
     /// The errors of `get`, `children` and `exists`.
-    pub fn read(&self, read: Read) -> Pending<CachedReply> {
-        let request = Request::new(read.op(), read.path().clone());
-        let reuse = self.0.reuse(&request.path);
-        self.0.read(request, ReadKind::of(&read), reuse).into_reply(read)
+    pub fn read(&self, read: Read) -> Call<'_, CachedReply> {
+        Call::new(move |deadline| {
+            let request =
+                Request::new(read.op(), read.path().clone()).with_chosen_deadline(deadline);
+            let reuse = self.0.reuse(&request.path);
+            self.0.read(request, ReadKind::of(&read), reuse).into_reply(read)
+        })
     }
 
     /// Reads as [`read_many`](crate::ConnExt::read_many) does, and reports where each reply comes from.
-    pub fn read_together(&self, reads: Vec<Read>) -> Pending<Vec<Result<CachedReply>>> {
+    pub fn read_together(&self, reads: Vec<Read>) -> Call<'_, Vec<Result<CachedReply>>> {
+        Call::new(move |deadline| self.start_reads(reads, deadline))
+    }
+
+    fn start_reads(
+        &self,
+        reads: Vec<Read>,
+        deadline: Option<Moment>,
+    ) -> Pending<Vec<Result<CachedReply>>> {
         let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
-        let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone());
+        let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone())
+            .with_chosen_deadline(deadline);
         let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);
         let origin = |hit: &Hit| (hit.age, hit.is_reachable);
         let origins: Vec<_> = hits.iter().map(|hit| hit.as_ref().map(origin)).collect();
@@ -231,13 +243,16 @@ impl CachedConn {
     /// # Errors
     ///
     /// The errors of `read` and `sync`. Without a quorum, it fails.
-    pub fn fresh(&self, read: Read) -> Pending<CachedReply> {
-        let synced = self.0.conn.call(Request::new(Op::Sync, read.path().clone()));
-        let cache = self.0.clone();
-        Pending::new(async move {
-            synced.await?;
-            let request = Request::new(read.op(), read.path().clone());
-            cache.read(request, ReadKind::of(&read), Reuse::Data).into_reply(read).await
+    pub fn fresh(&self, read: Read) -> Call<'_, CachedReply> {
+        Call::new(move |deadline| {
+            let synced = self.0.conn.sync(read.path()).start_by(deadline);
+            let cache = self.0.clone();
+            Pending::new(async move {
+                synced.await?;
+                let request =
+                    Request::new(read.op(), read.path().clone()).with_chosen_deadline(deadline);
+                cache.read(request, ReadKind::of(&read), Reuse::Data).into_reply(read).await
+            })
         })
     }
 }

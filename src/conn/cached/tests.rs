@@ -4,7 +4,7 @@ use super::*;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble};
+use crate::conn::{Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{Acl, Mode, Perms, Version};
 
 /// A cache, and the number of reads that reach its connection.

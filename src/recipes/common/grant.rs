@@ -4,7 +4,7 @@ use tokio::task::unconstrained;
 
 use super::token::Token;
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{ConnExt, Pending};
+use crate::conn::{Call, ConnExt, Pending};
 use crate::model::{
     Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp, MultiReply, Session, SessionState,
     Version, ZkPath,
@@ -135,18 +135,25 @@ impl Grant {
     /// `Revoked` or `SessionExpired` if the grant is lost. Otherwise the errors of [`ConnExt::multi`]; their
     /// indexes refer to `ops`. If the recipe's connection is [idempotent](ScopedConn::with_idempotence), `ops` must be
     /// safe to repeat.
-    pub fn multi(&self, ops: impl Into<Multi>) -> Pending<Vec<MultiReply>> {
+    pub fn multi(&self, ops: impl Into<Multi>) -> Call<'_, Vec<MultiReply>> {
+        let ops = ops.into();
         // These writes are the caller's, so they keep their order.
-        self.multi_if_held(self.conn.clone().without_reordering(), ops.into())
+        let conn = self.conn.clone().without_reordering();
+        Call::new(move |deadline| self.multi_if_held(conn, ops, deadline))
     }
 
     /// Same as [`multi`](Self::multi), for a write that its recipe awaits before the next one.
     #[doc(hidden)]
     pub fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
-        self.multi_if_held(self.conn.clone(), ops)
+        self.multi_if_held(self.conn.clone(), ops, None)
     }
 
-    fn multi_if_held(&self, conn: ScopedConn, ops: Multi) -> Pending<Vec<MultiReply>> {
+    fn multi_if_held(
+        &self,
+        conn: ScopedConn,
+        ops: Multi,
+        deadline: Option<Moment>,
+    ) -> Pending<Vec<MultiReply>> {
         if let Some(loss) = self.loss() {
             return Pending::ready(Err(loss_error("multi", self.path(), loss)));
         }
@@ -158,7 +165,7 @@ impl Grant {
         let check = MultiOp::Check { path: path.clone(), version: Version::Any };
         let ops: Multi = std::iter::once(check).chain(ops).collect();
         let conn = conn.with_lease(&self.lease);
-        let written = conn.multi(ops).start().map_err(move |err| match err.index() {
+        let written = conn.multi(ops).start_by(deadline).map_err(move |err| match err.index() {
             Some(0) if err.kind() == ErrorKind::NoNode => {
                 loss_error("multi", &path, Loss::Deleted).after_write_if(err.may_have_applied())
             }

@@ -4,6 +4,7 @@ mod configuration;
 mod foreign_data;
 #[cfg(target_os = "linux")]
 mod guest;
+mod lazy_calls;
 mod loss;
 mod outcomes;
 mod permissions;

@@ -59,10 +59,11 @@ impl MemoryConn {
     /// let rival = conn.ensemble().connect();
     /// conn.refuse();
     /// conn.swallow_reply(OpKind::Set);
-    /// let write = conn.set("/", "ours", Version::Exact(0));
-    /// rival.set("/", "theirs", Version::Exact(1)).await?;
-    /// conn.accept();
-    /// assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    /// let (ours, _) = tokio::join!(conn.set("/", "ours", Version::Exact(0)), async {
+    ///     rival.set("/", "theirs", Version::Exact(1)).await.unwrap();
+    ///     conn.accept();
+    /// });
+    /// assert_eq!(ours.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     /// assert_eq!(conn.fault_counts().swallowed, 1);
     /// # Ok(()) }
     /// ```
@@ -114,10 +115,8 @@ impl MemoryConn {
     /// let (_, watch) = conn.exists_watch("/motd").await?;
     /// conn.lose_connection();
     /// other.create("/motd", "hello", Mode::Persistent).await?;
-    /// let read = conn.get("/motd");
     /// conn.accept();
     /// assert_eq!(watch.await.kind, EventKind::Created);
-    /// assert_eq!(read.await?.data, "hello");
     /// # Ok(()) }
     /// ```
     #[doc(alias = "reconnect")]
@@ -141,8 +140,8 @@ impl MemoryConn {
     /// use zkcells::{ConnExt, MemoryConn, Mode};
     /// let conn = MemoryConn::new();
     /// conn.delay(Duration::from_secs(5));
-    /// let made = conn.create("/motd", "hello", Mode::Persistent);
-    /// assert!(conn.ensemble().connect().exists("/motd").await?.is_some());
+    /// let mut made = conn.create("/motd", "hello", Mode::Persistent);
+    /// assert!(futures::poll!(&mut made).is_pending());
     /// conn.ensemble().advance(Duration::from_secs(5));
     /// made.await?;
     /// assert_eq!(conn.fault_counts().delayed, 1);
