@@ -272,6 +272,8 @@ fn encode(fence: &Fence, data: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use zkcells_testkit::UntilStalled as _;
+
     use super::*;
     use crate::conn::MemoryEnsemble;
     use crate::model::Version;
@@ -366,7 +368,7 @@ mod tests {
             }
             // As far as the connection knows, it was applied or not, before another write.
             let set = conn.set(&request.path, &theirs, Version::Any).start();
-            assert!(futures::FutureExt::now_or_never(set).is_some());
+            assert!(set.until_stalled().is_some());
             Some(request.error(ErrorKind::OutcomeUnknown))
         });
         FencedRegister::new(spy, "/app/state")

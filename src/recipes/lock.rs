@@ -157,7 +157,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use futures::FutureExt as _;
+    use zkcells_testkit::UntilStalled as _;
 
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};
@@ -205,7 +205,7 @@ mod tests {
         let (_b, second) = lock(&ensemble);
         let held = first.acquire().await.unwrap();
         let mut next = Box::pin(second.acquire());
-        assert!(next.as_mut().now_or_never().is_none());
+        assert!(next.as_mut().until_stalled().is_none());
         let line = first.contenders().await.unwrap();
         assert_eq!(line.iter().map(|one| one.holds).collect::<Vec<_>>(), [true, false]);
         assert_eq!(line[0].path, *held.path());
@@ -392,7 +392,7 @@ mod tests {
             let creates = request.op.name() == "create" && request.path == "/lock/lock-";
             (creates && !std::mem::replace(&mut done, true)).then(|| {
                 let applied = other.call(Request { session: None, ..request.clone() });
-                assert!(applied.now_or_never().unwrap().is_ok());
+                assert!(applied.until_stalled().unwrap().is_ok());
                 request.error(ErrorKind::NotReplicated)
             })
         });
@@ -418,14 +418,15 @@ mod tests {
         let mut endless = Box::pin(second.acquire());
         let mut bounded = Box::pin(second.acquire().within(Duration::from_secs(30)));
         assert!(
-            endless.as_mut().now_or_never().is_none() && bounded.as_mut().now_or_never().is_none()
+            endless.as_mut().until_stalled().is_none()
+                && bounded.as_mut().until_stalled().is_none()
         );
         let old = conn.session("/").await.unwrap();
         ensemble.expire(old.id());
         let waits = futures::future::select(endless, bounded);
         let mut waits = Box::pin(waits);
         while first.contenders().await.unwrap().len() < 3 {
-            assert!((&mut waits).now_or_never().is_none(), "waiting ended with the session");
+            assert!((&mut waits).until_stalled().is_none(), "waiting ended with the session");
             tokio::task::yield_now().await;
         }
         held.release().await;

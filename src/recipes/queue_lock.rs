@@ -326,7 +326,7 @@ mod tests {
 
     use std::sync::Arc;
 
-    use futures::FutureExt as _;
+    use zkcells_testkit::UntilStalled as _;
 
     use super::*;
     use crate::conn::{MemoryConn, MemoryEnsemble};
@@ -356,7 +356,7 @@ mod tests {
         let held = node(&conn, "m").await.wait().await.unwrap();
         let earlier = node(&conn, "a").await;
         let mut waits = Box::pin(earlier.wait());
-        assert!(waits.as_mut().now_or_never().is_none(), "granted while the lock is held");
+        assert!(waits.as_mut().until_stalled().is_none(), "granted while the lock is held");
         let old = held.token().clone();
         assert_eq!(held.release().await, Released::Released);
         let guard = waits.await.unwrap();
@@ -430,7 +430,7 @@ mod tests {
         let held = node(&conn, "a").await.wait().await.unwrap();
         let other = node(&conn, "b").await;
         let mut waits = Box::pin(other.wait());
-        assert!(waits.as_mut().now_or_never().is_none());
+        assert!(waits.as_mut().until_stalled().is_none());
         ensemble.connect().delete("/queue/b", Version::Any).await.unwrap();
         assert_eq!(waits.await.unwrap_err().kind(), ErrorKind::Revoked);
         // A holder notices it as well.

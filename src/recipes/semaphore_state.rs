@@ -200,6 +200,8 @@ async fn read_holders<'a>(
 mod tests {
     use std::sync::Arc;
 
+    use zkcells_testkit::UntilStalled as _;
+
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::{Acl, Mode, Perms};
@@ -213,7 +215,7 @@ mod tests {
         semaphore.acquire().await.unwrap().release().await;
         conn.create("/s/other-0000000000", "", Mode::Ephemeral).await.unwrap();
         let mut waiter = semaphore.acquire();
-        assert!(futures::poll!(&mut waiter).is_pending());
+        assert!((&mut waiter).until_stalled().is_none());
         let state = SemaphoreState::find(&*conn, &path).await.unwrap().unwrap();
         assert_eq!((state.held(), state.waiting()), (2, 1));
         assert_eq!(state.contenders[0].path.name(), "other-0000000000");
@@ -230,7 +232,7 @@ mod tests {
         let _held = semaphore.acquire_many(2).await.unwrap();
         semaphore.set_limit(1).await.unwrap();
         let mut waiter = semaphore.acquire();
-        assert!(futures::poll!(&mut waiter).is_pending());
+        assert!((&mut waiter).until_stalled().is_none());
         let state = SemaphoreState::find(&*conn, &path).await.unwrap().unwrap();
         assert_eq!((state.held(), state.waiting()), (2, 1));
     }

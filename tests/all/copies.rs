@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures::FutureExt as _;
 use zkcells::internal::tree::Subtree;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
@@ -10,6 +9,7 @@ use zkcells::{
 };
 use zkcells_change::rollout::{Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, plan_sync};
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::changes;
@@ -26,12 +26,7 @@ async fn sync(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Vec<Erro
 fn busy(ensemble: &MemoryEnsemble) -> Arc<Intercept<MemoryConn>> {
     let other = ensemble.connect();
     Intercept::new(Arc::new(ensemble.connect())).on(move |_| {
-        other
-            .create("/app/job-", "", Mode::PersistentSequential)
-            .start()
-            .now_or_never()
-            .unwrap()
-            .unwrap();
+        other.create("/app/job-", "", Mode::PersistentSequential).until_stalled().unwrap().unwrap();
         None
     })
 }
@@ -131,10 +126,10 @@ async fn create_vault(ann: &MemoryConn) {
 /// Panics if an anonymous client can read a secret below `/copy`.
 fn assert_secret(stranger: &MemoryConn) {
     for path in ["/copy", "/copy/key"] {
-        let node = stranger.get(path).start().now_or_never().unwrap();
+        let node = stranger.get(path).until_stalled().unwrap();
         assert!(!node.is_ok_and(|node| node.data == "secret"), "{path} is readable");
     }
-    let children = stranger.children("/copy").start().now_or_never().unwrap();
+    let children = stranger.children("/copy").until_stalled().unwrap();
     assert!(!children.is_ok_and(|children| children.names.contains(&"key".into())));
 }
 
@@ -205,18 +200,10 @@ async fn a_node_that_gets_protected_during_a_sync_shows_no_secret() {
         let ann = connect_as(&ensemble, Some("ann"));
         let source = Intercept::new(Arc::new(connect_as(&ensemble, Some("ann")))).on(move |_| {
             if requests_left == 0 {
-                ann.set_acl("/vault", only_ann(), Version::Any)
-                    .start()
-                    .now_or_never()
-                    .unwrap()
-                    .unwrap();
-                ann.set("/vault", "secret", Version::Any).start().now_or_never().unwrap().unwrap();
+                ann.set_acl("/vault", only_ann(), Version::Any).until_stalled().unwrap().unwrap();
+                ann.set("/vault", "secret", Version::Any).until_stalled().unwrap().unwrap();
                 let options = CreateOptions::default().with_acl(only_ann());
-                ann.create("/vault/key", "secret", options)
-                    .start()
-                    .now_or_never()
-                    .unwrap()
-                    .unwrap();
+                ann.create("/vault/key", "secret", options).until_stalled().unwrap().unwrap();
             }
             requests_left -= 1;
             None
@@ -232,7 +219,7 @@ async fn a_node_whose_acl_changes_during_every_read_is_not_synced() {
     let ensemble = MemoryEnsemble::from_json(r#"{"/app": ""}"#).unwrap();
     let other = ensemble.connect();
     let source = Intercept::new(Arc::new(ensemble.connect())).on(move |_| {
-        other.set_acl("/app", Acl::open(), Version::Any).start().now_or_never().unwrap().unwrap();
+        other.set_acl("/app", Acl::open(), Version::Any).until_stalled().unwrap().unwrap();
         None
     });
     let synced = sync((&source, "/app"), (&MemoryConn::new(), "/copy")).await;
@@ -356,7 +343,7 @@ async fn neither_the_old_nor_the_new_data_is_shown_under_the_other_acl() {
         let operator = Arc::new(connect_as(&ensemble, Some("operator")));
         let target = Intercept::new(operator).on(move |_| {
             let sees = |conn: &MemoryConn, data| {
-                conn.get("/n").start().now_or_never().unwrap().is_ok_and(|node| node.data == data)
+                conn.get("/n").until_stalled().unwrap().is_ok_and(|node| node.data == data)
             };
             assert!(!sees(&bob, "old") && (is_public || !sees(&ann, "new")));
             None

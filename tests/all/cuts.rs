@@ -19,6 +19,7 @@ use zkcells::{
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells_server::Server;
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::changes;
@@ -121,7 +122,7 @@ fn busy(
 }
 
 fn now<T>(work: impl Future<Output = T>) -> T {
-    tokio::task::unconstrained(work).now_or_never().expect("a reply from memory is ready at once")
+    work.until_stalled().expect("a reply from memory is ready at once")
 }
 
 #[tokio::test]

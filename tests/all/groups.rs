@@ -14,6 +14,7 @@ use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, MetaConn, Mode,
     Multi, Perms, ScopedConn, Version, tree,
 };
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 
@@ -151,7 +152,7 @@ async fn an_unconfirmed_create_does_not_claim_the_node_of_a_twin() {
         conn.drop_request(OpKind::Create);
         let group = group(&conn);
         let mut joining = group.join("a", data).within(Duration::ZERO);
-        assert!(futures::poll!(&mut joining).is_pending());
+        assert!((&mut joining).until_stalled().is_none());
         assert_eq!(conn.fault_counts().dropped, 1);
         let (_, twin) = other.create("/g/a", data, Mode::Ephemeral).await.unwrap();
         conn.accept();

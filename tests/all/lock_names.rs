@@ -10,6 +10,7 @@ use zkcells::{
     ZkPath, tree,
 };
 use zkcells_data::inspect::who;
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::fleet::package;
@@ -182,7 +183,7 @@ async fn a_waiter_follows_an_older_unknown_contender_and_ignores_a_younger_one()
     let older = foreign(&conn, "n_").await;
     let lock = Lock::new(conn.clone(), "/l");
     let mut waiter = lock.acquire();
-    assert!(futures::poll!(&mut waiter).is_pending());
+    assert!((&mut waiter).until_stalled().is_none());
     foreign(&conn, "n_").await;
     let queue = contenders(&conn, "/l").await.unwrap();
     let queue: Vec<_> = queue.iter().map(|one| (one.path.name(), one.holds)).collect();
@@ -222,7 +223,7 @@ async fn a_lock_waits_for_a_holder_of_zk2topo() {
     let holder = foreign(&conn, "").await;
     let lock = Lock::new(conn.clone(), "/l");
     let mut waiter = lock.acquire();
-    assert!(futures::poll!(&mut waiter).is_pending());
+    assert!((&mut waiter).until_stalled().is_none());
     conn.delete(&holder, Version::Any).await.unwrap();
     let guard = soon("the lock", waiter).await.unwrap();
     // The lock has adopted the names, so a later contender of zk2topo sorts after it.

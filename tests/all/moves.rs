@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{FutureExt as _, TryStreamExt as _};
+use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::internal::tree::{ScanOptions, Subtree};
 use zkcells::{
@@ -14,6 +14,7 @@ use zkcells::{
 };
 use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, as_transaction, plan_rename};
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::changes::apply;
@@ -131,20 +132,16 @@ fn deletes_original(request: &Request) -> bool {
 type Write = fn(&MemoryConn) -> Option<&'static str>;
 
 fn set(conn: &MemoryConn) -> Option<&'static str> {
-    conn.set("/old/null", "late", Version::Any).start().now_or_never()?.ok().map(|_| "null")
+    conn.set("/old/null", "late", Version::Any).until_stalled()?.ok().map(|_| "null")
 }
 
 fn create(conn: &MemoryConn) -> Option<&'static str> {
-    conn.create("/old/null/a", "late", Mode::Persistent)
-        .start()
-        .now_or_never()?
-        .ok()
-        .map(|_| "null/a")
+    conn.create("/old/null/a", "late", Mode::Persistent).until_stalled()?.ok().map(|_| "null/a")
 }
 
 fn replace(conn: &MemoryConn) -> Option<&'static str> {
-    conn.delete("/old/null", Version::Any).start().now_or_never()?.ok()?;
-    conn.create("/old/null", "late", Mode::Persistent).start().now_or_never()?.ok().map(|_| "null")
+    conn.delete("/old/null", Version::Any).until_stalled()?.ok()?;
+    conn.create("/old/null", "late", Mode::Persistent).until_stalled()?.ok().map(|_| "null")
 }
 
 /// The new path of a move in one transaction, and of a move to another cell.
@@ -210,14 +207,7 @@ async fn a_move_that_fails_at_any_request_shows_no_secret_and_can_be_rolled_back
             let stranger = ensemble.connect();
             let mut left = allowed;
             let conn = Intercept::new(Arc::new(ensemble.connect_with(ann()))).on(move |request| {
-                assert!(
-                    stranger
-                        .get(format!("{new}/vault/key"))
-                        .start()
-                        .now_or_never()
-                        .unwrap()
-                        .is_err()
-                );
+                assert!(stranger.get(format!("{new}/vault/key")).until_stalled().unwrap().is_err());
                 left -= 1;
                 (left < 0).then(|| Pending::ready(Err(request.error(ErrorKind::Timeout))))
             });

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
-use futures::poll;
 use tokio::task::{JoinHandle, yield_now};
 use zkcells::fault::OpKind;
 use zkcells::recipes::Layout::{Curator, Kazoo, Native};
@@ -14,6 +13,7 @@ use zkcells::{
     Acl, ConnExt as _, Error, ErrorKind, Lease, MemoryConn, MemoryEnsemble, Mode, Multi, Perms,
     SessionOptions, Version, tree,
 };
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 
@@ -41,7 +41,7 @@ fn client(ensemble: &MemoryEnsemble, limit: u32) -> Semaphore {
 /// Starts a contender that must wait. Replies in memory are immediate, so its first poll runs until it does.
 async fn waiter(semaphore: Semaphore, count: u32) -> JoinHandle<Result<Guard, Error>> {
     let mut acquire = Box::pin(async move { semaphore.acquire_many(count).await });
-    assert!(poll!(&mut acquire).is_pending(), "the contender did not wait");
+    assert!((&mut acquire).until_stalled().is_none(), "the contender did not wait");
     tokio::spawn(acquire)
 }
 
@@ -228,7 +228,7 @@ async fn a_frozen_waiter_costs_only_its_own_permits() {
             waiters.push(waiter(semaphore.clone(), 1).await);
         }
         let mut frozen = semaphore.acquire();
-        assert!(poll!(&mut frozen).is_pending());
+        assert!((&mut frozen).until_stalled().is_none());
         let last = waiter(semaphore.clone(), 1).await;
         held.release().await;
         for waiter in waiters {
@@ -244,7 +244,7 @@ async fn a_new_limit_reaches_the_waiters_behind_a_frozen_one() {
     let semaphore = client(&MemoryEnsemble::new(), 3);
     let _held = semaphore.acquire_many(3).await.unwrap();
     let mut frozen = semaphore.acquire();
-    assert!(poll!(&mut frozen).is_pending());
+    assert!((&mut frozen).until_stalled().is_none());
     let large = waiter(semaphore.clone(), 3).await;
     semaphore.set_limit(2).await.unwrap();
     assert_refused(soon("the refusal", large).await.unwrap(), "limit of 2");
@@ -261,7 +261,7 @@ async fn a_try_waits_briefly_for_the_mutex_of_another_layout() {
         let err = semaphore.acquire().within(Duration::ZERO).await.unwrap_err();
         assert_eq!(err.to_string(), "acquire /s: timed out: another client is still acquiring");
         let mut second = Box::pin(semaphore.try_acquire());
-        assert!(poll!(&mut second).is_pending(), "{layout}");
+        assert!((&mut second).until_stalled().is_none(), "{layout}");
         mutex.release().await;
         assert!(second.await.unwrap().is_some(), "{layout}");
     }

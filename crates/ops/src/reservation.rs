@@ -217,11 +217,11 @@ pub(crate) async fn end(conn: &dyn Conn, path: &str) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
     use futures::future::join_all;
     use zkcells::MemoryEnsemble;
     use zkcells::conn::plumbing::Op;
     use zkcells_testkit::Spy;
+    use zkcells_testkit::UntilStalled as _;
 
     use super::*;
 
@@ -265,7 +265,7 @@ mod tests {
         let second = Spy::meddling(ensemble.connect(), move |request, _| {
             if matches!(request.op, Op::Get(_)) && !std::mem::replace(&mut is_granted, true) {
                 grant(&first, &check, &ReservationData::new(1, None))
-                    .now_or_never()
+                    .until_stalled()
                     .unwrap()
                     .unwrap();
             }

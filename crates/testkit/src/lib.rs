@@ -3,12 +3,13 @@
 pub mod cells;
 pub mod contract;
 pub mod history;
-
+mod polling;
 pub mod proxy;
 #[cfg(target_os = "linux")]
 pub mod servers;
 mod spy;
 
+pub use self::polling::UntilStalled;
 pub use self::spy::Spy;
 
 #[cfg(doctest)]

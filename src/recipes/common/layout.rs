@@ -95,6 +95,8 @@ impl fmt::Display for Layout {
 mod tests {
     use std::sync::Arc;
 
+    use zkcells_testkit::UntilStalled as _;
+
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
     use crate::recipes::{Counter, Election, Group, Lock, Queue, RwLock, Semaphore};
@@ -142,7 +144,7 @@ mod tests {
         let holder = lock(Layout::Kazoo).acquire().await.unwrap();
         let native = lock(Layout::Native);
         let mut waiter = native.acquire();
-        assert!(futures::poll!(&mut waiter).is_pending());
+        assert!((&mut waiter).until_stalled().is_none());
         drop(holder);
         assert!(waiter.await.unwrap().path().name().contains("__lock__"));
     }

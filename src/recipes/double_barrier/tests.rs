@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use zkcells_testkit::UntilStalled as _;
+
 use super::*;
 use crate::conn::{ConnExt, Intercept, MemoryConn, MemoryEnsemble};
 use crate::model::{Mode, Multi, Op, Version};
@@ -101,7 +103,7 @@ async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
     });
     let first = DoubleBarrier::new(conn, "/step", "a", 2);
     let mut entering = tokio::task::unconstrained(first.enter());
-    assert!(futures::poll!(&mut entering).is_pending());
+    assert!((&mut entering).until_stalled().is_none());
     let second = DoubleBarrier::new(ensemble.connect(), "/step", "b", 2);
     let (first, second) = futures::try_join!(entering, second.enter()).unwrap();
     assert_eq!(first.token(), second.token());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::{FutureExt as _, StreamExt as _};
+use futures::StreamExt as _;
+use zkcells_testkit::UntilStalled as _;
 
 use super::*;
 use crate::conn::{MemoryConn, MemoryEnsemble};
@@ -96,7 +97,7 @@ async fn curator_participants_and_our_candidates_lead_in_turn() {
     assert_eq!(first.candidate, theirs);
     assert!(election.try_campaign().await.unwrap().is_none());
     let mut campaign = Box::pin(election.campaign());
-    assert!(campaign.as_mut().now_or_never().is_none());
+    assert!(campaign.as_mut().until_stalled().is_none());
     let last = curator_participant(&conn, dir, "").await;
     conn.delete(&theirs, Version::Any).await.unwrap();
     let ours = campaign.await.unwrap();

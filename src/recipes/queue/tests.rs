@@ -1,6 +1,7 @@
 //! The promises of `Queue`, in memory.
 
-use futures::{FutureExt as _, join};
+use futures::join;
+use zkcells_testkit::UntilStalled as _;
 
 use super::*;
 use crate::conn::{ConnExt, MemoryConn};
@@ -76,9 +77,9 @@ async fn a_put_is_not_repeated_if_its_item_is_consumed_before_the_lost_reply_is_
         if std::mem::replace(&mut is_lost, true) {
             return None;
         }
-        other.multi(ops.clone()).start().now_or_never().unwrap().unwrap();
+        other.multi(ops.clone()).until_stalled().unwrap().unwrap();
         let item = format!("{}0000000001", ops[1].path());
-        other.delete(item, Version::Any).start().now_or_never().unwrap().unwrap();
+        other.delete(item, Version::Any).until_stalled().unwrap().unwrap();
         refuse(request, ErrorKind::OutcomeUnknown)
     });
     Queue::new(producer, "/q").put("second").await.unwrap();
@@ -281,7 +282,7 @@ async fn writes_that_were_lost_are_not_reported_as_applied_when_the_item_is_gone
         ops.iter().find(|op| *op.path() == "/result")?;
         // An operator deletes the claim, and another worker removes the item.
         for op in ops.iter().filter(|op| matches!(op, MultiOp::Delete { .. })) {
-            other.delete(op.path(), Version::Any).start().now_or_never()?.ok()?;
+            other.delete(op.path(), Version::Any).until_stalled()?.ok()?;
         }
         refuse(request, ErrorKind::OutcomeUnknown)
     });
@@ -312,7 +313,7 @@ async fn curator_5_4_is_woken_for_the_rest_of_a_node() {
     let claim = queue.take().await.unwrap();
     let (_, watch) = conn.children_watch("/q").await.unwrap();
     claim.ack().await.unwrap();
-    assert!(watch.now_or_never().is_some());
+    assert!(watch.until_stalled().is_some());
 }
 
 #[tokio::test]
@@ -405,7 +406,7 @@ async fn frozen_workers_at_the_head_of_the_line_only_delay_an_item() {
         tree::create_all(&conn, "/q/idle/frozen-", "", Mode::EphemeralSequential).await.unwrap();
     }
     let mut taking = worker.take();
-    assert!(futures::poll!(&mut taking).is_pending());
+    assert!((&mut taking).until_stalled().is_none());
     rival.put("a").await.unwrap();
     drain(&rival).await;
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut taking).await.is_err());

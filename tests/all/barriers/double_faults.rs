@@ -8,6 +8,7 @@ use zkcells::conn::plumbing::Op;
 use zkcells::fault::OpKind;
 use zkcells::recipes::DoubleBarrier;
 use zkcells::{Conn as _, ConnExt as _, ErrorKind, Intercept, Loss, MemoryEnsemble, Mode, Pending};
+use zkcells_testkit::UntilStalled as _;
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::until_children;
@@ -27,14 +28,16 @@ async fn enter_and_exit_survive_lost_messages() {
                 let other = connect(&ensemble, MINUTE);
                 conn.create("/step", "", Mode::Persistent).await.unwrap();
                 let theirs = DoubleBarrier::new(other, "/step", "a", 2);
-                let theirs = spawned(async move { theirs.enter().await?.exit().await });
-                until_children(&*conn, "/step", |names| names.len() == 1).await;
+                let mut theirs = Box::pin(async move { theirs.enter().await?.exit().await });
+                assert!((&mut theirs).until_stalled().is_none());
                 for _ in 0..=n {
                     lose(&conn, part, op);
                 }
                 let ours = DoubleBarrier::new(conn.clone(), "/step", "b", 2);
                 let case = format!("{op:?}, {part:?} lost, {n}");
                 let inside = soon(&case, ours.enter()).await.unwrap();
+                // Only now, or that party could begin the round, and ours would send no multi.
+                let theirs = spawned(theirs);
                 soon(&case, inside.exit()).await.unwrap();
                 assert_eq!(end(&case, theirs).await, Ok(()));
                 assert!(conn.exists("/step").await.unwrap().is_none(), "{case}");

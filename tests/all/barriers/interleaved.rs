@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::sync::Notify;
 use zkcells::conn::plumbing::Op;
@@ -12,6 +11,7 @@ use zkcells::recipes::{CyclicBarrier, DoubleBarrier};
 use zkcells::{
     Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, Pending, ScopedConn, Version,
 };
+use zkcells_testkit::UntilStalled as _;
 
 use crate::barriers::{connect, creates, deletes, end, settled, spawned};
 use crate::support::backends::until_children;
@@ -60,7 +60,7 @@ async fn a_ready_node_that_existed_between_two_reads_opens_the_barrier() {
     let other: Arc<dyn Conn> = theirs.clone();
     let made = AtomicUsize::new(0);
     let conn = Intercept::new(connect(&ensemble, MINUTE)).on(move |request| {
-        let at_once = |asked: Pending<_>| asked.now_or_never().unwrap().unwrap();
+        let at_once = |asked: Pending<_>| asked.until_stalled().unwrap().unwrap();
         if creates(request, "/step/ready") {
             let made = made.fetch_add(1, Ordering::SeqCst);
             assert_eq!(made, 0, "`ready` was created twice");
@@ -68,7 +68,7 @@ async fn a_ready_node_that_existed_between_two_reads_opens_the_barrier() {
         } else if request.path == "/step/ready"
             && made.compare_exchange(1, 2, Ordering::SeqCst, Ordering::SeqCst).is_ok()
         {
-            other.delete("/step/ready", Version::Any).start().now_or_never().unwrap().unwrap();
+            other.delete("/step/ready", Version::Any).until_stalled().unwrap().unwrap();
         }
         None
     });

@@ -10,6 +10,7 @@ use zkcells::{
     Conn, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, Pending, ScopedConn,
     SessionOptions, Version, ZkConn,
 };
+use zkcells_testkit::UntilStalled as _;
 
 use crate::barriers::{connect, end, settled, spawned};
 use crate::support::backends::Backend;
@@ -138,7 +139,7 @@ async fn a_dropped_set_is_recognized() {
     let barrier = Barrier::new(conn.clone(), "/barrier");
     conn.delay(Duration::from_secs(1));
     let mut set = Box::pin(barrier.set());
-    assert!(futures::poll!(&mut set).is_pending());
+    assert!((&mut set).until_stalled().is_none());
     drop(set);
     conn.delay(Duration::ZERO);
     ensemble.advance(Duration::from_secs(2));

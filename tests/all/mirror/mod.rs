@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use zkcells::mirror::{Mirror, Status};
 use zkcells::{
     Acl, Auth, Bytes, Conn, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryEnsemble, Mode,
     Perms, SessionOptions, Version,
 };
+use zkcells_testkit::UntilStalled as _;
 
 use crate::support::soon;
 
@@ -36,7 +36,7 @@ type Tree = BTreeMap<String, Bytes>;
 
 /// Returns the result of calls on a `MemoryConn` without faults. No other task can run meanwhile.
 fn now<T>(calls: impl Future<Output = T>) -> T {
-    calls.now_or_never().expect("the replies are ready")
+    calls.until_stalled().expect("the replies are ready")
 }
 
 fn read_tree(conn: &MemoryConn, top: &str) -> Tree {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::join_all;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Layout, Lock, Queue, QueueLock, RwLock, Semaphore};
 use zkcells::{Acl, Conn, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, tree};
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::{aged_ensemble, next_age};
 use zkcells_testkit::servers::Ensemble;
 
@@ -83,7 +83,7 @@ async fn a_second_writer_is_not_admitted_with_any_names() {
     for names in [Layout::Zksync, Layout::Curator, Layout::Kazoo] {
         let lock = RwLock::new(exhausted().await, "/d").with_layout(names);
         let _held = lock.write().await.unwrap();
-        assert!(lock.write().now_or_never().is_none(), "{names:?}");
+        assert!(lock.write().until_stalled().is_none(), "{names:?}");
     }
 }
 
@@ -97,7 +97,7 @@ async fn semaphores_of_other_libraries_keep_their_limit() {
             conn.ensemble().set_sequence(path, i32::MAX).unwrap();
         }
         let _held = semaphore.acquire().await.unwrap();
-        assert!(semaphore.acquire().now_or_never().is_none(), "{layout}");
+        assert!(semaphore.acquire().until_stalled().is_none(), "{layout}");
     }
 }
 
@@ -190,7 +190,7 @@ async fn a_restored_watch_reports_a_new_child() {
     conn.lose_connection();
     conn.ensemble().connect().create("/d/a", "", Mode::Persistent).await.unwrap();
     conn.accept();
-    assert!(watch.now_or_never().is_some());
+    assert!(watch.until_stalled().is_some());
 }
 
 /// Kazoo 2.11 takes a negative number for the lowest one, and would ignore a holder with any of the last numbers.

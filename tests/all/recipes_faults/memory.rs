@@ -8,6 +8,7 @@ use zkcells::{
     Acl, ConnExt as _, ErrorKind, Loss, MemoryConn, MemoryEnsemble, Mode, Perms, SessionOptions,
     Version, ZkPath, tree,
 };
+use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::next_age;
 
 use crate::support::recipes::{AnyGuard, Recipe, TheMember, all};
@@ -55,7 +56,7 @@ impl Rig {
     /// Starts a contender. Replies in memory are immediate, so its first poll runs until it waits.
     async fn contend(&self, conn: &Arc<MemoryConn>) -> Contender {
         let mut contender = self.recipe.acquire(conn.clone(), &self.path);
-        assert!(futures::poll!(&mut contender).is_pending(), "the contender did not wait");
+        assert!((&mut contender).until_stalled().is_none(), "the contender did not wait");
         if self.recipe.is_queue() {
             assert_eq!(self.nodes_of(conn).await.len(), 1);
         }

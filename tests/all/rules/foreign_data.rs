@@ -8,6 +8,7 @@ use zkcells::recipes::{
     Lock, PidNode, PidPolicy, Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode,
 };
 use zkcells::{Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Result, tree};
+use zkcells_testkit::UntilStalled as _;
 
 use crate::support::soon;
 
@@ -180,7 +181,7 @@ async fn a_waiter_refuses_a_semaphore_that_arrives_during_its_wait() {
     let lock = Lock::new(conn.clone(), "/p");
     let holder = lock.acquire().await.unwrap();
     let mut waiter = lock.acquire();
-    assert!(futures::poll!(&mut waiter).is_pending());
+    assert!((&mut waiter).until_stalled().is_none());
     tree::create_all(&conn, "/p/leases/_c_a-lease-", "", Mode::EphemeralSequential).await.unwrap();
     holder.release().await;
     assert_eq!(soon("the refusal", waiter).await.unwrap_err().kind(), ErrorKind::BadArguments);

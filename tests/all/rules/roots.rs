@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use futures::FutureExt as _;
 use serde_json::json;
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Barrier, Counter, Group};
@@ -13,6 +12,7 @@ use zkcells::{
     MountedConn, Multi, SessionOptions, ZkConn, tree, wildcard,
 };
 use zkcells_server::{Gateway, Server};
+use zkcells_testkit::UntilStalled as _;
 
 use super::permissions::{CALLS, as_cell, call};
 use crate::support::command::Workdir;
@@ -66,7 +66,7 @@ async fn a_root_counts_as_seen_only_in_the_session_that_saw_it() {
             let path = format!("{top}/a");
             let path = path.as_str();
             let mut waiter = Box::pin(async { Barrier::new(conn.clone(), path).wait().await });
-            assert!(waiter.as_mut().now_or_never().is_none());
+            assert!(waiter.as_mut().until_stalled().is_none());
             link.lose_connection();
             let queued = conn.exists(path).start();
             link.expire();

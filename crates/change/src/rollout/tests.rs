@@ -9,6 +9,7 @@ use zkcells::{
     Acl, ConnExt as _, CreateOptions, Intercept, MemoryConn, Mode, Pending, Perms, Version, ZkPath,
     internal, tree,
 };
+use zkcells_testkit::UntilStalled as _;
 
 use super::*;
 
@@ -312,15 +313,13 @@ async fn no_write_of_a_rival_is_lost_at_any_moment() {
                     *noted.lock() = if is_create {
                         rival
                             .create(path("b", node), "rival", Mode::Persistent)
-                            .start()
-                            .now_or_never()
+                            .until_stalled()
                             .unwrap()
                             .is_ok()
                     } else {
                         rival
                             .set(path("b", node), "rival", Version::Any)
-                            .start()
-                            .now_or_never()
+                            .until_stalled()
                             .unwrap()
                             .is_ok()
                     };

@@ -1,6 +1,6 @@
 //! `Core`: the state that all ports of a gateway share. None of it is needed to resume a session elsewhere.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -39,7 +39,8 @@ pub(super) struct Core {
     /// The configuration, and its cells by name.
     cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
     /// The connections that have sent a handshake.
-    pub(super) clients: Mutex<HashMap<i64, Arc<Peer>>>,
+    /// Ordered, so that a seed of the simulation always notifies them in the same order.
+    pub(super) clients: Mutex<BTreeMap<i64, Arc<Peer>>>,
     pub(super) passwords: Passwords,
     /// The open cell ports, in the order in which they were opened.
     pub(super) cell_ports: Mutex<Vec<CellPort>>,

@@ -299,6 +299,7 @@ mod tests {
     use zkcells::fault::OpKind;
     use zkcells::recipes::Lock;
     use zkcells::{MemoryConn, MemoryEnsemble, SessionOptions};
+    use zkcells_testkit::UntilStalled as _;
 
     use super::*;
 
@@ -372,7 +373,7 @@ mod tests {
         let mut attempts = Vec::new();
         for _ in 0..4 {
             let mut attempt = lock.acquire();
-            assert!(futures::poll!(&mut attempt).is_pending());
+            assert!((&mut attempt).until_stalled().is_none());
             attempts.push(attempt);
             quorum.advance(HOUR);
         }

@@ -308,7 +308,7 @@ impl MemoryConn {
 mod tests {
     use std::time::Duration;
 
-    use futures::FutureExt as _;
+    use zkcells_testkit::UntilStalled as _;
 
     use crate::conn::scoped::ScopedConn;
     use crate::conn::{Conn as _, ConnExt as _, MemoryConn};
@@ -426,7 +426,7 @@ mod tests {
         let read = conn.exists("/b").start();
         let mut made = made;
         let mut read = read;
-        assert!((&mut made).now_or_never().is_none() && (&mut read).now_or_never().is_none());
+        assert!((&mut made).until_stalled().is_none() && (&mut read).until_stalled().is_none());
         assert_eq!(rival.exists("/b").await.unwrap(), None);
         conn.accept();
         made.await.unwrap();
@@ -444,7 +444,7 @@ mod tests {
         conn.accept();
         let (node, mut watch) = read.await.unwrap();
         assert_eq!(node.data, "newer");
-        assert!((&mut watch).now_or_never().is_none());
+        assert!((&mut watch).until_stalled().is_none());
         rival.set("/a", "newest", ANY).await.unwrap();
         assert_eq!(watch.await.kind, EventKind::DataChanged);
         assert_eq!(conn.fault_counts().swallowed, 1);
@@ -474,11 +474,11 @@ mod tests {
         conn.delay(Duration::ZERO);
         let mut read = conn.get("/a").start();
         assert_eq!(rival.get("/a").await.unwrap().data, "x");
-        assert!((&mut set).now_or_never().is_none() && (&mut read).now_or_never().is_none());
+        assert!((&mut set).until_stalled().is_none() && (&mut read).until_stalled().is_none());
         conn.ensemble().advance(MINUTE);
-        set.now_or_never().unwrap().unwrap();
-        assert_eq!(read.now_or_never().unwrap().unwrap().data, "x");
-        assert_eq!(conn.get("/a").start().now_or_never().unwrap().unwrap().data, "x");
+        set.until_stalled().unwrap().unwrap();
+        assert_eq!(read.until_stalled().unwrap().unwrap().data, "x");
+        assert_eq!(conn.get("/a").until_stalled().unwrap().unwrap().data, "x");
         assert_eq!(conn.fault_counts().delayed, 2);
     }
 
@@ -517,12 +517,12 @@ mod tests {
         rival.create("/b", "", PERSISTENT).await.unwrap();
         rival.create("/c", "", PERSISTENT).await.unwrap();
         assert!(conn.exists("/b").await.unwrap().is_some());
-        assert!((&mut watch).now_or_never().is_none());
+        assert!((&mut watch).until_stalled().is_none());
         // Only one event was late.
         assert!(matches!(tree.next().await, Some(TreeEvent::Changed(event)) if event.path == "/b"));
         assert_eq!(conn.fault_counts().late, 1);
         conn.ensemble().advance(MINUTE);
-        assert_eq!(watch.now_or_never().unwrap().kind, EventKind::Created);
+        assert_eq!(watch.until_stalled().unwrap().kind, EventKind::Created);
     }
 
     #[tokio::test]
@@ -533,7 +533,7 @@ mod tests {
         rival.set("/a", "x", ANY).await.unwrap();
         conn.lose_connection();
         conn.ensemble().advance(Duration::from_secs(1));
-        assert!((&mut watch).now_or_never().is_none());
+        assert!((&mut watch).until_stalled().is_none());
         conn.accept();
         assert_eq!(watch.await.kind, EventKind::DataChanged);
     }
@@ -546,7 +546,7 @@ mod tests {
         rival.set("/a", "x", ANY).await.unwrap();
         rival.delete("/a", ANY).await.unwrap();
         let mut kinds = Vec::new();
-        while let Some(Some(TreeEvent::Changed(event))) = tree.next().now_or_never() {
+        while let Some(Some(TreeEvent::Changed(event))) = tree.next().until_stalled() {
             kinds.push(event.kind);
         }
         use EventKind::{DataChanged, Deleted};

@@ -162,7 +162,7 @@ async fn a_foreign_child_in_a_list_counts_as_departed() {
     conn.create(group, "", Mode::Persistent).await.unwrap();
     conn.create(format!("{group}/node-"), "", Mode::EphemeralSequential).await.unwrap();
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     conn.create(format!("{group}/x-node-0000000009"), "", Mode::Persistent).await.unwrap();
     conn.set(group, list(&[0, 1, 9]), Version::Any).await.unwrap();
     let shard = acquiring.await.unwrap();
@@ -184,7 +184,7 @@ async fn a_protected_member_is_a_member() {
     let stem = format!("{group}/_c_0123-node-");
     let (other, _) = conn.create(stem, "", Mode::EphemeralSequential).await.unwrap();
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     assert!(for_a_while(&mut acquiring).await.is_none(), "the other one leads");
     let seen = conn.get(group).await.unwrap().stat.version;
     conn.set(group, list(&[0, 1]), Version::Exact(seen)).await.unwrap();
@@ -207,7 +207,7 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     ensemble.set_sequence(BASE, i32::MAX).unwrap();
     let (_other, second) = worker(&ensemble);
     let mut next = Box::pin(second.acquire());
-    assert!(next.as_mut().now_or_never().is_none(), "beside the holder");
+    assert!(next.as_mut().until_stalled().is_none(), "beside the holder");
     assert!(held.check().await.unwrap(), "a worker waits");
     held.ack().await;
     let shard = next.await.unwrap();
@@ -226,7 +226,7 @@ async fn after_the_last_number_groups_start_again_and_members_fail() {
     conn.create(group, "", Mode::Persistent).await.unwrap();
     ensemble.set_sequence(group, i32::MAX - 1).unwrap();
     let mut first = Box::pin(lock.acquire());
-    assert!(first.as_mut().now_or_never().is_none());
+    assert!(first.as_mut().until_stalled().is_none());
     assert_eq!(names(&conn, group).await, ["node-2147483646"]);
     ensemble.set_sequence(group, i32::MIN).unwrap();
     let err = second_of(&ensemble).acquire().await.unwrap_err();
@@ -308,14 +308,14 @@ async fn members_that_left_before_the_publication_are_not_listed() {
     let gone = "/sys/group-0000000000/node-0000000001";
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
         if matches!(&request.op, Op::ReadMany(_)) && request.path.as_str() == gone {
-            other.delete(gone, Version::Any).start().now_or_never().unwrap().unwrap();
+            other.delete(gone, Version::Any).until_stalled().unwrap().unwrap();
         }
         None
     });
     let conn = Arc::new(spy);
     let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     conn.create("/sys/group-0000000000/node-", "", Mode::EphemeralSequential).await.unwrap();
     let shard = acquiring.await.unwrap();
     assert!(conn.exists(gone).await.unwrap().is_none());

@@ -84,7 +84,7 @@ async fn requests_no_reshard(leaves: impl AsyncFnOnce(Arc<MemoryConn>, ShardLock
     leaves(other, second).await;
     until(async || names(&conn, BASE).await == ["group-0000000000"]).await;
     assert!(!held.check().await.unwrap(), "no worker waits");
-    assert!(held.requested().now_or_never().is_none(), "no worker waits");
+    assert!(held.requested().until_stalled().is_none(), "no worker waits");
 }
 
 #[tokio::test]
@@ -95,13 +95,13 @@ async fn a_worker_that_gives_up_deletes_its_empty_group() {
     .await;
     requests_no_reshard(async |conn, lock| {
         let mut acquiring = Box::pin(lock.acquire());
-        assert!(acquiring.as_mut().now_or_never().is_none());
+        assert!(acquiring.as_mut().until_stalled().is_none());
         assert_eq!(names(&conn, BASE).await.len(), 2);
     })
     .await;
     requests_no_reshard(async |conn, lock| {
         let mut acquiring = Box::pin(lock.acquire());
-        assert!(acquiring.as_mut().now_or_never().is_none());
+        assert!(acquiring.as_mut().until_stalled().is_none());
         let next = "/sys/group-0000000001";
         let own = format!("{next}/{}", names(&conn, next).await[0]);
         conn.delete(own, Version::Any).await.unwrap();
@@ -117,10 +117,10 @@ async fn a_worker_that_gives_up_leaves_the_group_to_its_members() {
     let held = lock.acquire().await.unwrap();
     let (conn, second) = worker(&ensemble);
     let mut gives_up = Box::pin(second.acquire());
-    assert!(gives_up.as_mut().now_or_never().is_none());
+    assert!(gives_up.as_mut().until_stalled().is_none());
     let (_other, third) = worker(&ensemble);
     let mut stays = Box::pin(third.acquire());
-    assert!(stays.as_mut().now_or_never().is_none());
+    assert!(stays.as_mut().until_stalled().is_none());
     drop(gives_up);
     until(async || names(&conn, "/sys/group-0000000001").await.len() == 1).await;
     assert!(held.check().await.unwrap());
@@ -137,14 +137,14 @@ async fn an_empty_group_requests_no_reshard_until_a_worker_joins() {
     let held = lock.acquire().await.unwrap();
     let (conn, second) = crashable_worker(&ensemble).await;
     let mut crashes = Box::pin(second.acquire());
-    assert!(crashes.as_mut().now_or_never().is_none());
+    assert!(crashes.as_mut().until_stalled().is_none());
     assert!(held.check().await.unwrap());
     conn.expire();
     crashes.await.unwrap_err();
     assert_eq!(names(&conn, BASE).await.len(), 2);
     assert!(!held.check().await.unwrap(), "no worker waits");
     let mut asked = Box::pin(held.requested());
-    assert!(asked.as_mut().now_or_never().is_none(), "no worker waits");
+    assert!(asked.as_mut().until_stalled().is_none(), "no worker waits");
     // This does not change the children of the path.
     let next = "/sys/group-0000000001/node-";
     conn.create(next, "", Mode::EphemeralSequential).await.unwrap();
@@ -234,7 +234,7 @@ async fn a_member_without_a_range_times_out() {
     let held = lock.acquire().await.unwrap();
     let silent = ShardLock::new(silent(&ensemble), BASE).with_wait_time(WAIT);
     let mut waits = Box::pin(silent.acquire().within(Duration::from_millis(500)));
-    assert!(waits.as_mut().now_or_never().is_none());
+    assert!(waits.as_mut().until_stalled().is_none());
     let own = "/sys/group-0000000001/node-0000000000";
     conn.delete(own, Version::Any).await.unwrap();
     held.release().await;
@@ -273,16 +273,16 @@ async fn an_abandoned_join_is_not_sent() {
     let before = conn.exists(BASE).await.unwrap().unwrap().cversion;
     let late = ShardLock::new(breaks(&broken, sender), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(late.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     let mut asked = Box::pin(held.requested());
-    assert!(asked.as_mut().now_or_never().is_none());
+    assert!(asked.as_mut().until_stalled().is_none());
     drop(acquiring);
     let gone = tokio::time::timeout(Duration::from_secs(30), dropped).await;
     assert!(gone.expect("it is still waited for").is_err());
     broken.accept();
     broken.sync(BASE).await.unwrap();
     assert_eq!(conn.exists(BASE).await.unwrap().unwrap().cversion, before, "a node was created");
-    assert!(asked.now_or_never().is_none(), "no worker waits");
+    assert!(asked.until_stalled().is_none(), "no worker waits");
 }
 
 /// The ACL of the group may forbid creating nodes in it.

@@ -28,9 +28,9 @@ async fn a_session_without_room_for_watches_sees_a_reshard_request() {
         let mut newcomer = Box::pin(second.acquire());
         let mut asked = Box::pin(held.requested());
         if !comes_first {
-            assert!(asked.as_mut().now_or_never().is_none(), "no worker came yet");
+            assert!(asked.as_mut().until_stalled().is_none(), "no worker came yet");
         }
-        assert!(newcomer.as_mut().now_or_never().is_none());
+        assert!(newcomer.as_mut().until_stalled().is_none());
         tokio::time::timeout(Duration::from_secs(30), asked)
             .await
             .expect("it sees the request")
@@ -47,7 +47,7 @@ async fn a_session_without_room_for_watches_gets_its_turn() {
     let held = first.acquire().await.unwrap();
     let full = ShardLock::new(full(ensemble.connect()), BASE).with_wait_time(WAIT);
     let mut waits = Box::pin(full.acquire());
-    assert!(waits.as_mut().now_or_never().is_none());
+    assert!(waits.as_mut().until_stalled().is_none());
     held.release().await;
     let got = tokio::time::timeout(Duration::from_secs(30), waits).await.expect("it acquires");
     assert_eq!(got.unwrap().count(), 1);

@@ -12,9 +12,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures::FutureExt as _;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
+use zkcells_testkit::UntilStalled as _;
 
 use super::*;
 use crate::conn::scoped::ScopedConn;

@@ -49,9 +49,9 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
     let token = old[0].token().clone();
     let asked: Vec<_> = old.iter().map(|shard| shard.requested()).collect();
     let mut asked = Box::pin(join_all(asked));
-    assert!(asked.as_mut().now_or_never().is_none(), "no worker came yet");
+    assert!(asked.as_mut().until_stalled().is_none(), "no worker came yet");
     let mut newcomer = Box::pin(first.acquire());
-    assert!(newcomer.as_mut().now_or_never().is_none());
+    assert!(newcomer.as_mut().until_stalled().is_none());
     for requested in asked.await {
         requested.unwrap();
     }
@@ -85,7 +85,7 @@ async fn a_departure_without_an_ack_requests_a_reshard() {
     assert_eq!(left, ["ack-0000000004", "node-0000000001", "node-0000000002"]);
     assert!(!shards[0].check().await.unwrap(), "it was done");
     let mut asked = Box::pin(shards[0].requested());
-    assert!(asked.as_mut().now_or_never().is_none());
+    assert!(asked.as_mut().until_stalled().is_none());
     // The node of a member that came too late does not replace a listed one.
     let late = conn.create(group.child("node-"), "", Mode::EphemeralSequential).await.unwrap().0;
     ensemble.expire(shards[1].session().id());
@@ -124,10 +124,10 @@ async fn the_next_member_leads_when_the_leader_dies() {
     let (conn, leader) = crashable_worker(&ensemble).await;
     let leader = leader.with_wait_time(long);
     let mut leads = Box::pin(leader.acquire());
-    assert!(leads.as_mut().now_or_never().is_none());
+    assert!(leads.as_mut().until_stalled().is_none());
     let (_other, second) = worker(&ensemble);
     let mut follows = Box::pin(second.acquire());
-    assert!(follows.as_mut().now_or_never().is_none());
+    assert!(follows.as_mut().until_stalled().is_none());
     conn.expire();
     let err = leads.await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::SessionExpired, "{err}");
@@ -155,7 +155,7 @@ async fn contenders_lists_holders_and_waiters() {
     assert!(lock.contenders().await.unwrap().is_empty());
     let shards = shards(&ensemble, 2).await;
     let mut waits = Box::pin(lock.acquire());
-    assert!(waits.as_mut().now_or_never().is_none());
+    assert!(waits.as_mut().until_stalled().is_none());
     let all = lock.contenders().await.unwrap();
     let ranges: Vec<_> = all.iter().map(|one| (one.from(), one.to())).collect();
     assert_eq!(ranges, [(Some(0.0), Some(0.5)), (Some(0.5), Some(1.0)), (None, None)]);

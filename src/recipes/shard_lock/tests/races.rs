@@ -19,7 +19,7 @@ async fn a_member_too_late_for_the_list_joins_the_next_group() {
     let leader = "/sys/group-0000000000/node-0000000000";
     conn.create(leader, "", Mode::Ephemeral).await.unwrap();
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     let group = conn.get("/sys/group-0000000000").await.unwrap();
     assert_eq!(group.stat.version, 1, "the join invalidates a Node.js leader's read");
     let at = Version::Exact(1);
@@ -43,7 +43,7 @@ async fn no_worker_joins_a_published_group() {
             && ops.len() == 2
             && counted.fetch_add(1, Ordering::SeqCst) == 0
         {
-            other.set(group, [0; 4], Version::Any).start().now_or_never().unwrap().unwrap();
+            other.set(group, [0; 4], Version::Any).until_stalled().unwrap().unwrap();
         }
         None
     });
@@ -70,7 +70,7 @@ async fn every_member_is_in_the_list() {
             && counted.fetch_add(1, Ordering::SeqCst) == 0
         {
             let path = "/sys/group-0000000000/node-";
-            let made = other.create(path, "", Mode::EphemeralSequential).start().now_or_never();
+            let made = other.create(path, "", Mode::EphemeralSequential).until_stalled();
             made.unwrap().unwrap();
         }
         None
@@ -93,13 +93,12 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
             {
                 let join = |stem: &str| {
                     let path = format!("/sys/group-0000000000/{stem}");
-                    let made =
-                        other.create(path, "", Mode::EphemeralSequential).start().now_or_never();
+                    let made = other.create(path, "", Mode::EphemeralSequential).until_stalled();
                     made.unwrap().unwrap().0
                 };
                 let gone = join(leaves);
                 join(stays);
-                other.delete(gone, Version::Any).start().now_or_never().unwrap().unwrap();
+                other.delete(gone, Version::Any).until_stalled().unwrap().unwrap();
             }
             None
         });
@@ -136,7 +135,7 @@ async fn only_one_group_is_published_at_a_time() {
                 .create("/sys/group-0000000001/node-0000000000", "", Mode::Ephemeral)
                 .set(group, [0; 4], Version::Any)
                 .set(BASE, "", Version::Any);
-            other.multi(publish).start().now_or_never().unwrap().unwrap();
+            other.multi(publish).until_stalled().unwrap().unwrap();
         }
         None
     });
@@ -166,7 +165,7 @@ async fn a_worker_that_finds_another_held_group_backs_off() {
                 .create("/sys/group-0000000001/node-0000000000", "", Mode::Ephemeral)
                 .set(group, [0; 4], Version::Any);
             // The second attempt finds it.
-            let _ = other.multi(publish).start().now_or_never().unwrap();
+            let _ = other.multi(publish).until_stalled().unwrap();
         }
         None
     });
@@ -205,7 +204,7 @@ async fn the_leader_of_a_later_group_joins_the_earlier_one() {
     conn.create(BASE, "", Mode::Persistent).await.unwrap();
     conn.create(later, "", Mode::Persistent).await.unwrap();
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     assert_eq!(names(&conn, later).await, ["node-0000000000"]);
     conn.create(earlier, "", Mode::Persistent).await.unwrap();
     conn.create(format!("{earlier}/node-0000000000"), "", Mode::Ephemeral).await.unwrap();
@@ -235,7 +234,7 @@ async fn a_group_is_joined_whatever_version_it_has() {
             conn.set(group, "", Version::Any).await.unwrap();
         }
         let mut acquiring = Box::pin(lock.acquire());
-        assert!(acquiring.as_mut().now_or_never().is_none());
+        assert!(acquiring.as_mut().until_stalled().is_none());
         assert_eq!(names(&conn, group).await.len(), 2, "it waits for {leader:?}");
         let seen = conn.get(group).await.unwrap().stat.version;
         let raised = i32::from(leader.is_empty());
@@ -253,7 +252,7 @@ async fn a_group_deleted_after_its_listing_is_ignored() {
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
         if matches!(request.op, Op::ReadMany(_)) {
             // The second read does not find it.
-            let _ = other.delete(gone, Version::Any).start().now_or_never().unwrap();
+            let _ = other.delete(gone, Version::Any).until_stalled().unwrap();
         }
         None
     });
@@ -294,7 +293,7 @@ async fn a_member_listed_before_its_join_returns_gets_its_range() {
     let away = Arc::new(ensemble.connect());
     let lock = ShardLock::new(stays_away(&away), BASE).with_wait_time(WAIT);
     let mut acquiring = Box::pin(lock.acquire());
-    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert!(acquiring.as_mut().until_stalled().is_none());
     assert_eq!(away.fault_counts().swallowed, 1);
     let list: Vec<u8> = [0, 1_i32].into_iter().flat_map(i32::to_le_bytes).collect();
     conn.set(group, list, Version::Exact(1)).await.unwrap();

@@ -97,7 +97,7 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
             if turn == 0 {
                 // A worker joins, and leaves before this work ends.
                 let mut comes = Box::pin(second.acquire());
-                assert!(comes.as_mut().now_or_never().is_none());
+                assert!(comes.as_mut().until_stalled().is_none());
                 shard.stopped().await;
                 drop(comes);
                 until(async || names(&conn, BASE).await.len() == 1).await;
@@ -129,7 +129,7 @@ async fn interrupted_work_is_not_acknowledged() {
     let group = stays.path().parent().unwrap();
     let (_third, newcomer) = worker(&ensemble);
     let mut newcomer = Box::pin(newcomer.acquire());
-    assert!(newcomer.as_mut().now_or_never().is_none());
+    assert!(newcomer.as_mut().until_stalled().is_none());
     let own = stays.path().name().to_owned();
     let alone = async || {
         let left = names(&conn, group.as_str()).await;

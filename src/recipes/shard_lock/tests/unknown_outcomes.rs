@@ -52,7 +52,7 @@ async fn a_node_created_in_spite_of_an_error_ends_with_its_wait() {
         let (conn, left) = refused_but_applied(&ensemble, kind);
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
         // Dropped as soon as the request was sent.
-        drop(Box::pin(async { lock.acquire().await.map(drop) }).now_or_never());
+        drop(Box::pin(async { lock.acquire().await.map(drop) }).until_stalled());
         until(async || left.load(Ordering::SeqCst) == 0).await;
         let other = ensemble.connect();
         until(async || other.children("/sys/group-0000000000").await.is_err()).await;
