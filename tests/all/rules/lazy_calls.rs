@@ -81,7 +81,7 @@ async fn a_lost_write_stops_the_later_writes_of_its_join() {
 #[tokio::test(start_paused = true)]
 async fn within_replaces_the_default_deadline() {
     for limit in [DEFAULT_TIMEOUT / 5, DEFAULT_TIMEOUT * 7 / 5] {
-        let conn = std::sync::Arc::new(with_two_nodes());
+        let conn = with_two_nodes();
         let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
         let cache = CachedConn::new(conn.clone(), CacheOptions::default());
         let read = || Read::Get(ZkPath::root());
@@ -104,4 +104,27 @@ async fn seconds(call: impl Future) -> u64 {
     let start = tokio::time::Instant::now();
     call.await;
     start.elapsed().as_secs_f64().round() as u64
+}
+
+#[tokio::test]
+async fn racing_tasks_lose_an_update_in_memory_too() {
+    let conn = with_two_nodes();
+    let append = || {
+        let conn = conn.clone();
+        tokio::spawn(async move {
+            let old = conn.get("/data").await.unwrap().data;
+            conn.set("/data", [&old[..], b"x"].concat(), Version::Any).await.unwrap();
+        })
+    };
+    tokio::try_join!(append(), append()).unwrap();
+    assert_eq!(conn.get("/data").await.unwrap().data, "x");
+}
+
+#[tokio::test]
+async fn a_session_in_memory_ends_with_the_last_clone_of_its_connection() {
+    let conn = MemoryConn::new();
+    let session = conn.clone().session("/").await.unwrap();
+    assert!(!session.state().is_over());
+    drop(conn);
+    assert!(session.state().is_over());
 }

@@ -8,13 +8,15 @@ use crate::conn::memory::ensemble::MemoryEnsemble;
 use crate::conn::memory::ensemble::access::ClientIdentity;
 use crate::conn::memory::ensemble::session_params::SessionParams;
 use crate::conn::options::SessionOptions;
-use crate::conn::{Conn, Pending};
+use crate::conn::{Conn, Pending, yield_once};
 use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
 
 /// A session on a [`MemoryEnsemble`].
 ///
-/// Every reply is ready when its call returns, unless a test has injected a fault. After a session has ended, the
-/// next call opens a new session with a higher generation. Dropping the connection closes it.
+/// Each call yields once before it returns, so other tasks can run between two calls, as they do with servers. After a
+/// session has ended, the next call opens a new session with a higher generation.
+///
+/// Clones share the session, and dropping the last one closes it. [`MemoryEnsemble::connect`] opens another session.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -57,9 +59,24 @@ use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
 /// sessions and nodes follow Tokio's clock, so they take no real time. This begins when a `MemoryConn` is opened or
 /// called on the paused runtime. Use the connection only on that runtime. Once the runtime has created or called a
 /// [`ZkConn`](crate::ZkConn), all its deadlines use real time.
+///
+/// # Differences from ZooKeeper
+///
+/// It imitates ZooKeeper 3.8.0, with these known differences:
+///
+/// - Without an injected fault, a request is applied at its first poll, so dropping its call never cancels it.
+/// - No server lags, so a missing `sync` goes unnoticed.
+/// - TTL nodes are allowed, although servers need `extendedTypesEnabled`. They expire without a periodic check.
+/// - Expired nodes and sessions end at the next call or [`advance`](MemoryEnsemble::advance), unless time is paused.
+/// - Dropping the connection closes its session at once, unless the connection is lost.
+/// - A lost connection acts like silent servers, even after `refuse`, so wildcards wait for it until their deadline.
+/// - A `multi` returns the [`Stat`](crate::Stat) of created nodes, as servers do since 3.8.2.
+/// - Exceeding the soft limit of a quota logs no warning.
+#[derive(Clone)]
 #[doc(alias = "fakezk")]
 pub struct MemoryConn {
     pub(super) link: Arc<MemoryLink>,
+    _closer: Arc<CloseOnDrop>,
     /// The default ACL of created nodes.
     acl: Vec<Acl>,
     order: WriteOrder,
@@ -107,14 +124,23 @@ impl MemoryEnsemble {
     fn connect_with_params(&self, params: SessionParams) -> MemoryConn {
         let acl = params.options.acl.clone();
         let link = MemoryLink::open(self.clone(), params);
-        MemoryConn { link, acl, order: WriteOrder::default() }
+        MemoryConn {
+            _closer: Arc::new(CloseOnDrop(link.clone())),
+            link,
+            acl,
+            order: WriteOrder::default(),
+        }
     }
 }
 
 impl Conn for MemoryConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
         request.fill_acl(&self.acl);
-        self.order.call(request, |request| self.link.call(request))
+        let reply = self.order.call(request, |request| self.link.call(request));
+        Pending::new(async move {
+            yield_once().await;
+            reply.await
+        })
     }
 
     fn close(&self) -> Pending<()> {
@@ -129,9 +155,11 @@ impl Default for MemoryConn {
     }
 }
 
-impl Drop for MemoryConn {
+struct CloseOnDrop(Arc<MemoryLink>);
+
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.link.close();
+        self.0.close();
     }
 }
 
