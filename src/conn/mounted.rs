@@ -13,9 +13,8 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::{Cells, ConnExt, MetaConn, Mode, MountedConn, tree};
-/// let all = Arc::new(MetaConn::new(Cells::builder().cell("nyc", "memory:").build()?));
+/// let all = MetaConn::new(Cells::builder().cell("nyc", "memory:").build()?);
 /// let nyc = MountedConn::new(all.clone(), "/zk/nyc");
 /// let (path, _) = tree::create_all(&nyc, "/svc/motd", "hello", Mode::Persistent).await?;
 /// assert_eq!(path, "/svc/motd");

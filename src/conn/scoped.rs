@@ -79,10 +79,9 @@ impl<C: Conn> ScopedConn<C> {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::{ConnExt, ErrorKind, MemoryEnsemble, ScopedConn};
     /// let ensemble = MemoryEnsemble::new();
-    /// let conn = Arc::new(ensemble.connect());
+    /// let conn = ensemble.connect();
     /// let session = conn.session("/").await?;
     /// let bound = ScopedConn::new(conn.clone()).with_session(&session);
     /// ensemble.expire(session.id());

@@ -36,10 +36,9 @@ use crate::tree;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Barrier;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let barrier = Barrier::new(conn.clone(), "/app/migration");
 /// barrier.set().await?;
 /// let waiter = barrier.clone();
@@ -121,11 +120,10 @@ impl Barrier {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::recipes::Barrier;
     /// use zkcells::{MemoryEnsemble, Mode};
     /// let ensemble = MemoryEnsemble::new();
-    /// let owner = Arc::new(ensemble.connect());
+    /// let owner = ensemble.connect();
     /// let other = ensemble.connect();
     /// Barrier::new(owner.clone(), "/app/migration").with_mode(Mode::Ephemeral).set().await?;
     /// owner.expire();

@@ -27,10 +27,9 @@ use crate::model::{
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::{FencedRegister, Lock};
 /// use zkcells::{ErrorKind, MemoryConn};
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let lock = Lock::new(conn.clone(), "/app/lock");
 /// let register = FencedRegister::new(conn.clone(), "/app/state");
 ///

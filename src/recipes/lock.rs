@@ -20,10 +20,9 @@ use crate::model::{Acl, IntoPath, Result};
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Lock;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let lock = Lock::new(conn.clone(), "/app/lock");
 /// let guard = lock.acquire().await?;
 /// assert!(lock.try_acquire().await?.is_none());

@@ -4,11 +4,10 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-//! use std::sync::Arc;
 //! use std::time::Duration;
 //! use zkcells::MemoryConn;
 //! use zkcells::recipes::Lock;
-//! let conn = Arc::new(MemoryConn::new());
+//! let conn = MemoryConn::new();
 //! let guard = Lock::new(conn.clone(), "/app/lock").acquire().within(Duration::from_secs(5)).await?;
 //! guard.run(async |_| { /* ends early if the lock is lost */ }).await?;
 //! # Ok(()) }

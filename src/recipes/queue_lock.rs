@@ -38,10 +38,9 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::QueueLock;
 /// use zkcells::{ConnExt, MemoryConn, Mode};
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// conn.create("/actions", "", Mode::Persistent).await?;
 /// let (node, _) = conn.create("/actions/a-", "backup", Mode::EphemeralSequential).await?;
 /// let guard = QueueLock::new(conn.clone(), &node).wait().await?;

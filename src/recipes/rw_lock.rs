@@ -46,10 +46,9 @@ use crate::recipes::common::Grant;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::RwLock;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let lock = RwLock::new(conn.clone(), "/app/table");
 /// let one = lock.read().await?;
 /// let two = lock.read().await?;
@@ -108,10 +107,9 @@ impl RwLock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::{LockMode, RwLock};
-    /// let lock = RwLock::new(Arc::new(MemoryConn::new()), "/app/table");
+    /// let lock = RwLock::new(MemoryConn::new(), "/app/table");
     /// let guard = lock.read().await?;
     /// assert_eq!(guard.token().mode(), LockMode::Shared);
     /// # Ok(()) }
@@ -148,10 +146,9 @@ impl RwLock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::{Released, RwLock};
-    /// let lock = RwLock::new(Arc::new(MemoryConn::new()), "/app/table");
+    /// let lock = RwLock::new(MemoryConn::new(), "/app/table");
     /// let guard = lock.write().await?;
     /// println!("exclusive, with token {}", guard.token());
     /// assert_eq!(guard.release().await, Released::Released);
@@ -202,10 +199,9 @@ impl RwLock {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::{Guard, RwLock};
-/// let lock = RwLock::new(Arc::new(MemoryConn::new()), "/app/table");
+/// let lock = RwLock::new(MemoryConn::new(), "/app/table");
 /// let writes = lock.write().await?;
 /// assert!(writes.is_valid());
 /// Guard::from(writes).run(async |_| { /* alone */ }).await?;

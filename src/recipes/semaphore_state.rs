@@ -17,7 +17,7 @@ use crate::tree::read::read_batch;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::internal::recipes::SemaphoreState;
 /// use zkcells::recipes::Semaphore;
-/// let conn = std::sync::Arc::new(zkcells::MemoryConn::new());
+/// let conn = zkcells::MemoryConn::new();
 /// let path = zkcells::ZkPath::new("/uploads")?;
 /// let _permits = Semaphore::new(conn.clone(), &path, 5).acquire_many(2).await?;
 /// let state = SemaphoreState::find(&conn, &path).await?.expect("a semaphore");

@@ -38,7 +38,6 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::TypedNode;
 /// use zkcells::{ConnExt, MemoryConn, Version};
 ///
@@ -47,7 +46,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///     workers: u32,
 /// }
 ///
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let config = TypedNode::<Config>::new(conn.clone(), "/app/config");
 /// let add_worker = |old: Option<Config>| Config { workers: old.unwrap_or_default().workers + 1 };
 /// config.update(|old| Ok(add_worker(old))).await?;

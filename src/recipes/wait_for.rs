@@ -12,10 +12,9 @@ use crate::model::{ErrorKind, IntoPath, Node, Result};
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::wait_for;
 /// use zkcells::{ConnExt, MemoryConn, Mode};
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let waiting = tokio::spawn(wait_for(conn.clone(), "/ready", |node| node.is_some()));
 /// conn.create("/ready", "yes", Mode::Persistent).await?;
 /// assert_eq!(waiting.await.expect("it does not panic")?.unwrap().data, "yes");

@@ -22,10 +22,9 @@ use crate::model::{Failed, IntoPath, Node, Result, Updates, ZkPath};
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::view::{TreeView, ViewOptions};
 /// use zkcells::{MemoryConn, Mode, tree};
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// tree::create_all(&conn, "/app/hosts/1", "up", Mode::Persistent).await?;
 /// let view = TreeView::new(conn, "/app", ViewOptions::default())?;
 /// view.ready().await?;

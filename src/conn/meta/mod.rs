@@ -99,10 +99,9 @@ impl MetaConn {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::{Cells, ConnExt, MemoryConn, MetaConn, Mode, tree};
     /// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?;
-    /// let nyc = Arc::new(MemoryConn::new());
+    /// let nyc = MemoryConn::new();
     /// let conn = MetaConn::new(cells).with_conn("nyc", nyc.clone())?;
     /// tree::create_all(&conn, "/zk/nyc/me", "", Mode::Ephemeral).await?;
     /// nyc.expire();

@@ -29,11 +29,10 @@ pub const NO_RESPONSE: &str = "no server responded in time";
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use std::time::Duration;
 /// use zkcells::recipes::Lock;
 /// use zkcells::{ErrorKind, MemoryConn};
-/// let lock = Lock::new(Arc::new(MemoryConn::new()), "/app/lock");
+/// let lock = Lock::new(MemoryConn::new(), "/app/lock");
 /// let guard = lock.acquire().await?;
 /// let err = lock.acquire().within(Duration::from_millis(50)).await.unwrap_err();
 /// assert_eq!(err.kind(), ErrorKind::Timeout);

@@ -41,11 +41,10 @@ pub struct Contender {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::internal::recipes::contenders;
 /// use zkcells::recipes::Lock;
 /// use zkcells::MemoryConn;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let _guard = Lock::new(conn.clone(), "/app/lock").acquire().await?;
 /// let line = contenders(&conn, "/app/lock").await?;
 /// assert!(line[0].holds);

@@ -28,10 +28,9 @@ use crate::runtime::background::sleep;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::{Lock, Released};
 /// use zkcells::{ConnExt, MemoryConn, Mode, Multi};
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let guard = Lock::new(conn.clone(), "/app/leader").acquire().await?;
 /// assert!(guard.is_valid());
 /// // Applied only if the lock is still held when the servers process it.
@@ -118,10 +117,9 @@ impl Guard {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::recipes::Lock;
     /// use zkcells::{MemoryConn, Mode, Multi};
-    /// let conn = Arc::new(MemoryConn::new());
+    /// let conn = MemoryConn::new();
     /// let guard = Lock::new(conn, "/app/lock").acquire().await?;
     /// let written = guard.run(async |guard| {
     ///     // Applied only if the lock is still held when the servers process it.

@@ -64,10 +64,9 @@ const OP: &str = "wait";
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::CyclicBarrier;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let barrier = CyclicBarrier::new(conn.clone(), "/app/phase", 2);
 /// for _phase in 0..3 {
 ///     let (first, last) = futures::join!(barrier.wait(), barrier.wait());

@@ -63,10 +63,9 @@ const OP: &str = "enter";
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::DoubleBarrier;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let [a, b] = ["a", "b"].map(|id| DoubleBarrier::new(conn.clone(), "/app/step", id, 2));
 /// let (a, b) = futures::join!(a.enter(), b.enter());
 /// let a = a?;
@@ -135,7 +134,7 @@ impl DoubleBarrier {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::recipes::DoubleBarrier;
     /// use zkcells::{ConnExt, MemoryConn};
-    /// let conn = std::sync::Arc::new(MemoryConn::new());
+    /// let conn = MemoryConn::new();
     /// let inside = DoubleBarrier::new(conn.clone(), "/app/step", "only", 1).enter().await?;
     /// assert!(inside.is_valid());
     /// inside.exit().await?;

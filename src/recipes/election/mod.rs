@@ -45,10 +45,9 @@ const OP: &str = "campaign";
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::MemoryConn;
 /// use zkcells::recipes::Election;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let election = Election::new(conn.clone(), "/app/election").with_info("web-7:8080");
 /// let leader = election.campaign().await?;
 /// let seen = election.leader().await?.unwrap();
@@ -230,10 +229,9 @@ impl Election {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use std::sync::Arc;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::Election;
-    /// let conn = Arc::new(MemoryConn::new());
+    /// let conn = MemoryConn::new();
     /// let election = Election::new(conn.clone(), "/app/election");
     /// let mut leaders = election.observe();
     /// assert!(leaders.next().await.unwrap()?.is_none());

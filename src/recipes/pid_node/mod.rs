@@ -94,10 +94,9 @@ enum TaskState {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::recipes::{PidNode, PidState};
 /// use zkcells::{ConnExt, MemoryConn};
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let node = PidNode::new(conn.clone(), "/app/tablets/100").with_contents("web-7:8080");
 /// let guard = node.hold().await?;
 /// assert_eq!(guard.state(), PidState::Held);

@@ -51,11 +51,10 @@ impl ShardContender {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use std::sync::Arc;
 /// use zkcells::internal::recipes::shard_contenders;
 /// use zkcells::recipes::ShardLock;
 /// use zkcells::MemoryConn;
-/// let conn = Arc::new(MemoryConn::new());
+/// let conn = MemoryConn::new();
 /// let _shard = ShardLock::new(conn.clone(), "/table").acquire().await?;
 /// let workers = shard_contenders(&conn, "/table").await?;
 /// assert_eq!((workers[0].from(), workers[0].to()), (Some(0.0), Some(1.0)));
