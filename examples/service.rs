@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{interval, sleep, timeout};
 use tracing::{info, warn};
 use zkcells::recipes::{Election, FencedRegister, Leadership, Lock, PidNode, PidPolicy};
-use zkcells::{Cells, Conn as _, ErrorKind, MetaConn, ScopedConn, wildcard};
+use zkcells::{BoxError, Cells, Conn as _, ErrorKind, MetaConn, ScopedConn, wildcard};
 
 /// The time limit for a clean stop. The process manager must wait longer before it kills the process.
 const GRACE: Duration = Duration::from_secs(8);
@@ -107,12 +107,12 @@ async fn work(conn: Arc<MetaConn>, name: String, stopping: watch::Receiver<bool>
     }
 }
 
-/// Runs while this instance is the leader.
-async fn lead(leadership: Leadership) -> ControlFlow<()> {
+/// Runs while this instance is the leader. It is dropped if the leadership is lost.
+async fn lead(leadership: Leadership) -> Result<ControlFlow<()>, BoxError> {
     info!(token = %leadership.token(), "leading");
     leadership.stopped().await;
-    info!("no longer the leader");
-    ControlFlow::Continue(())
+    info!("resigning");
+    Ok(ControlFlow::Continue(()))
 }
 
 /// Prints the number of instances in all cells.

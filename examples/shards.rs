@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use zkcells::recipes::{Shard, ShardContender, ShardLock, Token};
-use zkcells::{Cells, Conn, ConnExt as _, MemoryEnsemble, MetaConn, Mode, tree};
+use zkcells::{BoxError, Cells, Conn, ConnExt as _, MemoryEnsemble, MetaConn, Mode, tree};
 
 /// The number of rows.
 const ROWS: usize = 200;
@@ -142,7 +142,7 @@ impl Worker {
 }
 
 /// Processes the rows of a range, pass by pass, until a new generation is requested.
-async fn work(name: &'static str, shard: Shard, table: Table) -> ControlFlow<()> {
+async fn work(name: &'static str, shard: Shard, table: Table) -> Result<ControlFlow<()>, BoxError> {
     let mut passes = table.pass.subscribe();
     let mut stopped = pin!(shard.stopped());
     loop {
@@ -155,21 +155,21 @@ async fn work(name: &'static str, shard: Shard, table: Table) -> ControlFlow<()>
         for row in due {
             if !shard.is_valid() {
                 println!("  {name}: lost its range");
-                return ControlFlow::Continue(());
+                return Ok(ControlFlow::Continue(()));
             }
             match table.process(row, pass, name, shard.token()) {
                 Processed::Now => {}
-                Processed::Refused => return ControlFlow::Continue(()),
+                Processed::Refused => return Ok(ControlFlow::Continue(())),
             }
             // Work takes time. After a request, the worker releases its range before it is done.
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(5)) => {}
-                () = &mut stopped => return ControlFlow::Continue(()),
+                () = &mut stopped => return Ok(ControlFlow::Continue(())),
             }
         }
         tokio::select! {
             _ = passes.changed() => {}
-            () = &mut stopped => return ControlFlow::Continue(()),
+            () = &mut stopped => return Ok(ControlFlow::Continue(())),
         }
     }
 }

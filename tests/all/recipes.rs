@@ -235,7 +235,7 @@ async fn an_election_pauses_between_tasks_that_end_at_once() {
     let run = election.run(stop, |_| {
         tasks += 1;
         assert!(tasks < 15, "it spins");
-        async { std::ops::ControlFlow::<()>::Continue(()) }
+        async { Ok(std::ops::ControlFlow::<()>::Continue(())) }
     });
     assert_eq!(run.await.unwrap(), None);
     assert!(tasks > 3);

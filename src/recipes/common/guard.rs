@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::grant::{Grant, loss_error};
-use super::work::{OnLoss, run_held};
+use super::work::run_held;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::model::{Loss, Result};
 use crate::runtime::background::sleep;
@@ -141,17 +141,12 @@ impl Guard {
     /// Dropping the future drops the work and releases.
     pub async fn run<T>(self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
         let working = Box::pin(async { work(&self).await });
-        let done = run_held(&self.held, OnLoss::Cancel, working).await;
+        let done = run_held(&self.held, working).await;
         let done = done.map_err(|loss| loss_error("run", self.path(), loss));
-        let released = self.release_after_run().await;
-        done.and_then(|done| released.map(|()| done))
-    }
-
-    /// Releases, and fails if the node was gone already. A lease reports a deletion late, or not at all in an outage.
-    pub(crate) async fn release_after_run(self) -> Result<()> {
         let held = self.held.clone();
-        if self.release().await != Released::WasLost {
-            return Ok(());
+        // A lease reports a deletion late, or not at all in an outage.
+        if self.release().await != Released::WasLost || done.is_err() {
+            return done;
         }
         let has_expired = held.session().state().is_over();
         let loss = if has_expired { Loss::SessionEnded } else { Loss::Deleted };

@@ -13,32 +13,17 @@ use tokio::sync::watch;
 use super::grant::Grant;
 use crate::model::Loss;
 
-/// What happens to running work when its grant is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OnLoss {
-    /// It is dropped without another poll.
-    Cancel,
-    /// It continues until it returns, so that it can clean up.
-    Finish,
-}
-
-/// Runs `work`, and returns its result only if `held` is still valid afterwards. Work never starts after a loss.
+/// Runs `work`, and returns its result only if `held` is still valid afterwards. At a loss, the work is dropped.
 ///
 /// Callers box `work`, because each `async fn` that it passes through would store it twice.
-pub(crate) async fn run_held<T>(
-    held: &Grant,
-    on_loss: OnLoss,
-    work: impl Future<Output = T>,
-) -> Result<T, Loss> {
+pub(crate) async fn run_held<T>(held: &Grant, work: impl Future<Output = T>) -> Result<T, Loss> {
     if let Some(loss) = held.loss() {
         return Err(loss);
     }
     let mut lost = pin!(held.lost());
     let mut work = pin!(work);
     poll_fn(|cx| {
-        if on_loss == OnLoss::Cancel
-            && let Poll::Ready(loss) = lost.as_mut().poll(cx)
-        {
+        if let Poll::Ready(loss) = lost.as_mut().poll(cx) {
             return Poll::Ready(Err(loss));
         }
         // A single poll can outlast the lease, if the work blocks or the process is paused.
@@ -50,7 +35,7 @@ pub(crate) async fn run_held<T>(
 /// Runs `work` to its end, and sets `signal` when `stop` completes.
 pub(crate) async fn signal_on_stop<T>(
     stop: impl Future<Output = ()>,
-    signal: watch::Sender<bool>,
+    signal: &watch::Sender<bool>,
     work: impl Future<Output = T>,
 ) -> T {
     let mut work = pin!(work);

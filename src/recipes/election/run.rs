@@ -12,10 +12,9 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::{Election, OP};
-use crate::model::{Moment, Result};
+use crate::model::{BoxError, Error, Moment, Result};
 use crate::recipes::common::{
-    Grant, Guard, OnLoss, acquire_with_retries, loss_error, lost_or_signalled, run_held,
-    signal_on_stop,
+    Grant, Released, acquire_with_retries, lost_or_signalled, run_held, signal_on_stop,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -34,7 +33,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Waits until the task has to stop: the leadership is lost, or `stop` has completed.
+    /// Waits until `stop` has completed, or the leadership has ended. Only a spawned task sees the latter.
     ///
     /// In a `biased` `select!`, put it first, as with [`Grant::lost`].
     ///
@@ -59,17 +58,19 @@ impl Deref for Leadership {
 impl Election {
     /// Runs `task` whenever this process leads, until the task breaks or `stop` completes.
     ///
-    /// When the leadership is lost or `stop` completes, the task has to stop ([`Leadership::stopped`]). The
-    /// run waits for it, so two tasks never run at once here, and a task that does not stop delays
-    /// everything. Before a step that must not happen after a loss, check
-    /// [`Lease::is_valid`](crate::Lease::is_valid), or write with
-    /// [`Grant::multi`](crate::recipes::Grant::multi). If the task returns `Continue`, the run resigns and
-    /// campaigns again. If the task has run for less than a second, the run pauses first, so that a task that keeps
-    /// failing does not flood the servers. These pauses double from about 100 ms up to 5 s.
+    /// **When the leadership is lost, the task is dropped** at its next await, its result does not count, and the run
+    /// campaigns again. Tasks that it has spawned are not dropped. Write with
+    /// [`Grant::multi`](crate::recipes::Grant::multi), which the servers reject after a loss.
+    ///
+    /// When `stop` completes, the task is told to stop ([`Leadership::stopped`]), and the run waits for it. The run
+    /// notices `stop` only when the task yields, so a loop whose awaits are always ready must call `yield_now`.
+    ///
+    /// If the task returns `Continue`, the run resigns and campaigns again. After a task that ran for less than a
+    /// second, it pauses first. These pauses double from about 100 ms up to 5 s.
     ///
     /// While the task runs, the node `leader` is written again if another client deletes it or clears its data.
     ///
-    /// Returns the value of `Break`, or `None` if `stop` has ended the run. Either way, the task has returned.
+    /// Returns the value of `Break`, or `None` if `stop` has ended the run.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -81,7 +82,7 @@ impl Election {
     /// let result = election
     ///     .run(pending(), |leadership| async move {
     ///         assert!(leadership.is_valid());
-    ///         ControlFlow::Break(42)
+    ///         Ok(ControlFlow::Break(42))
     ///     })
     ///     .await?;
     /// assert_eq!(result, Some(42));
@@ -90,10 +91,9 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// After a transient error, the run pauses and campaigns again. Other errors end the run, such as `NoAuth`.
-    ///
-    /// `Revoked` or `SessionExpired` if the task returns `Break` after the leadership was lost. Its value is dropped,
-    /// because another leader may have run at the same time.
+    /// - Any error of the task, even a transient one, unless the leadership was lost. An [`Error`] is returned as it
+    ///   is, and others are the source of an `Aborted`. The run resigns first.
+    /// - The permanent errors of [`campaign`](Self::campaign), such as `NoAuth`. After others, it campaigns again.
     ///
     /// # Cancel safety
     ///
@@ -106,9 +106,9 @@ impl Election {
         mut task: impl FnMut(Leadership) -> F,
     ) -> Result<Option<T>>
     where
-        F: Future<Output = ControlFlow<T>>,
+        F: Future<Output = Result<ControlFlow<T>, BoxError>>,
     {
-        self.path.clone().map_err(|err| err.with_op(OP))?;
+        let path = self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop.fuse());
         let mut pauses = SHORT_TASK_BACKOFF;
         loop {
@@ -118,16 +118,21 @@ impl Election {
                 leader = acquire_with_retries(&self.queue.conn, || self.campaign()) => leader?,
             };
             let started = Moment::now();
+            let (stop_sender, signal) = watch::channel(false);
+            let leadership = Leadership { held: leader.held().clone(), stop: signal };
+            let working = run_held(&leader, Box::pin(async { task(leadership).await }));
             let ended = tokio::select! {
                 biased;
                 // This comes first, so that a busy task cannot starve it.
                 never = self.keep_announced(&leader) => match never {},
-                ended = lead(&leader, &mut task, stop.as_mut()) => ended,
+                ended = signal_on_stop(stop.as_mut(), &stop_sender, working) => ended,
             };
             let is_short = started.elapsed() < SHORT_TASK;
-            let released = leader.release_after_run().await;
-            if let ControlFlow::Break(result) = ended? {
-                return released.map(|()| Some(result));
+            // Only the release may discover a loss.
+            match (leader.release().await, ended) {
+                (Released::WasLost, _) | (_, Err(_) | Ok(Ok(ControlFlow::Continue(())))) => {}
+                (_, Ok(Ok(ControlFlow::Break(result)))) => return Ok(Some(result)),
+                (_, Ok(Err(err))) => return Err(Error::of_caller("run", &path, err)),
             }
             if stop.is_terminated() {
                 return Ok(None);
@@ -142,27 +147,5 @@ impl Election {
                 pauses.reset();
             }
         }
-    }
-}
-
-/// Runs the task to its end, and signals `stop` to it. Fails if the task breaks after a loss.
-async fn lead<T, F: Future<Output = ControlFlow<T>>>(
-    leader: &Guard,
-    task: &mut impl FnMut(Leadership) -> F,
-    stop: impl Future<Output = ()>,
-) -> Result<ControlFlow<T>> {
-    let (stop_sender, signal) = watch::channel(false);
-    let leadership = Leadership { held: leader.held().clone(), stop: signal };
-    let mut is_break = false;
-    let working = Box::pin(async {
-        let ended = task(leadership).await;
-        is_break = ended.is_break();
-        ended
-    });
-    let ended = signal_on_stop(stop, stop_sender, run_held(leader, OnLoss::Finish, working)).await;
-    match ended {
-        Ok(ended) => Ok(ended),
-        Err(loss) if is_break => Err(loss_error("run", leader.path(), loss)),
-        Err(_) => Ok(ControlFlow::Continue(())),
     }
 }

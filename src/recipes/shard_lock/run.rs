@@ -6,12 +6,16 @@ use std::pin::{Pin, pin};
 
 use futures::FutureExt as _;
 use futures::future::{Fuse, FusedFuture as _};
+use tokio::sync::watch;
+use tokio::task::unconstrained;
 
 use super::guard::ShardGuard;
-use super::shard::{Shard, StopSignal};
+use super::shard::Shard;
 use super::{OP, ShardLock};
-use crate::model::Result;
-use crate::recipes::common::{OnLoss, RETRY_PAUSE, acquire_with_retries, run_held, signal_on_stop};
+use crate::model::{BoxError, Error, Result};
+use crate::recipes::common::{
+    RETRY_PAUSE, Released, acquire_with_retries, run_held, signal_on_stop,
+};
 use crate::runtime::background::sleep;
 
 impl ShardLock {
@@ -26,10 +30,11 @@ impl ShardLock {
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
-    /// When a reshard is requested or `stop` completes, the work has to stop. The run waits for it, so two
-    /// calls of `work` never overlap, and work that does not stop delays all workers. Work that was asked to
-    /// stop ([`Shard::stopped`], [`Shard::requested`], [`Shard::check`]) may have left rows. So its `Break`
-    /// does not end the run, and its range is released without an ack: the work runs again on the next range.
+    /// When a reshard is requested or `stop` completes, the work is told to stop ([`Shard::stopped`]), and the run waits
+    /// for it, which delays all workers. **After either signal, `Break` never means done**, because the work may have
+    /// left rows. So the range gets no ack, and after a reshard the work runs again. The run notices both signals only
+    /// when the work yields, so a loop whose awaits are always ready must call `yield_now`.
+    ///
     /// When the range is lost, the work is dropped at its next await, its result does not count, and another range is
     /// acquired. Before a step that must not happen after a loss, check [`Lease::is_valid`](crate::Lease::is_valid),
     /// write with [`Grant::multi`](crate::recipes::Grant::multi), or pass on
@@ -55,7 +60,7 @@ impl ShardLock {
     ///                 *is_done = true; // Process the row here.
     ///             }
     ///         }
-    ///         ControlFlow::Break(())
+    ///         Ok(ControlFlow::Break(()))
     ///     })
     ///     .await?;
     /// assert!(table.lock().unwrap().iter().all(|(_, is_done)| *is_done));
@@ -70,7 +75,8 @@ impl ShardLock {
     ///
     /// # Errors
     ///
-    /// After transient errors the run acquires again, with a pause. Other errors end it, such as
+    /// An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
+    /// After its own transient errors, the run acquires again, with a pause. Other errors end it, such as
     /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first.
     /// `SessionExpired` if the connection is bound to a session that has ended.
     ///
@@ -83,10 +89,10 @@ impl ShardLock {
         mut work: impl FnMut(Shard) -> F,
     ) -> Result<Option<T>>
     where
-        F: Future<Output = ControlFlow<T>>,
+        F: Future<Output = Result<ControlFlow<T>, BoxError>>,
     {
         self.path.clone().map_err(|err| err.with_op(OP))?;
-        let mut stop = pin!(stop.fuse());
+        let mut stop = pin!(unconstrained(stop).fuse());
         while !stop.is_terminated() {
             let guard = tokio::select! {
                 biased;
@@ -101,56 +107,63 @@ impl ShardLock {
     }
 
     /// Works on one range until it is released. Returns the result if all work is done.
-    async fn work_on<T, F: Future<Output = ControlFlow<T>>>(
+    async fn work_on<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
         &self,
         guard: ShardGuard,
         work: &mut impl FnMut(Shard) -> F,
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
     ) -> Result<Option<T>> {
         loop {
-            let Some((ended, was_asked_to_stop)) = run_work_once(&guard, work, stop.as_mut()).await
+            let Some((ended, was_signalled)) = run_work_once(&guard, work, stop.as_mut()).await
             else {
                 return Ok(None);
             };
-            let is_done = ended.is_break() && !was_asked_to_stop;
-            let keeps_range = ended.is_continue() && !was_asked_to_stop;
+            let ended = match ended {
+                Ok(ended) => ended,
+                Err(err) => {
+                    let err = Error::of_caller("run", guard.lock_path(), err);
+                    return unless_lost(guard.release().await, Err(err));
+                }
+            };
+            let keeps_range = ended.is_continue() && !was_signalled;
+            // `stop` comes first, because the work may have seen its cause before the run did.
             let reshard = tokio::select! {
                 biased;
-                () = std::future::ready(()), if stop.is_terminated() && !is_done => None,
-                () = stop.as_mut(), if !is_done => None,
+                () = std::future::ready(()), if stop.is_terminated() => None,
+                () = stop.as_mut() => None,
                 asked = guard.requested(), if keeps_range => Some(asked.map(|()| true)),
                 reshard = is_reshard_requested(&guard), if !keeps_range => Some(reshard),
             };
-            let (acks, result) = match (reshard, ended) {
-                // Without an ack, others take over what this work left if this worker dies before its next
-                // range.
-                (Some(Ok(true)), _) => (!was_asked_to_stop, Ok(None)),
-                (Some(Ok(false)), ControlFlow::Break(result)) if is_done => {
-                    (true, Ok(Some(result)))
+            // Without an ack, others take over what this work has left, even if this worker dies.
+            let (released, result) = match (reshard, ended) {
+                (Some(Ok(false)), ControlFlow::Break(result)) if !was_signalled => {
+                    (guard.ack().await, Ok(Some(result)))
                 }
                 // A reshard is no longer requested, so the work continues on this range.
                 (Some(Ok(false)), _) => continue,
-                // The work may have been interrupted, so there is no ack.
-                (Some(Err(err)), _) => (false, Err(err.with_op(OP))),
-                // `stop` has completed.
-                (None, _) => (false, Ok(None)),
+                (Some(Ok(true)), _) if !was_signalled => (guard.ack().await, Ok(None)),
+                (Some(Ok(true)) | None, _) => (guard.release().await, Ok(None)),
+                (Some(Err(err)), _) => (guard.release().await, Err(err.with_op(OP))),
             };
-            // The work's result is returned even if the release fails.
-            let _ = if acks { guard.ack().await } else { guard.release().await };
-            return result;
+            return unless_lost(released, result);
         }
     }
 }
 
-/// Does the work once, and signals `stop` to it. Returns its result, and whether it was asked to stop. `None`
+/// Discards `result` if the release has discovered a loss, which may have happened during the work.
+fn unless_lost<T>(released: Released, result: Result<Option<T>>) -> Result<Option<T>> {
+    if released == Released::WasLost { Ok(None) } else { result }
+}
+
+/// Does the work once. Returns its result, and whether a shutdown or a reshard was signalled meanwhile. `None`
 /// if the range was lost; then the work is dropped.
-async fn run_work_once<T, F: Future<Output = ControlFlow<T>>>(
+async fn run_work_once<F: Future>(
     guard: &ShardGuard,
     work: &mut impl FnMut(Shard) -> F,
     stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
-) -> Option<(ControlFlow<T>, bool)> {
-    let (stop_sender, stop_signal) = StopSignal::channel();
-    let shard = guard.shard().with_signal(stop_signal.clone());
+) -> Option<(F::Output, bool)> {
+    let signal = watch::Sender::new(false);
+    let shard = guard.shard().with_signal(signal.clone());
     // The run watches for a reshard, because a busy loop drops each `Shard::stopped` before any reply arrives.
     let must_stop = async {
         tokio::select! {
@@ -160,9 +173,10 @@ async fn run_work_once<T, F: Future<Output = ControlFlow<T>>>(
             _ = guard.requested() => {}
         }
     };
-    let working = run_held(guard, OnLoss::Cancel, Box::pin(async { work(shard).await }));
-    let ended = signal_on_stop(must_stop, stop_sender, working).await.ok()?;
-    Some((ended, stop_signal.was_noticed()))
+    let working = run_held(guard, Box::pin(async { work(shard).await }));
+    let ended = signal_on_stop(must_stop, &signal, working).await.ok()?;
+    // This also stops the tasks that the work has spawned.
+    Some((ended, signal.send_replace(true)))
 }
 
 /// Whether a reshard is requested. Transient errors do not end a range that is held.

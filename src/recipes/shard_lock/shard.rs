@@ -3,7 +3,6 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tokio::task::unconstrained;
@@ -45,27 +44,7 @@ pub struct Shard {
     held: Arc<Grant>,
     assignment: Arc<Assignment>,
     /// The signal to stop, in a run.
-    stop_signal: Option<StopSignal>,
-}
-
-/// The signal of a run to stop the work, and whether the work has seen it.
-#[derive(Clone)]
-pub(super) struct StopSignal {
-    stop: watch::Receiver<bool>,
-    noticed: Arc<AtomicBool>,
-}
-
-impl StopSignal {
-    /// A signal and its sender.
-    pub(super) fn channel() -> (watch::Sender<bool>, Self) {
-        let (sender, stop) = watch::channel(false);
-        (sender, StopSignal { stop, noticed: Arc::default() })
-    }
-
-    /// Whether the work was asked to stop, by the run or by a reshard.
-    pub(super) fn was_noticed(&self) -> bool {
-        self.noticed.load(Ordering::SeqCst)
-    }
+    stop_signal: Option<watch::Sender<bool>>,
 }
 
 /// The position of a range, and the members of its generation.
@@ -129,7 +108,7 @@ impl Shard {
     pub async fn check(&self) -> Result<bool> {
         let is_requested = self.or_lost(self.read_reshard_request().await)?;
         if is_requested {
-            self.mark_stop_noticed();
+            self.signal_reshard();
         }
         Ok(is_requested)
     }
@@ -149,7 +128,7 @@ impl Shard {
     /// around `select!` has to pin one future and keep it.
     pub async fn requested(&self) -> Result<()> {
         unconstrained(self.lost_or_requested()).await?;
-        self.mark_stop_noticed();
+        self.signal_reshard();
         Ok(())
     }
 
@@ -162,21 +141,20 @@ impl Shard {
     /// Dropping the future has no effect. Outside a run, keep it as for [`requested`](Self::requested).
     pub async fn stopped(&self) {
         match &self.stop_signal {
-            Some(signal) => unconstrained(lost_or_signalled(&self.held, signal.stop.clone())).await,
+            Some(signal) => unconstrained(lost_or_signalled(&self.held, signal.subscribe())).await,
             // `check` reports an error.
             None => drop(self.requested().await),
         }
-        self.mark_stop_noticed();
     }
 
-    pub(super) fn with_signal(&self, stop_signal: StopSignal) -> Self {
+    pub(super) fn with_signal(&self, stop_signal: watch::Sender<bool>) -> Self {
         Shard { stop_signal: Some(stop_signal), ..self.clone() }
     }
 
-    /// Records that the work knows that it has to stop.
-    fn mark_stop_noticed(&self) {
+    /// Sets the signal of the run, whose own watch can miss a brief request.
+    fn signal_reshard(&self) {
         if let Some(stop_signal) = &self.stop_signal {
-            stop_signal.noticed.store(true, Ordering::SeqCst);
+            stop_signal.send_replace(true);
         }
     }
 

@@ -1,5 +1,6 @@
 //! A loss always wins: no `run` reports work that outlived its grant, and no signal can be starved.
 
+use std::cell::Cell;
 use std::future::{pending, ready};
 use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
@@ -16,9 +17,10 @@ use zkcells::recipes::{
     ShardLock,
 };
 use zkcells::{
-    Conn, ConnExt as _, ErrorKind, Intercept, Lease, MemoryConn, Mode, Moment, Pending, Result,
-    ScopedConn, Version, tree,
+    BoxError, Conn, ConnExt as _, ErrorKind, Intercept, Lease, MemoryConn, Mode, Moment, Pending,
+    Result, ScopedConn, Version, tree,
 };
+use zkcells_testkit::UntilStalled as _;
 
 use crate::support::{LIMIT, soon, until};
 
@@ -43,6 +45,7 @@ struct Client {
     memory: Arc<MemoryConn>,
     conn: Arc<dyn Conn>,
     shutdown: Notify,
+    has_worked: Cell<bool>,
 }
 
 impl Client {
@@ -60,7 +63,7 @@ impl Client {
             }
             _ => None,
         });
-        Client { fault, memory, conn, shutdown: Notify::new() }
+        Client { fault, memory, conn, shutdown: Notify::new(), has_worked: Cell::new(false) }
     }
 
     async fn inject(&self, held: &Grant) {
@@ -73,6 +76,15 @@ impl Client {
             Fault::Stall => sleep(2 * LEASE).await,
             Fault::Shutdown => self.shutdown.notify_one(),
         }
+    }
+
+    /// The work of a `run` that starts again. Only its first start has the fault.
+    async fn work(&self, held: impl Deref<Target = Grant>) -> Result<ControlFlow<bool>, BoxError> {
+        let is_faulty = !self.has_worked.replace(true) && self.fault != Fault::None;
+        if is_faulty {
+            self.inject(&held).await;
+        }
+        Ok(ControlFlow::Break(!is_faulty))
     }
 
     /// Runs work that ends with the fault. The result of the work is whether its grant was valid then.
@@ -90,25 +102,10 @@ impl Client {
             }
             "election" => {
                 let election = Election::new(conn, "/r");
-                let run = election.run(pending(), |leader| async move {
-                    self.inject(&leader).await;
-                    ControlFlow::Break(leader.is_valid())
-                });
-                return run.await;
+                return election.run(pending(), |leader| self.work(leader)).await;
             }
             "shard lock" => {
-                let shards = ShardLock::new(conn, "/r");
-                let mut is_first = true;
-                let run = shards.run(pending(), |shard| {
-                    let is_first = std::mem::take(&mut is_first);
-                    async move {
-                        if is_first {
-                            self.inject(&shard).await;
-                        }
-                        ControlFlow::Break(shard.is_valid())
-                    }
-                });
-                return run.await;
+                return ShardLock::new(conn, "/r").run(pending(), |shard| self.work(shard)).await;
             }
             _ => unreachable!("{recipe}"),
         };
@@ -178,8 +175,8 @@ async fn no_run_returns_the_result_of_work_that_ended_after_a_loss() {
             (Fault::UnnoticedDeletion, Err(ErrorKind::Revoked)),
             (Fault::Stall, Err(ErrorKind::SessionExpired)),
         ] {
-            // A shard lock repeats the work.
-            let expected = if recipe == "shard lock" { Ok(Some(true)) } else { on_loss };
+            let repeats_work = matches!(recipe, "election" | "shard lock");
+            let expected = if repeats_work { Ok(Some(true)) } else { on_loss };
             let client = Client::new(fault).await;
             let result =
                 soon(recipe, client.run(recipe).boxed_local()).await.map_err(|err| err.kind());
@@ -230,7 +227,7 @@ async fn every_loss_signal_fires_in_a_busy_task() {
             signals.push(("pid states", pid_states.map(drop).boxed_local()));
         }
         for (name, signal) in &mut signals {
-            assert!(signal.now_or_never().is_none(), "{name} fired before the fault");
+            assert!(signal.until_stalled().is_none(), "{name} fired before the fault");
         }
         client.inject(&guard).await;
         // The task of the PID node gives up meanwhile.
@@ -268,9 +265,9 @@ async fn stops_while_busy<F: Future<Output = ()>>(stopped: impl Fn() -> F) -> bo
 #[tokio::test(start_paused = true)]
 async fn a_busy_task_of_a_run_is_told_to_stop() {
     let mut failures = Vec::new();
-    for fault in [Fault::None, Fault::Expiry, Fault::Deletion, Fault::Stall, Fault::Shutdown] {
+    for fault in [Fault::None, Fault::Shutdown] {
         let client = &Client::new(fault).await;
-        let was_told = &std::cell::Cell::new(false);
+        let was_told = &Cell::new(false);
         let election = Election::new(client.conn.clone(), "/election");
         let run = election.run(client.shutdown.notified(), |leader| async move {
             client.inject(&leader).await;
@@ -278,7 +275,7 @@ async fn a_busy_task_of_a_run_is_told_to_stop() {
             // The task may still clean up.
             sleep(LEASE).await;
             was_told.set(is_stopped);
-            ControlFlow::Break(())
+            Ok(ControlFlow::Break(()))
         });
         let result = soon("the end of the run", run).await;
         if was_told.get() != (fault != Fault::None) {
@@ -291,7 +288,7 @@ async fn a_busy_task_of_a_run_is_told_to_stop() {
         let run = shards.run(client.shutdown.notified(), |shard| async move {
             client.inject(&shard).await;
             let is_stopped = stops_while_busy(|| shard.stopped()).await;
-            ControlFlow::Break(is_stopped)
+            Ok(ControlFlow::Break(is_stopped))
         });
         let result = soon("the end of the run", run).await.unwrap();
         if result != expected {
@@ -313,7 +310,7 @@ async fn work_with_steps_shorter_than_a_round_trip_sees_a_reshard() {
         while timeout(Duration::from_millis(100), shard.stopped()).await.is_err() {}
         joining.abort();
         stop.notify_one();
-        ControlFlow::Break(())
+        Ok(ControlFlow::Break(()))
     });
     assert_eq!(soon("the reshard", run).await.unwrap(), None);
 }

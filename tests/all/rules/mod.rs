@@ -10,6 +10,7 @@ mod outcomes;
 mod permissions;
 mod roots;
 mod round_trips;
+mod runs;
 mod servers;
 mod tasks;
 mod views;

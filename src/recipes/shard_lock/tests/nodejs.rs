@@ -211,6 +211,6 @@ fn guards_and_their_futures_are_send_and_sync() {
             shard.stopped().await;
             guard.ack().await;
         }
-        lock.run(async {}, |_| async { ControlFlow::Break(()) }).await.ok();
+        lock.run(async {}, |_| async { Ok(ControlFlow::Break(())) }).await.ok();
     });
 }

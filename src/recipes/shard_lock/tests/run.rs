@@ -26,8 +26,8 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
         async move {
             match turn {
                 // It does not wait for the request: the run does.
-                1 => ControlFlow::Continue(()),
-                _ => ControlFlow::Break(turn),
+                1 => Ok(ControlFlow::Continue(())),
+                _ => Ok(ControlFlow::Break(turn)),
             }
         }
     });
@@ -61,7 +61,7 @@ async fn a_run_ends_when_no_part_is_left() {
             for (row, done) in rows.iter().zip(&mut *done) {
                 *done += usize::from(shard.contains(*row));
             }
-            ControlFlow::Break(shard.count())
+            Ok(ControlFlow::Break(shard.count()))
         }
     });
     let mut crashed = Some(crashed);
@@ -102,7 +102,7 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
                 drop(comes);
                 until(async || names(&conn, BASE).await.len() == 1).await;
             }
-            ControlFlow::Break(())
+            Ok(ControlFlow::Break(()))
         }
     });
     run.await.unwrap();
@@ -120,7 +120,7 @@ async fn interrupted_work_is_not_acknowledged() {
     let dies = tokio::spawn(async move {
         dies.run(std::future::pending(), |shard| async move {
             shard.stopped().await;
-            ControlFlow::Break(())
+            Ok(ControlFlow::Break(()))
         })
         .await
     });
@@ -159,7 +159,7 @@ async fn a_run_continues_after_a_loss_and_never_runs_twice_at_once() {
                     // It does not stop by itself, so it is dropped here.
                     std::future::pending().await
                 }
-                _ => ControlFlow::Break(()),
+                _ => Ok(ControlFlow::Break(())),
             }
         }
     });
@@ -186,7 +186,7 @@ async fn work_that_never_waits_runs_once_and_hides_no_stop() {
     let run = lock.run::<(), _>(async { drop(stopped.await) }, |_| {
         turns += 1;
         started.notify_one();
-        std::future::ready(ControlFlow::Continue(()))
+        std::future::ready(Ok(ControlFlow::Continue(())))
     });
     let run = tokio::time::timeout(Duration::from_secs(10), run);
     let (ended, asked) = tokio::join!(run, async {
@@ -217,7 +217,7 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
             shard.stopped().await;
             assert!(shard.is_valid(), "stopping must not lose the range");
             ended.fetch_add(1, Ordering::SeqCst);
-            ControlFlow::Continue(())
+            Ok(ControlFlow::Continue(()))
         }
     });
     let (ran, stays) =
@@ -229,7 +229,7 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
 
 /// The work may have returned early, so other workers have to do the rest.
 #[tokio::test]
-async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
+async fn a_stopped_run_is_not_done_even_if_its_work_missed_the_signal() {
     for knows in [true, false] {
         let ensemble = MemoryEnsemble::new();
         let (_conn, lock) = worker(&ensemble);
@@ -242,13 +242,13 @@ async fn a_stopped_run_is_not_done_if_its_work_saw_the_signal() {
                 if knows {
                     shard.stopped().await;
                 }
-                ControlFlow::Break(7)
+                Ok(ControlFlow::Break(7))
             }
         });
         let (ran, stays) =
             tokio::task::unconstrained(futures::future::join(run, second.acquire())).await;
-        assert_eq!(stays.unwrap().check().await.unwrap(), knows);
-        if knows { assert_eq!(ran.unwrap(), None) } else { assert_eq!(ran.unwrap(), Some(7)) }
+        assert!(stays.unwrap().check().await.unwrap());
+        assert_eq!(ran.unwrap(), None);
     }
 }
 
@@ -267,7 +267,7 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
             has_come.unwrap().await.unwrap();
             conn.create("/sys/group-0000000009", "0,1", Mode::Persistent).await.unwrap();
             shard.stopped().await;
-            ControlFlow::Continue(())
+            Ok(ControlFlow::Continue(()))
         }
     });
     let run = tokio::time::timeout(Duration::from_secs(20), run);
