@@ -13,9 +13,9 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, BindingPin, CreateOptions, Error, ErrorKind, LeaveWatch, Mode, Moment, Multi, MultiOp,
-    MultiReply, Op, Read, ReadReply, Reply, Request, Result, Stat, Version, ZkPath, if_exists,
-    wall_clock,
+    Acl, BindingPin, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaveWatch, Mode, Moment,
+    Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request, Result, Stat, Version, ZkPath,
+    if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -309,7 +309,7 @@ impl Drop for Receipt<'_> {
     fn drop(&mut self) {
         if self.may_exist && self.lost_copies.is_empty() {
             let request = Request::new(Op::Delete { version: Version::Any }, self.path.clone());
-            self.limit = None;
+            self.limit = Some(Moment::after(DEFAULT_TIMEOUT));
             let deleted = self.call(request);
             // If the deletion fails, a later sweep finds the receipt.
             let _ = BACKGROUND.spawn(async { _ = deleted.await });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Conn, Pending};
-use crate::model::{IntoDeadline, Lease, Moment, Reply, Request, Scheduling, Session};
+use crate::model::{DEFAULT_TIMEOUT, Lease, Reply, Request, Scheduling, Session};
 use crate::runtime::background::sleep;
 
 /// A connection that gives its settings to each request, and forwards the request.
@@ -25,7 +25,6 @@ use crate::runtime::background::sleep;
 pub struct ScopedConn<C = Arc<dyn Conn>> {
     inner: C,
     timeout: Option<Duration>,
-    deadline: Option<Moment>,
     session: Option<i64>,
     is_reorderable: bool,
     is_idempotent: bool,
@@ -41,7 +40,6 @@ impl<C: Conn> ScopedConn<C> {
         ScopedConn {
             inner,
             timeout: None,
-            deadline: None,
             session: None,
             is_reorderable: false,
             is_idempotent: false,
@@ -56,19 +54,10 @@ impl<C: Conn> ScopedConn<C> {
     ///
     /// It replaces only the default of 10 s. A call that has a time limit of its own keeps it, and of two nested
     /// wrappers the outer one applies. [`close`](Conn::close) waits at most `timeout`, too, and then continues in the
-    /// background.
+    /// background. Recipes clean up their nodes regardless of this timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
-        self
-    }
-
-    /// Sets the latest deadline of every request. A request keeps its own deadline if that is earlier.
-    ///
-    /// `deadline` is an `Instant`, a [`Moment`], or a `Duration` from this call.
-    #[must_use]
-    pub fn with_deadline(mut self, deadline: impl IntoDeadline) -> Self {
-        self.deadline = Some(deadline.into_deadline());
         self
     }
 
@@ -195,6 +184,11 @@ impl ScopedConn {
     pub(crate) fn for_recipe(conn: impl Conn) -> Self {
         ScopedConn::new(Arc::new(conn) as Arc<dyn Conn>).with_reordering()
     }
+
+    /// Returns the connection for clean-up, which must not keep failing because its caller has a short timeout.
+    pub(crate) fn for_cleanup(conn: impl Conn) -> Self {
+        ScopedConn::new(Arc::new(conn) as Arc<dyn Conn>).with_timeout(DEFAULT_TIMEOUT)
+    }
 }
 
 impl<C: Conn> Conn for ScopedConn<C> {
@@ -216,7 +210,7 @@ impl<C: Conn> Conn for ScopedConn<C> {
         request.is_release |= self.is_release;
         request.lease = request.lease.or_else(|| self.lease.clone());
         request.session = self.session.or(request.session);
-        self.inner.call(request.no_later_than(self.deadline))
+        self.inner.call(request)
     }
 
     fn close(&self) -> Pending<()> {

@@ -213,7 +213,10 @@ impl Drop for LookupCleanup<'_> {
         if !*self.is_armed.get_mut() {
             return;
         }
-        let lock = self.lock.clone();
+        let lock = QueueLock {
+            conn: ScopedConn::for_cleanup(self.lock.conn.clone()),
+            ..self.lock.clone()
+        };
         let Ok(path) = lock.path.clone() else { return };
         let removal = async move {
             let limit = WaitLimit::none(OP, path);

@@ -327,18 +327,14 @@ impl Owned {
 
     fn send_delete(&self) -> Pending<()> {
         // A lost write of the owner must not keep the node alive.
-        let conn = ScopedConn::new(self.conn.clone()).for_release();
+        let conn = ScopedConn::for_cleanup(self.conn.clone()).for_release();
         match &self.release_write {
             Some((write, by)) if !by.is_some_and(Moment::is_past) => {
                 let delete = MultiOp::Delete { path: self.path.clone(), version: Version::Any };
                 let write = write.clone().into_ops().unwrap_or_default();
                 let steps: Multi = std::iter::once(delete).chain(write).collect();
                 let timeout = by.map_or(DEFAULT_TIMEOUT, Moment::remaining);
-                ScopedConn::new(conn)
-                    .with_timeout(timeout)
-                    .multi(steps)
-                    .start()
-                    .and_then(|_| Ok(()))
+                conn.multi(steps).within(timeout).start().and_then(|_| Ok(()))
             }
             _ => conn.delete(&self.path, Version::Any).start(),
         }
@@ -346,8 +342,9 @@ impl Owned {
 
     /// Reads the stat after all earlier requests of the session, including requests on an earlier connection.
     async fn read(&self) -> Result<Option<Stat>> {
-        let synced = self.conn.sync(&self.path).start();
-        let read = self.conn.exists(&self.path).start();
+        let conn = ScopedConn::for_cleanup(self.conn.clone());
+        let synced = conn.sync(&self.path).start();
+        let read = conn.exists(&self.path).start();
         synced.await?;
         read.await
     }

@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::confirm::TreeCopy;
 use crate::conn::ConnExt as _;
-use crate::conn::scoped::ScopedConn;
 use crate::model::{
     Error, ErrorKind, Moment, Read, ReadReply, Rebase, Reply, Request, Result, Stat, ZkPath,
 };
@@ -61,17 +60,20 @@ impl Seen {
         let Some(copied) = to_copy.apply(path).filter(|_| !self.stat.is_ephemeral()) else {
             return Ok(Vec::new());
         };
-        let [source, target] = [&copy.source, &copy.conn]
-            .map(|conn| ScopedConn::new(conn.clone()).with_deadline(request.deadline()));
+        let TreeCopy { source, conn: target, .. } = copy;
+        let deadline = request.deadline();
         let found = match &self.content {
             Content::Data(data) => target
                 .get(copied)
+                .within(deadline)
                 .await
                 .map(|node| Vec::from_iter((node.data != data).then(|| path.clone()))),
-            Content::Children(names) => target.children(copied).await.map(|children| {
-                let copied = children.names.into_iter().collect();
-                names.symmetric_difference(&copied).map(|name| path.child(name)).collect()
-            }),
+            Content::Children(names) => {
+                target.children(copied).within(deadline).await.map(|children| {
+                    let copied = children.names.into_iter().collect();
+                    names.symmetric_difference(&copied).map(|name| path.child(name)).collect()
+                })
+            }
         };
         let paths = match found {
             Ok(paths) if paths.is_empty() => return Ok(paths),
@@ -84,9 +86,10 @@ impl Seen {
         };
 
         // The mirror may have read from a server that is ahead of this session's.
-        source.sync(path).await?;
-        let stats = source.read_many(paths.iter().cloned().map(Read::Exists)).await?;
-        if source.exists(path).await? != Some(self.stat) {
+        source.sync(path).within(deadline).await?;
+        let stats =
+            source.read_many(paths.iter().cloned().map(Read::Exists)).within(deadline).await?;
+        if source.exists(path).within(deadline).await? != Some(self.stat) {
             return Ok(Vec::new());
         }
         let mut differences = Vec::new();

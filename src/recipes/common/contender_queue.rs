@@ -353,7 +353,10 @@ impl Place<'_> {
         let own = ContenderName::of_contender(waiter.path.name());
         let is_topo = own.is_some_and(|own| own.names == Layout::VitessTopo);
         if is_topo && dir.name() == TOPO_LOCKS && stat.data_length == 0 && stat.aversion == 0 {
-            let removal = DirectoryRemoval { conn: waiter.conn.clone(), dir: dir.clone() };
+            let removal = DirectoryRemoval {
+                conn: ScopedConn::for_cleanup(waiter.conn.clone()),
+                dir: dir.clone(),
+            };
             waiter.own_node.set_cleanup(removal);
         }
     }

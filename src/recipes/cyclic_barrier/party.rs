@@ -10,6 +10,7 @@ use tracing::warn;
 use super::state::{Arrival, CyclicState, GenerationOutcome};
 use super::{CyclicBarrier, existing_party_nodes};
 use crate::conn::ConnExt;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
@@ -357,7 +358,8 @@ impl Party {
     }
 
     /// Breaks the generation of an abandoned wait, and deletes this party's node. Retries until that is done.
-    async fn abandon(self) {
+    async fn abandon(mut self) {
+        self.barrier.conn = ScopedConn::for_cleanup(self.barrier.conn.clone());
         let why = format!("{} gave up", self.own.who);
         let mut pauses = ABANDON_BACKOFF;
         loop {

@@ -276,7 +276,7 @@ impl GroupCleanup {
 
 impl Drop for GroupCleanup {
     fn drop(&mut self) {
-        let conn = self.conn.clone();
+        let conn = ScopedConn::for_cleanup(self.conn.clone());
         let group = self.group.clone();
         let mut pauses = CLEANUP_BACKOFF;
         // Without a background thread, the next worker does it, too.

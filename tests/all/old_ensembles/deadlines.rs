@@ -74,16 +74,14 @@ async fn with_timeout_replaces_only_the_default_deadline() {
     let conn = ScopedConn::new(down).with_timeout(Duration::from_secs(60));
     assert_eq!(seconds(conn.get("/").start()).await, 60);
     assert_eq!(seconds(conn.until_ready("/", Duration::from_secs(1))).await, 1);
-    for (wait, bound) in [(2, 2), (30, 30), (90, 60)] {
+    for wait in [2, 30, 90] {
         let timeout = Duration::from_secs(wait);
         assert_eq!(
             seconds(ScopedConn::new(conn.clone()).with_timeout(timeout).get("/").start()).await,
             wait
         );
-        let limited = ScopedConn::new(conn.clone())
-            .with_session(&session)
-            .with_deadline(tokio::time::Instant::now() + timeout);
-        assert_eq!(seconds(limited.get("/").start()).await, bound);
+        let bound = ScopedConn::new(conn.clone()).with_session(&session);
+        assert_eq!(seconds(bound.get("/").within(timeout)).await, wait);
     }
 }
 

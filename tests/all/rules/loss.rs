@@ -451,3 +451,20 @@ async fn a_zero_timeout_fails_only_parties_that_have_to_wait() {
     let late = soon("the timeout", enter("late").within(Duration::ZERO)).await;
     assert_eq!(late.unwrap_err().kind(), ErrorKind::Timeout);
 }
+
+#[tokio::test(start_paused = true)]
+async fn clean_up_outlasts_the_timeout_of_its_connection() {
+    let memory = Arc::new(MemoryConn::new());
+    let other = memory.ensemble().connect();
+    let hasty = ScopedConn::new(memory.clone()).with_timeout(Duration::from_millis(50));
+    let lock = Lock::new(hasty, "/lock");
+    let guard = lock.acquire().await.unwrap();
+    let mut waiter = lock.acquire();
+    assert!(timeout(LEASE, &mut waiter).await.is_err());
+    memory.lose_connection();
+    drop((guard, waiter));
+    memory.delay(Duration::from_millis(200));
+    memory.accept();
+    sleep(LEASE).await;
+    assert_eq!(other.children("/lock").await.unwrap().names, [""; 0]);
+}
