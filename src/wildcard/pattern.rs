@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::escape::escape;
 use super::syntax::{self, Parsed};
-use crate::model::{CellName, Error, ErrorKind, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Result, ZkPath};
 
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
 ///
@@ -35,7 +35,7 @@ pub(super) enum Component {
     Name(String),
     /// These names, from braces without wildcards, in ascending order.
     Names(Vec<String>),
-    /// Names that match one of `patterns`. `names` has the alternatives without wildcards that can name a cell.
+    /// Names that match one of `patterns`. `names` has the alternatives without wildcards that can name a node.
     Wild { patterns: Vec<glob::Pattern>, names: Vec<String> },
 }
 
@@ -44,7 +44,7 @@ impl Pattern {
     ///
     /// # Errors
     ///
-    /// `BadPattern` if `text` is malformed.
+    /// `BadPattern` if `text` is malformed, or if all its braces together make more than 1,000 alternatives.
     pub fn new(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         match parse(text) {
@@ -162,24 +162,17 @@ impl Pattern {
 }
 
 impl Component {
-    fn new(component: &str) -> Result<Self, String> {
-        let Parsed { alternatives, has_braces } = syntax::parse(component)?;
+    fn new(Parsed { alternatives, has_braces }: Parsed) -> Result<Self, String> {
         let names: Option<Vec<String>> = alternatives.iter().map(|one| one.name.clone()).collect();
         let Some(mut names) = names else {
             let patterns = alternatives.iter().map(|one| glob::Pattern::new(&one.glob));
             let patterns: Result<Vec<_>, glob::PatternError> = patterns.collect();
             let patterns = patterns.map_err(|err| err.msg.to_string())?;
             let names = alternatives.iter().filter_map(|one| one.name.clone());
-            let names = names.filter(|name| CellName::new(name).is_ok()).collect();
+            let names = names.filter(|name| check_name(name).is_ok()).collect();
             return Ok(Component::Wild { patterns, names });
         };
-        for name in &names {
-            if name.is_empty() {
-                return Err("it has an empty component".into());
-            }
-            // Servers reject some names, such as `..`.
-            ZkPath::new(format!("/{name}")).map_err(|err| reason(&err))?;
-        }
+        names.iter().try_for_each(|name| check_name(name))?;
         if !has_braces && let Some(name) = names.pop() {
             return Ok(Component::Name(name));
         }
@@ -209,11 +202,23 @@ fn parse(text: &str) -> Result<Vec<Component>, String> {
     if rest.ends_with('/') {
         return Err("it must not end with /".into());
     }
-    rest.split('/').map(Component::new).collect()
+    let mut components = Vec::new();
+    let mut alternatives = 1;
+    for component in rest.split('/') {
+        let parsed = syntax::parse(component, alternatives)?;
+        alternatives *= parsed.alternatives.len();
+        components.push(Component::new(parsed)?);
+    }
+    Ok(components)
 }
 
-fn reason(err: &Error) -> String {
-    err.detail().map_or_else(|| err.to_string(), str::to_string)
+fn check_name(name: &str) -> Result<(), String> {
+    if name.is_empty() {
+        return Err("it has an empty component".into());
+    }
+    // Servers reject some names, such as `..`.
+    let reason = |err: Error| err.detail().map_or_else(|| err.to_string(), str::to_string);
+    ZkPath::new(format!("/{name}")).map(drop).map_err(reason)
 }
 
 fn bad_pattern(text: &str, why: String) -> Error {
@@ -367,7 +372,7 @@ mod tests {
     ];
 
     fn component(text: &str) -> Result<Component, String> {
-        Component::new(text)
+        syntax::parse(text, 1).and_then(Component::new)
     }
 
     #[test]

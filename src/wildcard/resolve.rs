@@ -20,6 +20,9 @@ const MAX_CONCURRENT_SEARCHES: usize = 32;
 /// How many reads one call contains. This limits the size of its reply.
 const MAX_READS_PER_CALL: usize = 1000;
 
+/// The most paths that braces may add below the matches of a wildcard. Beyond that, those matches are listed instead.
+const MAX_CANDIDATES: usize = 100_000;
+
 /// The number of components in the path of a cell, such as `/zk/nyc`.
 const CELL_LEVEL: usize = 2;
 
@@ -196,12 +199,12 @@ impl<'a> CellSearch<'a> {
                     self.found = self.found.iter().map(|path| path.child(name)).collect();
                     self.known_to_exist = false;
                 }
-                Component::Names(names) => {
+                Component::Names(names) if self.found.len() * names.len() <= MAX_CANDIDATES => {
                     let below = |path| names.iter().map(move |name| ZkPath::child(path, name));
                     self.found = self.found.iter().flat_map(below).collect();
                     self.known_to_exist = false;
                 }
-                wild @ Component::Wild { .. } => {
+                wild => {
                     self.list(wild).await;
                     self.known_to_exist =
                         self.level != CELL_LEVEL || self.pattern.named_cells().is_empty();
@@ -624,5 +627,16 @@ mod tests {
             [("/zk/unknown", ErrorKind::UnknownCell), ("/foo", ErrorKind::UnknownCell)]
         );
         assert_eq!(failed[0].0, "/zk/down");
+    }
+
+    #[tokio::test]
+    async fn braces_below_many_matches_do_not_multiply_them() {
+        let conn = MemoryConn::new();
+        let nodes = (0..101).map(|n| (format!("/d/{n}/007"), ""));
+        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        let spy = Spy::new(conn);
+        let pattern = format!("/d/*/{}", "{0,1,2,3,4,5,6,7,8,9}".repeat(3));
+        assert_eq!(paths(&spy, &[&pattern]).await.len(), 101);
+        assert_eq!(spy.count("exists"), 0);
     }
 }

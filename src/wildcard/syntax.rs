@@ -44,11 +44,11 @@ pub(super) struct Parsed {
     pub(super) has_braces: bool,
 }
 
-/// The limit of alternatives. Several braces multiply, so a short text could have millions.
+/// The limit of alternatives in a whole pattern. Several braces multiply, so a short text could have millions.
 const MAX_ALTERNATIVES: usize = 1000;
 
-/// Parses `component`. An error explains why it is malformed.
-pub(super) fn parse(component: &str) -> Result<Parsed, String> {
+/// Parses `component`, which follows so many `earlier` alternatives. An error explains why it is malformed.
+pub(super) fn parse(component: &str, earlier: usize) -> Result<Parsed, String> {
     let mut rest = component.chars().peekable();
     let mut parsed = Parsed { alternatives: vec![Alternative::empty()], has_braces: false };
     while let Some(c) = rest.next() {
@@ -57,7 +57,7 @@ pub(super) fn parse(component: &str) -> Result<Parsed, String> {
             _ => vec![character(c, &mut rest)?],
         };
         parsed.has_braces |= c == '{';
-        if parsed.alternatives.len() * tails.len() > MAX_ALTERNATIVES {
+        if earlier * parsed.alternatives.len() * tails.len() > MAX_ALTERNATIVES {
             return Err(format!("its braces make more than {MAX_ALTERNATIVES} alternatives"));
         }
         let heads = std::mem::take(&mut parsed.alternatives);
@@ -189,7 +189,7 @@ mod tests {
             ("{a,{b}}", "cannot contain braces"),
             ("{a,b\\", "nothing follows"),
         ] {
-            let err = parse(text).unwrap_err();
+            let err = parse(text, 1).unwrap_err();
             assert!(err.contains(why), "{text}: {err}");
         }
     }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn braces_multiply_up_to_a_limit() {
         let names = |text: &str| -> Vec<String> {
-            parse(text).unwrap().alternatives.into_iter().map(|one| one.name.unwrap()).collect()
+            parse(text, 1).unwrap().alternatives.into_iter().map(|one| one.name.unwrap()).collect()
         };
         assert_eq!(names("x{a,b}{1,2}"), ["xa1", "xa2", "xb1", "xb2"]);
         assert_eq!(names("x{,a}"), ["x", "xa"]);
@@ -205,6 +205,6 @@ mod tests {
         assert_eq!(names("{a\\,b,\\}}"), ["a,b", "}"]);
         assert_eq!(names("{a}"), ["a"]);
         let many = "{0,1,2,3,4,5,6,7,8,9}".repeat(4);
-        assert!(parse(&many).unwrap_err().contains("more than 1000"));
+        assert!(parse(&many, 1).unwrap_err().contains("more than 1000"));
     }
 }
