@@ -61,7 +61,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut status = interval(5 * PAUSE);
     loop {
         tokio::select! {
-            _ = status.tick() => report(&conn).await?,
+            _ = status.tick() => if let Err(why) = report(&conn).await {
+                warn!(%why, "no cell replies");
+            },
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,
             why = node.lost() => {

@@ -14,6 +14,7 @@ pub use crate::model::if_exists;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{MAX_REQUEST, Rebase, WatchKind, wall_clock};
 pub use crate::runtime::backoff::Backoff;
+pub use crate::wildcard::resolve::{Resolved, expand};
 
 /// The rules for service names, for the DNS server.
 pub mod naming {

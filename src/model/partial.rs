@@ -17,16 +17,12 @@ use super::path::ZkPath;
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[must_use = "parts of the result may have failed"]
 pub struct Partial<T> {
     /// What was read, in the order that the call documents.
     pub found: Vec<T>,
     /// The parts that could not be read. If this is empty, `found` is complete.
     pub failed: Vec<Failed>,
-    /// How many cells a pattern has searched without an error, even if they had no match. A cell counts once for
-    /// each pattern.
-    ///
-    /// Only [`resolve`](crate::wildcard::resolve) and [`resolve_all`](crate::wildcard::resolve_all) count them.
-    pub searched: usize,
 }
 
 impl<T> Partial<T> {
@@ -42,7 +38,7 @@ impl<T> Partial<T> {
 
 impl<T> Default for Partial<T> {
     fn default() -> Self {
-        Partial { found: Vec::new(), failed: Vec::new(), searched: 0 }
+        Partial { found: Vec::new(), failed: Vec::new() }
     }
 }
 

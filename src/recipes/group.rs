@@ -345,7 +345,7 @@ impl Group {
     ///
     /// `BadPattern`. All other errors are in [`Partial::failed`].
     pub async fn available_members(&self) -> Result<Partial<Member>> {
-        let resolved = wildcard::resolve(&self.conn, self.member_pattern()?).await?;
+        let resolved = wildcard::resolve::expand(&self.conn, &self.member_pattern()?).await;
         let mut members = Members::default();
         resolved.failed.into_iter().for_each(|failed| members.fail(failed.prefix, failed.error));
         let entries = tree::get_all(&self.conn, &resolved.found).await;

@@ -29,7 +29,7 @@
 
 mod escape;
 mod pattern;
-mod resolve;
+pub(crate) mod resolve;
 mod syntax;
 
 pub use escape::escape;

@@ -7,11 +7,21 @@ use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
-use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Failed, Partial, Read, ReadReply, Result, ZkPath};
+use crate::conn::Conn;
+use crate::model::{Error, ErrorKind, Failed, Partial, Read, ReadReply, Request, Result, ZkPath};
 use crate::tree::read::read_batch;
 
-type Resolved = Partial<ZkPath>;
+/// The result of a search, even if no cell has replied.
+#[derive(Debug, Default)]
+pub struct Resolved {
+    /// The matching paths.
+    pub found: Vec<ZkPath>,
+    /// The parts that could not be searched.
+    pub failed: Vec<Failed>,
+    /// How many cells were searched without an error, even if they had no match.
+    pub searched: usize,
+    has_reply: bool,
+}
 
 /// How many searches run at the same time, unless there are more cells. Each cell always has one, because a cell
 /// that is down would keep others waiting for a whole deadline.
@@ -32,7 +42,7 @@ const CELL_LEVEL: usize = 2;
 /// [`Partial::failed`], and the result has the nodes of all other cells. All cells are searched at the same
 /// time, so any number of unreachable cells cost the deadline of one call.
 ///
-/// A [literal](Pattern::is_literal) pattern returns its path without a check that the node exists.
+/// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell.
 ///
 /// Each component with a wildcard costs one or two round trips per cell for each 1,000 nodes that it lists.
 ///
@@ -49,7 +59,8 @@ const CELL_LEVEL: usize = 2;
 ///
 /// # Errors
 ///
-/// `BadPattern` if the pattern is malformed. Errors of cells are in [`Partial::failed`].
+/// `BadPattern` if the pattern is malformed. The error of the first cell, such as `NotSent` or `UnknownCell`, if cells
+/// were asked and none has replied. Otherwise such errors are in [`Partial::failed`].
 pub fn resolve(
     conn: &dyn Conn,
     pattern: impl IntoPattern,
@@ -79,7 +90,21 @@ pub fn resolve_all<P: IntoPattern>(
 ) -> impl Future<Output = Result<Partial<ZkPath>>> + Send {
     let patterns: Result<Vec<Pattern>> =
         patterns.into_iter().map(IntoPattern::into_pattern).collect();
-    async move { Ok(search(conn, &patterns?).await) }
+    async move {
+        let Resolved { found, failed, has_reply, .. } = search(conn, &patterns?).await;
+        match failed.first() {
+            Some(first) if !has_reply => Err(first.error.clone()),
+            _ => Ok(Partial { found, failed }),
+        }
+    }
+}
+
+/// Like [`resolve`], for callers that read the nodes next and report each failure. A literal is not checked.
+pub async fn expand(conn: &dyn Conn, pattern: &Pattern) -> Resolved {
+    match pattern.literal_path() {
+        Some(path) => Resolved { found: vec![path], ..Resolved::default() },
+        None => search(conn, std::slice::from_ref(pattern)).await,
+    }
 }
 
 async fn search(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
@@ -133,13 +158,9 @@ async fn split_by_cell<'a>(
     conn: &'a dyn Conn,
     pattern: &'a Pattern,
 ) -> (Resolved, Vec<CellSearch<'a>>) {
-    if let Some(path) = pattern.literal_path() {
-        return (Resolved { found: vec![path], ..Resolved::default() }, Vec::new());
-    }
     let mut search = CellSearch::new(conn, pattern);
     search.descend(CELL_LEVEL).await;
-    let (cells, failed) = search.split();
-    (Resolved { failed, ..Resolved::default() }, cells)
+    search.split()
 }
 
 fn merge(parts: Vec<Resolved>) -> Resolved {
@@ -148,6 +169,7 @@ fn merge(parts: Vec<Resolved>) -> Resolved {
     for part in parts {
         all.found.extend(part.found);
         all.searched += part.searched;
+        all.has_reply |= part.has_reply;
         // An unreachable cell fails for each pattern.
         all.failed.extend(part.failed.into_iter().filter(|f| known.insert(f.prefix.clone())));
     }
@@ -168,6 +190,8 @@ struct CellSearch<'a> {
     failed: Vec<Failed>,
     /// Whether the connection has failed. More reads would only wait for the same error.
     is_conn_failed: bool,
+    /// Whether a server has replied. The list of cells needs none, so it does not count.
+    has_reply: bool,
 }
 
 impl<'a> CellSearch<'a> {
@@ -181,6 +205,7 @@ impl<'a> CellSearch<'a> {
             known_to_exist: true,
             failed: Vec::new(),
             is_conn_failed: false,
+            has_reply: false,
         }
     }
 
@@ -213,8 +238,8 @@ impl<'a> CellSearch<'a> {
         }
     }
 
-    /// Returns one search for each cell, and one for all other paths.
-    fn split(self) -> (Vec<CellSearch<'a>>, Vec<Failed>) {
+    /// Returns the result so far, one search for each cell, and one for all other paths.
+    fn split(self) -> (Resolved, Vec<CellSearch<'a>>) {
         let CellSearch { conn, pattern, level, found, known_to_exist, .. } = self;
         let mut searches: Vec<CellSearch<'a>> = Vec::new();
         for path in found {
@@ -228,7 +253,10 @@ impl<'a> CellSearch<'a> {
                 }
             }
         }
-        (searches, self.failed)
+        (
+            Resolved { failed: self.failed, has_reply: self.has_reply, ..Resolved::default() },
+            searches,
+        )
     }
 
     async fn list(&mut self, wild: &Component) {
@@ -237,24 +265,19 @@ impl<'a> CellSearch<'a> {
             if self.is_conn_failed {
                 return;
             }
-            let replies = match parents {
-                [parent] => {
-                    let listed = self.conn.children(parent).await;
-                    vec![listed.map(|children| children.names)]
-                }
-                _ => self.read(parents, Read::Children, names).await,
-            };
+            let replies = self.read(parents, Read::Children).await;
             for (parent, reply) in parents.iter().zip(replies) {
                 match reply {
-                    Ok(listed) if parent.as_str() == "/zk" => {
+                    Ok(ReadReply::Children(listed)) if parent.as_str() == "/zk" => {
                         let cells = self.pattern.cells(listed);
                         self.found.extend(cells.iter().map(|cell| parent.child(cell)));
                     }
-                    Ok(mut names) => {
+                    Ok(ReadReply::Children(mut names)) => {
                         names.retain(|name| wild.matches(name));
                         names.sort_unstable();
                         self.found.extend(names.iter().map(|name| parent.child(name)));
                     }
+                    Ok(_) => self.fail(parent, Error::unexpected_reply("children", parent)),
                     Err(err) if err.kind() == ErrorKind::NoNode => {}
                     Err(err) => self.fail(parent, err),
                 }
@@ -270,41 +293,35 @@ impl<'a> CellSearch<'a> {
                 if self.is_conn_failed {
                     break;
                 }
-                let replies = match paths {
-                    [path] => vec![self.conn.exists(path).await.map(|stat| stat.is_some())],
-                    _ => self.read(paths, Read::Exists, exists).await,
-                };
+                let replies = self.read(paths, Read::Exists).await;
                 for (path, reply) in paths.iter().zip(replies) {
                     match reply {
-                        Ok(true) => self.found.push(path.clone()),
-                        Ok(false) => {}
+                        Ok(ReadReply::Exists(Some(_))) => self.found.push(path.clone()),
+                        Ok(ReadReply::Exists(None)) => {}
+                        Ok(_) => self.fail(path, Error::unexpected_reply("exists", path)),
                         Err(err) => self.fail(path, err),
                     }
                 }
             }
         }
         let searched = usize::from(self.failed.is_empty() && is_cell(&self.prefix));
-        Resolved { found: self.found, failed: self.failed, searched }
+        Resolved { found: self.found, failed: self.failed, searched, has_reply: self.has_reply }
     }
 
     /// Reads `paths` in one call. If the whole call fails, the result is that one error.
-    async fn read<T>(
-        &self,
-        paths: &[ZkPath],
-        read: fn(ZkPath) -> Read,
-        extract: fn(ReadReply) -> Option<T>,
-    ) -> Vec<Result<T>> {
-        match read_batch(self.conn, paths.iter().cloned().map(read).collect()).await {
-            Ok(replies) => replies
-                .into_iter()
-                .zip(paths)
-                .map(|(reply, path)| {
-                    extract(reply?)
-                        .ok_or_else(|| Error::new("resolve", path, ErrorKind::Unexpected))
-                })
-                .collect(),
-            Err(err) => vec![Err(err)],
-        }
+    async fn read(&mut self, paths: &[ZkPath], read: fn(ZkPath) -> Read) -> Vec<Result<ReadReply>> {
+        let reads: Vec<Read> = paths.iter().cloned().map(read).collect();
+        let replies = if let [read] = &reads[..] {
+            let request = Request::new(read.op(), read.path().clone());
+            vec![self.conn.call(request).await.and_then(|reply| read.reply(reply))]
+        } else {
+            read_batch(self.conn, reads).await.unwrap_or_else(|err| vec![Err(err)])
+        };
+        self.has_reply |= paths.iter().zip(&replies).any(|(path, reply)| match reply {
+            Ok(_) => path.as_str() != "/zk",
+            Err(err) => matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth),
+        });
+        replies
     }
 
     /// Records an error at `path`. If the connection has failed, the search ends.
@@ -325,18 +342,10 @@ fn is_cell(path: &ZkPath) -> bool {
     components.next() == Some("zk") && components.next().is_some() && components.next().is_none()
 }
 
-fn names(reply: ReadReply) -> Option<Vec<String>> {
-    if let ReadReply::Children(names) = reply { Some(names) } else { None }
-}
-
-fn exists(reply: ReadReply) -> Option<bool> {
-    if let ReadReply::Exists(stat) = reply { Some(stat.is_some()) } else { None }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::MemoryConn;
+    use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{Mode, Op};
     use crate::spy::{Spy, refuse};
     use crate::tree;
@@ -357,12 +366,12 @@ mod tests {
     async fn patterns_resolve_as_in_vitess() {
         let nothing: &[&str] = &[];
         let conn = tree_of(&["/zk/nyc/path1", "/zk/nyc/path2"]).await;
-        assert_eq!(paths(&conn, &["/zk/nyc/missing"]).await, ["/zk/nyc/missing"]);
+        assert_eq!(paths(&conn, &["/zk/nyc/missing"]).await, nothing);
         assert_eq!(paths(&conn, &["/zk/nyc/none*"]).await, nothing);
         assert_eq!(paths(&conn, &["/zk/nyc/path1"]).await, ["/zk/nyc/path1"]);
         assert_eq!(paths(&conn, &["/zk/nyc/*"]).await, ["/zk/nyc/path1", "/zk/nyc/path2"]);
         let three = ["/zk/nyc/path2", "/zk/nyc/missing", "/zk/nyc/path1"];
-        assert_eq!(paths(&conn, &three).await, three);
+        assert_eq!(paths(&conn, &three).await, ["/zk/nyc/path2", "/zk/nyc/path1"]);
         assert_eq!(paths(&conn, &["/zk/nyc/absent/*/actionlog"]).await, nothing);
 
         let conn = tree_of(&["/zk/nyc/path1/actionlog", "/zk/nyc/path2/actionlog"]).await;
@@ -511,7 +520,7 @@ mod tests {
             if request.path == "/zk" { refuse(request, ErrorKind::Timeout) } else { None }
         });
         let found = resolve_all(&spy, ["/zk/*/1", "/zk/a/*", "/zk/literal"]).await.unwrap();
-        assert_eq!(found.found, ["/zk/a/1", "/zk/literal"]);
+        assert_eq!(found.found, ["/zk/a/1"]);
         assert_eq!(found.failed.len(), 1);
         assert_eq!(found.failed[0].prefix, "/zk");
     }

@@ -51,7 +51,7 @@ async fn until_list(
 }
 
 async fn until_members(live: &mut LiveMembers, wanted: &[&str]) {
-    until_list(live, |list| list.failed.is_empty() && texts(&list.found) == wanted).await;
+    _ = until_list(live, |list| list.failed.is_empty() && texts(&list.found) == wanted).await;
 }
 
 fn group(conn: &Arc<MemoryConn>) -> Group {
@@ -368,7 +368,7 @@ mod real_time {
         .await;
         ask(&mut curator, "leave").await;
         let is_new = |one: &Member| one.stat.czxid > before.czxid && one.data == "3";
-        until_list(&mut live, |list| list.found.iter().any(is_new)).await;
+        _ = until_list(&mut live, |list| list.found.iter().any(is_new)).await;
     }
 }
 

@@ -18,7 +18,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zkcells::internal::tree::{Entry, ScanOptions, get_all, scan_all};
-use zkcells::wildcard::{self, Pattern};
+use zkcells::wildcard::Pattern;
 use zkcells::{Conn, Error, ErrorKind, ScopedConn, ZkPath};
 use zkcells_data::inspect::who::WhoReport;
 
@@ -115,11 +115,7 @@ impl CellSearch {
     async fn resolve(&mut self, pattern: &str) -> Result<(), Error> {
         let pattern = Pattern::new(pattern)?;
         self.is_literal = pattern.is_literal();
-        if let Some(path) = pattern.literal_path() {
-            self.roots.push(path);
-            return Ok(());
-        }
-        let resolved = wildcard::resolve(&*self.conn, pattern).await?;
+        let resolved = zkcells::internal::expand(&*self.conn, &pattern).await;
         self.roots = resolved.found;
         for failed in resolved.failed {
             self.fail(&failed.error).await;

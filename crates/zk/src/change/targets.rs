@@ -1,6 +1,6 @@
 //! Expands the PATH of a write, whose nodes need not exist yet.
 
-use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath, wildcard};
+use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 
 pub(crate) use zkcells_change::rollout::cell_name as cell_of;
 
@@ -82,7 +82,7 @@ pub(crate) async fn expand(
         // This saves a round trip, and includes the cells that have never been written.
         matches.paths = context.cells.listed().iter().map(Cells::path_of).collect();
     } else {
-        let found = wildcard::resolve(conn, pattern).await?;
+        let found = zkcells::internal::expand(conn, &pattern).await;
         matches.paths = found.found;
         matches.failures = found.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
     }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::wildcard::{IntoPattern as _, Pattern};
-use zkcells::{Conn, Error, ErrorKind, Failed, ZkPath, wildcard};
+use zkcells::{Conn, Error, ErrorKind, Failed, ZkPath};
 
 use super::args::PathArgs;
 use crate::context::{Context, Missing};
@@ -143,18 +143,11 @@ pub(crate) async fn resolve_with(
     }
     context.expect_cells(&patterns);
     let searches: Vec<_> =
-        patterns.iter().map(|pattern| wildcard::resolve(conn, pattern)).collect();
+        patterns.iter().map(|pattern| zkcells::internal::expand(conn, pattern)).collect();
     let results: Vec<_> = stream::iter(searches).buffered(MAX_CONCURRENT_PATTERNS).collect().await;
 
     let mut targets = Vec::new();
-    for (pattern, result) in patterns.iter().zip(results) {
-        let matches = match result {
-            Ok(matches) => matches,
-            Err(err) => {
-                context.report_as_typed(err);
-                continue;
-            }
-        };
+    for (pattern, matches) in patterns.iter().zip(results) {
         if matches.found.is_empty() && matches.failed.is_empty() && missing == Missing::Report {
             let err = Error::new("", pattern.as_str(), ErrorKind::NoNode);
             context.report_as_typed(err.with_detail(nothing_matches(pattern)));

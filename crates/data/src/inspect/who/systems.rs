@@ -177,7 +177,7 @@ async fn describe_by_session(
 /// Reads the ephemeral nodes and Hive locks that match `pattern` below `path`.
 async fn read_holders(conn: &dyn Conn, path: &ZkPath, pattern: &str) -> Result<Vec<Holder>, Error> {
     let pattern = format!("{}/{pattern}", wildcard::escape(path).trim_end_matches('/'));
-    let found = wildcard::resolve(conn, pattern.as_str()).await?;
+    let found = zkcells::internal::expand(conn, &pattern.parse()?).await;
     if let Some(failed) = found.failed.into_iter().next() {
         return Err(failed.error);
     }
