@@ -12,7 +12,7 @@ pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialer};
 pub use crate::mirror::nodes::MIRROR_SUFFIX;
 pub use crate::model::if_exists;
 pub use crate::model::limits::largest_request;
-pub use crate::model::{MAX_REQUEST, Rebase, WatchKind, wall_clock};
+pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, WatchKind, wall_clock};
 pub use crate::runtime::backoff::Backoff;
 pub use crate::wildcard::resolve::{Resolved, expand};
 

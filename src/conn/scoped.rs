@@ -30,6 +30,7 @@ pub struct ScopedConn<C = Arc<dyn Conn>> {
     is_idempotent: bool,
     is_release: bool,
     has_bulk_reads: bool,
+    fails_fast: bool,
     lease: Option<Arc<Lease>>,
     before_close: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -45,6 +46,7 @@ impl<C: Conn> ScopedConn<C> {
             is_idempotent: false,
             is_release: false,
             has_bulk_reads: false,
+            fails_fast: false,
             lease: None,
             before_close: None,
         }
@@ -148,6 +150,13 @@ impl<C: Conn> ScopedConn<C> {
         self
     }
 
+    /// Does not let requests wait until their deadlines for servers that refuse connections.
+    #[must_use]
+    pub(crate) fn failing_fast(mut self) -> Self {
+        self.fails_fast = true;
+        self
+    }
+
     /// Undoes [`with_reordering`](Self::with_reordering) for this wrapper.
     #[must_use]
     pub(crate) fn without_reordering(mut self) -> Self {
@@ -207,6 +216,7 @@ impl<C: Conn> Conn for ScopedConn<C> {
             request.scheduling = Scheduling::Short;
         }
         request.is_idempotent |= self.is_idempotent;
+        request.fails_fast |= self.fails_fast;
         request.is_release |= self.is_release;
         request.lease = request.lease.or_else(|| self.lease.clone());
         request.session = self.session.or(request.session);

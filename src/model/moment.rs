@@ -7,6 +7,9 @@ use super::paused_clock;
 /// The default timeout of an operation: 10 s after the call.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long wildcards and `zk` retry servers that refuse connections. A server may only be restarting.
+pub const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
+
 /// A point in time, such as a deadline or the end of a lease.
 ///
 /// Unlike [`std::time::Instant`] on Linux and macOS, its clock continues while the

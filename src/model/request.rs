@@ -50,6 +50,8 @@ pub struct Request {
     pub(crate) is_atomic: bool,
     /// Whether the timeout of this read starts again whenever replies arrive on its connection.
     pub(crate) has_timeout_per_reply: bool,
+    /// Whether this read fails before its deadline, once the servers have refused connections for `GIVE_UP_AFTER`.
+    pub(crate) fails_fast: bool,
     pub(crate) scheduling: Scheduling,
     /// The size of the reply for each node that it reads, if the caller has seen their stats.
     pub(crate) node_size: Option<SizeEstimate>,
@@ -438,6 +440,7 @@ impl Request {
             retryable_prefix: 0,
             is_atomic: false,
             has_timeout_per_reply: false,
+            fails_fast: false,
             scheduling: Scheduling::Single,
             node_size: None,
             allowance: None,

@@ -100,7 +100,7 @@ pub async fn read_sized(conn: &dyn Conn, reads: Vec<(Read, Option<usize>)>) -> R
     replies.into_iter().map(|(_, reply)| reply).collect()
 }
 
-fn send_batch(
+pub(crate) fn send_batch(
     conn: &dyn Conn,
     reads: Vec<Read>,
     adjust: impl FnOnce(Request) -> Request,

@@ -15,6 +15,7 @@ use super::changes::{Change, State};
 use super::options::ViewOptions;
 use super::task::ViewTask;
 use super::tree_view::TreeView;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Failed, Node, Partial, Result, Updates, Watch, ZkPath};
 use crate::runtime::background::check_not_forked;
@@ -86,7 +87,7 @@ impl CellViews {
 impl WildcardView {
     /// Waits until each cell has been read, or has failed, and returns the failed cells and unreadable nodes.
     ///
-    /// A cell that is down delays this call by the deadline of one request, but does not fail it.
+    /// A cell that is down delays this call as much as it delays [`resolve`](crate::wildcard::resolve).
     ///
     /// # Errors
     ///
@@ -208,6 +209,12 @@ async fn follow_cells(
         let (roots, reloaded) = match roots(&*conn, &pattern).await {
             Ok(listing) => listing,
             Err(err) => break Some(err),
+        };
+        let spans_cells = reloaded.is_some();
+        let conn = if spans_cells {
+            Arc::new(ScopedConn::new(conn.clone()).failing_fast())
+        } else {
+            conn.clone()
         };
         sender.send_modify(|cells| {
             let mut old = cells.views.take().unwrap_or_default();

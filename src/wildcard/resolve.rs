@@ -8,8 +8,10 @@ use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, Failed, Partial, Read, ReadReply, Request, Result, ZkPath};
-use crate::tree::read::read_batch;
+use crate::model::{
+    Error, ErrorKind, Failed, Partial, Read, ReadReply, Request, Result, Scheduling, ZkPath,
+};
+use crate::tree::read::send_batch;
 
 /// The result of a search, even if no cell has replied.
 #[derive(Debug, Default)]
@@ -41,6 +43,9 @@ const CELL_LEVEL: usize = 2;
 /// In `/zk/*/motd`, the star stands for all known cells. If a cell is unreachable, it is listed in
 /// [`Partial::failed`], and the result has the nodes of all other cells. All cells are searched at the same
 /// time, so any number of unreachable cells cost the deadline of one call.
+///
+/// A cell whose servers all refuse connections costs at most 2 s, and later searches report it at once, until it accepts
+/// a connection. But a search of one named cell, such as `/zk/nyc/*`, waits for its deadline like any other call.
 ///
 /// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell.
 ///
@@ -121,6 +126,10 @@ async fn search(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
             parts.push(Resolved::default());
         }
     }
+    let spans_cells = searches.len() > 1 || patterns.iter().any(Pattern::spans_cells);
+    for (_, search) in searches.values_mut().flatten() {
+        search.fails_fast = spans_cells && is_cell(&search.prefix);
+    }
     let limit = (MAX_CONCURRENT_SEARCHES / searches.len().max(1)).max(1);
     let cells: Vec<_> = searches.into_values().map(|cell| search_cell(cell, limit)).collect();
     for (part, resolved) in join_all(cells).await.into_iter().flatten() {
@@ -190,6 +199,7 @@ struct CellSearch<'a> {
     failed: Vec<Failed>,
     /// Whether the connection has failed. More reads would only wait for the same error.
     is_conn_failed: bool,
+    fails_fast: bool,
     /// Whether a server has replied. The list of cells needs none, so it does not count.
     has_reply: bool,
 }
@@ -205,6 +215,7 @@ impl<'a> CellSearch<'a> {
             known_to_exist: true,
             failed: Vec::new(),
             is_conn_failed: false,
+            fails_fast: false,
             has_reply: false,
         }
     }
@@ -311,11 +322,13 @@ impl<'a> CellSearch<'a> {
     /// Reads `paths` in one call. If the whole call fails, the result is that one error.
     async fn read(&mut self, paths: &[ZkPath], read: fn(ZkPath) -> Read) -> Vec<Result<ReadReply>> {
         let reads: Vec<Read> = paths.iter().cloned().map(read).collect();
+        let fails_fast = self.fails_fast;
         let replies = if let [read] = &reads[..] {
-            let request = Request::new(read.op(), read.path().clone());
+            let request = Request { fails_fast, ..Request::new(read.op(), read.path().clone()) };
             vec![self.conn.call(request).await.and_then(|reply| read.reply(reply))]
         } else {
-            read_batch(self.conn, reads).await.unwrap_or_else(|err| vec![Err(err)])
+            let adjust = |request| Request { fails_fast, scheduling: Scheduling::Short, ..request };
+            send_batch(self.conn, reads, adjust).await.unwrap_or_else(|err| vec![Err(err)])
         };
         self.has_reply |= paths.iter().zip(&replies).any(|(path, reply)| match reply {
             Ok(_) => path.as_str() != "/zk",

@@ -1,7 +1,6 @@
 //! Parses the command line, groups the subcommands in `--help`, and recognizes other tools' flags and commands.
 
 use std::ffi::OsString;
-use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
@@ -60,10 +59,6 @@ const FOREIGN_FLAGS: [(&str, &str, &str); 9] = [
 /// took it for `--verbose`, they would silently do something else than the user expects.
 const WITHOUT_SHORT_VERBOSE: [&str; 3] = ["grep", "rm", "set"];
 
-/// How long an interactive command waits for a cell that refuses connections. This is long enough for a
-/// starting server, yet a wrong address fails fast.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
-
 /// Read and write many ZooKeeper ensembles as one tree.
 #[derive(Debug, clap::Parser)]
 #[command(name = "zk", version, after_help = help::PATHS_AND_EXIT_CODES, arg_required_else_help = true)]
@@ -117,7 +112,7 @@ impl Args {
         RunMode {
             format,
             closed_pipe: subcommand.closed_pipe(),
-            give_up_after: (!uses_whole_timeout).then_some(GIVE_UP_AFTER),
+            give_up_after: (!uses_whole_timeout).then_some(zkcells::internal::GIVE_UP_AFTER),
             is_single_ensemble: options.only_server().is_some(),
             waits,
         }

@@ -134,11 +134,14 @@ impl<S: Default> UnsentCalls<S> {
     fn sweep(&mut self) {
         self.new_calls = 0;
         self.new_bytes = 0;
-        let abandoned = self.starting_at(0).filter(|(_, call)| call.is_withdrawn());
-        let positions: Vec<u64> = abandoned.map(|(position, _)| position).collect();
-        for position in positions {
-            self.remove(position);
-        }
+        self.remove_all(Job::is_withdrawn);
+    }
+
+    /// Removes the chosen calls, and returns them in order.
+    pub(crate) fn remove_all(&mut self, is_chosen: impl Fn(&Job<S>) -> bool) -> Vec<Job<S>> {
+        let chosen = self.starting_at(0).filter(|(_, call)| is_chosen(call));
+        let positions: Vec<u64> = chosen.map(|(position, _)| position).collect();
+        positions.into_iter().filter_map(|position| self.remove(position)).collect()
     }
 
     pub(crate) fn get(&self, position: u64) -> Option<&Job<S>> {

@@ -14,3 +14,4 @@ mod runs;
 mod servers;
 mod tasks;
 mod views;
+mod wildcards;

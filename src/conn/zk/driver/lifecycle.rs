@@ -15,8 +15,8 @@ use super::{Driver, callback};
 use crate::conn::zk::client::{BreakCause, ClientHandle, ServerReply, ServerWatch};
 use crate::conn::zk::dial::{DialError, Dialled, Probing, until_writable, version};
 use crate::model::{
-    DEFAULT_TIMEOUT, ErrorKind, EventKind, Hosts, LeaveWatch, Moment, Op, Reply, Session,
-    SessionState, ZkPath,
+    DEFAULT_TIMEOUT, ErrorKind, EventKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply,
+    Session, SessionState, ZkPath,
 };
 
 impl Driver {
@@ -175,8 +175,9 @@ impl Driver {
         }
         self.dials.failed(err, now);
         self.link = Link::pausing(self.dials.next_pause());
-        if self.dials.is_hopeless(self.options.give_up_after, now) {
-            while let Some((_, job)) = self.calls.pop_unsent() {
+        let is_hopeless = self.dials.is_hopeless(self.options.give_up_after, now);
+        if is_hopeless || self.dials.has_refused_for(GIVE_UP_AFTER, now) {
+            for job in self.calls.remove_unsent(|job| is_hopeless || job.request.fails_fast) {
                 self.fail_unsent(job);
             }
         }

@@ -16,8 +16,8 @@ use crate::conn::zk::read_limits::{Load, ReplySize};
 use crate::conn::zk::read_many::SPLIT;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId};
 use crate::model::{
-    ErrorKind, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, SizeEstimate, Stat,
-    WatchKind, ZkPath, largest_request,
+    ErrorKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, SizeEstimate,
+    Stat, WatchKind, ZkPath, largest_request,
 };
 
 impl Driver {
@@ -29,6 +29,12 @@ impl Driver {
             job.respond(Err(err));
         } else if let Some(lease) = self.local_lease(&job.request) {
             job.respond(Ok(lease));
+        } else if job.request.fails_fast
+            // Only during a pause is the last refusal recent. Otherwise the next dial decides.
+            && self.link.is_pausing()
+            && self.dials.has_refused_for(GIVE_UP_AFTER, Moment::now())
+        {
+            self.fail_unsent(job);
         } else {
             job.detect_release(|path| self.ephemerals.contains(path));
             self.calls.push(job);

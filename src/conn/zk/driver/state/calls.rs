@@ -196,6 +196,10 @@ impl Calls {
         self.unsent.pop()
     }
 
+    pub(crate) fn remove_unsent(&mut self, is_chosen: impl Fn(&Job) -> bool) -> Vec<Job> {
+        self.unsent.remove_all(is_chosen)
+    }
+
     /// Removes an unsent call whose deadline has passed.
     pub(crate) fn pop_overdue(&mut self) -> Option<Job> {
         loop {

@@ -37,18 +37,13 @@ pub(crate) struct Dials {
     after_failed_calls: (Backoff, Option<Moment>),
     /// Why the last dial has failed; `None` after a success.
     failure: Option<DialError>,
-    reach: Reachability,
+    /// Since when all dials have failed.
+    failing_since: Option<Moment>,
+    /// Whether the ensemble has ever responded. Until then, its address may have a typo.
+    was_reached: bool,
     /// The current or last connection of the session; `None` without a session.
     attachment: Option<(ResumeToken, ProbedServer)>,
     avoided: Avoided,
-}
-
-/// Whether the ensemble has ever responded. Until then, its address may have a typo.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reachability {
-    Untried,
-    FailingSince(Moment),
-    Reached,
 }
 
 impl Dials {
@@ -60,7 +55,8 @@ impl Dials {
             after_rejections: PAUSES_AFTER_REJECTIONS,
             after_failed_calls: (PAUSES, None),
             failure: None,
-            reach: Reachability::Untried,
+            failing_since: None,
+            was_reached: false,
             attachment: None,
             avoided: Avoided::default(),
         }
@@ -80,9 +76,7 @@ impl Dials {
         self.hosts = hosts;
         self.pauses.reset();
         self.after_rejections.reset();
-        if self.reach != Reachability::Reached {
-            self.reach = Reachability::Untried;
-        }
+        self.failing_since = None;
     }
 
     /// Returns a dial that resumes `session`, or else opens a new session.
@@ -96,7 +90,7 @@ impl Dials {
             (Some(session), Some((token, _))) => {
                 WantedSession::Resume(token.clone(), session.timeout())
             }
-            _ if self.reach == Reachability::Reached => WantedSession::Next,
+            _ if self.was_reached => WantedSession::Next,
             _ => WantedSession::First,
         };
         let servers = self.servers();
@@ -118,6 +112,7 @@ impl Dials {
     pub(crate) fn next_pause(&mut self) -> Duration {
         match &self.failure {
             Some(err) if err.is_about_credentials => self.after_rejections.next_delay(),
+            Some(err) if err.is_refusal => self.pauses.next_delay(),
             _ => self.pauses.next_delay().max(self.servers.backoff.lock().pause(Moment::now())),
         }
     }
@@ -138,17 +133,18 @@ impl Dials {
         self.pauses.reset();
         self.after_rejections.reset();
         self.failure = None;
-        self.reach = Reachability::Reached;
+        self.failing_since = None;
+        self.was_reached = true;
     }
 
     /// Whether `err` is the first sign that the ensemble cannot be reached at all.
     pub(crate) fn is_first_miss(&self, err: &DialError) -> bool {
-        self.reach == Reachability::Untried && err.kind == ErrorKind::NotSent
+        !self.was_reached && self.failing_since.is_none() && err.kind == ErrorKind::NotSent
     }
 
     pub(crate) fn failed(&mut self, err: DialError, now: Moment) {
-        if self.is_first_miss(&err) {
-            self.reach = Reachability::FailingSince(now);
+        if err.kind == ErrorKind::NotSent {
+            self.failing_since.get_or_insert(now);
         }
         self.failure = Some(err);
     }
@@ -158,13 +154,15 @@ impl Dials {
     /// That is so if authentication has failed, or if an ensemble that has never responded has refused connections
     /// for `give_up_after`.
     pub(crate) fn is_hopeless(&self, give_up_after: Option<Duration>, now: Moment) -> bool {
-        match (&self.failure, self.reach) {
-            (Some(err), _) if err.kind == ErrorKind::AuthFailed => true,
-            (Some(err), Reachability::FailingSince(since)) if err.is_refusal => {
-                give_up_after.is_some_and(|wait| since.plus(wait) <= now)
-            }
-            _ => false,
-        }
+        self.failure.as_ref().is_some_and(|err| err.kind == ErrorKind::AuthFailed)
+            || (!self.was_reached
+                && give_up_after.is_some_and(|wait| self.has_refused_for(wait, now)))
+    }
+
+    /// Whether all servers have refused the last dial, and no dial has succeeded for `wait`.
+    pub(crate) fn has_refused_for(&self, wait: Duration, now: Moment) -> bool {
+        self.failure.as_ref().is_some_and(|err| err.is_refusal)
+            && self.failing_since.is_some_and(|since| since.plus(wait) <= now)
     }
 
     /// The kind and the detail of the error for an unsent call, if the last dial has failed.
@@ -265,6 +263,7 @@ mod tests {
         dials.move_to(hosts());
         dials.failed(refusal(), now);
         assert!(!dials.is_hopeless(Some(WAIT), now.plus(WAIT)));
+        assert!(!dials.has_refused_for(WAIT, now) && dials.has_refused_for(WAIT, now.plus(WAIT)));
         dials.failed(DialError { kind: ErrorKind::AuthFailed, ..refusal() }, now);
         assert!(dials.is_hopeless(None, now));
         assert_eq!(dials.explain_failure().unwrap().0, ErrorKind::AuthFailed);

@@ -92,6 +92,10 @@ impl Link {
         matches!(self.0, LinkPhase::Idle)
     }
 
+    pub(crate) fn is_pausing(&self) -> bool {
+        matches!(self.0, LinkPhase::Pausing(_))
+    }
+
     /// Returns the connection, even if it has just broken.
     pub(crate) fn transport(&self) -> Option<&Transport> {
         match &self.0 {

@@ -1,0 +1,90 @@
+//! A wildcard returns what exists, reports what it could not search, and does not wait for cells that refuse it.
+
+use std::time::Duration;
+
+use zkcells::view::{self, ViewOptions};
+use zkcells::wildcard::{Pattern, resolve};
+use zkcells::{Cells, ConnExt as _, ErrorKind, MemoryConn, MetaConn, Mode, ScopedConn};
+
+use crate::support::{LIMIT, soon, until};
+
+async fn nyc_and(sjc: &str) -> MetaConn {
+    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", sjc).build().unwrap();
+    let conn = MetaConn::new(cells);
+    conn.create("/zk/nyc/motd", "", Mode::Persistent).await.unwrap();
+    conn
+}
+
+#[tokio::test]
+async fn a_literal_is_returned_only_if_it_exists() {
+    let conn = nyc_and("memory:").await;
+    assert_eq!(resolve(&conn, "/zk/nyc/motd").await.unwrap().found, ["/zk/nyc/motd"]);
+    assert!(resolve(&conn, "/zk/sjc/motd").await.unwrap().complete().unwrap().is_empty());
+    assert_eq!(resolve(&conn, "/zk/typo/motd").await.unwrap_err().kind(), ErrorKind::UnknownCell);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_fails_only_if_no_cell_replies() {
+    let down = MemoryConn::new();
+    down.lose_connection();
+    assert_eq!(resolve(&down, "/a/*").await.unwrap_err().kind(), ErrorKind::NotSent);
+    let conn = nyc_and("memory:").await.with_conn("sjc", down).unwrap();
+    for pattern in ["/zk/s*/motd", "/zk/sjc/*", "/zk/sjc/motd", "/zk/{sjc,typo}/motd"] {
+        assert_eq!(resolve(&conn, pattern).await.unwrap_err().kind(), ErrorKind::NotSent);
+    }
+    for pattern in ["/zk/*/missing", "/zk/*/missing/*"] {
+        assert_eq!(resolve(&conn, pattern).await.unwrap().failed.len(), 1);
+    }
+    assert!(resolve(&conn, "/zk/x*/motd").await.unwrap().complete().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_name_that_is_no_cell_is_reported_in_every_spelling() {
+    let conn = nyc_and("memory:").await;
+    for name in ["typo", "SJC", "nyc-global", " sjc"] {
+        for other in ["nyc", "n*"] {
+            let pattern = format!("/zk/{{{other},{name}}}/motd");
+            let view = view::watch(conn.clone(), &pattern, ViewOptions::default()).unwrap();
+            let resolved = resolve(&conn, &pattern).await.unwrap();
+            for failed in [resolved.failed, view.ready().await.unwrap()] {
+                let kinds: Vec<_> = failed.iter().map(|it| it.error.kind()).collect();
+                assert_eq!(kinds, [ErrorKind::UnknownCell], "{pattern}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_braces_of_all_components_share_one_limit() {
+    for component in ["/{0,1,2,3,4,5,6,7,8,9}", "/{0,1,2,3,4,5,6,7,8,9*}"] {
+        Pattern::new(component.repeat(3)).unwrap();
+        assert_eq!(Pattern::new(component.repeat(4)).unwrap_err().kind(), ErrorKind::BadPattern);
+    }
+}
+
+#[tokio::test]
+async fn only_a_call_to_that_cell_alone_waits_for_a_cell_that_refuses_connections() {
+    // A bound socket that does not listen refuses connections, and keeps its port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    let conn = ScopedConn::new(nyc_and(&address).await).with_timeout(10 * LIMIT);
+    let mut alone = Box::pin(futures::future::try_join(
+        conn.exists("/zk/sjc/motd"),
+        resolve(&conn, "/zk/sjc/*"),
+    ));
+    assert!(tokio::time::timeout(Duration::from_millis(10), &mut alone).await.is_err());
+
+    let search = || resolve(&conn, "/zk/*/motd");
+    let found = soon("the search", search()).await.unwrap();
+    assert_eq!((found.found.len(), found.failed.len()), (1, 1));
+    let view = view::watch(conn.clone(), "/zk/*/motd", ViewOptions::default()).unwrap();
+    assert_eq!(soon("the view", view.ready()).await.unwrap().len(), 1);
+
+    drop(socket);
+    let _server = zkcells_server::Server::memory().bind(address.as_str()).await.unwrap();
+    assert!(alone.await.unwrap().1.failed.is_empty());
+    assert!(search().await.unwrap().failed.is_empty());
+    until("the view's recovery", || async { view.nodes().failed.is_empty() }).await;
+}
