@@ -120,14 +120,9 @@ pub(super) async fn change<C: Conn + ?Sized, D: Into<Bytes>>(
 ) -> Result<Changed> {
     let deadline = limit.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT));
     let path = path.map_err(|err| err.with_op(OPERATION))?;
-    let refusal = match options.create.mode {
-        mode if mode.is_sequential() => Some("each sequential node gets a new name; use create"),
-        mode if options.is_exactly_once && mode != Mode::Persistent => {
-            Some("only a persistent node can have a receipt; leave out exactly_once")
-        }
-        _ => None,
-    };
-    if let Some(why) = refusal {
+    options.create.mode.check_for_existing(OPERATION, &path)?;
+    if options.is_exactly_once && options.create.mode != Mode::Persistent {
+        let why = "only a persistent node can have a receipt; leave out exactly_once";
         return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
     }
     let pin = BindingPin::default();
@@ -246,7 +241,7 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
             // Reads and sets handle a missing node, so this was a create.
             Err(err) if err.kind() == ErrorKind::NoNode && err.detail().is_none() => err
                 .with_op(OPERATION)
-                .with_detail("its parent is missing; create that with tree::ensure_path"),
+                .with_detail("its parent is missing; create that with tree::create_all, and protect it like this node"),
             Err(err) => err.with_op(OPERATION),
             Ok(_) => Error::unexpected_reply(OPERATION, &self.path),
         }
@@ -283,7 +278,7 @@ mod tests {
     type Never = Result<Option<&'static str>, BoxError>;
 
     fn file() -> CreateOptions {
-        CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)])
+        CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)])
     }
 
     #[tokio::test]
@@ -298,7 +293,6 @@ mod tests {
         .unwrap();
         let Changed::Created(node) = change else { panic!("{change:?}") };
         assert_eq!(node, conn.get("/n").await.unwrap());
-        assert!(node.stat.is_ephemeral());
         assert_eq!(conn.acl("/n").await.unwrap().0, file().acl);
     }
 

@@ -239,7 +239,7 @@ pub trait ConnExt: Conn {
     ///   others write more often than once in its round trip; then let all writers take a [`Lock`](crate::recipes::Lock).
     /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
     ///   [`ChangeOptions::exactly_once`].
-    /// - `BadArguments` for a sequential mode, and with `exactly_once` for any mode but `Persistent`.
+    /// - `BadArguments` for a sequential or ephemeral mode, and with `exactly_once` for any mode but `Persistent`.
     /// - `NoNode` if the parent is missing, and all other errors of reads and writes.
     ///
     /// # Cancel safety

@@ -14,6 +14,7 @@ use sha1::{Digest as _, Sha1};
 pub use zkcells_wire::Stat;
 
 use super::error::{Error, ErrorKind, Result};
+use super::path::ZkPath;
 
 /// A node's data together with its [`Stat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -331,6 +332,18 @@ impl Mode {
     /// Whether the node is deleted when its session ends.
     pub fn is_ephemeral(self) -> bool {
         matches!(self, Mode::Ephemeral | Mode::EphemeralSequential)
+    }
+
+    /// Fails if this mode does not suit `op`, which also succeeds if `path` exists already.
+    pub(crate) fn check_for_existing(self, op: &'static str, path: &ZkPath) -> Result<()> {
+        let why = if self.is_sequential() {
+            "each sequential node gets a new name; use create"
+        } else if self.is_ephemeral() {
+            "an ephemeral node may exist already, and end with another session; use create or a PidNode"
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(op, path, ErrorKind::BadArguments).with_detail(why))
     }
 
     /// The TTL, if any.

@@ -238,7 +238,7 @@ fn lasting_failure(top: &ZkPath, replies: Vec<Result<Reply>>) -> Option<Error> {
 ///
 /// # Errors
 ///
-/// - `BadArguments` for a sequential mode.
+/// - `BadArguments` for a sequential or ephemeral mode.
 /// - `Contended` if other clients create and delete the node on every try.
 /// - The errors of [`set`](crate::ConnExt::set) and [`create_all`], except `NoNode` and `NodeExists`.
 ///
@@ -258,10 +258,7 @@ pub fn put(
     let data = null::copy(data.as_ref());
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
-        if options.mode.is_sequential() {
-            let why = "each sequential node gets a new name; use create";
-            return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
-        }
+        options.mode.check_for_existing(OPERATION, &path)?;
         let writes = OwnWrites::new(conn);
         for round in 0..MAX_ATTEMPTS {
             backoff::after_conflicts(round, Duration::MAX).await;
@@ -477,11 +474,10 @@ mod tests {
 
     /// Vitess ignored both.
     #[tokio::test]
-    async fn put_creates_a_node_with_the_given_mode_and_acl() {
+    async fn put_creates_a_node_with_the_given_acl() {
         let conn = aged_ensemble().connect();
-        let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
-        let stat = put(&conn, "/a/b", "1", &options).await.unwrap();
-        assert!(stat.is_ephemeral());
+        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        put(&conn, "/a/b", "1", &options).await.unwrap();
         assert_eq!(conn.acl("/a/b").await.unwrap().0, options.acl);
         let err = put(&conn, "/a/s-", "", Mode::PersistentSequential).await.unwrap_err();
         assert_eq!((err.kind(), err.op()), (ErrorKind::BadArguments, "put"));

@@ -7,9 +7,7 @@ use bytes::Bytes;
 
 use super::{ancestors, batch, put};
 use crate::conn::Conn;
-use crate::model::{
-    CreateOptions, Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath, null,
-};
+use crate::model::{CreateOptions, IntoPath, MultiOp, Result, Version, ZkPath, null};
 
 /// The result of [`create_many`] and [`put_many`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,7 +40,7 @@ pub struct Created {
 ///
 /// # Errors
 ///
-/// - `BadArguments` for a sequential mode.
+/// - `BadArguments` for a sequential or ephemeral mode.
 /// - `NoNode` if another client deletes a parent at the same time.
 /// - All errors of [`create`](crate::ConnExt::create), with the path of the node.
 ///
@@ -80,11 +78,8 @@ async fn create_missing(
     options: &CreateOptions,
     operation: &'static str,
 ) -> Result<Created> {
-    if options.mode.is_sequential() {
-        let path = nodes.first().map_or_else(ZkPath::root, |(path, _)| path.clone());
-        let why = "each sequential node gets a new name; use create";
-        return Err(Error::new(operation, &path, ErrorKind::BadArguments).with_detail(why));
-    }
+    let first = nodes.first().map_or_else(ZkPath::root, |(path, _)| path.clone());
+    options.mode.check_for_existing(operation, &first)?;
     let mut given = HashSet::new();
     let mut ops = Vec::new();
     for (path, data) in nodes {
@@ -132,7 +127,7 @@ async fn missing_ancestors(
 ///
 /// Existing nodes keep their mode and their ACLs, and are listed in [`Created::existed`]. New
 /// nodes get `options`, and missing ancestors are created as with [`create_all`](super::create_all).
-/// If a path is given twice, the last entry counts.
+/// If a path is given twice, the last entry counts. Unlike [`put`], it needs `CREATE` even for existing nodes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -147,7 +142,7 @@ async fn missing_ancestors(
 ///
 /// # Errors
 ///
-/// `BadArguments` for a sequential mode, and all errors of [`put`], with the path of the node. After an
+/// `BadArguments` for a sequential or ephemeral mode, and all errors of [`put`], with the path of the node. After an
 /// error, any of the other nodes may be written.
 ///
 /// # Cancel safety
@@ -197,7 +192,7 @@ async fn create_or_set(
 mod tests {
     use super::*;
     use crate::conn::ConnExt;
-    use crate::model::{Acl, MAX_REQUEST, Mode, Op, Perms};
+    use crate::model::{Acl, ErrorKind, MAX_REQUEST, Mode, Op, Perms};
     use crate::spy::{Spy, aged_ensemble, refuse};
     use crate::tree::walk;
 
@@ -298,11 +293,10 @@ mod tests {
     #[tokio::test]
     async fn ancestors_have_directory_permissions() {
         let conn = aged_ensemble().connect();
-        let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
+        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
         create_many(&conn, [("/a/b/1", ""), ("/a/b/2", "")], &options).await.unwrap();
         assert_eq!(conn.acl("/a/b").await.unwrap().0, Acl::open());
         assert_eq!(conn.acl("/a/b/2").await.unwrap().0, options.acl);
-        assert!(conn.exists("/a/b/2").await.unwrap().unwrap().is_ephemeral());
     }
 
     #[tokio::test]
