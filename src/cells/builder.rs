@@ -14,7 +14,7 @@ use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls};
 use super::address::Address;
 use super::embedded::Embedded;
 use super::environment::Environment;
-use super::file::{FileContext, FileEntries, check_max_request, check_timeout};
+use super::file::{FileContext, FileEntries, check_global_keys, check_max_request, check_timeout};
 use super::json::ConfigValue;
 use super::local::Local;
 use super::{CellConfig, CellTable, Cells};
@@ -188,6 +188,8 @@ impl CellsBuilder {
             added.insert(name, addrs, &context).map_err(|why| config_error("", why))?;
         }
         entries.set_addresses(added).map_err(|why| config_error("", why))?;
+        let file = files.last().map(|file| file.to_string_lossy()).unwrap_or_default();
+        entries.check_global().map_err(|why| config_error(&file, why))?;
         if let Some(timeout) = self.session_timeout {
             check_timeout(timeout).map_err(|why| config_error("", why))?;
         }
@@ -351,6 +353,8 @@ impl CellsBuilder {
                 continue;
             }
             let (entries, _) = self.clone().config_file(file).read(&mut FileStamps::new())?;
+            check_global_keys(entries.cells.keys().chain([&cell.to_string()]), "")
+                .map_err(|why| config_error(&file.to_string_lossy(), why))?;
             if entries.cells.contains_key(cell.as_str()) {
                 let why = format!(
                     "it has the cell {cell} already; edit the file, or choose another name"
@@ -384,10 +388,10 @@ impl CellsBuilder {
     }
 }
 
-/// Returns the key of the cell `global`: `<cell>-global` of the local cell if `keys` has only that, or else `global`.
+/// Returns the key of the cell `global`: `<cell>-global` of the local cell if `keys` has that, or else `global`.
 fn global_key<T>(keys: &BTreeMap<String, T>, local: &Local) -> String {
     match local.cell.as_ref().map(|cell| format!("{cell}-global")) {
-        Ok(key) if keys.contains_key(&key) && !keys.contains_key("global") => key,
+        Ok(key) if keys.contains_key(&key) => key,
         _ => "global".into(),
     }
 }

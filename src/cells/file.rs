@@ -9,12 +9,11 @@ use crate::model::{
     Acl, Auth, CellName, Perms, Result, Secret, StorePassword, Tls, ZkPath, without_password,
 };
 
-use super::CellConfig;
 use super::address::{self, Address};
 use super::environment::Environment;
 use super::json::ConfigValue;
 use super::local::LOCAL_CELL_VARIABLE;
-use super::secret;
+use super::{CellConfig, Cells, secret};
 
 /// The settings in a configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,6 +107,30 @@ impl FileEntries {
         self.extend(later)
     }
 
+    /// Fails if a key of the global cell would be ignored, or if sites would store that cell in different places.
+    pub(super) fn check_global(&self) -> Result<(), String> {
+        check_global_keys(self.cells.keys(), "")?;
+        check_global_keys(self.read_servers.keys(), ":_zkocc")?;
+        let default_root = Cells::path_of(&CellName::global());
+        let root = |cell: &CellConfig| cell.root.clone().unwrap_or_else(|| default_root.clone());
+        let sites = || self.cells.iter().filter(|(key, _)| key.ends_with("-global"));
+        for ((key, cell), (next_key, next)) in sites().zip(sites().skip(1)) {
+            let is_same = match (&cell.address, &next.address) {
+                (Address::Zk(one), Address::Zk(other)) => {
+                    one.on_servers(&root(cell)) == other.on_servers(&root(next))
+                }
+                _ => root(cell) == root(next),
+            };
+            if !is_same {
+                return Err(format!(
+                    "\"{key}\" and \"{next_key}\" would store the global cell in different nodes; give them \
+                     the same root and chroot"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Adds or replaces a key.
     pub(super) fn insert(
         &mut self,
@@ -148,6 +171,19 @@ impl FileEntries {
             self.read_servers.remove(key);
         }
         Ok(())
+    }
+}
+
+/// Fails if `keys` has `global` beside `<cell>-global`. In the file, these keys end with `suffix`.
+pub(super) fn check_global_keys<'a>(
+    mut keys: impl Iterator<Item = &'a String> + Clone,
+    suffix: &str,
+) -> Result<(), String> {
+    match keys.clone().find(|key| key.ends_with("-global")) {
+        Some(site) if keys.any(|key| key == "global") => Err(format!(
+            "both \"global{suffix}\" and \"{site}{suffix}\" configure the global cell; keep only one kind of key"
+        )),
+        _ => Ok(()),
     }
 }
 

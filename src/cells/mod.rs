@@ -45,9 +45,8 @@
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
 //!   1 MiB need both settings.
-//! * `global` is the cell that spans all sites. If this key is missing, the key `<cell>-global` of
-//!   the local cell is used, for example for observers of a site. `<cell>-global` cannot be part of a
-//!   path.
+//! * `global` is the cell that spans all sites. Instead of this key, each site can have a key `<cell>-global`, for
+//!   example for its observers. All of them need the same root, and none can be part of a path.
 //! * `<cell>:_zkocc` is the read server of a cell: a `zk gateway` through which
 //!   [`MetaConn`](crate::MetaConn) reads. A cell that has only a read server is not a known cell, and cannot
 //!   be used. The cell's `auth` and `tls` apply to its read server, too.

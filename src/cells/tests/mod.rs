@@ -175,7 +175,7 @@ fn global_comes_from_the_setting_or_its_key_or_the_key_of_the_site() {
     let sites = || {
         Cells::builder()
             .config_json(
-                r#"{"global": {"addrs": "own", "root": "/g"}, "nyc-global": "view", "nyc": "a",
+                r#"{"global": {"addrs": "own", "root": "/g"}, "nyc": "a",
                     "global:_zkocc": "reader:1"}"#,
             )
             .local_cell("nyc")
@@ -284,7 +284,7 @@ fn the_users_file_cannot_drop_the_security_of_a_cell() {
     for setting in [r#""tls": true"#, r#""auth": [{"scheme": "kerberos"}]"#, r#""acl": "creator""#]
     {
         let secured = |key: &str| format!(r#"{{"{key}": {{"addrs": "a", {setting}}}}}"#);
-        for (old_key, key) in [("nyc", "nyc"), ("nyc-global", "global")] {
+        for (old_key, key) in [("nyc", "nyc"), ("nyc-global", "nyc-global")] {
             std::fs::write(&system, secured(old_key)).unwrap();
             std::fs::write(&own, format!(r#"{{"{key}": "b"}}"#)).unwrap();
             let err = builder.clone().build().unwrap_err();
