@@ -35,7 +35,7 @@ use crate::runtime::backoff;
 ///
 /// # Errors
 ///
-/// - `NoNode` if `path` does not exist.
+/// - `NoNode` if `path` does not exist. `BadArguments` for `/`, also of a mount or a chroot.
 /// - `Contended` if other clients create nodes below `path` on every try.
 /// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them.
 /// - `WrongEnsemble` if the session ends, and neither `path` nor an ancestor shows that the next session reaches the
