@@ -58,40 +58,24 @@ impl Lock {
 
     /// Uses the node names of another library, for paths that its clients share.
     ///
-    /// A contender waits for nodes with any of the names below, whichever it uses itself. Kazoo and Curator do not: they
-    /// acquire the lock despite a holder whose name they do not recognize.
+    /// A contender waits for nodes in any layout, but Kazoo and Curator acquire the lock despite a holder whose name they
+    /// do not know. Without a layout, an acquire that finds such a contender fails, and names its layout. **An empty
+    /// queue does not show who else uses it, so always set the layout of a shared path.** Mixed names are then only logged.
     ///
-    /// With `Native`, the default, a contender therefore adopts the names of the contenders that it finds, keeps them
-    /// for later acquires, and logs a warning. If no name is visible to all of them, it fails with `BadArguments`. **An
-    /// empty queue does not show who else uses it, so always set the layout of a shared path.** Any other
-    /// layout is never changed; mixed names are then only logged.
+    /// | layout | node | shared with |
+    /// |---|---|---|
+    /// | `Native`, `Vitess` | `lock-0000000007` | Vitess's old `go/zk` |
+    /// | `VitessTopo` | `0000000007` | today's Vitess, at the child `locks` of a keyspace or a shard |
+    /// | `Curator` | `_c_2f0c…-lock-0000000007` | `InterProcessMutex`, `LeaderSelector`, go-zookeeper |
+    /// | `CuratorLatch` | `_c_2f0c…-latch-0000000007` | `LeaderLatch` |
+    /// | `Kazoo` | `2f0c…__lock__0000000007` | its `Lock`, `WriteLock` and `Election` |
+    /// | `Zksync` | `_c_2f0c…-write-0000000007` | its `RWMutex` |
     ///
-    /// - `Native`, `Vitess`: `lock-0000000007`. If clients of `go/zk` use the directory, it must not have other
-    ///   children: they wait for any name that sorts before their own. Today's Vitess does not wait for these names.
-    /// - `VitessTopo`: `0000000007`. The path of its lock is the child `locks` of a keyspace or a shard. Its `TryLock`
-    ///   fails while that directory exists, so the last contender to leave deletes a directory of that name, unless it
-    ///   has data or the contender found its ACL changed. Only ephemeral nodes count as contenders.
-    /// - `Curator`: `_c_2f0c…-lock-0000000007`, as in `InterProcessMutex` and `LeaderSelector`, and in go-zookeeper's
-    ///   lock.
-    /// - `CuratorLatch`: `_c_2f0c…-latch-0000000007`. Keep other children out of the directory: Curator waits for any
-    ///   child whose name sorts before a digit.
-    /// - `Kazoo`: `2f0c…__lock__0000000007`, as in its `Lock` and `Election`. Kazoo's clients do not create a deleted
-    ///   directory again, so this crate creates it as persistent. In Kazoo 2.11, `Lock` ignores the readers of an
-    ///   [`RwLock`](super::RwLock), and `WriteLock` waits for them.
-    ///   Alternatively, keep the default names, and give Kazoo `extra_lock_patterns=["lock-"]`.
-    /// - `Zksync`: `_c_2f0c…-write-0000000007`, as in the write side of its `RWMutex`. If its clients use the
-    ///   directory, it must not have other children: they fail on them.
-    ///
-    /// An ephemeral child with any other name that ends in ten digits counts as an exclusive holder, if it is older than
-    /// the contender's node. Its client may not wait for this crate's nodes in turn. Such children cost one more round
-    /// trip, even if they are persistent. A child whose stat this session may not read is assumed to be ephemeral, and
-    /// its number gives its age. So an unreadable persistent child can block the lock until it is deleted.
-    /// The wait then says that the node cannot be read. A name that ends in 32 hexadecimal digits after its last `-` is
-    /// another recipe's random id, and does not count.
+    /// [`promises`](crate::promises#shared-lock-paths) has the limits of each layout, and the rules for unknown names.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.queue.dir = layout.checked("lock", &LOCK_LAYOUTS, self.queue.dir);
-        self.queue.names = NameChoice::chosen(layout, Layout::Vitess);
+        self.queue.names = NameChoice::new(layout, Layout::Vitess);
         self
     }
 
@@ -113,7 +97,7 @@ impl Lock {
     ///
     /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
     /// or `NotSent` if no server is reachable. Once the node exists, unreachable servers do not end the wait.
-    /// `BadArguments` if no [name](Layout) is visible to all other contenders, or if the path is a
+    /// `BadArguments` if another contender needs a [layout](Self::with_layout), or if the path is a
     /// [`Semaphore`](super::Semaphore) in any layout, which includes Curator's `InterProcessSemaphoreMutex`.
     ///
     /// # Cancel safety
@@ -305,6 +289,7 @@ mod tests {
                 .unwrap();
         }
         lock.acquire().await.unwrap().release().await;
+        let lock = lock.with_layout(Layout::Vitess);
         for stem in [
             "_c_01234567-89ab-cdef-0123-456789abcdef-lock-",
             "0123456789abcdef0123456789abcdef__lock__",

@@ -89,7 +89,7 @@ impl RwLock {
     pub fn with_layout(mut self, layout: Layout) -> Self {
         let supported = [Layout::Zksync, Layout::Curator, Layout::Kazoo];
         self.queue.dir = layout.checked("read-write lock", &supported, self.queue.dir);
-        self.queue.names = NameChoice::chosen(layout, Layout::Zksync);
+        self.queue.names = NameChoice::new(layout, Layout::Zksync);
         self
     }
 

@@ -393,7 +393,7 @@ impl Semaphore {
         let mut wait = wait.clone();
         wait.path = dir.clone();
         let dir = Ok(dir);
-        let names = NameChoice::fixed(names);
+        let names = NameChoice::new(names, Layout::Vitess);
         (ContenderQueue { dir, names, ..self.queue.clone() }, wait)
     }
 

@@ -623,7 +623,9 @@ fn once_per_refuses_a_lock_that_such_clients_use() {
         let zk = Site::new();
         let holder = zk.start(&["--names", names], "echo up; exec sleep 1000");
         holder.up();
-        let (code, _, errors) = zk.lock(&["--once-per", "1h", "--timeout", timeout], "true");
+        // Without --names, the lock itself would refuse some of these holders.
+        let (code, _, errors) =
+            zk.lock(&["--once-per", "1h", "--names", "vitess", "--timeout", timeout], "true");
         if code != Some(expected) || errors.contains("can block") != (expected == 1) {
             wrong.push((names, code, errors));
         }

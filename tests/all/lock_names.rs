@@ -15,24 +15,15 @@ use zkcells_testkit::cells::fresh_root;
 
 use crate::support::fleet::package;
 use crate::support::servers::nyc;
-use crate::support::{soon, until};
+use crate::support::soon;
 
 /// Creates the node of another library's contender in `/l`.
 async fn foreign(conn: &MemoryConn, stem: &str) -> ZkPath {
     tree::create_all(conn, format!("/l/{stem}"), "", Mode::EphemeralSequential).await.unwrap().0
 }
 
-/// Waits until `/l` has `count` contenders, all with `part` in their names.
-async fn until_all_named(conn: &MemoryConn, count: usize, part: &str) {
-    until(part, || async {
-        let names = conn.children("/l").await.unwrap().names;
-        names.len() == count && names.iter().all(|name| name.contains(part))
-    })
-    .await;
-}
-
 #[test]
-fn zk_excludes_kazoo_2_11_with_default_settings_on_both_sides() {
+fn zk_shares_a_lock_with_kazoo_2_11_only_in_its_layout() {
     let script = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/kazoo_lock_names.py");
     let output = std::process::Command::new("python3")
         .args([script, &nyc(), &format!("/{}", fresh_root()), env!("CARGO_BIN_EXE_zk")])
@@ -43,50 +34,15 @@ fn zk_excludes_kazoo_2_11_with_default_settings_on_both_sides() {
 }
 
 #[tokio::test]
-async fn a_lock_adopts_the_names_of_the_contenders_and_keeps_them() {
-    for part in ["__lock__", "-latch-", "-__WRIT__", "-write-"] {
-        let conn = Arc::new(MemoryConn::new());
-        let holder = foreign(&conn, &format!("_c_a{part}")).await;
-        let lock = Lock::new(conn.clone(), "/l");
-        let release = async {
-            until_all_named(&conn, 2, part).await;
-            conn.delete(&holder, Version::Any).await.unwrap();
-        };
-        let (guard, ()) = tokio::join!(lock.acquire(), release);
-        guard.unwrap().release().await;
-        let again = lock.acquire().await.unwrap();
-        assert!(again.path().name().contains(part), "{}", again.path());
-    }
-}
-
-#[tokio::test]
-async fn a_waiter_queues_again_behind_a_later_contender_that_cannot_see_it() {
-    let conn = Arc::new(MemoryConn::new());
-    let first = Lock::new(conn.clone(), "/l");
-    let second = Lock::new(conn.clone(), "/l");
-    let guard = first.acquire().await.unwrap();
-    let others = async {
-        until_all_named(&conn, 2, "lock-").await;
-        let kazoo = foreign(&conn, "a__lock__").await;
-        guard.release().await;
-        until_all_named(&conn, 2, "__lock__").await;
-        conn.delete(&kazoo, Version::Any).await.unwrap();
-    };
-    let (guard, ()) = tokio::join!(second.acquire(), others);
-    assert!(guard.unwrap().is_valid());
-}
-
-#[tokio::test]
-async fn readers_and_downgraded_writers_adopt_names_too() {
-    let conn = Arc::new(MemoryConn::new());
-    let reader = foreign(&conn, "_c_a-__READ__").await;
-    let lock = RwLock::new(conn.clone(), "/l");
-    let guard = lock.try_read().await.unwrap().unwrap();
-    assert!(guard.path().name().contains("__READ__"), "{}", guard.path());
+async fn a_waiter_is_refused_beside_a_later_contender_that_cannot_see_it() {
+    let conn = MemoryConn::new();
+    let lock = Lock::new(conn.clone(), "/l");
+    let guard = lock.acquire().await.unwrap();
+    let mut waiter = lock.acquire();
+    assert!((&mut waiter).until_stalled().is_none());
+    foreign(&conn, "a__lock__").await;
     guard.release().await;
-    conn.delete(&reader, Version::Any).await.unwrap();
-    let guard = lock.write().await.unwrap().downgrade().await.unwrap();
-    assert!(guard.path().name().contains("__READ__"), "{}", guard.path());
+    assert_eq!(soon("the refusal", waiter).await.unwrap_err().kind(), ErrorKind::BadArguments);
 }
 
 #[tokio::test]
@@ -99,7 +55,7 @@ async fn a_contender_is_refused_if_no_name_is_visible_to_all_others() {
     foreign(&conn, "a__lock__").await;
     let lock = Lock::new(conn.clone(), "/l");
     let err = soon("the refusal", async { lock.acquire().await }).await.unwrap_err();
-    assert!(err.to_string().contains("curator and kazoo"), "{err}");
+    assert!(err.to_string().contains("the kazoo layout"), "{err}");
     assert_eq!(contenders(&conn, "/l").await.unwrap().len(), 2);
 }
 
@@ -213,7 +169,7 @@ async fn a_lock_waits_for_a_holder_of_zk2topo() {
         foreign(&conn, "").await;
         let err = try_once(&conn, recipe).await.expect_err(recipe);
         let expected = match recipe {
-            "lock" | "kazoo election" => ErrorKind::Timeout,
+            "kazoo election" => ErrorKind::Timeout,
             _ => ErrorKind::BadArguments,
         };
         assert_eq!(err.kind(), expected, "{recipe}: {err}");
@@ -221,12 +177,12 @@ async fn a_lock_waits_for_a_holder_of_zk2topo() {
     }
     let conn = Arc::new(MemoryConn::new());
     let holder = foreign(&conn, "").await;
-    let lock = Lock::new(conn.clone(), "/l");
+    let lock = Lock::new(conn.clone(), "/l").with_layout(Layout::VitessTopo);
     let mut waiter = lock.acquire();
     assert!((&mut waiter).until_stalled().is_none());
     conn.delete(&holder, Version::Any).await.unwrap();
     let guard = soon("the lock", waiter).await.unwrap();
-    // The lock has adopted the names, so a later contender of zk2topo sorts after it.
+    // A later contender of zk2topo sorts after it.
     assert!(guard.path().name() < foreign(&conn, "").await.name());
 }
 
@@ -294,7 +250,7 @@ async fn a_lock_with_a_hidden_holder_does_not_look_free() {
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_behind_a_hidden_holder_is_not_reported_as_an_outage() {
-    let lock = Lock::new(with_hidden_holder().await, "/l");
+    let lock = Lock::new(with_hidden_holder().await, "/l").with_layout(Layout::Kazoo);
     let err = lock.acquire().within(Duration::from_secs(5)).await.unwrap_err();
     assert!(err.to_string().contains("1 ahead"), "{err}");
 }

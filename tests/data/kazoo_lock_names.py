@@ -1,4 +1,4 @@
-"""Shares a lock and an election of Kazoo with `zk`. Neither side is configured for the other one.
+"""Shares a lock and an election of Kazoo with `zk`. Kazoo has its default settings.
 
 Arguments: the server, a new path, and the binary `zk`.
 """
@@ -36,13 +36,15 @@ for options, recipe in [([], client.Lock), (["--write"], client.Lock), (["--shar
     path = f"{root}/lock{''.join(options)}"
     first = recipe(path)
     first.acquire()
-    job = zk("lock", *options, path, "--", "sh", "-c", "echo held; cat")
+    output, errors = zk("lock", *options, path, "--", "echo", "held").communicate(timeout=60)
+    assert output == "" and "the kazoo layout" in errors and "--names" in errors, errors
+    job = zk("lock", "--names", "kazoo", *options, path, "--", "sh", "-c", "echo held; cat")
     until_queued(first)
     first.release()
     assert job.stdout.readline() == "held\n"
     assert not recipe(path).acquire(blocking=False), f"Kazoo holds beside zk lock {options}"
     _, errors = job.communicate(timeout=60)
-    assert job.returncode == 0 and errors.count("using the names of kazoo") == 1, errors
+    assert job.returncode == 0, errors
 
 
 def lead():

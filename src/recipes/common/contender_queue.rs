@@ -3,9 +3,8 @@
 //! Each contender has a numbered node, and the lowest number is first.
 //!
 //! ```text
-//!   create own node ◀─────────────── QueueAgain   others cannot see its name
-//!         │                              ▲
-//!         ▼                              │
+//!   create own node
+//!         ▼
 //!   list; a semaphore? ─── no ───▶ next_step ───▶ TakeTurn: other names? ─▶ lease ─▶ guard
 //!         │ yes                     ▲  │   │
 //!         ▼                    list │  ▼   └────▶ Missing, Refuse, GiveUp: an error
@@ -29,7 +28,7 @@ use super::directory;
 use super::guard::Guard;
 use super::json::Json;
 use super::layout::Layout;
-use super::name_choice::{NameChoice, Verdict};
+use super::name_choice::NameChoice;
 use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::find_semaphore;
@@ -81,7 +80,7 @@ impl ContenderQueue {
         ContenderQueue {
             conn,
             dir,
-            names: NameChoice::by_default(names),
+            names: NameChoice::new(Layout::Native, names),
             rival_dir: None,
             role,
             acl: Vec::new(),
@@ -92,46 +91,48 @@ impl ContenderQueue {
 
     /// Waits until this client's node is first, and returns its guard.
     pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard> {
-        if !limit.may_wait && self.is_taken(&limit.path).await? {
+        if !limit.may_wait && self.is_taken(limit).await? {
             return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
         }
         retry_after_expiry(limit, || self.enter_and_wait(limit)).await
     }
 
     /// Whether the names alone show that a new contender would have to wait. Costs one read.
-    async fn is_taken(&self, dir: &ZkPath) -> Result<bool> {
-        let Some(children) = if_exists(self.conn.children(dir).await)? else { return Ok(false) };
+    async fn is_taken(&self, limit: &WaitLimit) -> Result<bool> {
+        let Some(children) = if_exists(self.conn.children(&limit.path).await)? else {
+            return Ok(false);
+        };
         let mut others = children.names.iter().filter_map(|name| ContenderName::parse(name));
+        if let Some(why) = self.names.refusal(others.clone(), self.role) {
+            return Err(limit.error(ErrorKind::BadArguments).with_detail(why));
+        }
         Ok(others.any(|other| self.role.waits_for(&other)))
     }
 
     /// Enters the queue, and waits until this client's node is first.
     async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard> {
-        loop {
-            let (waiter, listing) = self.enter(limit).await?;
-            let place = Place { queue: self, waiter, early_lease: EarlyLease::default() };
-            if let Some(guard) = place.wait_for_turn(listing).await? {
-                return Ok(guard);
-            }
-        }
+        let (waiter, listing) = self.enter(limit).await?;
+        Place { queue: self, waiter, early_lease: EarlyLease::default() }
+            .wait_for_turn(listing)
+            .await
     }
 
-    /// Decides what the contender with the node `own` does after it has listed `children`. May adopt other names.
+    /// Decides what the contender with the node `own` does after it has listed `children`.
     fn next_step(&self, limit: &WaitLimit, own: &str, children: &[String]) -> NextAction {
-        let position = queue_position(children, own, self.role);
-        let verdict = self.names.check(&limit.path, children, own, self.role);
-        match (position, verdict) {
-            // A contender that an operator has removed must not rejoin under another name.
-            (QueuePosition::Missing, _) => NextAction::Missing,
+        let contenders = children.iter().filter_map(|name| ContenderName::of_contender(name));
+        let step = match (
+            queue_position(children, own, self.role),
+            self.names.refusal(contenders, self.role),
+        ) {
+            (QueuePosition::Missing, _) => return NextAction::Missing,
             // Being first is worth nothing while others cannot see the node.
-            (_, Verdict::QueueAgain) => NextAction::QueueAgain,
-            (_, Verdict::Refuse(why)) => NextAction::Refuse(why),
-            (QueuePosition::First, Verdict::Stay) => NextAction::TakeTurn,
-            (QueuePosition::Behind(..), Verdict::Stay) if !limit.may_wait => NextAction::GiveUp,
-            (QueuePosition::Behind(nearest, ahead), Verdict::Stay) => {
-                NextAction::WaitFor { nearest, ahead }
-            }
-        }
+            (_, Some(why)) => return NextAction::Refuse(why),
+            (QueuePosition::First, None) => NextAction::TakeTurn,
+            (QueuePosition::Behind(..), None) if !limit.may_wait => NextAction::GiveUp,
+            (QueuePosition::Behind(nearest, ahead), None) => NextAction::WaitFor { nearest, ahead },
+        };
+        self.names.warn_if_mixed(&limit.path, children);
+        step
     }
 
     /// Returns the candidates in `rival_dir`.
@@ -148,7 +149,7 @@ impl ContenderQueue {
         };
         let unknown = unknown::contenders_beside(waiter, dir, &children).await?;
         remove_non_contenders(&mut children, &unknown, "");
-        let Some(name) = rival_names(self.names.configured(), &children).map(Layout::name) else {
+        let Some(name) = rival_names(self.names.layout, &children).map(Layout::name) else {
             return Ok(Rivals::Unknown(unknown));
         };
         Ok(Rivals::Known(format!(
@@ -166,8 +167,9 @@ impl ContenderQueue {
     /// Creates this client's node, and lists the directory in the same round trip.
     async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children>)> {
         let stem = |id: &str| {
-            // `with_layout` and `NameChoice::check` accept only names that have this role.
-            self.names.stem(self.role, id).ok_or_else(|| limit.error(ErrorKind::BadArguments))
+            // `with_layout` accepts only names that have this role.
+            node_names::stem(self.names.layout, self.role, id)
+                .ok_or_else(|| limit.error(ErrorKind::BadArguments))
         };
         self.enter_as(limit, stem, |conn| conn.children(&limit.path).start()).await
     }
@@ -188,18 +190,14 @@ impl ContenderQueue {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             let session = self.session(limit, attempt == 0).await?;
             // Each attempt has a new id, so the cleanup of an earlier one cannot delete this node.
-            let id = node_names::random_id_for(self.names.current());
+            let id = node_names::random_id_for(self.names.layout);
             let options = CreateOptions::from(Mode::EphemeralSequential)
                 .with_acl(self.acl.clone())
                 .with_id(id.as_str());
             let stem = stem(&id)?;
-            // Only `VitessTopo` has bare numbers.
-            let is_topo = stem.is_empty();
             let conn = self.conn.clone().with_session(&session);
             let data = match &self.info {
-                Some(info) if self.names.configured().has_id() && !is_topo => {
-                    info.clone().into_bytes()
-                }
+                Some(info) if self.names.layout.has_id() => info.clone().into_bytes(),
                 _ => Owner::here(&id).to_json(),
             };
             let created = OwnedNode::create(&conn, &session, &dir.child(&stem), data, &options);
@@ -253,7 +251,7 @@ impl ContenderQueue {
 
     /// Creates the directory. It is persistent where clients of another system rely on that.
     async fn create_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<()> {
-        let mode = match self.names.current() {
+        let mode = match self.names.layout {
             Layout::Kazoo => Mode::Persistent,
             _ => Mode::Container,
         };
@@ -285,8 +283,6 @@ enum NextAction {
     WaitFor { nearest: String, ahead: usize },
     /// It would have to wait, and its caller does not allow that.
     GiveUp,
-    /// It needs a node with another name.
-    QueueAgain,
     /// It cannot share this directory, for this reason.
     Refuse(String),
     /// Its node is gone.
@@ -302,9 +298,7 @@ struct Place<'a> {
 
 impl Place<'_> {
     /// Follows the queue, starting with the `listing` that was sent together with the create.
-    ///
-    /// Returns `None` if the node is deleted, and the contender needs one with another name.
-    async fn wait_for_turn(mut self, listing: Result<Children>) -> Result<Option<Guard>> {
+    async fn wait_for_turn(mut self, listing: Result<Children>) -> Result<Guard> {
         let mut children = self.until_listed(listing).await?;
         self.remove_topo_directory_later(&children.stat);
         loop {
@@ -327,17 +321,13 @@ impl Place<'_> {
                         Rivals::Unknown(rivals) => unknown.extend(rivals),
                     }
                     match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
-                        Older::Absent => return self.take_turn().await.map(Some),
+                        Older::Absent => return self.take_turn().await,
                         Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
                         Older::Awaited => {}
                     }
                     self.early_lease.discard();
                     let listing = self.waiter.conn.children(&self.waiter.limit.path).await;
                     children = self.until_listed(listing).await?;
-                }
-                NextAction::QueueAgain => {
-                    self.waiter.delete_node().await;
-                    return Ok(None);
                 }
                 NextAction::GiveUp => return Err(self.queue.leave(self.waiter).await),
                 NextAction::Refuse(why) => return Err(refuse(self.waiter, why).await),
@@ -350,8 +340,7 @@ impl Place<'_> {
     fn remove_topo_directory_later(&mut self, stat: &Stat) {
         let waiter = &mut self.waiter;
         let dir = &waiter.limit.path;
-        let own = ContenderName::of_contender(waiter.path.name());
-        let is_topo = own.is_some_and(|own| own.names == Layout::VitessTopo);
+        let is_topo = self.queue.names.layout == Layout::VitessTopo;
         if is_topo && dir.name() == TOPO_LOCKS && stat.data_length == 0 && stat.aversion == 0 {
             let removal = DirectoryRemoval {
                 conn: ScopedConn::for_cleanup(waiter.conn.clone()),
@@ -510,14 +499,12 @@ mod tests {
 
     #[test]
     fn a_first_node_that_others_cannot_see_gets_no_turn() {
-        let mut children = vec![vitess(5), name(Layout::Kazoo, 6)];
-        assert_eq!(step(&no_limit(), &children), NextAction::QueueAgain);
-        children.push(name(Layout::Curator, 7));
+        let children = [vitess(5), name(Layout::Kazoo, 6)];
         assert!(matches!(step(&no_limit(), &children), NextAction::Refuse(_)));
     }
 
     #[test]
-    fn a_removed_contender_does_not_queue_again() {
+    fn a_removed_contender_is_reported_as_missing() {
         assert_eq!(step(&no_limit(), &[name(Layout::Kazoo, 6)]), NextAction::Missing);
     }
 

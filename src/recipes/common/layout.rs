@@ -11,8 +11,8 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 ///
 /// | recipe | `Native` is | other layouts |
 /// |---|---|---|
-/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess`, unless the path shows another layout | all but `CuratorInteger` |
-/// | [`RwLock`](crate::recipes::RwLock::with_layout) | `Zksync`, unless the path shows another layout | `Curator`, `Kazoo` |
+/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess` | all but `CuratorInteger` |
+/// | [`RwLock`](crate::recipes::RwLock::with_layout) | `Zksync` | `Curator`, `Kazoo` |
 /// | [`Semaphore`](crate::recipes::Semaphore::with_layout), [`Queue`](crate::recipes::Queue::with_layout) | this crate's own | `Curator`, `Kazoo` |
 /// | [`Group`](crate::recipes::Group::with_layout) | `Curator` | `Kazoo` |
 /// | [`Counter`](crate::recipes::Counter::with_layout) | `Kazoo` | `Curator`, `CuratorInteger` |
@@ -95,8 +95,6 @@ impl fmt::Display for Layout {
 mod tests {
     use std::sync::Arc;
 
-    use zkcells_testkit::UntilStalled as _;
-
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
     use crate::recipes::{Counter, Election, Group, Lock, Queue, RwLock, Semaphore};
@@ -135,18 +133,6 @@ mod tests {
         assert!(conn.exists("/election/leader").await.unwrap().is_some());
         let group = Group::new(conn.clone(), "/group").with_layout(Layout::Native);
         assert_eq!(group.join("web", "").await.unwrap().path().name(), "web");
-    }
-
-    #[tokio::test]
-    async fn a_native_lock_still_adopts_the_names_of_kazoo() {
-        let conn = Arc::new(MemoryConn::new());
-        let lock = |layout| Lock::new(conn.clone(), "/lock").with_layout(layout);
-        let holder = lock(Layout::Kazoo).acquire().await.unwrap();
-        let native = lock(Layout::Native);
-        let mut waiter = native.acquire();
-        assert!((&mut waiter).until_stalled().is_none());
-        drop(holder);
-        assert!(waiter.await.unwrap().path().name().contains("__lock__"));
     }
 
     #[tokio::test]

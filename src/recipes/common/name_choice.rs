@@ -1,9 +1,8 @@
-//! Chooses node names that the other contenders of a lock can see.
+//! Checks that the other contenders of a lock can see this client's node names.
 //!
 //! This crate recognizes the node names of all supported libraries. Kazoo and Curator recognize only their own,
 //! and acquire the lock even while another library holds it. So a contender checks each listing of its queue.
-//! If a contender there cannot see its node, it queues again with that contender's names. An empty queue does
-//! not show who uses it.
+//! If a contender there cannot see its node, it fails, unless its layout was chosen. An empty queue does not show who uses it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::layout::Layout;
-use super::node_names::{self, ContenderName, LockRole, distance};
+use super::node_names::{ContenderName, LockRole};
 use super::sequence_reset::is_ordered;
 use crate::model::ZkPath;
 
@@ -25,8 +24,8 @@ enum Style {
 }
 
 impl Style {
-    fn of(name: &ContenderName<'_>) -> Style {
-        match (name.names, name.role) {
+    fn of(layout: Layout, role: LockRole) -> Style {
+        match (layout, role) {
             (Layout::Curator, LockRole::Reader | LockRole::Writer) => Style::CuratorReadWrite,
             (names, _) => Style::Of(names),
         }
@@ -35,20 +34,13 @@ impl Style {
     /// The distinct styles of `contenders`, sorted by library.
     fn all_of<'a>(contenders: impl Iterator<Item = ContenderName<'a>>) -> Vec<Style> {
         let mut styles = Vec::new();
-        for style in contenders.map(|name| Style::of(&name)) {
+        for style in contenders.map(|name| Style::of(name.names, name.role)) {
             if !styles.contains(&style) {
                 styles.push(style);
             }
         }
         styles.sort_by_key(Style::to_string);
         styles
-    }
-
-    fn names(self) -> Layout {
-        match self {
-            Style::Of(names) => names,
-            Style::CuratorReadWrite => Layout::Curator,
-        }
     }
 
     /// Whether a contender with this style waits for nodes with the style `other`.
@@ -60,16 +52,6 @@ impl Style {
             Style::Of(Layout::Curator) => other == self || other == Style::Of(Layout::Vitess),
             _ => other == self,
         }
-    }
-
-    /// The name of a node without its number. `None` if this kind of lock has no such `role`.
-    fn stem(self, role: LockRole, id: &str) -> Option<String> {
-        let role = match (self, role) {
-            (Style::Of(Layout::Curator), LockRole::Reader | LockRole::Writer) => return None,
-            (Style::CuratorReadWrite, LockRole::Lock) => LockRole::Writer,
-            _ => role,
-        };
-        node_names::stem(self.names(), role, id)
     }
 }
 
@@ -121,143 +103,59 @@ pub fn mixed_names_warning<'a>(names: impl Iterator<Item = &'a str>) -> Option<S
     ))
 }
 
-/// What a contender does after it has checked the names in its queue.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Stay,
-    /// Delete the node, and create one with the adopted names.
-    QueueAgain,
-    /// Leave the queue, for this reason.
-    Refuse(String),
-}
-
-/// The names that a lock uses for its nodes. Clones share adopted names.
+/// The names that a lock uses for its nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct NameChoice {
-    configured: Layout,
-    may_adopt: bool,
-    state: Arc<Mutex<NameChoiceState>>,
-}
-
-#[derive(Debug, Default)]
-struct NameChoiceState {
-    /// Kept for later acquires, which may find the queue empty.
-    adopted: Option<Style>,
+    pub(crate) layout: Layout,
+    is_chosen: bool,
     /// The warnings so far. Each is logged once.
-    warnings: Vec<String>,
+    warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl NameChoice {
-    /// Uses `names` until the queue shows contenders that cannot see them.
-    pub(crate) fn by_default(names: Layout) -> Self {
-        NameChoice { configured: names, may_adopt: true, state: Arc::default() }
+    /// Uses `layout`. `Native` is no choice, and stands for `default`.
+    pub(crate) fn new(layout: Layout, default: Layout) -> Self {
+        let is_chosen = layout != Layout::Native;
+        let layout = if is_chosen { layout } else { default };
+        NameChoice { layout, is_chosen, warnings: Arc::default() }
     }
 
-    /// Always uses `names`.
-    pub(crate) fn fixed(names: Layout) -> Self {
-        NameChoice { may_adopt: false, ..NameChoice::by_default(names) }
-    }
-
-    /// Always uses `layout`, unless it is `Native`, which means [`by_default`](Self::by_default) with `default`.
-    pub(crate) fn chosen(layout: Layout, default: Layout) -> Self {
-        if layout == Layout::Native { Self::by_default(default) } else { Self::fixed(layout) }
-    }
-
-    /// The names that were given to the constructor.
-    pub(crate) fn configured(&self) -> Layout {
-        self.configured
-    }
-
-    /// The names of the next node.
-    pub(crate) fn current(&self) -> Layout {
-        self.state.lock().adopted.map_or(self.configured, Style::names)
-    }
-
-    /// The name of the next node without its number. `None` if these names have no read-write lock.
-    pub(crate) fn stem(&self, role: LockRole, id: &str) -> Option<String> {
-        match self.state.lock().adopted {
-            Some(style) => style.stem(role, id),
-            None => node_names::stem(self.configured, role, id),
-        }
-    }
-
-    /// Checks that the contenders among `children` of `dir` can see this client's node `own`.
-    pub(crate) fn check(
+    /// Returns the reason to refuse, if no layout was chosen and one of `others` cannot see the node of this `role`.
+    pub(crate) fn refusal<'a>(
         &self,
-        dir: &ZkPath,
-        children: &[String],
-        own: &str,
+        others: impl Iterator<Item = ContenderName<'a>>,
         role: LockRole,
-    ) -> Verdict {
-        let Some(mine) = ContenderName::of_contender(own) else { return Verdict::Stay };
-        let others = children.iter().filter(|name| *name != own);
-        let others: Vec<_> = others.filter_map(|name| ContenderName::of_contender(name)).collect();
-        let own_style = Style::of(&mine);
-        let styles = Style::all_of(others.iter().copied());
-        let is_seen_by_all = |style: Style| styles.iter().all(|other| other.sees(style));
-        if self.may_adopt && !is_seen_by_all(own_style) {
-            let fits = |style: &&Style| is_seen_by_all(**style) && style.stem(role, "").is_some();
-            let Some(style) = styles.iter().find(fits) else {
-                return Verdict::Refuse(refusal(&styles, role));
-            };
-            let name = style.names().name();
-            let mut warning = format!(
-                "using the names of {name}, as other contenders do; always choose the {name} layout, \
-                 because an empty queue does not show these names"
-            );
-            if role == LockRole::Reader && style.names() == Layout::Kazoo {
-                warning
-                    .push_str("; Kazoo's `WriteLock` waits for readers, but its `Lock` does not");
-            }
-            self.warn_once(dir, warning);
-            self.state.lock().adopted = Some(*style);
-            return Verdict::QueueAgain;
+    ) -> Option<String> {
+        if self.is_chosen {
+            return None;
         }
-        // Clients of zksync need their own names, too. But a later contender with these names is usually an
-        // `RwLock` of this crate, to which a waiter must not lose its turn.
-        let zksync = Style::Of(Layout::Zksync);
-        let is_zksync_ahead = others.iter().any(|other| {
-            other.names == Layout::Zksync && distance(other.sequence, mine.sequence) > 0
-        });
-        if self.may_adopt && own_style != zksync && is_zksync_ahead && is_seen_by_all(zksync) {
-            self.state.lock().adopted = Some(zksync);
-            return Verdict::QueueAgain;
-        }
+        let own = Style::of(self.layout, role);
+        let blind = Style::all_of(others).into_iter().find(|other| !other.sees(own))?;
+        let remedy = match blind {
+            Style::CuratorReadWrite => "take a read-write lock with the curator layout".into(),
+            Style::Of(Layout::Kazoo) => "choose the kazoo layout".into(),
+            Style::Of(layout) => format!("take a plain lock with the {layout} layout"),
+        };
+        Some(format!(
+            "a contender with the names of {blind} cannot see the default names; {remedy}"
+        ))
+    }
+
+    /// Logs a warning if a contender among the `children` of `dir` cannot see another one.
+    pub(crate) fn warn_if_mixed(&self, dir: &ZkPath, children: &[String]) {
         // Contenders of this crate have a number without an order for a moment, too, before they leave.
         let has_turn = |name: &&str| {
             ContenderName::of_contender(name).is_some_and(|it| is_ordered(it.sequence))
         };
-        if let Some(warning) =
-            mixed_names_warning(children.iter().map(String::as_str).filter(has_turn))
-        {
-            self.warn_once(dir, warning);
+        let names = children.iter().map(String::as_str).filter(has_turn);
+        let Some(warning) = mixed_names_warning(names) else { return };
+        let mut warnings = self.warnings.lock();
+        if !warnings.contains(&warning) {
+            warnings.push(warning.clone());
+            drop(warnings);
+            warn!(target: "zkcells::recipes", path = dir.as_str(), warning, "lock names differ");
         }
-        Verdict::Stay
     }
-
-    fn warn_once(&self, dir: &ZkPath, warning: String) {
-        let mut state = self.state.lock();
-        if state.warnings.contains(&warning) {
-            return;
-        }
-        state.warnings.push(warning.clone());
-        drop(state);
-        warn!(target: "zkcells::recipes", path = dir.as_str(), warning, "lock names differ");
-    }
-}
-
-/// Explains why no name is visible to all contenders with `styles`.
-fn refusal(styles: &[Style], role: LockRole) -> String {
-    let (kind, advice) = match role {
-        LockRole::Lock => ("lock", "choose a layout"),
-        LockRole::Reader | LockRole::Writer => {
-            ("read-write lock", "take a plain lock, or choose a layout")
-        }
-    };
-    format!(
-        "the contenders use the names of {}, and no name of a {kind} is visible to all of them; {advice} explicitly",
-        listed(styles)
-    )
 }
 
 #[cfg(test)]

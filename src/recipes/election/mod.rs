@@ -126,7 +126,7 @@ impl Election {
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.path = layout.checked("election", &LOCK_LAYOUTS, self.path);
-        self.queue.names = NameChoice::chosen(layout, Layout::Vitess);
+        self.queue.names = NameChoice::new(layout, Layout::Vitess);
         self.with_directories()
     }
 
@@ -142,7 +142,7 @@ impl Election {
 
     /// Whether the election has the node `leader`. Only Vitess's layout has one.
     fn has_leader_node(&self) -> bool {
-        self.queue.names.configured() == Layout::Vitess
+        self.queue.names.layout == Layout::Vitess
     }
 
     /// Publishes `info` while this process leads, such as its address.

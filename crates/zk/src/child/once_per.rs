@@ -168,7 +168,7 @@ pub(crate) async fn run(
             refusal = check_ahead => return Err(refusal),
             guard = acquire => guard?,
         };
-        // This includes the guard's own node, which may have adopted the names of another library.
+        // A contender of another library may have arrived during the wait.
         with_retries(&guard, || check_contenders(&*conn, path)).await?;
         earlier = claim(&guard, &record, period).await?;
         if earlier.is_none() {

@@ -50,9 +50,9 @@ the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock i
 lost unless you resume it soon.
 
 Kazoo and Curator ignore nodes whose names they do not recognize, and would hold
-the lock at the same time as zk. Without --names, zk adopts the naming of the
-contenders it finds, or fails if no naming suits them all. A free lock does not show
-who else uses it, so always pass --names for a path shared with other libraries.
+the lock at the same time as zk. Without --names, zk fails if it finds such a
+contender. A free lock does not show who else uses it, so always pass --names for a
+path shared with other libraries.
 Today's Vitess needs --names vitess-topo, and a PATH that ends in /locks.
 
 An older ephemeral child of PATH with an unknown name that ends in ten digits counts
@@ -99,8 +99,8 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "N", conflicts_with_all = ["shared", "write", "once_per"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     permits: Option<u32>,
-    /// Use the node layout of SYSTEM, to share the lock with its clients [default: as the other
-    /// contenders do, or else vitess; zksync for read-write locks]
+    /// Use the node layout of SYSTEM, to share the lock with its clients [default: vitess;
+    /// zksync for read-write locks]
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,
 }
