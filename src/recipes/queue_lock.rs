@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::common::sequence_reset::used_up;
 use super::common::{
-    GrantRecord, Guard, LockMode, Token, Wait, WaitLimit, Waiter, foreign_data, retry_after_expiry,
-    wait_for_session,
+    ContenderName, GrantRecord, Guard, Layout, LockMode, Token, Wait, WaitLimit, Waiter,
+    foreign_data, retry_after_expiry, wait_for_session,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -88,8 +88,8 @@ impl QueueLock {
     /// is alive. `SessionExpired`. `NoAuth` without `WRITE` on the queue. Once the node is found, unreachable
     /// servers do not end the wait.
     ///
-    /// `BadData` if the parent has other data, which the record of the turn would overwrite. A persistent node is
-    /// not deleted in that case.
+    /// `BadData` if the parent has other data, which the record of the turn would overwrite. `BadArguments` if it
+    /// has contenders of a [`Lock`](super::Lock). A persistent node is not deleted in these cases.
     ///
     /// # Cancel safety
     ///
@@ -126,7 +126,7 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// Same as [`wait`](Self::wait), except `BadArguments`.
+    /// Same as [`wait`](Self::wait), except that another session's node is allowed.
     ///
     /// # Cancel safety
     ///
@@ -172,7 +172,9 @@ impl QueueLock {
             ErrorKind::SessionExpired => waiter.own_node.disown(),
             ErrorKind::Timeout if self.keeps_node => waiter.own_node.disown(),
             // The parent is not a queue, so this node may be someone's data, too.
-            ErrorKind::BadData if !waiter.stat.is_ephemeral() => waiter.own_node.disown(),
+            ErrorKind::BadData | ErrorKind::BadArguments if !waiter.stat.is_ephemeral() => {
+                waiter.own_node.disown()
+            }
             _ => {}
         }
         Err(err)
@@ -290,6 +292,17 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
     if record.as_ref().is_some_and(|record| record.belongs_to(waiter)) {
         // An earlier wait got the grant, or its reply was lost.
         return Ok(LockPosition::Granted(node));
+    }
+    // Names of the form `lock-N` have the same order for both kinds of lock.
+    let is_vitess =
+        |name: &str| ContenderName::parse(name).is_some_and(|it| it.names == Layout::Vitess);
+    let mut contenders =
+        names.iter().filter(|name| *name != own && ContenderName::parse(name).is_some());
+    if let Some(other) = contenders.find(|other| !(is_vitess(other) && is_vitess(own))) {
+        let why = format!(
+            "{other} contends for a plain lock, which has another order; use another directory"
+        );
+        return Err(waiter.error(ErrorKind::BadArguments).with_detail(why));
     }
     if node.stat.sequences_left() == 0 && has_overflowed_number(own) {
         return Err(used_up(dir, "this node's number does not show its position in the queue"));

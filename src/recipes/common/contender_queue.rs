@@ -32,6 +32,7 @@ use super::name_choice::NameChoice;
 use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::find_semaphore;
+use super::record::GrantRecord;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
 use super::unknown::{self, Older, UnknownContender, may_be_unknown_contender};
@@ -305,6 +306,10 @@ impl Place<'_> {
             // Semaphores of other libraries ignore this node, so one can also arrive during the wait.
             if let Some(layout) = find_semaphore(&self.waiter, &children).await? {
                 return Err(refuse(self.waiter, semaphore_refusal(layout)).await);
+            }
+            if GrantRecord::is_held_beside(&self.waiter, &children).await? {
+                let why = "a queue lock holds it, which has another order; choose another path";
+                return Err(refuse(self.waiter, why.into()).await);
             }
             let dir = &self.waiter.limit.path;
             let mut unknown =

@@ -6,8 +6,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::json::Json;
+use super::node_names::ContenderName;
 use super::waiter::Waiter;
-use crate::model::{Multi, Version, ZkPath};
+use crate::conn::ConnExt as _;
+use crate::model::{Children, Multi, Result, Version, ZkPath};
 
 /// The last grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +31,26 @@ impl GrantRecord {
             record.to_json(),
             Version::Exact(version),
         )
+    }
+
+    /// Whether a `QueueLock` holds the directory in which `waiter` queues for a plain lock.
+    ///
+    /// Costs one round trip if its `listing` shows data, and a child that is no contender.
+    pub(super) async fn is_held_beside(waiter: &Waiter, listing: &Children) -> Result<bool> {
+        let mut others = listing
+            .names
+            .iter()
+            .filter(|name| *name != waiter.path.name() && ContenderName::parse(name).is_none());
+        if listing.stat.data_length == 0 || others.clone().next().is_none() {
+            return Ok(false);
+        }
+        let record = loop {
+            match waiter.conn.get(&waiter.limit.path).await {
+                Ok(node) => break GrantRecord::from_json(&node.data),
+                Err(err) => waiter.pause_after(err).await?,
+            }
+        };
+        Ok(record.is_some_and(|record| others.any(|name| *name == record.holder)))
     }
 
     /// Whether it is the grant of `waiter`.
