@@ -76,8 +76,8 @@ async fn an_election_has_no_second_leader_in_the_other_layout() {
         let leader = first.campaign().await.unwrap();
         let err = second.campaign().await.unwrap_err();
         assert!(err.to_string().contains(&format!("the {advice} layout")), "{err}");
-        assert_eq!(second.contenders().await.unwrap(), []);
         leader.release().await;
+        assert_eq!(second.contenders().await.unwrap(), []);
     }
 }
 

@@ -24,6 +24,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::blocking_call::WaitLimit;
+use super::contenders::contenders;
 use super::directory;
 use super::guard::Guard;
 use super::json::Json;
@@ -157,6 +158,18 @@ impl ContenderQueue {
             "{dir} has candidates with the names of {name}, which would lead at the same time; join \
              them by choosing the {name} layout"
         )))
+    }
+
+    /// Fails if `rival_dir` has candidates, for a reader that would otherwise report an election without any.
+    pub(crate) async fn check_no_rivals(&self) -> Result<()> {
+        let Some(dir) = &self.rival_dir else { return Ok(()) };
+        let names: Vec<String> = match contenders(&self.conn, dir).await {
+            Err(err) if err.kind() == ErrorKind::NoAuth && *dir == err.path() => return Ok(()),
+            found => found?.iter().map(|one| one.path.name().to_owned()).collect(),
+        };
+        let Some(layout) = rival_names(self.names.layout, &names) else { return Ok(()) };
+        let why = format!("its candidates have other names; choose the {layout} layout");
+        Err(Error::new("contenders", dir, ErrorKind::BadArguments).with_detail(why))
     }
 
     /// Leaves the queue, and returns a `Timeout` error with the reason for the wait, if there is one.

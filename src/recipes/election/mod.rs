@@ -216,7 +216,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// The errors of `get`.
+    /// The errors of `get`. `BadArguments` if only another [layout](Self::with_layout) has a leader.
     pub async fn leader(&self) -> Result<Option<Leader>> {
         self.observer()?.read_leader(&mut Vec::new()).await
     }
@@ -242,7 +242,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Items can be errors of `get`. The stream continues after them.
+    /// Items can be errors of [`leader`](Self::leader). The stream continues after them. It can take most of a minute to
+    /// report a wrong layout or an outage, so in a partition **its last leader can be stale**.
     pub fn observe(&self) -> Updates<Result<Option<Leader>>> {
         match self.observer() {
             Ok(observer) => Updates::new(stream::unfold(observer, |mut observer| async {
@@ -256,17 +257,21 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::contenders`](super::Lock::contenders).
+    /// The errors of [`Lock::contenders`](super::Lock::contenders) and of [`leader`](Self::leader).
     pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
-        contenders(&self.queue.conn, dir).await
+        let found = contenders(&self.queue.conn, dir).await?;
+        if found.is_empty() {
+            self.queue.check_no_rivals().await?;
+        }
+        Ok(found)
     }
 
     fn observer(&self) -> Result<Observer> {
         let path = self.path.clone().map_err(|err| err.with_op("observe"))?;
         let leader = self.has_leader_node().then(|| path.child("leader"));
         let candidates = self.queue.dir.clone().map_err(|err| err.with_op("observe"))?;
-        Ok(Observer::new(self.queue.conn.clone(), leader, candidates))
+        Ok(Observer::new(self.queue.clone(), leader, candidates))
     }
 
     /// Writes `leader` again whenever another client has deleted or cleared it. It never returns.

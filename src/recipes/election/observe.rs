@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
-use crate::conn::scoped::ScopedConn;
 use crate::model::{Result, ZkPath, if_exists};
 use crate::recipes::common::{
-    Contender, Hint, Json, LONG_PAUSE, LockMode, Token, contenders, watched_read,
+    Contender, ContenderQueue, Hint, Json, LONG_PAUSE, LockMode, Token, contenders, watched_read,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
@@ -17,7 +16,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// An observer of an election.
 #[derive(Debug)]
 pub(super) struct Observer {
-    conn: ScopedConn,
+    queue: ContenderQueue,
     /// The node `leader`; `None` in the layouts of other systems.
     leader: Option<ZkPath>,
     candidates: ZkPath,
@@ -28,8 +27,8 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    pub(super) fn new(conn: ScopedConn, leader: Option<ZkPath>, candidates: ZkPath) -> Self {
-        Observer { conn, leader, candidates, last: None, failed: false }
+    pub(super) fn new(queue: ContenderQueue, leader: Option<ZkPath>, candidates: ZkPath) -> Self {
+        Observer { queue, leader, candidates, last: None, failed: false }
     }
 
     /// Returns the current leader on the first call, and afterwards waits for the next change.
@@ -65,6 +64,9 @@ impl Observer {
             Some(leader) => self.read_leader_node(leader, hints).await,
             None => self.read_first_candidate(hints).await,
         };
+        if let Ok(None) = found {
+            self.queue.check_no_rivals().await.map_err(|err| err.with_op("observe"))?;
+        }
         found.map_err(|err| err.with_op("observe"))
     }
 
@@ -76,13 +78,13 @@ impl Observer {
     ) -> Result<Option<Leader>> {
         let node = loop {
             if let Some((node, changed)) =
-                if_exists(watched_read::get(&self.conn, leader.clone()).await)?
+                if_exists(watched_read::get(&self.queue.conn, leader.clone()).await)?
             {
                 hints.push(changed);
                 break node;
             }
             // The watch reports its creation, unless it exists by now.
-            if let (None, created) = watched_read::exists(&self.conn, leader.clone()).await? {
+            if let (None, created) = watched_read::exists(&self.queue.conn, leader.clone()).await? {
                 hints.push(created);
                 return Ok(None);
             }
@@ -96,7 +98,7 @@ impl Observer {
             _ => self.first_candidate_if_same_process(&record).await?,
         };
         let Some((candidate, token)) = found else { return Ok(None) };
-        let (stat, gone) = watched_read::exists(&self.conn, candidate.clone()).await?;
+        let (stat, gone) = watched_read::exists(&self.queue.conn, candidate.clone()).await?;
         hints.push(gone);
         let leads = stat.is_some_and(|stat| stat.czxid == token.zxid());
         let LeaderRecord { owner, info, .. } = record;
@@ -107,23 +109,23 @@ impl Observer {
     async fn read_first_candidate(&self, hints: &mut Vec<Hint>) -> Result<Option<Leader>> {
         loop {
             // The watch is set before the candidates are read, so that it reports each new one.
-            let listed = watched_read::children(&self.conn, self.candidates.clone()).await;
+            let listed = watched_read::children(&self.queue.conn, self.candidates.clone()).await;
             let Some((_, children_changed)) = if_exists(listed)? else {
                 if let (None, created) =
-                    watched_read::exists(&self.conn, self.candidates.clone()).await?
+                    watched_read::exists(&self.queue.conn, self.candidates.clone()).await?
                 {
                     hints.push(created);
                     return Ok(None);
                 }
                 continue;
             };
-            let queue = contenders(&self.conn, &self.candidates).await?;
+            let queue = contenders(&self.queue.conn, &self.candidates).await?;
             let Some(first) = queue.into_iter().find(|one| one.holds) else {
                 hints.push(children_changed);
                 return Ok(None);
             };
             // Later candidates queue after `first`, so only the deletion of `first` matters.
-            let (stat, gone) = watched_read::exists(&self.conn, first.path.clone()).await?;
+            let (stat, gone) = watched_read::exists(&self.queue.conn, first.path.clone()).await?;
             if stat.is_some_and(|stat| stat.czxid == first.stat.czxid) {
                 hints.push(gone);
                 let Contender { owner, data, token, path: candidate, .. } = first;
@@ -141,7 +143,7 @@ impl Observer {
         &self,
         record: &LeaderRecord,
     ) -> Result<Option<(ZkPath, Token)>> {
-        let first = contenders(&self.conn, &self.candidates).await?.into_iter().next();
+        let first = contenders(&self.queue.conn, &self.candidates).await?.into_iter().next();
         Ok(first.and_then(|Contender { owner, path, token, stat, .. }| {
             let owner = owner?;
             let same = owner.hostname == record.owner.hostname && owner.pid == record.owner.pid;
