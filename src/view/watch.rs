@@ -33,13 +33,17 @@ use crate::wildcard::{IntoPattern, Pattern};
 ///
 /// # Errors
 ///
-/// `BadPattern`. Later errors are in [`WildcardView::nodes`].
+/// `BadPattern`; `BadArguments` if `options` has a pattern, too. Later errors are in [`WildcardView::nodes`].
 pub fn watch(
     conn: impl Conn,
     pattern: impl IntoPattern,
     options: ViewOptions,
 ) -> Result<WildcardView> {
     let pattern = pattern.into_pattern().map_err(|err| err.with_op("watch"))?;
+    if options.pattern.is_some() {
+        let err = Error::new("watch", pattern.as_str(), ErrorKind::BadArguments);
+        return Err(err.with_detail("a view has only one pattern; leave out with_pattern"));
+    }
     let (sender, cells) = watch::channel(CellViews::default());
     let following = follow_cells(Arc::new(conn), pattern.clone(), options, sender.clone());
     let task = ViewTask::spawn(following, move || {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::{IntoPath, Result, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, Result, ZkPath};
 
 /// How much a [`CachedConn`](crate::CachedConn) keeps, and how old its replies may be.
 ///
@@ -91,9 +91,14 @@ impl CacheOptions {
     ///
     /// # Errors
     ///
-    /// `BadPath`.
+    /// `BadPath`; `BadArguments` for a path with `*` or `{`, because patterns are not expanded.
     pub fn with_preload(mut self, path: impl IntoPath) -> Result<Self> {
-        self.preload.push(path.into_path().map_err(|err| err.with_op("preload"))?);
+        let path = path.into_path().map_err(|err| err.with_op("preload"))?;
+        if path.as_str().contains(['*', '{']) {
+            let err = Error::new("preload", &path, ErrorKind::BadArguments);
+            return Err(err.with_detail("it takes no wildcards; add each subtree by its path"));
+        }
+        self.preload.push(path);
         Ok(self)
     }
 }
