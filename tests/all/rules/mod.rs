@@ -8,6 +8,7 @@ mod lazy_calls;
 mod loss;
 mod outcomes;
 mod permissions;
+mod refusals;
 mod roots;
 mod round_trips;
 mod runs;
