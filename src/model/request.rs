@@ -58,7 +58,7 @@ pub struct Request {
     pub(crate) allowance: Option<Allowance>,
     /// Set if the reply will be remembered for as long as requests take the same route.
     pub(crate) provenance: Option<Provenance>,
-    /// Set if it is a step of an operation that must not cross a reload.
+    /// Set if it is a step of an operation that must not cross a reload. No cache or read server serves it.
     pub(crate) pin: Option<BindingPin>,
     /// Whether it is independent of the requests before and after it.
     pub(crate) is_reorderable: bool,

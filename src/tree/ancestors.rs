@@ -89,7 +89,7 @@ pub(super) async fn exist(
     let mut exists = Vec::with_capacity(paths.len());
     let reads = paths.iter().cloned().map(Read::Exists).collect();
     // Several batches of writes call this at the same time.
-    let mut reader = BatchReader::new(conn, reads, Window { batches: 1, ..Window::BULK });
+    let mut reader = BatchReader::new(conn, reads, Window { batches: 1, ..Window::BULK }).pinned();
     while let Some(batch) = reader.next().await {
         for (path, reply) in
             batch.paths.iter().zip(batch.replies.map_err(|err| err.with_op(operation))?)

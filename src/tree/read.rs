@@ -11,7 +11,7 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 
 use crate::conn::{Conn, Pending};
 use crate::model::{
-    Allowance, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling,
+    Allowance, BindingPin, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling,
     SizeEstimate, ZkPath,
 };
 
@@ -140,6 +140,7 @@ pub struct BatchReader<'a> {
     conn: &'a dyn Conn,
     window: Window,
     allowance: Option<Allowance>,
+    pin: Option<BindingPin>,
     unsent: vec::IntoIter<Read>,
     /// All are polled together, because a connection sends the later parts of a batch only while it is polled.
     pending: FuturesOrdered<BoxFuture<'static, ReadBatch>>,
@@ -152,6 +153,7 @@ impl<'a> BatchReader<'a> {
             conn,
             window,
             allowance: None,
+            pin: None,
             unsent: reads.into_iter(),
             pending: FuturesOrdered::new(),
         }
@@ -160,6 +162,11 @@ impl<'a> BatchReader<'a> {
     pub(super) fn with_allowance(mut self, allowance: &Allowance) -> Self {
         self.allowance = Some(allowance.clone());
         self
+    }
+
+    /// Bypasses caches and read servers, because the replies decide what is written.
+    pub(super) fn pinned(self) -> Self {
+        BatchReader { pin: Some(BindingPin::default()), ..self }
     }
 
     /// Fills the window, and waits for the oldest batch. Dropping the future loses no batch.
@@ -171,6 +178,7 @@ impl<'a> BatchReader<'a> {
             let replies = send_batch(self.conn, reads, |it| Request {
                 scheduling: Scheduling::Scan,
                 allowance,
+                pin: self.pin.clone(),
                 ..it
             });
             self.pending

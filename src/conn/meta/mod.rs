@@ -28,6 +28,7 @@ use pool::{CellRoute, ConnCache};
 /// first request of any other kind opens a session with the cell, which then serves all later requests. They can overtake
 /// pending reads, so await a read before a write that it must not show. A read server does not keep a cell available:
 /// while the cell is down, reads can be stale, and all fail once one has missed the gateway's cache.
+/// A read by which this library decides what to write, as in `retry_change`, counts as a write.
 ///
 /// The root of a cell must exist, and a create of `/zk/<cell>` itself makes it. On an empty ensemble,
 /// [`create_all`](crate::tree::create_all) and the recipes do that for you. If the ensemble has other nodes, even those

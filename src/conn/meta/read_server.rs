@@ -80,7 +80,9 @@ impl ReadState {
 
     /// Returns the state in which a new request is sent.
     fn choose(&mut self, request: &Request) -> ReadState {
+        // A pinned read decides a write.
         let is_plain_read = request.session.is_none()
+            && request.pin.is_none()
             && matches!(
                 request.op,
                 Op::Get(LeaveWatch::No)

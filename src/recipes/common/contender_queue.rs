@@ -42,8 +42,8 @@ use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Mode, Moment, Result,
-    Session, Stat, Version, ZkPath, if_exists,
+    Acl, BindingPin, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaveWatch,
+    Mode, Moment, Op, Reply, Request, Result, Session, Stat, Version, ZkPath, if_exists,
 };
 use crate::runtime::background::BACKGROUND;
 use crate::runtime::backoff;
@@ -101,7 +101,10 @@ impl ContenderQueue {
 
     /// Whether the names alone show that a new contender would have to wait. Costs one read.
     async fn is_taken(&self, limit: &WaitLimit) -> Result<bool> {
-        let Some(children) = if_exists(self.conn.children(&limit.path).await)? else {
+        // No cache or read server may serve this read, because a stale holder would prevent the attempt.
+        let list = Request::new(Op::Children(LeaveWatch::No), limit.path.clone());
+        let listed = self.conn.call(list.pinned(&BindingPin::default())).await;
+        let Some(Reply::Children(children, _)) = if_exists(listed)? else {
             return Ok(false);
         };
         let mut others = children.names.iter().filter_map(|name| ContenderName::parse(name));
