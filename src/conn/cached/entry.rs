@@ -2,9 +2,8 @@
 
 use std::mem::size_of;
 
-use super::subtree::Ticket;
 use crate::model::{
-    Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
+    Children, Error, ErrorKind, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
 };
 
 /// The kind of a cached read: `get`, `exists` or `children`.
@@ -112,7 +111,7 @@ impl CachedValue {
         Some(Ok(reply))
     }
 
-    fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         match self {
             CachedValue::Absent | CachedValue::Stat(_) => 0,
             CachedValue::Node(node) => node.data.len(),
@@ -120,22 +119,5 @@ impl CachedValue {
                 children.names.iter().map(|name| size_of::<String>() + name.len()).sum()
             }
         }
-    }
-}
-
-/// A cached value, with the `Ticket` that shows whether the value is still valid.
-#[derive(Debug)]
-pub(super) struct CacheEntry {
-    pub(super) value: CachedValue,
-    pub(super) ticket: Ticket,
-    /// When the request was sent.
-    pub(super) sent: Moment,
-}
-
-impl CacheEntry {
-    /// Estimates the size of this entry and its `key`, in bytes.
-    pub(super) fn size(&self, key: &Key) -> u32 {
-        let size = key.path.as_str().len() + self.value.size() + 200;
-        size.try_into().unwrap_or(u32::MAX)
     }
 }

@@ -27,9 +27,9 @@ use parking_lot::Mutex;
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::Listener;
 
-use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
+use self::entry::{CachedValue, Key, ReadKind};
 use self::order::Callers;
-use self::subtree::{Subtrees, Ticket, WatchedSubtree};
+use self::subtree::{CacheEntry, Entries, Subtrees, Ticket, WatchedSubtree};
 use super::{Call, Conn, ConnExt as _, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,
@@ -83,7 +83,7 @@ use crate::runtime::background::check_not_forked;
 /// - After a session expiry, nothing is served from memory until the new session watches the cell.
 /// - A certificate that is unreadable or rejected counts as a lost connection. Before the first session, calls fail
 ///   with `AuthFailed`.
-/// - An unreachable cell does not affect reads of other cells.
+/// - An unreachable cell does not affect reads of other cells, and their traffic does not evict its entries.
 /// - The cache keeps working while the caller's runtime is idle, blocked or gone.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
@@ -94,7 +94,8 @@ struct CacheState {
     conn: Arc<dyn Conn>,
     options: CacheOptions,
     callers: Callers,
-    entries: moka::sync::Cache<Key, Arc<CacheEntry>>,
+    /// The entries of all cells, if they share one size limit, as in a gateway.
+    shared_entries: Option<Entries>,
     subtrees: Subtrees,
     /// Reads in flight. Later reads with the same key may share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
@@ -113,6 +114,15 @@ struct Fill {
 
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
+fn empty_entries(options: &CacheOptions) -> Entries {
+    Entries::builder()
+        .max_capacity(options.max_bytes)
+        .weigher(|key, entry| entry.size(key))
+        .eviction_policy(moka::policy::EvictionPolicy::lru())
+        .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
+        .build()
+}
 
 /// The reply to [`CachedConn::read`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,7 +144,7 @@ impl CachedConn {
         Self::start(Arc::new(conn), options, Callers::One, Box::new(|_| {}))
     }
 
-    /// A cache for independent callers, whose reads can overtake requests in flight.
+    /// A cache for independent callers, whose reads can overtake requests in flight. Its cells share one size limit.
     ///
     /// `listener` learns of each change after the cache, and before any later reply. It runs on the thread
     /// of the connection. It must be fast and must not use the connection.
@@ -149,15 +159,14 @@ impl CachedConn {
         callers: Callers,
         listener: Listener,
     ) -> CachedConn {
-        let entries = moka::sync::Cache::builder()
-            .max_capacity(options.max_bytes)
-            .weigher(|key: &Key, entry: &Arc<CacheEntry>| entry.size(key))
-            .eviction_policy(moka::policy::EvictionPolicy::lru())
-            .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
-            .build();
-        let subtrees = Subtrees::new(conn.clone(), listener);
+        let shared_entries = (callers == Callers::Independent).then(|| empty_entries(&options));
+        let shared = shared_entries.clone();
+        let limits = options.clone();
+        let new_entries = move || shared.clone().unwrap_or_else(|| empty_entries(&limits));
+        let subtrees = Subtrees::new(conn.clone(), listener, Box::new(new_entries));
         let fills = Mutex::default();
-        let cache = Arc::new(CacheState { conn, options, callers, entries, subtrees, fills });
+        let cache =
+            Arc::new(CacheState { conn, options, callers, shared_entries, subtrees, fills });
         preload::start(&cache);
         CachedConn(cache)
     }
@@ -182,12 +191,13 @@ impl CachedConn {
         self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
     }
 
-    /// Returns the size of the cached entries, as [`CacheOptions::with_max_bytes`] counts it.
+    /// Returns the size of the entries of a cache with a listener, as [`CacheOptions::with_max_bytes`] counts it.
     #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {
+        let Some(entries) = &self.0.shared_entries else { return 0 };
         // `moka` updates its total lazily.
-        self.0.entries.run_pending_tasks();
-        self.0.entries.weighted_size()
+        entries.run_pending_tasks();
+        entries.weighted_size()
     }
 
     /// Reads a node, and reports where the reply comes from.
@@ -199,8 +209,7 @@ impl CachedConn {
         Call::new(move |deadline| {
             let request =
                 Request::new(read.op(), read.path().clone()).with_chosen_deadline(deadline);
-            let reuse = self.0.reuse(&request.path);
-            self.0.read(request, ReadKind::of(&read), reuse).into_reply(read)
+            self.0.read(request, ReadKind::of(&read), Reuse::All).into_reply(read)
         })
     }
 
@@ -322,8 +331,7 @@ impl CacheState {
                 self.conn.call(request)
             };
         };
-        let reuse = self.reuse(&request.path);
-        match self.read(request, kind, reuse) {
+        match self.read(request, kind, Reuse::All) {
             ReplySource::Memory(hit) => Pending::ready(hit.reply),
             ReplySource::Servers(reply) => reply,
         }
@@ -362,13 +370,13 @@ impl CacheState {
         }
     }
 
-    /// Returns what may serve a read of `path` without overtaking an earlier call.
-    fn reuse(&self, path: &ZkPath) -> Reuse {
-        if self.subtrees.has_in_flight(path) { Reuse::Nothing } else { Reuse::All }
-    }
-
     fn read(self: &Arc<Self>, request: Request, kind: ReadKind, reuse: Reuse) -> ReplySource {
-        let find = || self.find(&request, kind, self.options.acl_bound);
+        let Some(subtree) = self.subtrees.of(request.path.as_str()) else {
+            return ReplySource::Servers(self.conn.call(request));
+        };
+        // A read must not overtake a pending write or sync.
+        let reuse = if subtree.in_flight.is_empty() { reuse } else { Reuse::Nothing };
+        let find = || self.find(&subtree, &request, kind, self.options.acl_bound);
         let hit = match reuse {
             Reuse::All => find(),
             Reuse::Data => find().filter(|hit| matches!(hit.reply, Ok(Reply::Node(..)))),
@@ -381,11 +389,17 @@ impl CacheState {
     }
 
     /// Returns the reply to `request` if it is cached and not older than `max_age`.
-    fn find(&self, request: &Request, kind: ReadKind, max_age: Duration) -> Option<Hit> {
+    fn find(
+        &self,
+        subtree: &WatchedSubtree,
+        request: &Request,
+        kind: ReadKind,
+        max_age: Duration,
+    ) -> Option<Hit> {
         // No event reaches the child of a `fork`.
         check_not_forked().ok()?;
         kind.sources().iter().find_map(|source| {
-            let entry = self.entries.get(&Key { path: request.path.clone(), kind: *source })?;
+            let entry = subtree.entries.get(&Key { path: request.path.clone(), kind: *source })?;
             let age = entry.sent.elapsed();
             let is_reachable = match entry.ticket.outage()? {
                 None if age <= max_age && !entry.ticket.predates_sync() => true,
@@ -398,7 +412,7 @@ impl CacheState {
                 }
                 _ => return None,
             };
-            if !self.subtrees.is_current(&entry.ticket) {
+            if !entry.ticket.is_current() {
                 return None;
             }
             let reply = entry.value.reply(kind, request)?;
@@ -419,7 +433,7 @@ impl CacheState {
             // The read in flight must have missed no change, and must end by this request's deadline.
             let can_join = is_unordered
                 && reuse == Reuse::All
-                && self.subtrees.is_current(&fill.ticket)
+                && fill.ticket.is_current()
                 && !fill.ticket.predates_sync()
                 && fill.deadline <= request.deadline();
             if can_join { fill.response.upgrade() } else { None }
@@ -461,23 +475,18 @@ impl CacheState {
     ///
     /// A reply from the servers could be newer than the cached replies, including the replies that follow it.
     fn find_many(&self, request: &Request, reads: &[Read], max_age: Duration) -> Vec<Option<Hit>> {
-        let find = |read: &Read| {
-            if self.reuse(read.path()) != Reuse::All {
-                return None;
-            }
-            self.find(
-                &request.subrequest(read.op(), read.path().clone()),
-                ReadKind::of(read),
-                max_age,
-            )
-        };
-        let mut hits: Vec<Option<Hit>> = reads.iter().map(find).collect();
         let subtrees: Vec<_> =
             reads.iter().map(|read| self.subtrees.of(read.path().as_str())).collect();
+        let find = |(read, subtree): (&Read, &Option<Arc<WatchedSubtree>>)| {
+            let subtree = subtree.as_ref().filter(|subtree| subtree.in_flight.is_empty())?;
+            let request = request.subrequest(read.op(), read.path().clone());
+            self.find(subtree, &request, ReadKind::of(read), max_age)
+        };
+        let mut hits: Vec<Option<Hit>> = reads.iter().zip(&subtrees).map(find).collect();
         let mut incomplete: Vec<&WatchedSubtree> = Vec::new();
         for (hit, subtree) in hits.iter().zip(&subtrees) {
             // An event may have arrived between two lookups.
-            let is_current = hit.as_ref().is_some_and(|hit| self.subtrees.is_current(&hit.ticket));
+            let is_current = hit.as_ref().is_some_and(|hit| hit.ticket.is_current());
             if let Some(subtree) = subtree.as_deref().filter(|_| !is_current)
                 && !incomplete.iter().any(|known| std::ptr::eq(*known, subtree))
             {
@@ -548,9 +557,9 @@ impl CacheState {
 
     /// Caches `value` for `path`, unless a change has invalidated `ticket`.
     fn store(&self, path: &ZkPath, value: CachedValue, ticket: Ticket, sent: Moment) {
-        if self.subtrees.is_current(&ticket) {
+        if let Some(subtree) = self.subtrees.of(path.as_str()).filter(|_| ticket.is_current()) {
             let key = Key { path: path.clone(), kind: value.kind() };
-            self.entries.insert(key, Arc::new(CacheEntry { value, ticket, sent }));
+            subtree.entries.insert(key, Arc::new(CacheEntry { value, ticket, sent }));
         }
     }
 }
@@ -597,10 +606,7 @@ impl fmt::Display for CachedConn {
 
 impl fmt::Debug for CachedConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CachedConn")
-            .field("conn", &self.0.conn)
-            .field("entries", &self.0.entries.entry_count())
-            .finish_non_exhaustive()
+        f.debug_struct("CachedConn").field("conn", &self.0.conn).finish_non_exhaustive()
     }
 }
 

@@ -53,9 +53,9 @@ impl CacheOptions {
         self.acl_bound
     }
 
-    /// Sets the size limit for all entries: paths, data, and 200 bytes per entry. By default 64 MiB.
+    /// Sets the size limit for the entries **of each cell**: paths, data, and 200 bytes per entry. By default 64 MiB.
     ///
-    /// A burst of new entries can exceed it for a short time.
+    /// A burst of new entries can exceed it for a short time. Each cell in use also needs 256 KiB to track changes.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;

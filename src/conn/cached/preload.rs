@@ -66,7 +66,10 @@ impl CacheState {
             level.clear();
             let lists = parents.into_iter().map(|path| {
                 let request = Request::new(Op::Children(LeaveWatch::No), path.clone()).in_scan();
-                let children = match self.find(&request, ReadKind::Children, max_age) {
+                let subtree = self.subtrees.of(path.as_str());
+                let hit =
+                    subtree.and_then(|it| self.find(&it, &request, ReadKind::Children, max_age));
+                let children = match hit {
                     Some(hit) => Pending::ready(hit.reply),
                     None => self.fetch(request, ReadKind::Children, Reuse::Nothing),
                 };

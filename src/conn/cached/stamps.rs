@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The number of counters. Paths with the same counter only cause needless reads.
 const COUNTERS: usize = 1 << 16;
 
-/// A fixed table of change counters, indexed by a hash of the path.
+/// The change counters of one subtree, indexed by a hash of the path.
+#[derive(Debug)]
 pub(super) struct Stamps {
     counters: Box<[AtomicU32]>,
     hasher: RandomState,
@@ -29,19 +30,19 @@ impl Stamps {
         Stamps { counters, hasher: RandomState::new() }
     }
 
-    fn counter(&self, subtree: &str, path: &str) -> usize {
-        self.hasher.hash_one((subtree, path)) as usize % COUNTERS
+    fn counter(&self, path: &str) -> usize {
+        self.hasher.hash_one(path) as usize % COUNTERS
     }
 
-    /// The stamp of `path`, which is relative to `subtree`.
-    pub(super) fn now(&self, subtree: &str, path: &str) -> PathStamp {
-        let counter = self.counter(subtree, path);
+    /// The stamp of `path`, which is relative to its subtree.
+    pub(super) fn now(&self, path: &str) -> PathStamp {
+        let counter = self.counter(path);
         PathStamp { counter, value: self.counters[counter].load(Ordering::SeqCst) }
     }
 
     /// Makes all earlier stamps of `path` outdated.
-    pub(super) fn changed(&self, subtree: &str, path: &str) {
-        self.counters[self.counter(subtree, path)].fetch_add(1, Ordering::SeqCst);
+    pub(super) fn changed(&self, path: &str) {
+        self.counters[self.counter(path)].fetch_add(1, Ordering::SeqCst);
     }
 
     /// Whether the path has not changed since `stamp`.

@@ -4,21 +4,22 @@
 //! ticket becomes invalid when the path changes or the watch may have missed events.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
+use super::entry::{CachedValue, Key};
 use super::order::InFlightCount;
 use super::stamps::{PathStamp, Stamps};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::panics::contain;
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, MultiOp, Op, Request, Result, Session, SessionState,
-    TreeEvent, TreeWatch, ZkPath,
+    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Request, Result, Session,
+    SessionState, TreeEvent, TreeWatch, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 use crate::runtime::backoff::Backoff;
@@ -52,7 +53,7 @@ pub(crate) type Listener = Box<dyn Fn(Notification<'_>) + Send + Sync>;
 struct SubtreeTable {
     conn: Arc<dyn Conn>,
     listener: Listener,
-    stamps: Stamps,
+    new_entries: NewEntries,
     /// The subtrees, by the path of their root, such as `/zk/nyc` or `/`.
     known: RwLock<HashMap<Box<str>, Arc<WatchedSubtree>>>,
 }
@@ -65,6 +66,9 @@ pub(super) struct WatchedSubtree {
     /// Whether this is `/zk/local`, which is another name of a cell.
     is_local: bool,
     pub(super) in_flight: InFlightCount,
+    pub(super) entries: Entries,
+    /// Allocated with the first period, because callers can name cells that do not exist.
+    stamps: OnceLock<Arc<Stamps>>,
 }
 
 /// The state of the watch on a `WatchedSubtree`.
@@ -83,6 +87,7 @@ enum WatchStatus {
 #[derive(Debug)]
 pub(super) struct Period {
     session: Session,
+    stamps: Arc<Stamps>,
     is_over: AtomicBool,
     /// The number of finished syncs.
     syncs: AtomicU64,
@@ -97,7 +102,33 @@ pub(super) struct Ticket {
     syncs: u64,
 }
 
+pub(super) type Entries = moka::sync::Cache<Key, Arc<CacheEntry>>;
+/// Returns the entries of a new subtree.
+pub(super) type NewEntries = Box<dyn Fn() -> Entries + Send + Sync>;
+
+/// A cached value, with the `Ticket` that shows whether the value is still valid.
+#[derive(Debug)]
+pub(super) struct CacheEntry {
+    pub(super) value: CachedValue,
+    pub(super) ticket: Ticket,
+    /// When the request was sent.
+    pub(super) sent: Moment,
+}
+
+impl CacheEntry {
+    /// Estimates the size of this entry and its `key`, in bytes.
+    pub(super) fn size(&self, key: &Key) -> u32 {
+        let size = key.path.as_str().len() + self.value.size() + 200;
+        size.try_into().unwrap_or(u32::MAX)
+    }
+}
+
 impl Ticket {
+    /// Whether nothing has changed since this ticket.
+    pub(super) fn is_current(&self) -> bool {
+        self.period.stamps.is_current(self.stamp) && !self.period.is_over.load(Ordering::SeqCst)
+    }
+
     /// Whether a sync has finished since this ticket. Changes without an event must be visible after it.
     pub(super) fn predates_sync(&self) -> bool {
         self.syncs != self.period.syncs.load(Ordering::SeqCst)
@@ -116,9 +147,12 @@ impl Ticket {
 }
 
 impl Subtrees {
-    pub(super) fn new(conn: Arc<dyn Conn>, listener: Listener) -> Subtrees {
-        let table =
-            SubtreeTable { conn, listener, stamps: Stamps::new(), known: RwLock::default() };
+    pub(super) fn new(
+        conn: Arc<dyn Conn>,
+        listener: Listener,
+        new_entries: NewEntries,
+    ) -> Subtrees {
+        let table = SubtreeTable { conn, listener, new_entries, known: RwLock::default() };
         Subtrees { table: Arc::new(table), open: watch::Sender::new(()) }
     }
 
@@ -126,13 +160,8 @@ impl Subtrees {
     pub(super) fn ticket(&self, path: &ZkPath) -> Option<Ticket> {
         let subtree = self.of(path.as_str())?;
         let WatchStatus::Watched(period) = &*subtree.status.borrow() else { return None };
-        let stamp = self.table.stamps.now(&subtree.prefix, subtree.relative(path.as_str()));
+        let stamp = period.stamps.now(subtree.relative(path.as_str()));
         Some(Ticket { period: period.clone(), stamp, syncs: period.syncs.load(Ordering::SeqCst) })
-    }
-
-    /// Whether nothing has changed since `ticket`.
-    pub(super) fn is_current(&self, ticket: &Ticket) -> bool {
-        self.table.stamps.is_current(ticket.stamp) && !ticket.period.is_over.load(Ordering::SeqCst)
     }
 
     /// Waits until reads of `path` can be cached, or never can.
@@ -154,11 +183,6 @@ impl Subtrees {
         known.values().filter(|other| own.may_be(other)).cloned().collect()
     }
 
-    /// Whether the cell of `path` has a pending write or sync.
-    pub(super) fn has_in_flight(&self, path: &ZkPath) -> bool {
-        self.of(path.as_str()).is_some_and(|subtree| !subtree.in_flight.is_empty())
-    }
-
     /// Waits until changes of `path` may have been missed, or the cache is dropped.
     pub(super) fn missed(&self, path: &str) -> impl Future<Output = ()> + Send + use<> {
         let mut status = self.of(path).map(|subtree| subtree.status.subscribe());
@@ -171,19 +195,13 @@ impl Subtrees {
         }
     }
 
-    /// Invalidates the entries of the nodes that `request` writes.
-    ///
-    /// A node may have two paths, as in `/zk/local` and `/zk/nyc`. So the same path in other cells counts
-    /// as written, too.
+    /// Invalidates the entries of the nodes that `request` writes, also under an alias such as `/zk/local`.
     pub(super) fn invalidate_written(&self, request: &Request) {
+        let aliases = self.with_aliases(&request.path);
         let written = |path: &ZkPath, is_created_or_deleted| {
-            let path = path.as_str();
-            let Some(relative) = self.of(path).map(|own| own.relative(path).to_string()) else {
-                return;
-            };
-            let known = self.table.known.read();
-            for subtree in known.values() {
-                self.table.changed(&subtree.prefix, &relative, is_created_or_deleted);
+            let Some(own) = self.of(path.as_str()) else { return };
+            for subtree in &aliases {
+                subtree.changed(own.relative(path.as_str()), is_created_or_deleted);
             }
         };
         match &request.op {
@@ -231,6 +249,8 @@ impl Subtrees {
             status: watch::Sender::new(WatchStatus::Unwatched),
             is_local: cell.is_ok_and(|cell| cell.is_local()),
             in_flight: InFlightCount::default(),
+            entries: (self.table.new_entries)(),
+            stamps: OnceLock::new(),
         });
         known.insert(root.into(), subtree.clone());
         let Ok(path) = ZkPath::new(root) else { return subtree };
@@ -310,17 +330,17 @@ impl SubtreeTable {
     ) -> Result<()> {
         let session = self.conn.session(root).await?;
         let table = self.clone();
-        let changed = subtree.clone();
+        let watched = subtree.clone();
         let callback_session = session.clone();
         let top = root.clone();
         tree.deliver_to(move |event| match event {
             TreeEvent::Changed(event) => {
                 let is_set = event.kind == EventKind::DataChanged;
-                table.changed(&changed.prefix, changed.relative(event.path.as_str()), !is_set);
+                watched.changed(watched.relative(event.path.as_str()), !is_set);
                 (table.listener)(Notification::Changed(&event));
             }
             _ => {
-                changed.start_period(&callback_session);
+                watched.start_period(&callback_session);
                 contain(|| (table.listener)(Notification::Missed(&top)));
             }
         });
@@ -329,14 +349,6 @@ impl SubtreeTable {
         // Events go to the callback above, so `next` returns only at the end of the session.
         tree.next().await;
         Ok(())
-    }
-
-    /// Invalidates the entries of `path`. A creation or deletion also invalidates the parent's.
-    fn changed(&self, subtree: &str, path: &str, is_created_or_deleted: bool) {
-        self.stamps.changed(subtree, path);
-        if is_created_or_deleted && let Some((parent, _)) = path.rsplit_once('/') {
-            self.stamps.changed(subtree, parent);
-        }
     }
 }
 
@@ -349,6 +361,15 @@ impl WatchedSubtree {
         // Only a session shows which cell is the local one.
         let periods = self.period().zip(other.period());
         periods.is_none_or(|(own, other)| own.session.cell() == other.session.cell())
+    }
+
+    /// Invalidates the entries of the relative `path`. A creation or deletion also invalidates the parent's.
+    fn changed(&self, path: &str, is_created_or_deleted: bool) {
+        let Some(stamps) = self.stamps.get() else { return };
+        stamps.changed(path);
+        if is_created_or_deleted && let Some((parent, _)) = path.rsplit_once('/') {
+            stamps.changed(parent);
+        }
     }
 
     /// Notes that a sync has finished.
@@ -373,6 +394,7 @@ impl WatchedSubtree {
         let session = session.clone();
         self.set(WatchStatus::Watched(Arc::new(Period {
             session,
+            stamps: self.stamps.get_or_init(|| Arc::new(Stamps::new())).clone(),
             is_over: AtomicBool::new(false),
             syncs: AtomicU64::new(0),
         })));
@@ -396,7 +418,11 @@ mod tests {
     #[tokio::test]
     async fn unknown_cells_take_bounded_memory_and_displace_no_known_one() {
         let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-        let subtrees = Subtrees::new(Arc::new(MetaConn::new(cells)), Box::new(|_| {}));
+        let subtrees = Subtrees::new(
+            Arc::new(MetaConn::new(cells)),
+            Box::new(|_| {}),
+            Box::new(|| Entries::new(1)),
+        );
         subtrees.watched("/").await;
         for number in 0..4 * MAX_SUBTREES {
             subtrees.of(&format!("/zk/unknown{number}")).unwrap();

@@ -170,7 +170,7 @@ async fn a_subtree_can_be_read_in_advance() {
         CachedConn::new(ensemble.connect(), CacheOptions::default().with_preload("/a").unwrap());
     let has = |path, kind, op| {
         let request = Request::new(op, ZkPath::new(path).unwrap());
-        conn.0.find(&request, kind, Duration::MAX).is_some()
+        conn.0.find(&conn.0.subtrees.of(path).unwrap(), &request, kind, Duration::MAX).is_some()
     };
     for path in ["/a", "/a/b", "/a/b/c"] {
         while !has(path, ReadKind::Node, Op::Get(LeaveWatch::No))
@@ -191,7 +191,17 @@ async fn a_preload_reads_a_list_again_before_it_expires() {
     let sent = Moment::now().minus(conn.0.options.acl_bound / 2);
     conn.0.store(&path, list, conn.0.subtrees.ticket(&path).unwrap(), sent);
     conn.0.preload(path.clone()).await;
-    assert!(conn.0.entries.get(&Key { path, kind: ReadKind::Children }).unwrap().sent > sent);
+    assert!(
+        conn.0
+            .subtrees
+            .of("/")
+            .unwrap()
+            .entries
+            .get(&Key { path, kind: ReadKind::Children })
+            .unwrap()
+            .sent
+            > sent
+    );
 }
 
 #[tokio::test]

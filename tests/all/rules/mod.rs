@@ -13,6 +13,7 @@ mod roots;
 mod round_trips;
 mod runs;
 mod servers;
+mod stale_reads;
 mod tasks;
 mod views;
 mod wildcards;
