@@ -10,7 +10,8 @@ use super::{Call, Conn, Pending};
 use crate::model::{
     Acl, BoxError, Children, CreateOptions, Error, ErrorKind, Identity, IntoDeadline, IntoPath,
     Lease, LeaseFrom, LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
-    Request, Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, null,
+    Request, Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, if_exists,
+    null,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -56,6 +57,15 @@ pub trait ConnExt: Conn {
     /// `NoNode`, `NoAuth` without `READ`.
     fn get(&self, path: impl IntoPath) -> Call<'_, Node> {
         send(self, Op::Get(LeaveWatch::No), path.into_path(), expect!(Reply::Node(node, _) => node))
+    }
+
+    /// Like [`get`](Self::get), but returns `None` if the node does not exist.
+    ///
+    /// # Errors
+    ///
+    /// `NoAuth` without `READ`.
+    fn get_opt(&self, path: impl IntoPath) -> Call<'_, Option<Node>> {
+        self.get(path).map_result(if_exists)
     }
 
     /// Like [`get`](Self::get), and leaves a watch for the next change of the data or the node's

@@ -10,7 +10,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, Multi, Perms, Rebase, Result, Session, Stat,
-    Version, ZkPath, if_exists,
+    Version, ZkPath,
 };
 use crate::recipes::common::{Json as _, Owner, random_id};
 use crate::runtime::background::sleep;
@@ -211,7 +211,7 @@ impl Trees {
     }
 
     async fn read_record(&self) -> Result<Option<(Record, i32)>> {
-        let Some(node) = if_exists(self.target.get(&self.paths.state).await)? else {
+        let Some(node) = self.target.get_opt(&self.paths.state).await? else {
             return Ok(None);
         };
         Ok(Some((Record::parse(&self.paths.state, &node.data)?, node.stat.version)))

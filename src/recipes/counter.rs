@@ -125,7 +125,7 @@ impl Counter {
     /// `BadData` if the data is not valid in the chosen layout, and the errors of [`ConnExt::get`].
     pub async fn get(&self) -> Result<i64> {
         let path = self.path.clone().map_err(|err| err.with_op("get"))?;
-        let node = if_exists(self.conn.get(&path).await)?;
+        let node = self.conn.get_opt(&path).await?;
         node.map_or(Ok(0), |node| self.value(&path, &node))
     }
 

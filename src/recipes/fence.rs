@@ -18,7 +18,7 @@ use super::common::{Json, LockMode, Token, directory, random_id};
 use crate::conn::change::{Changed, retry_change};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, ZkPath, if_exists,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, ZkPath,
 };
 
 /// A value in a node that only the newest token can write.
@@ -168,7 +168,7 @@ impl FencedRegister {
     pub async fn read(&self) -> Result<Option<FencedValue>> {
         const OP: &str = "read";
         let path = self.path(OP)?;
-        let found = if_exists(self.conn.get(&path).await).map_err(|err| err.with_op(OP))?;
+        let found = self.conn.get_opt(&path).await.map_err(|err| err.with_op(OP))?;
         let Some(node) = found else { return Ok(None) };
         let (fence, data) = decode(OP, &path, Some(&node))?;
         let token = fence.newest.as_deref().map(str::parse).transpose()?;

@@ -136,7 +136,7 @@ pub(crate) async fn list(conn: &dyn Conn) -> Result<Vec<Reservation>, Error> {
     let mut all = Vec::new();
     for name in names.iter().take(MAX_READ) {
         let path = directory.child(name);
-        if let Some(node) = if_exists(conn.get(&path).await)? {
+        if let Some(node) = conn.get_opt(&path).await? {
             let claim = serde_json::from_slice(&node.data).unwrap_or_default();
             let age = node.stat.modified().elapsed().unwrap_or_default();
             all.push(Reservation {

@@ -15,7 +15,7 @@ use super::node_batch::NodeBatch;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     CreateOptions, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Result, Stat, Version,
-    ZkPath, if_exists,
+    ZkPath,
 };
 
 /// How many operations of a multi, or candidates for a sequential node, are read together.
@@ -69,7 +69,7 @@ pub(crate) async fn resolve(
     if matches!(request.op, Op::Delete { .. }) {
         return resolve_idempotent_delete(conn, &request.path, origin, zxid_before).await;
     }
-    Ok(match (&request.op, if_exists(conn.get(&request.path).await)) {
+    Ok(match (&request.op, conn.get_opt(&request.path).await) {
         (Op::Create { data, options }, Ok(Some(node)))
             if node.data == *data
                 && node.stat.czxid > zxid_before

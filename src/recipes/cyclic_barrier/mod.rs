@@ -236,7 +236,7 @@ impl CyclicBarrier {
 
     /// The node and its state; `None` if there is no node.
     async fn read(&self, path: &ZkPath) -> Result<Option<(Node, CyclicState)>> {
-        let Some(node) = if_exists(self.conn.get(path).await)? else { return Ok(None) };
+        let Some(node) = self.conn.get_opt(path).await? else { return Ok(None) };
         let state = self.parse_state(path, &node)?;
         Ok(Some((node, state)))
     }

@@ -15,7 +15,7 @@ use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Children, CreateOptions, Error, ErrorKind, EventKind, Lease, Mode, Moment, Multi, Node, Result,
-    Session, Stat, Version, ZkPath, if_exists,
+    Session, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, foreign_data, node_names,
@@ -343,7 +343,7 @@ impl<'a> Entrant<'a> {
             return self.step_back(dir.stat.version).await;
         }
         let path = self.dir.child(READY);
-        let stale = if_exists(self.waiter.conn.get(&path).await)?;
+        let stale = self.waiter.conn.get_opt(&path).await?;
         let Some(stale) = stale.filter(|node| node.stat.czxid == ready.czxid) else {
             return Ok(EntryStep::ReadAgain);
         };

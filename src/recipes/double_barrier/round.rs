@@ -47,7 +47,7 @@ pub(super) async fn read_ready(
     dir: &ZkPath,
     stat: Stat,
 ) -> Result<Option<(Stat, Option<Ready>)>> {
-    match if_exists(conn.get(dir.child(READY)).await) {
+    match conn.get_opt(dir.child(READY)).await {
         // It counts even if its data may not be read.
         Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Some((stat, None))),
         found => Ok(found?.map(|node| (node.stat, Ready::from_json(&node.data)))),

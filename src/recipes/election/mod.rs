@@ -31,7 +31,6 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
-    if_exists,
 };
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LOCK_LAYOUTS, LONG_PAUSE, Layout, LockRole, NameChoice,
@@ -334,7 +333,7 @@ async fn write_leader(
     record: &LeaderRecord,
     options: &CreateOptions,
 ) -> Result<()> {
-    let write = match if_exists(guard.conn.get(leader).await)? {
+    let write = match guard.conn.get_opt(leader).await? {
         None => Multi::new().create(leader, record.to_json(), options),
         Some(node) => {
             foreign_data::own_record::<LeaderRecord>("an election", leader, &node.data)?;

@@ -14,7 +14,6 @@ use crate::conn::scoped::ScopedConn;
 use crate::model::panics::contain;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Result, Session, Version, ZkPath,
-    if_exists,
 };
 use crate::recipes::common::{
     Grant, Guard, Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
@@ -158,7 +157,7 @@ impl PidTask {
             sleep(backoff::up_to(self.node.jitter)).await;
         }
         let conn = self.node.conn.clone().with_session(&session);
-        let node = if_exists(conn.get(&self.path).await)?;
+        let node = conn.get_opt(&self.path).await?;
         // The old guard must not delete the node: the node is either adopted below, or deleted already.
         if let Some(mut guard) = self.guard.take() {
             guard.own_node_mut().disown();
@@ -274,7 +273,7 @@ impl PidTask {
     /// Sets the data of the node, unless the path has the node of another process by now.
     async fn write_contents(&self, held: &Grant, contents: &Bytes) -> Result<()> {
         let error = |kind| Error::new("set", &self.path, kind);
-        let node = if_exists(held.conn.get(&self.path).await)?.filter(|node| self.is_own(node));
+        let node = held.conn.get_opt(&self.path).await?.filter(|node| self.is_own(node));
         let node = node.ok_or_else(|| error(ErrorKind::Revoked))?;
         if node.data == contents {
             return Ok(());

@@ -5,7 +5,6 @@
 
 use futures::TryStreamExt as _;
 use futures::stream::StreamExt as _;
-use zkcells::internal::if_exists;
 use zkcells::internal::tree::{Aspects, Entry, Subtree, pairs};
 use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 
@@ -184,5 +183,5 @@ async fn compare_node(
 }
 
 async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Content>, Error> {
-    Ok(if_exists(conn.get(path).await)?.map(|node| content(node.data, &node.stat)))
+    Ok(conn.get_opt(path).await?.map(|node| content(node.data, &node.stat)))
 }

@@ -300,7 +300,7 @@ impl QuotaChange<'_> {
             return refused("ZooKeeper allows no quota on its root or its internal nodes");
         }
         let limits = path.child(LIMITS_NODE);
-        if let Some(old) = if_exists(self.routes.get(&limits).await)? {
+        if let Some(old) = self.routes.get_opt(&limits).await? {
             let data = changed_limits(&old.data, change).into();
             return Ok(vec![Edit::Set { before: Entry::new(limits, old.data, old.stat), data }]);
         }
