@@ -54,7 +54,7 @@
 //! | connect to all cells | [`MetaConn`] |
 //! | read, write and watch a node | [`ConnExt`] |
 //! | handle an error | [`Error::kind`] |
-//! | create or delete a subtree | [`tree::create_all`], [`tree::remove_all`] |
+//! | create, read or delete a subtree | [`tree::create_all`], [`tree::read()`], [`tree::remove_all`] |
 //! | change a node that others change, too | [`ConnExt::retry_change`] |
 //! | find nodes in all cells | [`wildcard::resolve`] |
 //! | keep such nodes in memory | [`view::watch`] |

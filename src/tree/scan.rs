@@ -182,17 +182,6 @@ impl ScanOptions {
 /// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
 /// they read before their turn.
 ///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use futures::TryStreamExt;
-/// use zkcells::{MemoryConn, Mode, tree, internal};
-/// let conn = MemoryConn::new();
-/// tree::create_all(&conn, "/app/motd", "hello", Mode::Persistent).await?;
-/// let nodes: Vec<_> = internal::tree::scan(&conn, "/app", Default::default()).try_collect().await?;
-/// assert_eq!((nodes[1].path.as_str(), &nodes[1].data[..]), ("/app/motd", &b"hello"[..]));
-/// # Ok(()) }
-/// ```
-///
 /// # Errors
 ///
 /// An error names a node that could not be read, and the stream continues after its subtree. If a cell is

@@ -11,7 +11,7 @@ use crate::model::{Error, ErrorKind, Failed, IntoPath, Partial, Read, ReadReply,
 
 /// Lists all descendants of `path`. Each node comes before its children, and siblings are sorted.
 ///
-/// Nodes that other clients create or delete at the same time may be missing.
+/// Nodes that other clients create or delete at the same time may be missing. [`read`](super::read()) also returns their data.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
