@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{ErrorKind as IoKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use zkcells_os::files::Stamp;
 
-use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls};
+use crate::conn::options::SessionOptions;
+use crate::model::{CellName, Error, ErrorKind, Result};
 
 use super::address::Address;
 use super::embedded::Embedded;
@@ -46,13 +46,7 @@ pub struct CellsBuilder {
     cells: Vec<(String, String)>,
     pub(super) local_cell: Option<String>,
     pub(super) global_addrs: Option<String>,
-    pub(super) session_timeout: Option<Duration>,
-    pub(super) max_request: Option<usize>,
-    pub(super) null_data: bool,
-    pub(super) tunnel: bool,
-    pub(super) allow_read_only: bool,
-    pub(super) tls: Option<Tls>,
-    pub(super) auth: Vec<Auth>,
+    pub(super) options: SessionOptions,
     environment: Environment,
 }
 
@@ -72,13 +66,7 @@ impl CellsBuilder {
             cells: Vec::new(),
             local_cell: None,
             global_addrs: None,
-            session_timeout: None,
-            max_request: None,
-            null_data: false,
-            tunnel: false,
-            allow_read_only: false,
-            tls: None,
-            auth: Vec::new(),
+            options: SessionOptions::default(),
             environment: Environment::real(),
         }
     }
@@ -118,47 +106,18 @@ impl CellsBuilder {
         self
     }
 
-    /// Sets the session timeout of all cells. It overrides the file.
+    /// Sets the options of all cells. What `options` sets overrides the file, except that its credentials are added.
+    ///
+    /// A label is refused, because each cell has its name.
+    ///
+    /// ```
+    /// let options = zkcells::SessionOptions::default().with_read_only_allowed();
+    /// let cells = zkcells::Cells::builder().cell("nyc", "memory:").session_options(options).build()?;
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
     #[doc(alias = "base-timeout")]
-    pub fn session_timeout(mut self, timeout: Duration) -> Self {
-        self.session_timeout = Some(timeout);
-        self
-    }
-
-    /// Sets the `jute.maxbuffer` of the servers of all cells, in bytes. It overrides the file.
-    pub fn max_request(mut self, maxbuffer: usize) -> Self {
-        self.max_request = Some(maxbuffer);
-        self
-    }
-
-    /// Encrypts the connections to all cells. These settings override the configuration file.
-    pub fn tls(mut self, tls: Tls) -> Self {
-        self.tls = Some(tls);
-        self
-    }
-
-    /// Adds credentials for all cells.
-    pub fn auth(mut self, auth: Auth) -> Self {
-        self.auth.push(auth);
-        self
-    }
-
-    /// Lets all cells [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
-    pub fn allow_read_only(mut self) -> Self {
-        self.allow_read_only = true;
-        self
-    }
-
-    /// Distinguishes [null data](crate::null) from empty data in all cells, which exact copies need.
-    pub fn null_data(mut self) -> Self {
-        self.null_data = true;
-        self
-    }
-
-    /// Makes all cells [use a tunnel](crate::SessionOptions::with_tunnel).
-    #[doc(hidden)]
-    pub fn tunnel(mut self) -> Self {
-        self.tunnel = true;
+    pub fn session_options(mut self, options: SessionOptions) -> Self {
+        self.options = options;
         self
     }
 
@@ -190,10 +149,16 @@ impl CellsBuilder {
         entries.set_addresses(added).map_err(|why| config_error("", why))?;
         let file = files.last().map(|file| file.to_string_lossy()).unwrap_or_default();
         entries.check_global().map_err(|why| config_error(&file, why))?;
-        if let Some(timeout) = self.session_timeout {
+        if self.options.label.is_some() {
+            return Err(config_error(
+                "",
+                "each cell is labelled by its name; leave out with_label",
+            ));
+        }
+        if let Some(timeout) = self.options.session_timeout {
             check_timeout(timeout).map_err(|why| config_error("", why))?;
         }
-        if let Some(bytes) = self.max_request {
+        if let Some(bytes) = self.options.max_request {
             check_max_request(bytes).map_err(|why| config_error("", why))?;
         }
         let local = Local::find(self.local_cell.as_deref(), &self.environment, &entries);
@@ -229,17 +194,22 @@ impl CellsBuilder {
 
     /// Returns the cell `name`: its `entry` in the file, with the settings that all cells get.
     fn apply_to(&self, name: CellName, entry: CellConfig, embedded: &Embedded) -> CellConfig {
+        let options = &self.options;
         CellConfig {
             name,
-            session_timeout: self.session_timeout.or(entry.session_timeout),
-            max_request: self.max_request.or(entry.max_request),
-            null_data: self.null_data,
-            tunnel: self.tunnel || entry.tunnel,
-            allow_read_only: self.allow_read_only || entry.allow_read_only,
+            session_timeout: options.session_timeout.or(entry.session_timeout),
+            acl: options.acl.clone().or(entry.acl),
+            max_request: options.max_request.or(entry.max_request),
+            give_up_after: options.give_up_after,
+            null_data: options.null_data,
+            tunnel: options.needs_tunnel || entry.tunnel,
+            allow_read_only: options.allow_read_only || entry.allow_read_only,
+            follow_members: options.follows_members || entry.follow_members,
+            local_sessions: options.may_have_local_sessions && entry.local_sessions,
             gateway_port: None,
             embedded: embedded.clone(),
-            auth: [&entry.auth[..], &self.auth].concat(),
-            tls: match (self.tls.clone(), entry.tls) {
+            auth: [&entry.auth[..], &options.auth].concat(),
+            tls: match (options.tls.clone(), entry.tls) {
                 (Some(tls), Some(of_cell)) => Some(tls.or(of_cell)),
                 (tls, of_cell) => tls.or(of_cell),
             },

@@ -44,6 +44,7 @@ pub struct CellConfig {
     pub merge_reads: bool,
     /// The [bound for bulk reads](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
+    pub(crate) give_up_after: Option<Duration>,
     /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
     pub(crate) gateway_port: Option<u16>,
     /// The in-memory ensembles of this configuration.
@@ -69,6 +70,7 @@ impl CellConfig {
             local_sessions: true,
             merge_reads: true,
             max_read_bytes: None,
+            give_up_after: None,
             gateway_port: None,
             embedded: Embedded::default(),
         }

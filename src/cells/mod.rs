@@ -175,9 +175,9 @@ impl Cells {
     #[doc(hidden)]
     pub fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells> {
         let mut settings = self.settings();
-        settings.tls = tls.or(settings.tls);
+        settings.options.tls = tls.or(settings.options.tls);
         if !auth.is_empty() {
-            settings.auth = auth;
+            settings.options.auth = auth;
         }
         settings.build_with(self.0.embedded.clone())
     }

@@ -34,23 +34,29 @@ impl Cells {
     ///
     /// # Errors
     ///
-    /// `Config` if cells, TLS settings or credentials were set in code, because the child would connect without them.
+    /// `Config` if cells, TLS settings, ACLs or credentials were set in code, because the child would connect without them.
     /// Put them into the configuration file.
     #[doc(alias = "GetZkSubprocessFlags")]
     pub fn subprocess(&self) -> Result<Subprocess> {
         let settings = &self.0.settings;
-        if settings.has_cells_in_code() || settings.tls.is_some() || !settings.auth.is_empty() {
-            let why = "a child process cannot get cells, TLS settings or credentials that are set in code; \
+        if settings.has_cells_in_code()
+            || settings.options.tls.is_some()
+            || !settings.options.auth.is_empty()
+            || settings.options.acl.is_some()
+        {
+            let why = "a child process cannot get cells, TLS settings, ACLs or credentials that are set in code; \
                        put them into the configuration file";
             return Err(config_error("", why));
         }
-        let timeout =
-            settings.session_timeout.map(|wait| humantime::format_duration(wait).to_string());
+        let timeout = settings
+            .options
+            .session_timeout
+            .map(|wait| humantime::format_duration(wait).to_string());
         let options = [
             ("--local-cell", settings.local_cell.clone()),
             ("--global-addrs", settings.global_addrs.clone()),
             ("--session-timeout", timeout),
-            ("--max-request", settings.max_request.map(|bytes| bytes.to_string())),
+            ("--max-request", settings.options.max_request.map(|bytes| bytes.to_string())),
         ];
         let mut child = Subprocess::default();
         for (option, value) in options {
@@ -58,7 +64,7 @@ impl Cells {
                 child.args.extend([option.to_string(), value]);
             }
         }
-        if settings.allow_read_only {
+        if settings.options.allow_read_only {
             child.args.push("--allow-read-only".into());
         }
         if let Some(file) = settings.explicit_file() {

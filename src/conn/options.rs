@@ -16,9 +16,9 @@ use crate::model::{Acl, Auth, Tls};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionOptions {
-    pub(crate) session_timeout: Duration,
+    pub(crate) session_timeout: Option<Duration>,
     pub(crate) auth: Vec<Auth>,
-    pub(crate) acl: Vec<Acl>,
+    pub(crate) acl: Option<Vec<Acl>>,
     pub(crate) max_request: Option<usize>,
     pub(crate) give_up_after: Option<Duration>,
     pub(crate) tls: Option<Tls>,
@@ -38,9 +38,9 @@ pub struct SessionOptions {
 impl Default for SessionOptions {
     fn default() -> Self {
         SessionOptions {
-            session_timeout: Self::TIMEOUT,
+            session_timeout: None,
             auth: Vec::new(),
-            acl: Acl::open(),
+            acl: None,
             max_request: None,
             give_up_after: None,
             tls: None,
@@ -62,6 +62,14 @@ impl SessionOptions {
     /// The default session timeout: 30 s. Locks then survive outages of 8 s.
     pub const TIMEOUT: Duration = Duration::from_secs(30);
 
+    pub(crate) fn timeout(&self) -> Duration {
+        self.session_timeout.unwrap_or(Self::TIMEOUT)
+    }
+
+    pub(crate) fn default_acl(&self) -> Vec<Acl> {
+        self.acl.clone().unwrap_or_else(Acl::open)
+    }
+
     /// Whether `self` and `other` would open equal sessions. Limits and labels are local and may differ.
     pub(crate) fn opens_same_session(&self, other: &SessionOptions) -> bool {
         let SessionOptions { max_request, label, acl, .. } = other.clone();
@@ -77,7 +85,7 @@ impl SessionOptions {
     #[must_use]
     #[doc(alias = "DEFAULT_BASE_TIMEOUT")]
     pub fn with_session_timeout(mut self, timeout: Duration) -> Self {
-        self.session_timeout = timeout;
+        self.session_timeout = Some(timeout);
         self
     }
 
@@ -134,7 +142,7 @@ impl SessionOptions {
     /// ```
     #[must_use]
     pub fn with_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
-        self.acl = acl.into();
+        self.acl = Some(acl.into());
         self
     }
 

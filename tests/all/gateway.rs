@@ -457,7 +457,10 @@ fn read_through(gateway: &Gateway) -> zkcells::CellsBuilder {
 #[tokio::test]
 async fn a_read_server_keeps_null_data() {
     let (gateway, _proxy, _direct, root) = rig().await;
-    let cells = read_through(&gateway).null_data().build().unwrap();
+    let cells = read_through(&gateway)
+        .session_options(SessionOptions::default().with_null_data())
+        .build()
+        .unwrap();
     let path = format!("/zk/nyc{root}");
     MetaConn::new(cells.clone()).set(&path, zkcells::null::data(), Version::Any).await.unwrap();
     assert!(zkcells::null::is_null(&MetaConn::new(cells).get(&path).await.unwrap().data));
@@ -479,7 +482,14 @@ async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload()
     conn.reload().unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "2");
     // Another timeout needs another session.
-    conn.replace(read_through(&stale).session_timeout(Duration::from_secs(25)).build().unwrap());
+    conn.replace(
+        read_through(&stale)
+            .session_options(
+                SessionOptions::default().with_session_timeout(Duration::from_secs(25)),
+            )
+            .build()
+            .unwrap(),
+    );
     assert_eq!(conn.get(&path).await.unwrap().data, "2");
 }
 

@@ -270,7 +270,9 @@ async fn the_command_reads_a_key_store_and_logs_refusals_and_bad_files() {
 /// A gateway to `server`, with the certificate `client`.
 fn gateway_to(server: &Secured, pki: &Pki) -> GatewayBuilder {
     let nyc = json!({ "nyc": { "addrs": server.address.to_string(), "root": "/" } });
-    let cells = Cells::builder().config_json(nyc.to_string()).tls(pki.tls("client"));
+    let cells = Cells::builder()
+        .config_json(nyc.to_string())
+        .session_options(SessionOptions::default().with_tls(pki.tls("client")));
     Gateway::builder(cells.build().unwrap())
 }
 

@@ -44,7 +44,10 @@ async fn client(addrs: &str, number: usize) -> Result<Arc<dyn Conn>, Error> {
         Arc::new(ZkConn::connect(addrs, options).await?)
     } else {
         // All clients use the same label, as the clients of one cell do.
-        let cells = Cells::builder().cell(CELL, addrs).local_cell(CELL).session_timeout(timeout);
+        let cells = Cells::builder()
+            .cell(CELL, addrs)
+            .local_cell(CELL)
+            .session_options(SessionOptions::default().with_session_timeout(timeout));
         Arc::new(MetaConn::new(cells.build()?))
     };
     let conn: Arc<dyn Conn> = match number % 3 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, Resettable};
 use serde_json::{Map, Value, json};
-use zkcells::{Auth, Cells, CellsBuilder, Error, ErrorKind, Secret, StorePassword, Tls};
+use zkcells::{Auth, Cells, Error, ErrorKind, Secret, SessionOptions, StorePassword, Tls};
 
 use super::connect::with_single_ensemble;
 use super::input::saved::OfflineArgs;
@@ -146,25 +146,27 @@ impl CommonOptions {
         if let (Some(addrs), None) = (&self.global_addrs, self.only_server()) {
             builder = builder.global_addrs(addrs);
         }
+        let mut options = SessionOptions::default();
         if let Some(timeout) = self.session_timeout {
-            builder = builder.session_timeout(timeout);
+            options = options.with_session_timeout(timeout);
         }
         if let Some(bytes) = self.max_request {
-            builder = builder.max_request(bytes);
+            options = options.with_max_request(bytes);
         }
         if self.allow_read_only {
-            builder = builder.allow_read_only();
+            options = options.with_read_only_allowed();
         }
         if needs.null_data {
-            builder = builder.null_data();
+            options = options.with_null_data();
         }
         if needs.tunnel {
-            builder = builder.tunnel();
+            options = options.with_tunnel();
         }
         if let Some(tls) = self.security.tls()? {
-            builder = builder.tls(tls);
+            options = options.with_tls(tls);
         }
-        self.security.credentials()?.into_iter().fold(builder, CellsBuilder::auth).build()
+        options = self.security.credentials()?.into_iter().fold(options, SessionOptions::with_auth);
+        builder.session_options(options).build()
     }
 }
 

@@ -290,7 +290,9 @@ fn bad_settings_fail_the_build() {
          \"memory:tree.json\""
     );
     assert_eq!(
-        line(Cells::builder().session_timeout(Duration::ZERO)),
+        line(Cells::builder().session_options(
+            crate::SessionOptions::default().with_session_timeout(Duration::ZERO)
+        )),
         "config: bad configuration: session_timeout: found 0s; expected between 1ms and 24days"
     );
     assert_eq!(

@@ -216,7 +216,9 @@ fn a_child_process_gets_the_settings() {
         .config_file(&file)
         .local_cell("nyc")
         .global_addrs("g:1")
-        .session_timeout(Duration::from_millis(1500))
+        .session_options(
+            crate::SessionOptions::default().with_session_timeout(Duration::from_millis(1500)),
+        )
         .build()
         .unwrap();
     let child = cells.subprocess().unwrap();

@@ -115,9 +115,9 @@ impl CellConfig {
         let options = SessionOptions::default().with_label(self.name.as_str());
         let options = self.auth.iter().cloned().fold(options, SessionOptions::with_auth);
         SessionOptions {
-            session_timeout: self.session_timeout.unwrap_or(options.session_timeout),
+            session_timeout: self.session_timeout.or(Some(SessionOptions::TIMEOUT)),
             max_request: self.max_request,
-            give_up_after,
+            give_up_after: give_up_after.or(self.give_up_after),
             tls: self.tls.clone(),
             null_data: self.null_data,
             needs_tunnel: self.tunnel,
@@ -126,7 +126,7 @@ impl CellConfig {
             may_have_local_sessions: self.local_sessions,
             merges_reads: self.merge_reads,
             max_read_bytes: self.max_read_bytes,
-            acl: self.acl.clone().unwrap_or(options.acl),
+            acl: self.acl.clone(),
             ..options
         }
     }

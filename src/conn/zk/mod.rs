@@ -182,7 +182,7 @@ impl ZkConn {
     fn with_lookup(hosts: Hosts, options: SessionOptions, lookup: Lookup) -> Result<Self> {
         let shown = hosts.to_string();
         let error = |kind| Error::new("dial", shown.as_str(), kind);
-        check_timeout(options.session_timeout)
+        check_timeout(options.timeout())
             .map_err(|why| error(ErrorKind::Config).with_detail(why))?;
         if options.tls.is_some() && !cfg!(feature = "tls") {
             let why = "this build has no TLS; enable the feature `tls` of zkcells";
@@ -191,7 +191,7 @@ impl ZkConn {
         check_not_forked().map_err(|why| error(ErrorKind::Closed).with_detail(why))?;
         paused_clock::never_follow();
         let max_request = largest_request(options.max_request);
-        let acl = options.acl.clone().into();
+        let acl = options.default_acl().into();
         let chroot = Chroot::of(&hosts);
         let hosts = Arc::new(hosts.without_chroot());
         let cell = options.label.clone().unwrap_or_else(|| shown.clone());
@@ -219,7 +219,7 @@ impl ZkConn {
             hosts: self.hosts.clone(),
             chroot: Chroot::of(hosts),
             max_request: largest_request(options.max_request),
-            acl: options.acl.clone().into(),
+            acl: options.default_acl().into(),
             queue: self.queue.with_meters(Arc::new(Meters::new(member.cell()))),
             reads: self.reads.clone(),
             order: WriteOrder::default(),

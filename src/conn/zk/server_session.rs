@@ -59,7 +59,7 @@ impl ServerSession {
             Unprepared::Failed(why) => failed(ErrorKind::AuthFailed, why),
             Unprepared::TimedOut(why) => failed(ErrorKind::NotSent, why),
         })?;
-        let timeout = options.session_timeout;
+        let timeout = options.timeout();
         let handshake = Handshake { timeout, resume, sasl: sasl.as_ref(), allow_read_only: false };
         let connected = connect(server, options, handshake).await;
         let (transport, _) = connected.map_err(|err| match err {
@@ -103,7 +103,7 @@ impl ServerSession {
 
 impl Conn for ServerSession {
     fn call(&self, mut request: Request) -> Pending<Reply> {
-        request.fill_acl(&self.options.acl);
+        request.fill_acl(&self.options.default_acl());
         let request = Arc::new(request);
         let client = match self.client() {
             Ok(client) => client,

@@ -17,7 +17,10 @@ fn alice() -> Auth {
 /// Returns the options of a gateway to `nyc` at `address`, with credentials in its configuration.
 fn gateway_with_credentials(address: &str) -> GatewayBuilder {
     let cells = Cells::builder().config_json(json!({ "nyc": whole(address) }).to_string());
-    Gateway::builder(cells.auth(alice()).build().unwrap()).with_tick(LIMIT / 10)
+    Gateway::builder(
+        cells.session_options(SessionOptions::default().with_auth(alice())).build().unwrap(),
+    )
+    .with_tick(LIMIT / 10)
 }
 
 #[tokio::test]
@@ -124,7 +127,9 @@ async fn a_cell_port_creates_no_root_in_a_closed_ensemble() {
     direct.delete("/a", Version::Any).await.unwrap();
     direct.set_acl("/", vec![own, Acl::world(Perms::READ)], Version::Any).await.unwrap();
     let nyc = json!({ "addrs": proxy.addr(), "root": "/app/prod", "acl": "creator" });
-    let cells = Cells::builder().config_json(json!({ "nyc": nyc }).to_string()).auth(alice());
+    let cells = Cells::builder()
+        .config_json(json!({ "nyc": nyc }).to_string())
+        .session_options(SessionOptions::default().with_auth(alice()));
     let running = Running::start(Gateway::builder(cells.build().unwrap())).await;
     RawClient::connect(&running.cell_port).await.call(create("/b")).await.unwrap_err();
     assert_eq!(direct.children("/").await.unwrap().names, ["zookeeper"]);

@@ -90,8 +90,20 @@ fn a_subprocess_is_refused_if_it_would_lose_settings() {
     let mut wrong = Vec::new();
     for (row, builder, is_refused) in [
         ("file", from_file(), false),
-        ("tls", from_file().tls(Tls::default().with_ca("ca.pem")), true),
-        ("auth", from_file().auth(Auth::digest("app", "secret")), true),
+        (
+            "tls",
+            from_file().session_options(
+                zkcells::SessionOptions::default().with_tls(Tls::default().with_ca("ca.pem")),
+            ),
+            true,
+        ),
+        (
+            "auth",
+            from_file().session_options(
+                zkcells::SessionOptions::default().with_auth(Auth::digest("app", "secret")),
+            ),
+            true,
+        ),
         ("cell", from_file().cell("nyc", "b"), true),
         ("text", Cells::builder().config_json(text), true),
     ] {
@@ -127,7 +139,13 @@ async fn a_reload_ends_only_the_sessions_that_it_must() {
     let cells = |secret: &str, password: &str, local: &str| {
         let file = dir.path().join(secret);
         write(&file, &format!("app:{password}"));
-        two_cells(local).auth(Auth::from_file("digest", file).unwrap()).build().unwrap()
+        two_cells(local)
+            .session_options(
+                zkcells::SessionOptions::default()
+                    .with_auth(Auth::from_file("digest", file).unwrap()),
+            )
+            .build()
+            .unwrap()
     };
     let mut wrong = Vec::new();
     for (row, node, next, stays) in [
@@ -215,4 +233,28 @@ async fn put_many_writes_a_repeated_path_once() {
     let node = conn.get("/a").await.unwrap();
     assert_eq!(node.data, "last");
     assert_eq!(node.stat.mzxid, node.stat.czxid);
+}
+
+#[test]
+fn session_options_override_only_what_they_set() {
+    use zkcells::{Acl, SessionOptions};
+    let file = json!({ "nyc": { "addrs": "a", "acl": "creator", "session_timeout": "9s" } });
+    let builder = Cells::builder().config_json(file.to_string());
+    let with = |options| builder.clone().session_options(options).build();
+    let nyc = |cells: Cells| cells.cell(&"nyc".parse().unwrap()).unwrap().session_options(None);
+    let of_file = nyc(builder.clone().build().unwrap());
+    assert_eq!(nyc(with(SessionOptions::default().with_tunnel()).unwrap()), of_file.with_tunnel());
+    let all = SessionOptions::default()
+        .with_session_timeout(SessionOptions::TIMEOUT)
+        .with_acl(Acl::open())
+        .with_auth(Auth::digest("app", "secret"))
+        .with_tls(Tls::default())
+        .with_max_request(1 << 22)
+        .with_give_up_after(Duration::ZERO)
+        .with_read_only_allowed()
+        .with_members_followed()
+        .with_local_sessions_disabled()
+        .with_null_data();
+    assert_eq!(nyc(with(all.clone()).unwrap()), all.clone().with_label("nyc"));
+    assert_eq!(with(all.with_label("nyc")).unwrap_err().kind(), ErrorKind::Config);
 }

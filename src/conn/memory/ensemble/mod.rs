@@ -236,7 +236,7 @@ impl MemoryEnsemble {
     ) -> Session {
         let number = self.0.last_session.fetch_add(1, Ordering::Relaxed) + 1;
         let id = (self.state().first_server_id << 56) | number;
-        let timeout = params.options.session_timeout;
+        let timeout = params.options.timeout();
         let cell = params.options.label.clone().unwrap_or_else(|| self.to_string());
         let (sender, session) = Session::channel(cell, id, timeout, generation, Moment::now());
         let mut state = self.state();

@@ -17,7 +17,7 @@ pub(crate) struct SessionParams {
 impl From<SessionOptions> for SessionParams {
     fn from(mut options: SessionOptions) -> Self {
         // The timeout is never encoded here, so a timeout that is too long is clamped instead of rejected.
-        options.session_timeout = options.session_timeout.min(MAX_SESSION_TIMEOUT);
+        options.session_timeout = Some(options.timeout().min(MAX_SESSION_TIMEOUT));
         let mut identities = vec![ClientIdentity::localhost()];
         let mut auth_failure = None;
         for auth in std::mem::take(&mut options.auth) {

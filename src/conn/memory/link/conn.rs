@@ -122,7 +122,7 @@ impl MemoryEnsemble {
     }
 
     fn connect_with_params(&self, params: SessionParams) -> MemoryConn {
-        let acl = params.options.acl.clone();
+        let acl = params.options.default_acl();
         let link = MemoryLink::open(self.clone(), params);
         MemoryConn {
             _closer: Arc::new(CloseOnDrop(link.clone())),

@@ -139,7 +139,7 @@ impl WantedSession {
     fn timeout(&self, options: &SessionOptions) -> Duration {
         match self {
             WantedSession::Resume(_, granted) => *granted,
-            WantedSession::First | WantedSession::Next => options.session_timeout,
+            WantedSession::First | WantedSession::Next => options.timeout(),
         }
     }
 

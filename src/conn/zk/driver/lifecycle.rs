@@ -42,7 +42,7 @@ impl Driver {
         // A longer pause could cost a lease.
         if self.leases.is_empty() {
             let granted = self.sessions.current().map(Session::timeout);
-            self.dials.allow_backoff(granted.unwrap_or(self.options.session_timeout));
+            self.dials.allow_backoff(granted.unwrap_or(self.options.timeout()));
         }
         // Only a probe shows the kind of the server, which decides whether a lost write is sent again.
         let probing =
