@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha1::{Digest as _, Sha1};
 
 pub use zkcells_wire::Stat;
@@ -121,23 +121,32 @@ impl fmt::Display for Perms {
     }
 }
 
+/// In the order of ZooKeeper's bits.
+const PERM_NAMES: [&str; 5] = ["read", "write", "create", "delete", "admin"];
+
 /// Serializes the names of the permissions, such as `["read", "write"]`.
 impl Serialize for Perms {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let names = [
-            (Perms::READ, "read"),
-            (Perms::WRITE, "write"),
-            (Perms::CREATE, "create"),
-            (Perms::DELETE, "delete"),
-            (Perms::ADMIN, "admin"),
-        ];
-        let names = names.into_iter().filter(|(perm, _)| self.has(*perm));
-        serializer.collect_seq(names.map(|(_, name)| name))
+        let names = PERM_NAMES.iter().enumerate().filter(|(bit, _)| self.has(Perms(1 << bit)));
+        // Binary formats need the length in advance.
+        names.map(|(_, name)| name).collect::<Vec<_>>().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Perms {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut perms = Perms::NONE;
+        for name in Vec::<String>::deserialize(deserializer)? {
+            let bit = PERM_NAMES.iter().position(|known| *known == name);
+            let bit = bit.ok_or_else(|| de::Error::unknown_variant(&name, &PERM_NAMES))?;
+            perms = perms | Perms(1 << bit);
+        }
+        Ok(perms)
     }
 }
 
 /// One entry of a node's ACL: an identity and its permissions.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Acl {
     /// The authentication scheme: `world`, `auth`, `digest`, `ip`, `sasl`, `x509`.
     pub scheme: String,
@@ -493,5 +502,15 @@ mod tests {
         assert!(is_directory(&[]));
         assert!(is_directory(&Acl::open()));
         assert!(!is_directory(&[Acl::world(Perms::ALL), Acl::world(Perms::FILE)]));
+    }
+
+    #[test]
+    fn stats_and_acls_survive_json() {
+        // Servers with an id above 127 have negative session ids.
+        let stat = Stat { ephemeral_owner: i64::MIN + 7, version: 3, ..Stat::default() };
+        let acl: Vec<_> = (0..32).map(|bits| Acl::world(Perms::from_bits(bits))).collect();
+        let json = serde_json::to_string(&(stat, &acl)).unwrap();
+        assert_eq!(serde_json::from_str::<(Stat, Vec<Acl>)>(&json).unwrap(), (stat, acl));
+        assert!(serde_json::from_str::<Perms>(r#"["all"]"#).is_err());
     }
 }

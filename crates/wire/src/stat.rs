@@ -2,12 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// The metadata of a node: ZooKeeper's `Stat`.
 ///
 /// Transaction ids (`…zxid`) and times compare within one cell only.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[doc(alias = "ZkStat")]
 pub struct Stat {
     /// The transaction that created the node.
@@ -28,7 +28,7 @@ pub struct Stat {
     /// containers and TTL nodes here, but do not show it.)
     ///
     /// JSON has it in hexadecimal, because many readers round such large numbers.
-    #[serde(serialize_with = "hexadecimal")]
+    #[serde(serialize_with = "hexadecimal", deserialize_with = "from_hexadecimal")]
     #[doc(alias = "EphemeralOwner")]
     pub ephemeral_owner: i64,
     /// The length of its data in bytes.
@@ -108,6 +108,12 @@ impl Stat {
 
 fn hexadecimal<S: Serializer>(session: &i64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{session:#x}"))
+}
+
+fn from_hexadecimal<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    let id = text.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    id.map(u64::cast_signed).ok_or_else(|| de::Error::custom("expected a session id such as 0x1f"))
 }
 
 fn time(millis: i64) -> SystemTime {

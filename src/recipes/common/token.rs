@@ -5,6 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
 use super::node_names::LockMode;
 use crate::model::{Error, ErrorKind, Hosts, Result, Session};
 
@@ -22,7 +24,7 @@ use crate::model::{Error, ErrorKind, Hosts, Result, Session};
 /// cell `server`, as with `zk --server`, so they are also comparable with tokens of another ensemble without a
 /// name. Use labels to distinguish ensembles. All clients of a lock need the same cell name or label, or none.
 ///
-/// Its text form is `cell/mode/zxid`:
+/// Its text form, which serde uses too, is `cell/mode/zxid`:
 ///
 /// ```
 /// use zkcells::recipes::Token;
@@ -109,6 +111,18 @@ impl FromStr for Token {
     }
 }
 
+impl Serialize for Token {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Token {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+    }
+}
+
 fn parse(text: &str) -> Option<Token> {
     let mut parts = text.rsplitn(3, '/');
     let zxid = i64::from_str_radix(parts.next()?.strip_prefix("0x")?, 16).ok()?;
@@ -142,5 +156,12 @@ mod tests {
             let err = text.parse::<Token>().unwrap_err();
             assert_eq!(err.kind(), ErrorKind::BadArguments, "{text}");
         }
+    }
+
+    #[test]
+    fn json_has_the_text_form() {
+        let token: Token = serde_json::from_str(r#""nyc/r/0x1f""#).unwrap();
+        assert_eq!(token, Token::new("nyc", LockMode::Shared, 31));
+        assert_eq!(serde_json::to_value(token).unwrap(), "nyc/r/0x1f");
     }
 }
