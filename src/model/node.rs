@@ -42,6 +42,14 @@ impl IntoIterator for Children {
     }
 }
 
+impl<'a> IntoIterator for &'a Children {
+    type Item = &'a String;
+    type IntoIter = std::slice::Iter<'a, String>;
+    fn into_iter(self) -> Self::IntoIter {
+        self.names.iter()
+    }
+}
+
 /// A set of permissions on a node.
 ///
 /// ```
@@ -402,8 +410,8 @@ impl CreateOptions {
 
     /// Sets the ACL.
     #[must_use]
-    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
-        self.acl = acl;
+    pub fn with_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
+        self.acl = acl.into();
         self
     }
 

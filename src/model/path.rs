@@ -252,7 +252,7 @@ macro_rules! texts_are_paths {
     )*};
 }
 
-texts_are_paths! { &str String &String }
+texts_are_paths! { &str &&str String &String }
 
 impl IntoPath for ZkPath {
     fn into_sequence_prefix(self) -> Result<ZkPath> {

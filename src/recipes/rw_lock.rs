@@ -98,8 +98,8 @@ impl RwLock {
     ///
     /// Missing parents get their ACL from `acl`, as in [`create_all`](crate::tree::create_all).
     #[must_use]
-    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
-        self.queue.acl = acl;
+    pub fn with_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
+        self.queue.acl = acl.into();
         self
     }
 

@@ -152,8 +152,8 @@ impl ShardLock {
     /// Uses `acl` for all created nodes. All workers need all permissions on the path and on all its groups,
     /// and must be able to read each other's nodes.
     #[must_use]
-    pub fn with_acl(mut self, acl: Vec<Acl>) -> Self {
-        self.acl = acl;
+    pub fn with_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
+        self.acl = acl.into();
         self
     }
 
