@@ -147,8 +147,8 @@ async fn work(name: &'static str, shard: Shard, table: Table) -> Result<ControlF
     let mut stopped = pin!(shard.stopped());
     loop {
         let pass = *passes.borrow_and_update();
-        let from = shard.from();
-        let to = shard.to();
+        let from = shard.range().start;
+        let to = shard.range().end;
         let of = shard.count();
         let due = table.due(&shard, pass);
         println!("  {name}: [{from:.3}, {to:.3}), one of {of}: {} rows due", due.len());

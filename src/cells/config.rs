@@ -38,7 +38,7 @@ pub struct CellConfig {
     pub allow_read_only: bool,
     /// Whether sessions [follow changes of the members](crate::SessionOptions::with_members_followed).
     pub follow_members: bool,
-    /// Whether the servers may have [local sessions](crate::SessionOptions::with_local_sessions_disabled).
+    /// Whether the servers may have [local sessions](crate::SessionOptions::assume_no_local_sessions).
     pub local_sessions: bool,
     /// Whether sessions [merge reads](crate::SessionOptions::with_read_merging_disabled).
     pub merge_reads: bool,

@@ -37,7 +37,7 @@
 //!   [`Auth::kerberos_for`]. The scheme `jaas` reads a JAAS file: see [`Auth::from_jaas`].
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
 //! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
-//! * `"local_sessions": false` [allows more resends](crate::SessionOptions::with_local_sessions_disabled).
+//! * `"local_sessions": false` [allows more resends](crate::SessionOptions::assume_no_local_sessions).
 //! * `"merge_reads": false` [sends each read alone](crate::SessionOptions::with_read_merging_disabled).
 //! * `"tunnel": true` [makes transactions safe for all server versions](crate::SessionOptions::with_tunnel).
 //! * `max_read_bytes` [bounds the replies to bulk reads](crate::SessionOptions::with_max_read_bytes).

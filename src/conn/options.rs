@@ -232,7 +232,7 @@ impl SessionOptions {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{ConnExt, MemoryEnsemble, Mode, SessionOptions, Version, fault::OpKind};
-    /// let options = SessionOptions::default().with_local_sessions_disabled();
+    /// let options = SessionOptions::default().assume_no_local_sessions();
     /// let conn = MemoryEnsemble::new().connect_with(options);
     /// conn.create("/member", "", Mode::Ephemeral).await?;
     /// conn.drop_request(OpKind::Set);
@@ -240,7 +240,7 @@ impl SessionOptions {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn with_local_sessions_disabled(mut self) -> Self {
+    pub fn assume_no_local_sessions(mut self) -> Self {
         self.may_have_local_sessions = false;
         self
     }

@@ -43,7 +43,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 /// let conn = MemoryConn::new();
 /// conn.create("/actions", "", Mode::Persistent).await?;
 /// let (node, _) = conn.create("/actions/a-", "backup", Mode::EphemeralSequential).await?;
-/// let guard = QueueLock::new(conn.clone(), &node).wait().await?;
+/// let guard = QueueLock::new(conn.clone(), &node).acquire().await?;
 /// assert!(guard.is_valid());
 /// guard.release().await;
 /// assert!(conn.exists(&node).await?.is_none());
@@ -52,7 +52,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 ///
 /// Two waits for the same node share one turn: both return with the same token.
 ///
-/// The first call of `wait` takes ownership of the node: it is deleted if the wait fails or is dropped, and
+/// The first call of `acquire` takes ownership of the node: it is deleted if the wait fails or is dropped, and
 /// when the guard is released. [`turn`](Self::turn) leaves the node to the caller. If the process exits before that, a
 /// persistent node stays, and blocks the queue until it is deleted.
 ///
@@ -63,7 +63,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 pub struct QueueLock {
     conn: ScopedConn,
     path: Result<ZkPath>,
-    /// Whether the node stays if its turn has not come, as in `try_take`.
+    /// Whether the node stays if its turn has not come, as in `try_acquire`.
     keeps_node: bool,
 }
 
@@ -94,7 +94,7 @@ impl QueueLock {
     /// # Cancel safety
     ///
     /// Dropping the future gives up the turn; the node is deleted in the background.
-    pub fn wait<'a>(&self) -> Wait<'a, Guard> {
+    pub fn acquire<'a>(&self) -> Wait<'a, Guard> {
         let this = self.clone();
         // Even a wait that is cancelled already has to start, because it must delete the node.
         Wait::with_end(OP, &self.path, async move |limit, end| {
@@ -112,13 +112,13 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// Same as [`wait`](Self::wait).
+    /// Same as [`acquire`](Self::acquire).
     ///
     /// # Cancel safety
     ///
-    /// Same as [`wait`](Self::wait).
-    pub async fn try_take(&self) -> Result<Option<Guard>> {
-        QueueLock { keeps_node: true, ..self.clone() }.wait().without_waiting().await
+    /// Same as [`acquire`](Self::acquire).
+    pub async fn try_acquire(&self) -> Result<Option<Guard>> {
+        QueueLock { keeps_node: true, ..self.clone() }.acquire().without_waiting().await
     }
 
     /// Waits for the turn of a node that the caller keeps owning, even a node of another session. The turn
@@ -126,7 +126,7 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// Same as [`wait`](Self::wait), except that another session's node is allowed.
+    /// Same as [`acquire`](Self::acquire), except that another session's node is allowed.
     ///
     /// # Cancel safety
     ///
@@ -368,9 +368,9 @@ mod tests {
     async fn a_name_that_sorts_first_still_waits_for_the_holder() {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;
-        let held = node(&conn, "m").await.wait().await.unwrap();
+        let held = node(&conn, "m").await.acquire().await.unwrap();
         let earlier = node(&conn, "a").await;
-        let mut waits = Box::pin(earlier.wait());
+        let mut waits = Box::pin(earlier.acquire());
         assert!(waits.as_mut().until_stalled().is_none(), "granted while the lock is held");
         let old = held.token().clone();
         assert_eq!(held.release().await, Released::Released);
@@ -384,21 +384,21 @@ mod tests {
         let conn = queue(&ensemble).await;
         let late = node(&conn, "z").await;
         let early = node(&conn, "b").await;
-        let first = early.wait().await.unwrap();
+        let first = early.acquire().await.unwrap();
         let old = first.token().clone();
         first.release().await;
-        assert!(*late.wait().await.unwrap().token() > old);
+        assert!(*late.acquire().await.unwrap().token() > old);
     }
 
     #[tokio::test]
     async fn a_record_without_a_holder_delays_no_contender() {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;
-        let held = node(&conn, "m").await.wait().await.unwrap();
+        let held = node(&conn, "m").await.acquire().await.unwrap();
         held.release().await;
         // The same name, and another node.
         let _again = node(&conn, "m").await;
-        let guard = node(&conn, "a").await.try_take().await.unwrap();
+        let guard = node(&conn, "a").await.try_acquire().await.unwrap();
         assert!(guard.is_some(), "a node of the recorded name is not the recorded node");
     }
 
@@ -406,14 +406,14 @@ mod tests {
     async fn a_try_keeps_the_node_and_a_failure_removes_it() {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;
-        let held = node(&conn, "a").await.wait().await.unwrap();
+        let held = node(&conn, "a").await.acquire().await.unwrap();
         let other = node(&conn, "b").await;
-        assert!(other.try_take().await.unwrap().is_none());
+        assert!(other.try_acquire().await.unwrap().is_none());
         assert!(conn.exists("/queue/b").await.unwrap().is_some());
         let err = other.turn().within(Duration::ZERO).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Timeout);
         assert!(conn.exists("/queue/b").await.unwrap().is_some());
-        let err = other.wait().within(Duration::from_millis(1)).await.unwrap_err();
+        let err = other.acquire().within(Duration::from_millis(1)).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Timeout);
         let (gone, watch) = conn.exists_watch("/queue/b").await.unwrap();
         if gone.is_some() {
@@ -429,7 +429,7 @@ mod tests {
         let other = queue(&ensemble).await;
         conn.create("/queue/a", "", Mode::Ephemeral).await.unwrap();
         let theirs = QueueLock::new(other.clone(), "/queue/a");
-        let err = theirs.wait().await.unwrap_err();
+        let err = theirs.acquire().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);
         let token = theirs.turn().within(Duration::from_secs(1)).await.unwrap();
         assert_eq!(token, theirs.turn().within(Duration::ZERO).await.unwrap(), "granted once");
@@ -440,11 +440,11 @@ mod tests {
     async fn missing_and_deleted_nodes_are_reported() {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;
-        let err = QueueLock::new(conn.clone(), "/queue/none").wait().await.unwrap_err();
+        let err = QueueLock::new(conn.clone(), "/queue/none").acquire().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NoNode);
-        let held = node(&conn, "a").await.wait().await.unwrap();
+        let held = node(&conn, "a").await.acquire().await.unwrap();
         let other = node(&conn, "b").await;
-        let mut waits = Box::pin(other.wait());
+        let mut waits = Box::pin(other.acquire());
         assert!(waits.as_mut().until_stalled().is_none());
         ensemble.connect().delete("/queue/b", Version::Any).await.unwrap();
         assert_eq!(waits.await.unwrap_err().kind(), ErrorKind::Revoked);
@@ -458,7 +458,7 @@ mod tests {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;
         conn.create("/queue/a", "", Mode::Persistent).await.unwrap();
-        let guard = QueueLock::new(conn.clone(), "/queue/a").wait().await.unwrap();
+        let guard = QueueLock::new(conn.clone(), "/queue/a").acquire().await.unwrap();
         assert!(guard.is_valid());
         assert_eq!(guard.release().await, Released::Released);
         assert!(conn.exists("/queue/a").await.unwrap().is_none());
@@ -474,7 +474,7 @@ mod tests {
             (is_look && std::mem::take(&mut first)).then(|| request.error(ErrorKind::NotSent))
         }));
         let (node, _) = spy.create("/queue/a-", "", Mode::EphemeralSequential).await.unwrap();
-        let err = QueueLock::new(spy.clone(), &node).wait().await.unwrap_err();
+        let err = QueueLock::new(spy.clone(), &node).acquire().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NotSent);
         let (there, gone) = ensemble.connect().exists_watch(&node).await.unwrap();
         if there.is_some() {
@@ -490,7 +490,7 @@ mod tests {
         let ensemble = MemoryEnsemble::new();
         queue(&ensemble).await;
         let spy = Arc::new(crate::spy::Spy::new(ensemble.connect()));
-        let err = QueueLock::new(spy.clone(), "/queue/a").wait().await.unwrap_err();
+        let err = QueueLock::new(spy.clone(), "/queue/a").acquire().await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::NoNode);
         // The background thread runs its tasks in order, and this one needs no pause.
         let (sender, dropped) = tokio::sync::oneshot::channel::<()>();
@@ -514,6 +514,6 @@ mod tests {
             fails.then(|| request.error(ErrorKind::NotSent))
         });
         let lock = QueueLock::new(spy, "/queue/a");
-        assert!(lock.wait().within(Duration::from_secs(60)).await.unwrap().is_valid());
+        assert!(lock.acquire().within(Duration::from_secs(60)).await.unwrap().is_valid());
     }
 }

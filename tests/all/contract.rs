@@ -163,7 +163,7 @@ impl Dialer for Dials {
         match &cell.address {
             Address::Memory(_) => Ok(CellConnection::new(self.memory.connect_with(options))),
             Address::Zk(hosts) => {
-                ZkConn::with_hosts(hosts.clone(), options).map(CellConnection::new)
+                ZkConn::from_hosts(hosts.clone(), options).map(CellConnection::new)
             }
             other => panic!("cannot dial {other}"),
         }

@@ -134,7 +134,7 @@ async fn a_node_that_a_stale_listing_lacks_is_deleted(backend: Backend) {
     assert_revoked_and_deleted("a double barrier", err).await;
 
     let action = conn.create(format!("{path}/action-"), "", Mode::PersistentSequential).start();
-    let err = QueueLock::new(stale, &action.await.unwrap().0).wait().await.unwrap_err();
+    let err = QueueLock::new(stale, &action.await.unwrap().0).acquire().await.unwrap_err();
     assert_revoked_and_deleted("a queue lock", err).await;
 }
 

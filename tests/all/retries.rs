@@ -50,7 +50,7 @@ async fn a_queue_lock_that_times_out_has_given_up_its_node() {
     let ensemble = MemoryEnsemble::from_json(r#"{"/queue/a": "", "/queue/b": ""}"#).unwrap();
     let lock = QueueLock::new(ensemble.connect(), "/queue/b");
     assert!(lock.turn().within(LIMIT).await.unwrap_err().is_safe_to_retry());
-    assert!(!lock.wait().within(LIMIT).await.unwrap_err().is_safe_to_retry());
+    assert!(!lock.acquire().within(LIMIT).await.unwrap_err().is_safe_to_retry());
 }
 
 #[tokio::test(start_paused = true)]

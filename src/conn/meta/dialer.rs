@@ -87,7 +87,7 @@ impl Dialer for CellDialer {
 fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<Arc<dyn Conn>> {
     match &cell.address {
         Address::Zk(hosts) => {
-            Ok(Arc::new(ZkConn::with_hosts(hosts.clone(), cell.session_options(give_up_after))?))
+            Ok(Arc::new(ZkConn::from_hosts(hosts.clone(), cell.session_options(give_up_after))?))
         }
         Address::Memory(_) => Ok(in_memory(cell)?.conn),
     }

@@ -166,7 +166,7 @@ impl ZkConn {
     /// `Config` if `hosts` is not a connect string or the session timeout is not valid, `NotSent` if
     /// this process cannot start a thread.
     pub fn new(hosts: &str, options: SessionOptions) -> Result<Self> {
-        Self::with_hosts(hosts.parse()?, options)
+        Self::from_hosts(hosts.parse()?, options)
     }
 
     /// Like [`new`](Self::new), with a parsed connect string.
@@ -175,7 +175,7 @@ impl ZkConn {
     ///
     /// `Config` if the session timeout is not valid, `NotSent` if this process cannot start a
     /// thread.
-    pub fn with_hosts(hosts: Hosts, options: SessionOptions) -> Result<Self> {
+    pub fn from_hosts(hosts: Hosts, options: SessionOptions) -> Result<Self> {
         Self::with_lookup(hosts, options, dial::resolve::system())
     }
 

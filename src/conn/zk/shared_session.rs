@@ -79,7 +79,7 @@ impl SharedSessions {
         let shared = match found {
             Some(shared) => shared,
             None => {
-                let conn = ZkConn::with_hosts(hosts.without_chroot(), options.clone())?;
+                let conn = ZkConn::from_hosts(hosts.without_chroot(), options.clone())?;
                 let regions = Mutex::new(Regions { taken: vec![region.clone()], open: 1 });
                 let shared = Arc::new(SharedSession { conn, options: options.clone(), regions });
                 sessions.push(Arc::downgrade(&shared));

@@ -32,18 +32,9 @@ impl ShardContender {
         self.index.is_some()
     }
 
-    /// Where its range starts; `None` while it waits.
-    pub fn from(&self) -> Option<f64> {
-        Some(self.range()?.from())
-    }
-
-    /// Where its range ends; `None` while it waits.
-    pub fn to(&self) -> Option<f64> {
-        Some(self.range()?.to())
-    }
-
-    fn range(&self) -> Option<Range> {
-        Some(Range { index: self.index?, of: self.of? })
+    /// Its part of `0.0..1.0`; `None` while it waits.
+    pub fn range(&self) -> Option<std::ops::Range<f64>> {
+        Some(Range { index: self.index?, of: self.of? }.positions())
     }
 }
 
@@ -57,7 +48,7 @@ impl ShardContender {
 /// let conn = MemoryConn::new();
 /// let _shard = ShardLock::new(conn.clone(), "/table").acquire().await?;
 /// let workers = shard_contenders(&conn, "/table").await?;
-/// assert_eq!((workers[0].from(), workers[0].to()), (Some(0.0), Some(1.0)));
+/// assert_eq!(workers[0].range(), Some(0.0..1.0));
 /// assert_eq!(workers[0].owner.as_ref().unwrap().pid, std::process::id());
 /// # Ok(()) }
 /// ```

@@ -107,7 +107,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// let two = worker();
 /// let (a, b) = tokio::try_join!(one.acquire(), two.acquire())?;
 /// let first = if a.index() == 0 { &a } else { &b };
-/// assert_eq!((first.from(), first.to(), first.count()), (0.0, 0.5, 2));
+/// assert_eq!((first.range(), first.count()), (0.0..0.5, 2));
 /// // A third worker comes: the holders finish, and acquire again.
 /// let three = worker();
 /// let (third, again) = tokio::join!(three.acquire(), async {

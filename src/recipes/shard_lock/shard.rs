@@ -22,14 +22,9 @@ pub(super) struct Range {
 }
 
 impl Range {
-    /// The start of the range.
-    pub(super) fn from(self) -> f64 {
-        boundary(self.index, self.of)
-    }
-
-    /// The end of the range: exactly the start of the next one.
-    pub(super) fn to(self) -> f64 {
-        boundary(self.index + 1, self.of)
+    /// Its end is exactly the start of the next range.
+    pub(super) fn positions(self) -> std::ops::Range<f64> {
+        boundary(self.index, self.of)..boundary(self.index + 1, self.of)
     }
 }
 
@@ -66,19 +61,15 @@ impl Shard {
         &self.assignment.group
     }
 
-    /// The start of the range, inclusive: in [0, 1).
-    pub fn from(&self) -> f64 {
-        self.assignment.range.from()
-    }
-
-    /// The end of the range, exclusive: in (0, 1]. The next range starts there.
-    pub fn to(&self) -> f64 {
-        self.assignment.range.to()
+    /// The part of `0.0..1.0` that this worker holds.
+    #[doc(alias = "from", alias = "to")]
+    pub fn range(&self) -> std::ops::Range<f64> {
+        self.assignment.range.positions()
     }
 
     /// Whether `position` is in the range.
     pub fn contains(&self, position: f64) -> bool {
-        (self.from()..self.to()).contains(&position)
+        self.range().contains(&position)
     }
 
     /// The path of the shard lock. [`path`](Grant::path) is this worker's node.
@@ -249,7 +240,7 @@ impl fmt::Debug for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shard")
             .field("path", self.lock_path())
-            .field("range", &format_args!("[{}, {})", self.from(), self.to()))
+            .field("range", &self.range())
             .field("token", &format_args!("{}", self.token()))
             .field("state", &self.held.state())
             .finish_non_exhaustive()

@@ -150,7 +150,7 @@ async fn a_holder_of_kazoo_2_11_with_the_last_number_is_waited_for() {
 async fn a_queue_lock_refuses_a_node_with_the_last_number() {
     let conn = exhausted().await;
     let (node, _) = conn.create("/d/turn-", "", Mode::EphemeralSequential).await.unwrap();
-    let err = QueueLock::new(conn, node).wait().await.unwrap_err();
+    let err = QueueLock::new(conn, node).acquire().await.unwrap_err();
     assert!(err.to_string().contains("delete the directory"), "{err}");
 }
 

@@ -253,7 +253,7 @@ fn session_options_override_only_what_they_set() {
         .with_give_up_after(Duration::ZERO)
         .with_read_only_allowed()
         .with_members_followed()
-        .with_local_sessions_disabled()
+        .assume_no_local_sessions()
         .with_null_data();
     assert_eq!(nyc(with(all.clone()).unwrap()), all.clone().with_label("nyc"));
     assert_eq!(with(all.with_label("nyc")).unwrap_err().kind(), ErrorKind::Config);

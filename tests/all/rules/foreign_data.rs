@@ -55,7 +55,7 @@ async fn run(call: &str, conn: Arc<MemoryConn>) -> Result<()> {
         "write" => RwLock::new(conn, "/p").write().await?.into(),
         "queue lock" => {
             tree::create_all(&conn, "/p/job", "", Mode::Persistent).await?;
-            QueueLock::new(conn, "/p/job").wait().await?
+            QueueLock::new(conn, "/p/job").acquire().await?
         }
         "semaphore" => semaphore.acquire().await?,
         "kazoo semaphore" => semaphore.with_layout(Layout::Kazoo).acquire().await?,

@@ -98,7 +98,7 @@ impl Client {
             "campaign" => Election::new(conn, "/r").campaign().await?,
             "queue lock" => {
                 tree::create_all(&conn, "/r/a", "", Mode::Ephemeral).await?;
-                QueueLock::new(conn, "/r/a").wait().await?
+                QueueLock::new(conn, "/r/a").acquire().await?
             }
             "election" => {
                 let election = Election::new(conn, "/r");
@@ -374,7 +374,7 @@ async fn a_queue_lock_that_times_out_deletes_its_node_even_without_waiting() {
         let conn = Arc::new(MemoryConn::new());
         tree::ensure_path(&conn, "/queue/a").await.unwrap();
         tree::ensure_path(&conn, "/queue/b").await.unwrap();
-        let wait = QueueLock::new(conn.clone(), "/queue/b").wait().within(limit);
+        let wait = QueueLock::new(conn.clone(), "/queue/b").acquire().within(limit);
         assert_eq!(wait.await.unwrap_err().kind(), ErrorKind::Timeout);
         until("the deletion", || async { conn.exists("/queue/b").await.unwrap().is_none() }).await;
     }
@@ -384,7 +384,7 @@ async fn a_queue_lock_that_times_out_deletes_its_node_even_without_waiting() {
 async fn a_lost_queue_lock_deletes_its_persistent_node() {
     let conn = Arc::new(MemoryConn::new());
     tree::create_all(&conn, "/queue/a", "", Mode::Persistent).await.unwrap();
-    let guard = QueueLock::new(conn.clone(), "/queue/a").wait().await.unwrap();
+    let guard = QueueLock::new(conn.clone(), "/queue/a").acquire().await.unwrap();
     conn.expire();
     assert!(conn.exists("/queue/a").await.unwrap().is_some());
     guard.release().await;
@@ -407,7 +407,7 @@ async fn a_queue_lock_that_gives_up_in_an_outage_deletes_its_persistent_node() {
         let conn = Arc::new(MemoryConn::new());
         tree::ensure_path(&conn, "/queue/a").await.unwrap();
         tree::ensure_path(&conn, "/queue/b").await.unwrap();
-        let mut wait = QueueLock::new(conn.clone(), "/queue/b").wait();
+        let mut wait = QueueLock::new(conn.clone(), "/queue/b").acquire();
         assert!(timeout(LEASE, &mut wait).await.is_err());
         conn.lose_connection();
         drop(wait);

@@ -15,7 +15,7 @@ const NODES: [(&str, &str); 2] = [("/jobs/order-1", ""), ("/jobs/job", ID)];
 /// Returns a client that stays disconnected after a fault, and another client.
 fn clients() -> (MemoryConn, MemoryConn) {
     let ensemble = MemoryEnsemble::from_json(r#"{"/jobs": ""}"#).unwrap();
-    let conn = ensemble.connect_with(SessionOptions::default().with_local_sessions_disabled());
+    let conn = ensemble.connect_with(SessionOptions::default().assume_no_local_sessions());
     conn.refuse();
     (conn, ensemble.connect())
 }

@@ -83,7 +83,7 @@ async fn a_queue_lock_is_refused_beside_the_holder_of_a_lock() {
             let (node, _) = conn.create(name, "", Mode::EphemeralSequential).await.unwrap();
             let lock = QueueLock::new(conn, node);
             assert_refused(lock.turn().within(WAIT).await, "another directory");
-            assert_refused(lock.wait().within(WAIT).await, "another directory");
+            assert_refused(lock.acquire().within(WAIT).await, "another directory");
         }
     }
 }
@@ -92,7 +92,7 @@ async fn a_queue_lock_is_refused_beside_the_holder_of_a_lock() {
 async fn a_lock_is_refused_beside_the_holder_of_a_queue_lock() {
     let conn = Arc::new(MemoryConn::new());
     tree::ensure_path(&conn, "/l/backup").await.unwrap();
-    let held = QueueLock::new(conn.clone(), "/l/backup").wait().await.unwrap();
+    let held = QueueLock::new(conn.clone(), "/l/backup").acquire().await.unwrap();
     let lock = Lock::new(conn, "/l");
     assert_refused(lock.acquire().within(WAIT).await, "another path");
     held.release().await;

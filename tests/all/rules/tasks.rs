@@ -31,7 +31,7 @@ enum Link {
 }
 
 fn options() -> SessionOptions {
-    SessionOptions::default().with_session_timeout(LONG).with_local_sessions_disabled()
+    SessionOptions::default().with_session_timeout(LONG).assume_no_local_sessions()
 }
 
 impl Rig {
@@ -221,7 +221,7 @@ async fn acquire(recipe: &str, conn: Arc<dyn Conn>) -> Guard {
         "reader" => RwLock::new(conn, "/held").read().await,
         "semaphore" => Semaphore::new(conn, "/held", 1).acquire().await,
         "election" => Election::new(conn, "/held").campaign().await,
-        _ => QueueLock::new(conn, "/turns/first").wait().await,
+        _ => QueueLock::new(conn, "/turns/first").acquire().await,
     };
     guard.unwrap()
 }

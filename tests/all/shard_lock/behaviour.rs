@@ -30,7 +30,10 @@ async fn a_single_worker_creates_the_nodes_of_the_original(backend: Backend) {
     let found = conn.get(&group).await.unwrap();
     assert_eq!((&found.data[..], found.stat.version), (&[0, 0, 0, 0][..], 1));
     assert_eq!(shard.token().zxid(), found.stat.mzxid);
-    assert_eq!((shard.from(), shard.to(), shard.lock_path().as_str()), (0.0, 1.0, &*path));
+    assert_eq!(
+        (shard.range().start, shard.range().end, shard.lock_path().as_str()),
+        (0.0, 1.0, &*path)
+    );
     assert!(!shard.check().await.unwrap());
     assert_eq!(shard.release().await, Released::Released);
     until_children(&conn, &path, <[String]>::is_empty).await;
@@ -47,7 +50,7 @@ async fn workers_that_join_together_share_a_generation(backend: Backend) {
     // The order of the names is the order of the ranges.
     for (index, (_, _, shard)) in shards.iter().enumerate() {
         assert!(shard.path().as_str().ends_with(&format!("node-{index:010}")));
-        assert_eq!(shard.from(), index as f64 / 4.0);
+        assert_eq!(shard.range().start, index as f64 / 4.0);
     }
     let (_, _, first) = &shards[0];
     let all = shard_contenders(&conn, &path).await.unwrap();
@@ -60,7 +63,7 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     let mut two = shards(&backend, 2).await;
     let (_b, lock_b, b) = two.remove(0);
     let (_a, lock_a, a) = two.remove(0);
-    assert_eq!((a.from(), b.from()), (0.5, 0.0));
+    assert_eq!((a.range().start, b.range().start), (0.5, 0.0));
     let token = a.token().clone();
     // C leads, and waits until B has left and joined again.
     let conn_c = backend.conn().await;
@@ -88,7 +91,11 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     let b = soon("the third range", lock_b.acquire()).await.unwrap();
     let c = third.await.unwrap().unwrap();
     let a = again.await.unwrap().unwrap();
-    let edges = [(c.from(), c.to()), (a.from(), a.to()), (b.from(), b.to())];
+    let edges = [
+        (c.range().start, c.range().end),
+        (a.range().start, a.range().end),
+        (b.range().start, b.range().end),
+    ];
     assert_eq!(edges, [(0.0, 1.0 / 3.0), (1.0 / 3.0, 2.0 / 3.0), (2.0 / 3.0, 1.0)]);
     assert!(*c.token() > token && c.token() == a.token() && a.token() == b.token());
     // The old group is deleted, and its number is not used again.

@@ -232,7 +232,7 @@ impl Recipe for TheQueue {
         let path = path.to_owned();
         async move {
             loop {
-                match async { node.queue().await?.wait().await }.await {
+                match async { node.queue().await?.acquire().await }.await {
                     // `QueueLock` does not create nodes, so the caller continues with a new one.
                     Err(err) if err.kind() == ErrorKind::SessionExpired => {
                         node = ForATurn::make(conn.clone(), &path);
@@ -246,7 +246,8 @@ impl Recipe for TheQueue {
 
     fn others(&self, conn: Arc<dyn Conn>, path: &str) -> Vec<(&'static str, TryAcquire)> {
         let mut node = ForATurn::make(conn, path);
-        let wait = async move { node.queue().await?.wait().within(Duration::from_secs(60)).await };
+        let wait =
+            async move { node.queue().await?.acquire().within(Duration::from_secs(60)).await };
         vec![("within", wait.map(|held| Ok(Some(boxed(held?)))).boxed())]
     }
 

@@ -38,7 +38,7 @@ use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
 ///
 /// After a lost request or reply, a write has the outcome that it would have on three servers with default settings.
 /// For example, a lost `set` of any version fails with `OutcomeUnknown` once the session has had an ephemeral node,
-/// unless it was opened [`with_local_sessions_disabled`](SessionOptions::with_local_sessions_disabled).
+/// unless it was opened [`assume_no_local_sessions`](SessionOptions::assume_no_local_sessions).
 ///
 /// | method | fault | counter |
 /// |---|---|---|

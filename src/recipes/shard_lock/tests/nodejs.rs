@@ -7,7 +7,10 @@ async fn the_tree_matches_the_nodejs_package() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
-    assert_eq!((shard.from(), shard.to(), shard.index(), shard.count()), (0.0, 1.0, 0, 1));
+    assert_eq!(
+        (shard.range().start, shard.range().end, shard.index(), shard.count()),
+        (0.0, 1.0, 0, 1)
+    );
     assert_eq!(shard.lock_path().as_str(), BASE);
     assert_eq!(shard.path().as_str(), "/sys/group-0000000000/node-0000000000");
     let group = conn.get("/sys/group-0000000000").await.unwrap();
@@ -29,9 +32,9 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
         let mut edge = 0.0;
         for (index, shard) in shards.iter().enumerate() {
             assert_eq!((shard.index(), shard.count()), (index, count));
-            assert!(shard.from().to_bits() == f64::to_bits(edge), "{shard:?}");
+            assert!(shard.range().start.to_bits() == f64::to_bits(edge), "{shard:?}");
             assert_eq!(shard.token(), shards[0].token());
-            edge = shard.to();
+            edge = shard.range().end;
         }
         assert!(edge.to_bits() == 1.0_f64.to_bits());
         // Ranges are in the order of the numbers.
@@ -91,7 +94,7 @@ async fn a_departure_without_an_ack_requests_a_reshard() {
     ensemble.expire(shards[1].session().id());
     tokio::time::timeout(Duration::from_secs(20), asked).await.unwrap().unwrap();
     assert!(shards[0].check().await.unwrap(), "the dead member left no ack");
-    assert_eq!(shards[0].from(), 1.0 / 3.0, "its range does not change until then");
+    assert_eq!(shards[0].range().start, 1.0 / 3.0, "its range does not change until then");
     conn.delete(late, Version::Any).await.unwrap();
 }
 
@@ -157,8 +160,8 @@ async fn contenders_lists_holders_and_waiters() {
     let mut waits = Box::pin(lock.acquire());
     assert!(waits.as_mut().until_stalled().is_none());
     let all = lock.contenders().await.unwrap();
-    let ranges: Vec<_> = all.iter().map(|one| (one.from(), one.to())).collect();
-    assert_eq!(ranges, [(Some(0.0), Some(0.5)), (Some(0.5), Some(1.0)), (None, None)]);
+    let ranges: Vec<_> = all.iter().map(|one| one.range()).collect();
+    assert_eq!(ranges, [Some(0.0..0.5), Some(0.5..1.0), None]);
     assert_eq!(all[0].token.as_ref(), Some(shards[0].token()));
     assert_eq!(all[0].path, *shards[0].path());
     for one in &all {
