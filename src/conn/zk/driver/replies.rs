@@ -187,7 +187,7 @@ impl Driver {
             ErrorKind::InvalidAcl => Some(
                 "the server rejects a scheme or an id; the scheme auth needs credentials".into(),
             ),
-            ErrorKind::Unsupported => Some(required_version(&request.op).into()),
+            ErrorKind::Unsupported => Some(requirement(&request.op).into()),
             ErrorKind::BadVersion => expected_version(&request.op, failed)
                 .map(|version| format!("expected version {version}")),
             _ => None,
@@ -256,12 +256,30 @@ pub(super) fn stat_in(reply: &Reply) -> Option<Stat> {
     }
 }
 
-/// The error detail that names the ZooKeeper version that `op` needs.
-fn required_version(op: &Op) -> &'static str {
+/// The error detail that names the ZooKeeper version or setting that `op` needs.
+fn requirement(op: &Op) -> &'static str {
+    const TTL: &str = "TTL nodes need extendedTypesEnabled=true on all servers";
+    let has_ttl = |op: &MultiOp| matches!(op, MultiOp::Create { options, .. } if options.mode.ttl().is_some());
     match op {
+        Op::Create { options, .. } if options.mode.ttl().is_some() => TTL,
+        Op::Multi(ops) if ops.iter().any(has_ttl) => TTL,
         Op::Create { .. } | Op::Multi(_) => "creates need ZooKeeper 3.5 or later",
         Op::WatchTree => "recursive watches need ZooKeeper 3.6 or later",
         Op::WhoAmI => "this needs ZooKeeper 3.7 or later",
         _ => "this needs ZooKeeper 3.6 or later",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{DEFAULT_TIMEOUT, Mode, Multi};
+
+    #[test]
+    fn a_refused_ttl_names_the_setting() {
+        let mode = Mode::Ttl(DEFAULT_TIMEOUT);
+        let create = Op::Create { data: "".into(), options: mode.into() };
+        let multi = Op::Multi(Multi::new().create("/a", "", mode).into_ops().unwrap());
+        assert!([create, multi].iter().all(|op| requirement(op).contains("extendedTypesEnabled")));
     }
 }
