@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::common::Layout;
 use super::common::directory::create_if_missing;
 use crate::conn::receipt::{set_once, sweep};
 use crate::conn::scoped::ScopedConn;
@@ -22,22 +21,35 @@ use crate::model::{
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
+/// How a [`Counter`] stores its value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum CounterLayout {
+    /// Decimal text, such as `258`, as in Kazoo's `Counter`.
+    #[default]
+    Text,
+    /// 8 bytes, signed and big endian, as in Curator's `DistributedAtomicLong`.
+    CuratorLong,
+    /// 4 such bytes, as in `DistributedAtomicInteger`, `SharedCount`, and Kazoo's `Counter` with `support_curator=True`.
+    CuratorInteger,
+}
+
 /// Returns the value that `data` stores in `layout`.
-fn decode(layout: Layout, data: &[u8]) -> Option<i64> {
+fn decode(layout: CounterLayout, data: &[u8]) -> Option<i64> {
     match layout {
         _ if data.is_empty() => Some(0),
-        Layout::CuratorInteger => Some(i32::from_be_bytes(data.try_into().ok()?).into()),
-        Layout::Curator => Some(i64::from_be_bytes(data.try_into().ok()?)),
-        _ => str::from_utf8(data).ok()?.trim().parse().ok(),
+        CounterLayout::CuratorInteger => Some(i32::from_be_bytes(data.try_into().ok()?).into()),
+        CounterLayout::CuratorLong => Some(i64::from_be_bytes(data.try_into().ok()?)),
+        CounterLayout::Text => str::from_utf8(data).ok()?.trim().parse().ok(),
     }
 }
 
 /// Returns `None` if `value` does not fit into `layout`.
-fn encode(layout: Layout, value: i64) -> Option<Bytes> {
+fn encode(layout: CounterLayout, value: i64) -> Option<Bytes> {
     Some(Bytes::from(match layout {
-        Layout::CuratorInteger => i32::try_from(value).ok()?.to_be_bytes().to_vec(),
-        Layout::Curator => value.to_be_bytes().to_vec(),
-        _ => value.to_string().into_bytes(),
+        CounterLayout::CuratorInteger => i32::try_from(value).ok()?.to_be_bytes().to_vec(),
+        CounterLayout::CuratorLong => value.to_be_bytes().to_vec(),
+        CounterLayout::Text => value.to_string().into_bytes(),
     }))
 }
 
@@ -71,7 +83,7 @@ fn encode(layout: Layout, value: i64) -> Option<Bytes> {
 pub struct Counter {
     conn: Arc<dyn Conn>,
     path: Result<ZkPath>,
-    layout: Layout,
+    layout: CounterLayout,
     acl: Vec<Acl>,
     turn: Arc<tokio::sync::Mutex<()>>,
     has_written: Arc<AtomicBool>,
@@ -83,7 +95,7 @@ impl Counter {
         Counter {
             conn: Arc::new(conn),
             path: path.into_path(),
-            layout: Layout::default(),
+            layout: CounterLayout::default(),
             acl: Vec::new(),
             turn: Arc::default(),
             has_written: Arc::default(),
@@ -92,18 +104,10 @@ impl Counter {
 
     /// Sets how the value is stored.
     ///
-    /// | layout | data | shared with |
-    /// |---|---|---|
-    /// | `Native`, `Kazoo` | decimal text, such as `258` | Kazoo's `Counter` |
-    /// | `Curator` | 8 bytes, signed, big endian | `DistributedAtomicLong` |
-    /// | `CuratorInteger` | 4 bytes, signed, big endian | `DistributedAtomicInteger`, `SharedCount`, Kazoo's `Counter` with `support_curator=True` |
-    ///
     /// The data does not reveal its layout: the text `1000` is also a valid integer of 4 bytes. Data that is not
     /// valid in the chosen layout is refused. Empty data counts as 0.
     #[must_use]
-    pub fn with_layout(mut self, layout: Layout) -> Self {
-        let supported = [Layout::Kazoo, Layout::Curator, Layout::CuratorInteger];
-        self.path = layout.checked("counter", &supported, self.path);
+    pub fn with_layout(mut self, layout: CounterLayout) -> Self {
         self.layout = layout;
         self
     }
@@ -200,7 +204,7 @@ impl Counter {
             let old = self.value(&path, &node)?;
             let new = old.checked_add(delta).and_then(|new| Some((new, encode(self.layout, new)?)));
             let Some((new, data)) = new else {
-                let why = format!("{old} + {delta} does not fit the layout {}", self.layout);
+                let why = format!("{old} + {delta} does not fit the layout {:?}", self.layout);
                 return Err(Error::new("add", &path, ErrorKind::BadArguments).with_detail(why));
             };
             match self.write(&path, data, &node, &pin).await {
@@ -225,7 +229,7 @@ impl Counter {
     fn value(&self, path: &ZkPath, node: &Node) -> Result<i64> {
         decode(self.layout, &node.data).ok_or_else(|| {
             Error::new("get", path, ErrorKind::BadData).with_detail(format!(
-                "its {} bytes are not an integer in the layout {}; choose the layout of its other clients",
+                "its {} bytes are not an integer in the layout {:?}; choose the layout of its other clients",
                 node.data.len(),
                 self.layout
             ))
@@ -244,9 +248,9 @@ mod tests {
     async fn each_layout_writes_the_bytes_of_its_library() {
         let conn = MemoryConn::new();
         for (layout, data) in [
-            (Layout::Native, &b"258"[..]),
-            (Layout::CuratorInteger, &[0, 0, 1, 2]),
-            (Layout::Curator, &[0, 0, 0, 0, 0, 0, 1, 2]),
+            (CounterLayout::Text, &b"258"[..]),
+            (CounterLayout::CuratorInteger, &[0, 0, 1, 2]),
+            (CounterLayout::CuratorLong, &[0, 0, 0, 0, 0, 0, 1, 2]),
         ] {
             let path = format!("/app/{layout:?}");
             let counter = Counter::new(conn.ensemble().connect(), &path).with_layout(layout);
@@ -262,13 +266,13 @@ mod tests {
         let conn = MemoryConn::new();
         conn.create("/n", 258i64.to_be_bytes(), Mode::Persistent).await.unwrap();
         let counter = |layout| Counter::new(conn.ensemble().connect(), "/n").with_layout(layout);
-        for layout in [Layout::Native, Layout::CuratorInteger] {
+        for layout in [CounterLayout::Text, CounterLayout::CuratorInteger] {
             assert_eq!(counter(layout).add(1).await.unwrap_err().kind(), ErrorKind::BadData);
         }
-        let err = counter(Layout::Curator).add(i64::MAX).await.unwrap_err();
+        let err = counter(CounterLayout::CuratorLong).add(i64::MAX).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);
         conn.set("/n", i32::MAX.to_be_bytes(), Version::Any).await.unwrap();
-        let err = counter(Layout::CuratorInteger).add(1).await.unwrap_err();
+        let err = counter(CounterLayout::CuratorInteger).add(1).await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::BadArguments);
         assert_eq!(conn.get("/n").await.unwrap().stat.version, 1);
     }

@@ -10,7 +10,7 @@
 //! Clients of Vitess, Curator, Kazoo and zksync can share a path with this lock: see `Lock::with_layout`.
 
 use super::common::{
-    Contender, ContenderQueue, Guard, LOCK_LAYOUTS, Layout, LockRole, NameChoice, Wait, contenders,
+    Contender, ContenderQueue, Guard, Layout, LockRole, NameChoice, Wait, contenders,
 };
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
@@ -74,7 +74,6 @@ impl Lock {
     /// [`promises`](crate::promises#shared-lock-paths) has the limits of each layout, and the rules for unknown names.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
-        self.queue.dir = layout.checked("lock", &LOCK_LAYOUTS, self.queue.dir);
         self.queue.names = NameChoice::new(layout, Layout::Vitess);
         self
     }

@@ -27,7 +27,7 @@
 //! | [`CyclicBarrier`] | parties that wait for each other, round after round | `<path>`, `<path>/party-<id>` | none |
 //! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/group-N/node-N` | `shard-lock` 2.0.1 (Node) |
 //! | [`Queue`] | work items that are stored once, claimed by one worker at a time, and removed once | `<path>/items`, `<path>/claims`, `<path>/failed` | with their [`Layout`]: Kazoo's `LockingQueue`, Curator's `DistributedQueue` with a lock path |
-//! | [`Counter`] | a number to which each `add` counts once, and ranges of ids | `<path>` | with their [`Layout`]: Kazoo's `Counter`, Curator's `DistributedAtomicLong`, `DistributedAtomicInteger` and `SharedCount` |
+//! | [`Counter`] | a number to which each `add` counts once, and ranges of ids | `<path>` | with their [`CounterLayout`]: Kazoo's `Counter`, Curator's `DistributedAtomicLong`, `DistributedAtomicInteger` and `SharedCount` |
 //! | [`PidNode`] | a node that exists as long as this process | `<path>` | any client that reads it |
 //! | [`Group`] | the ids and data of the processes that are alive, in one cell or in all | `<path>/<id>`, or `<path>/<hash>__party__` | with its [`Layout`]: Curator's `GroupMember`, Kazoo's `Party` |
 //! | [`TypedNode`] | a value with serde, compare-and-set, and a live copy that survives bad writes | `<path>` | any client that reads and writes JSON |
@@ -123,7 +123,7 @@ pub use barrier::Barrier;
 pub use common::{
     Contender, Grant, Guard, GuardState, Layout, LockMode, Owner, Released, Token, Wait,
 };
-pub use counter::Counter;
+pub use counter::{Counter, CounterLayout};
 pub use cyclic_barrier::CyclicBarrier;
 pub use double_barrier::{DoubleBarrier, Inside};
 pub use election::{Election, Leader, Leadership};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use zkcells::recipes::{Counter, Layout, NewItem, Queue, Released};
+use zkcells::recipes::{Counter, CounterLayout, Layout, NewItem, Queue, Released};
 use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
@@ -251,7 +251,7 @@ impl Peers {
     }
 
     /// Both add 1 at the same time, on a counter that one of them has created.
-    async fn both_count(&mut self, kind: &str, layout: Layout) {
+    async fn both_count(&mut self, kind: &str, layout: CounterLayout) {
         for creator in ["ours", "theirs"] {
             let path = format!("{}/{kind}-{creator}", self.root);
             let counter = Counter::new(self.conn.clone(), &path).with_layout(layout);
@@ -299,12 +299,12 @@ mod real_time {
     async fn other_libraries_and_zkcells_share_a_counter() {
         for library in LIBRARIES {
             let mut peers = Peers::start(library).await;
-            peers.both_count("integer", Layout::CuratorInteger).await;
+            peers.both_count("integer", CounterLayout::CuratorInteger).await;
             if library == "curator" {
-                peers.both_count("long", Layout::Curator).await;
-                peers.both_count("shared", Layout::CuratorInteger).await;
+                peers.both_count("long", CounterLayout::CuratorLong).await;
+                peers.both_count("shared", CounterLayout::CuratorInteger).await;
             } else {
-                peers.both_count("text", Layout::Kazoo).await;
+                peers.both_count("text", CounterLayout::Text).await;
             }
         }
     }

@@ -11,11 +11,10 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 ///
 /// | recipe | `Native` is | other layouts |
 /// |---|---|---|
-/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess` | all but `CuratorInteger` |
+/// | [`Lock`](crate::recipes::Lock::with_layout), [`Election`](crate::recipes::Election::with_layout) | `Vitess` | all |
 /// | [`RwLock`](crate::recipes::RwLock::with_layout) | `Zksync` | `Curator`, `Kazoo` |
 /// | [`Semaphore`](crate::recipes::Semaphore::with_layout), [`Queue`](crate::recipes::Queue::with_layout) | this crate's own | `Curator`, `Kazoo` |
 /// | [`Group`](crate::recipes::Group::with_layout) | `Curator` | `Kazoo` |
-/// | [`Counter`](crate::recipes::Counter::with_layout) | `Kazoo` | `Curator`, `CuratorInteger` |
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -39,8 +38,6 @@ pub enum Layout {
     Curator,
     /// Curator's `LeaderLatch`, with which Spark and Flink elect their leaders.
     CuratorLatch,
-    /// Curator's counters of 4 bytes: `DistributedAtomicInteger` and `SharedCount`.
-    CuratorInteger,
     /// Kazoo, for Python.
     Kazoo,
     /// zksync, for Go.
@@ -56,7 +53,6 @@ impl Layout {
             Layout::VitessTopo => "vitess-topo",
             Layout::Curator => "curator",
             Layout::CuratorLatch => "curator-latch",
-            Layout::CuratorInteger => "curator-integer",
             Layout::Kazoo => "kazoo",
             Layout::Zksync => "zksync",
         }
@@ -97,21 +93,18 @@ mod tests {
 
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::recipes::{Counter, Election, Group, Lock, Queue, RwLock, Semaphore};
+    use crate::recipes::{Election, Group, Lock, Queue, RwLock, Semaphore};
 
     #[tokio::test]
     async fn a_layout_that_a_recipe_lacks_is_refused_before_any_write() {
         let conn = Arc::new(MemoryConn::new());
         let conn = || conn.clone();
-        let integer = Layout::CuratorInteger;
+        let latch = Layout::CuratorLatch;
         let refusals = [
-            Lock::new(conn(), "/a").with_layout(integer).acquire().await.map(drop),
-            RwLock::new(conn(), "/a").with_layout(integer).read().await.map(drop),
-            Election::new(conn(), "/a").with_layout(integer).campaign().await.map(drop),
-            Semaphore::new(conn(), "/a", 1).with_layout(integer).acquire().await.map(drop),
-            Queue::new(conn(), "/a").with_layout(integer).put("job").await.map(drop),
-            Group::new(conn(), "/a").with_layout(integer).join("web", "").await.map(drop),
-            Counter::new(conn(), "/a").with_layout(Layout::Zksync).add(1).await.map(drop),
+            RwLock::new(conn(), "/a").with_layout(latch).read().await.map(drop),
+            Semaphore::new(conn(), "/a", 1).with_layout(latch).acquire().await.map(drop),
+            Queue::new(conn(), "/a").with_layout(latch).put("job").await.map(drop),
+            Group::new(conn(), "/a").with_layout(latch).join("web", "").await.map(drop),
         ];
         for refusal in refusals {
             let err = refusal.unwrap_err();

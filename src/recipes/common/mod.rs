@@ -37,7 +37,7 @@ pub use layout::Layout;
 pub(crate) use name_choice::NameChoice;
 pub use name_choice::mixed_names_warning;
 pub use node_names::LockMode;
-pub(crate) use node_names::{ContenderName, LOCK_LAYOUTS, LockRole, random_id};
+pub(crate) use node_names::{ContenderName, LockRole, random_id};
 pub use owner::Owner;
 pub use read_nodes::PartyInfo;
 pub(crate) use read_nodes::{NodeRead, read_nodes};

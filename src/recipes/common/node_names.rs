@@ -25,16 +25,6 @@ impl fmt::Display for LockMode {
     }
 }
 
-/// The layouts that a lock or an election can have.
-pub(crate) const LOCK_LAYOUTS: [Layout; 6] = [
-    Layout::Vitess,
-    Layout::VitessTopo,
-    Layout::Curator,
-    Layout::CuratorLatch,
-    Layout::Kazoo,
-    Layout::Zksync,
-];
-
 impl Layout {
     /// Whether the name of a lock's node has a random id. Otherwise the data needs one, so that the node is found after
     /// a lost reply.

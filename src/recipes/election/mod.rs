@@ -33,8 +33,8 @@ use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Contender, ContenderQueue, Guard, Json, LOCK_LAYOUTS, LONG_PAUSE, Layout, LockRole, NameChoice,
-    Owner, RETRY_PAUSE, Token, Wait, contenders, foreign_data, loss_error,
+    Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LockRole, NameChoice, Owner,
+    RETRY_PAUSE, Token, Wait, contenders, foreign_data, loss_error,
 };
 use crate::runtime::background::sleep;
 
@@ -124,7 +124,6 @@ impl Election {
     /// ```
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
-        self.path = layout.checked("election", &LOCK_LAYOUTS, self.path);
         self.queue.names = NameChoice::new(layout, Layout::Vitess);
         self.with_directories()
     }
