@@ -150,11 +150,16 @@ extern crate self as zkcells;
 pub mod telemetry;
 pub mod tree;
 pub mod view;
+/// What only programs that come from Vitess's package `go/zk` need.
+pub mod vitess {
+    pub use crate::cells::subprocess::Subprocess;
+    pub use crate::model::{PERM_DIRECTORY, PERM_FILE, is_directory};
+}
 pub mod wildcard;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
-pub use cells::{Address, Cells, CellsBuilder, Subprocess};
+pub use cells::{Address, Cells, CellsBuilder};
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::GlobalConn;
@@ -170,7 +175,7 @@ pub use model::{
     Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,
     Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session,
     SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath,
-    fault, is_directory,
+    fault,
 };
 
 /// The examples of the README.

@@ -71,7 +71,7 @@ mod missing;
 pub(crate) mod missing_root;
 pub(crate) mod properties;
 mod secret;
-mod subprocess;
+pub(crate) mod subprocess;
 #[cfg(test)]
 mod tests;
 
@@ -84,7 +84,6 @@ use zkcells_os::files::Stamp;
 
 pub use address::Address;
 pub use builder::CellsBuilder;
-pub use subprocess::Subprocess;
 
 use crate::model::panics::contain;
 use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};

@@ -278,7 +278,7 @@ mod tests {
     type Never = Result<Option<&'static str>, BoxError>;
 
     fn file() -> CreateOptions {
-        CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)])
+        CreateOptions::default().with_acl(vec![Acl::world(crate::model::PERM_FILE)])
     }
 
     #[tokio::test]

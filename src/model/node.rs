@@ -54,8 +54,8 @@ impl<'a> IntoIterator for &'a Children {
 ///
 /// ```
 /// use zkcells::Perms;
-/// assert!(Perms::DIRECTORY.has(Perms::CREATE | Perms::DELETE));
-/// assert_eq!(Perms::FILE.to_string(), "rw--a");
+/// assert!(Perms::ALL.has(Perms::CREATE | Perms::DELETE));
+/// assert_eq!((Perms::READ | Perms::ADMIN).to_string(), "r---a");
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Perms(u32);
@@ -75,14 +75,6 @@ impl Perms {
     pub const ADMIN: Perms = Perms(16);
     /// All permissions.
     pub const ALL: Perms = Perms(31);
-    /// Vitess's permissions for nodes with children: all.
-    #[doc(alias = "PERM_DIRECTORY")]
-    pub const DIRECTORY: Perms = Perms::ALL;
-    /// Vitess's permissions for nodes without children: everything except creating and deleting
-    /// children.
-    #[doc(alias = "PERM_FILE")]
-    pub const FILE: Perms = Perms(1 | 2 | 16);
-
     /// Permissions from ZooKeeper's bits. Unknown bits are ignored.
     pub const fn from_bits(bits: u32) -> Self {
         Perms(bits & 31)
@@ -304,12 +296,17 @@ impl fmt::Display for Acl {
     }
 }
 
-/// Whether `acl` marks a directory in Vitess's sense: every entry has [`Perms::DIRECTORY`].
+/// Vitess's permissions for nodes with children: all.
+pub const PERM_DIRECTORY: Perms = Perms::ALL;
+/// Vitess's permissions for nodes without children: `READ`, `WRITE` and `ADMIN`.
+pub const PERM_FILE: Perms = Perms(1 | 2 | 16);
+
+/// Whether `acl` marks a directory in Vitess's sense: every entry has [`PERM_DIRECTORY`].
 ///
 /// True for an empty ACL.
 #[doc(alias = "IsDirectory")]
 pub fn is_directory(acl: &[Acl]) -> bool {
-    acl.iter().all(|entry| entry.perms == Perms::DIRECTORY)
+    acl.iter().all(|entry| entry.perms == PERM_DIRECTORY)
 }
 
 /// The lifetime of a node, and whether it is sequential.
@@ -379,8 +376,8 @@ impl Mode {
 ///
 /// ```
 /// use zkcells::{Acl, CreateOptions, Mode, Perms};
-/// let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
-/// assert_eq!(options.acl[0].perms, Perms::FILE);
+/// let options = CreateOptions::from(Mode::Ephemeral).with_acl([Acl::world(Perms::READ)]);
+/// assert_eq!(options.acl[0].perms, Perms::READ);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -505,11 +502,11 @@ mod tests {
 
     #[test]
     fn vitess_permission_sets() {
-        assert_eq!(Perms::DIRECTORY.bits(), 31);
-        assert_eq!(Perms::FILE.bits(), 19);
+        assert_eq!(PERM_DIRECTORY.bits(), 31);
+        assert_eq!(PERM_FILE.bits(), 19);
         assert!(is_directory(&[]));
         assert!(is_directory(&Acl::open()));
-        assert!(!is_directory(&[Acl::world(Perms::ALL), Acl::world(Perms::FILE)]));
+        assert!(!is_directory(&[Acl::world(Perms::ALL), Acl::world(PERM_FILE)]));
     }
 
     #[test]

@@ -242,7 +242,7 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::fault::OpKind;
-    use crate::model::{Mode, Perms, Version};
+    use crate::model::{Mode, Version};
 
     #[tokio::test]
     async fn each_layout_writes_the_bytes_of_its_library() {
@@ -285,7 +285,7 @@ mod tests {
         conn.swallow_reply(OpKind::Multi);
         assert_eq!(counter.add(1).await.unwrap(), 2);
 
-        conn.set_acl("/n", vec![Acl::world(Perms::FILE)], Version::Any).await.unwrap();
+        conn.set_acl("/n", vec![Acl::world(crate::model::PERM_FILE)], Version::Any).await.unwrap();
         assert_eq!(counter.add(1).await.unwrap(), 3);
         conn.swallow_reply(OpKind::Set);
         assert_eq!(counter.add(1).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);

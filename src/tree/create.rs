@@ -476,7 +476,7 @@ mod tests {
     #[tokio::test]
     async fn put_creates_a_node_with_the_given_acl() {
         let conn = aged_ensemble().connect();
-        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        let options = CreateOptions::default().with_acl(vec![Acl::world(crate::model::PERM_FILE)]);
         put(&conn, "/a/b", "1", &options).await.unwrap();
         assert_eq!(conn.acl("/a/b").await.unwrap().0, options.acl);
         let err = put(&conn, "/a/s-", "", Mode::PersistentSequential).await.unwrap_err();

@@ -293,7 +293,7 @@ mod tests {
     #[tokio::test]
     async fn ancestors_have_directory_permissions() {
         let conn = aged_ensemble().connect();
-        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        let options = CreateOptions::default().with_acl(vec![Acl::world(crate::model::PERM_FILE)]);
         create_many(&conn, [("/a/b/1", ""), ("/a/b/2", "")], &options).await.unwrap();
         assert_eq!(conn.acl("/a/b").await.unwrap().0, Acl::open());
         assert_eq!(conn.acl("/a/b/2").await.unwrap().0, options.acl);

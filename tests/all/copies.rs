@@ -234,7 +234,7 @@ async fn a_copy_neither_opens_an_existing_node_nor_locks_out_its_owner() {
         (vec![read.clone()], only_ann(), false),
         (vec![read.clone(), bob], only_ann(), false),
         (vec![read.clone()], [only_ann(), vec![read]].concat(), false),
-        (vec![Acl::world(Perms::FILE)], only_ann(), true),
+        (vec![Acl::world(zkcells::vitess::PERM_FILE)], only_ann(), true),
     ] {
         let ann = connect_as(&MemoryEnsemble::new(), Some("ann"));
         for (path, acl) in [("/from", &source), ("/to", &target)] {

@@ -111,7 +111,8 @@ async fn protected_ancestors_are_not_changed_and_named_in_errors() {
     let top = format!("/zk/nyc/{root}");
     tree::create_all(&conn, format!("{top}/q"), "", Mode::Persistent).await.unwrap();
     conn.set_acl(&top, vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
-    let options = CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::FILE)]);
+    let options =
+        CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(zkcells::vitess::PERM_FILE)]);
     tree::create_all(&conn, format!("{top}/q/r/s"), "", &options).await.unwrap();
     assert_eq!(conn.acl(format!("{top}/q/r")).await.unwrap().0, Acl::open());
     let err = tree::create_all(&conn, format!("{top}/x/y"), "", &options).await.unwrap_err();

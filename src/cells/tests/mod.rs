@@ -208,7 +208,7 @@ fn global_comes_from_the_setting_or_its_key_or_the_key_of_the_site() {
 
 #[test]
 fn a_child_process_gets_the_settings() {
-    assert_eq!(vitess().subprocess().unwrap(), Subprocess::default());
+    assert_eq!(vitess().subprocess().unwrap(), subprocess::Subprocess::default());
     let dir = Dir::new();
     // Settings override the file.
     let file = dir.file("cells.json", r#"{"nyc": {"addrs": "a", "session_timeout": "9s"}}"#);

@@ -13,8 +13,8 @@ use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::internal::tree::{Aspects, Entry, ScanOptions, Subtree, diff, scan};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
-    Acl, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, Mode, Pending, Perms, ReadReply,
-    Result, ZkPath, tree,
+    Acl, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, Mode, Pending, ReadReply, Result,
+    ZkPath, tree,
 };
 use zkcells_change::rollout::{Edit, Plan, Rollout, plan_removal};
 use zkcells_change::{Depth, Fingerprint, SyncOptions};
@@ -88,7 +88,10 @@ async fn work(name: &str, near: &dyn Conn, far: &dyn Conn) -> Result<()> {
             for (path, _) in leaves("/a") {
                 let (acl, stat) = near.acl(&path).await?;
                 let before = Entry::new(path, Bytes::new(), stat).with_acl(acl);
-                plan.push(Edit::SetAcl { before, acl: vec![Acl::world(Perms::FILE)] });
+                plan.push(Edit::SetAcl {
+                    before,
+                    acl: vec![Acl::world(zkcells::vitess::PERM_FILE)],
+                });
             }
             apply(far, &mut Rollout::new(plan)).await
         }

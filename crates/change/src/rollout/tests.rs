@@ -37,7 +37,8 @@ async fn fleet() -> MemoryConn {
                 tree::create_all(&conn, path(cell, "jobs/job-"), "", Mode::PersistentSequential);
             conn.delete(job.await.unwrap().0, Version::Any).await.unwrap();
         }
-        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        let options =
+            CreateOptions::default().with_acl(vec![Acl::world(zkcells::vitess::PERM_FILE)]);
         conn.create(path(cell, "jobs/kept"), "data", options).await.unwrap();
     }
     conn
@@ -50,7 +51,7 @@ async fn plan(conn: &dyn Conn) -> Plan {
         plan.extend(plan_put(conn, &path(cell, "config"), "new").await);
         plan.extend(plan_put(conn, &path(cell, "added/leaf"), "x").await);
         let before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
-        plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(Perms::FILE)] }]);
+        plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(zkcells::vitess::PERM_FILE)] }]);
         plan.append(plan_removal(conn, &path(cell, "jobs")).await.unwrap());
     }
     plan

@@ -2,7 +2,7 @@
 //!
 //! `contract_suite!` turns each public function into a test.
 
-use zkcells::{Acl, ConnExt as _, Mode, Perms, Stat, Version};
+use zkcells::{Acl, ConnExt as _, Mode, Stat, Version};
 
 use super::Bench;
 
@@ -32,7 +32,7 @@ pub async fn set_changes_only_the_data_fields(b: Bench) {
 
 pub async fn set_acl_changes_only_the_acl_version(b: Bench) {
     let old = b.make("/a", "x").await;
-    let acl = [Acl::world(Perms::FILE)];
+    let acl = [Acl::world(zkcells::vitess::PERM_FILE)];
     let new = b.ok(b.conn.set_acl(b.at("/a"), acl, Version::Any).await);
     assert_eq!(new, Stat { aversion: 1, ..old }, "{b}");
     assert_eq!(b.stat("/a").await, new, "{b}");

@@ -573,7 +573,7 @@ fn item(from: &Endpoint, to: &Endpoint, data: &[u8]) -> Item {
 
 #[cfg(test)]
 mod tests {
-    use zkcells::{CreateOptions, MemoryConn, Perms, Version};
+    use zkcells::{CreateOptions, MemoryConn, Version};
 
     use super::*;
 
@@ -581,7 +581,8 @@ mod tests {
     async fn a_secret_does_not_get_the_acl_of_the_data_that_replaced_it() {
         let conn = MemoryConn::new();
         let path = ZkPath::new("/key").unwrap();
-        let options = CreateOptions::default().with_acl(vec![Acl::world(Perms::FILE)]);
+        let options =
+            CreateOptions::default().with_acl(vec![Acl::world(zkcells::vitess::PERM_FILE)]);
         let (_, stat) = conn.create(&path, "secret", options).await.unwrap();
         conn.set(&path, "public", Version::Any).await.unwrap();
         conn.set_acl(&path, Acl::open(), Version::Any).await.unwrap();
