@@ -77,7 +77,7 @@
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
 //! | your own connections | [`Conn`], [`conn::plumbing`] |
 //! | logs and metrics | [`telemetry`] |
-//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`], [`Intercept`]; the crates `zkcells-server` (a test server) and `zkcells-testkit` |
+//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`]; the crates `zkcells-server` (a test server) and `zkcells-testkit` |
 //!
 //! SemVer covers only this crate, and not the crates `zkcells-*`.
 //!
@@ -160,6 +160,8 @@ pub mod wildcard;
 #[doc(no_inline)]
 pub use bytes::Bytes;
 pub use cells::{Address, Cells, CellsBuilder};
+#[doc(hidden)]
+pub use conn::Intercept;
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::GlobalConn;
@@ -169,7 +171,7 @@ pub use conn::mounted::MountedConn;
 pub use conn::options::SessionOptions;
 pub use conn::scoped::ScopedConn;
 pub use conn::zk::ZkConn;
-pub use conn::{Call, Conn, ConnExt, Intercept, MemoryConn, MemoryEnsemble, Pending};
+pub use conn::{Call, Conn, ConnExt, MemoryConn, MemoryEnsemble, Pending};
 pub use model::{
     Acl, Auth, BoxError, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind,
     Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,

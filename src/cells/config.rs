@@ -40,9 +40,9 @@ pub struct CellConfig {
     pub follow_members: bool,
     /// Whether the servers may have [local sessions](crate::SessionOptions::assume_no_local_sessions).
     pub local_sessions: bool,
-    /// Whether sessions [merge reads](crate::SessionOptions::with_read_merging_disabled).
+    /// Whether sessions [merge reads](crate::promises#merged-and-bulk-reads).
     pub merge_reads: bool,
-    /// The [bound for bulk reads](crate::SessionOptions::with_max_read_bytes) in bytes; `None` is the default.
+    /// The [bound for bulk reads](crate::promises#merged-and-bulk-reads) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
     pub(crate) give_up_after: Option<Duration>,
     /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.

@@ -38,9 +38,9 @@
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
 //! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
 //! * `"local_sessions": false` [allows more resends](crate::SessionOptions::assume_no_local_sessions).
-//! * `"merge_reads": false` [sends each read alone](crate::SessionOptions::with_read_merging_disabled).
+//! * `"merge_reads": false` [sends each read alone](crate::promises#merged-and-bulk-reads).
 //! * `"tunnel": true` [makes transactions safe for all server versions](crate::SessionOptions::with_tunnel).
-//! * `max_read_bytes` [bounds the replies to bulk reads](crate::SessionOptions::with_max_read_bytes).
+//! * `max_read_bytes` [bounds the replies to bulk reads](crate::promises#merged-and-bulk-reads).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
@@ -262,11 +262,6 @@ impl Cells {
     #[doc(hidden)]
     pub fn wrong_local_cell(&self) -> Option<Error> {
         self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
-    }
-
-    /// Returns the cells that have a read server, in ascending order.
-    pub fn with_read_server(&self) -> Vec<CellName> {
-        self.0.read_servers.keys().cloned().collect()
     }
 
     /// Returns the cell in `path`. `local` is not resolved.

@@ -312,7 +312,7 @@ pub trait ConnExt: Conn {
     /// order.
     ///
     /// The reads are not one snapshot: writes may happen between them. A [`ZkConn`](crate::ZkConn) sends them as
-    /// multi-reads, all within one deadline. More than 32 reads are [bulk reads](crate::SessionOptions::with_max_read_bytes):
+    /// multi-reads, all within one deadline. More than 32 reads are [bulk reads](crate::promises#merged-and-bulk-reads):
     /// they get about 1,000 small nodes per round trip, later calls can overtake them, and equal reads share one reply.
     ///
     /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or
@@ -420,6 +420,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// The errors of [`lease`](Self::lease), if a check is needed.
+    #[doc(hidden)]
     fn lease_seen(&self, path: impl IntoPath, stat: &Stat) -> Call<'_, Lease> {
         let op = Op::Lease { from: LeaseFrom::LastWrite, czxid: Some(stat.czxid) };
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
@@ -428,6 +429,7 @@ pub trait ConnExt: Conn {
     /// Takes a lease that is never renewed, on a node that the caller has seen with this `stat`.
     ///
     /// It reports the end of the node or the session ([`Lease::lost`]) and proves nothing.
+    #[doc(hidden)]
     fn lease_unrenewed(&self, path: impl IntoPath, stat: &Stat) -> Call<'_, Lease> {
         let op = Op::Lease { from: LeaseFrom::Nothing, czxid: Some(stat.czxid) };
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))

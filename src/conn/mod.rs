@@ -40,6 +40,7 @@ use std::time::Duration;
 
 pub use call::Call;
 pub use ext::ConnExt;
+#[doc(hidden)]
 pub use intercept::Intercept;
 pub use memory::{MemoryConn, MemoryEnsemble};
 pub use pending::Pending;

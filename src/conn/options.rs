@@ -120,6 +120,7 @@ impl SessionOptions {
     /// ([`Session::valid_until`](crate::Session::valid_until)). The default assumes half of the session
     /// timeout, the longest that servers allow.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = Some(tick);
         self
@@ -245,52 +246,16 @@ impl SessionOptions {
         self
     }
 
-    /// Sends each read as a request of its own, even in `read_many` and in scans. Only consistent backups, mirrors
-    /// and queue workers still send multi-reads.
-    ///
-    /// By default, `get` and `children` without a watch are merged into one multi-read if they wait to be sent together.
-    /// Each keeps its position, its error and its deadline. Has no effect in memory.
-    /// Up to 16 reads are merged, and only while the latest nodes were small. While a near server has 16 to read, an
-    /// incomplete group waits for more reads, but at most 10 ms after the latest reply.
-    /// A reply arrives whole, so on a slow network a small read can time out because it was merged with large nodes.
-    /// Multi-reads also bypass the server's response cache, so a burst of reads of a few large nodes needs more of its heap.
-    /// Nothing is merged for the read port of a gateway, whose cache serves single reads.
-    ///
-    /// ```
-    /// let options = zkcells::SessionOptions::default().with_read_merging_disabled();
-    /// let conn = zkcells::MemoryEnsemble::new().connect_with(options);
-    /// ```
+    /// Like `"merge_reads": false` in the configuration file.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_read_merging_disabled(mut self) -> Self {
         self.merges_reads = false;
         self
     }
 
-    /// Sets how many bytes of data and names the replies to *bulk reads* in flight may have.
-    ///
-    /// Those are the reads of scans, wildcards, views, preloads, mirrors and backups, and a `read_many` of more nodes
-    /// than fit this bound. Other calls are [bounded in number](crate::promises#load-on-servers).
-    ///
-    /// A node of unknown size counts with the [largest size](Self::with_max_request). The default is 32 MiB, or 8 such
-    /// nodes if that is more. While reads wait for a distant server, the connection asks for their sizes, 1,000 per round
-    /// trip. At least one node is always read. Has no effect in memory.
-    ///
-    /// The timeout of a scan starts again whenever replies arrive. These reads can exceed the bound:
-    ///
-    /// - Nodes that grow within a few round trips after their sizes were read. The first such reply voids all sizes.
-    /// - ACLs, which count as small, like stats. Up to 1,000 are in flight, however many entries each has.
-    /// - Lone reads, such as the first list of a wildcard or a mirror's own nodes, which are ordinary calls.
-    /// - Reads on the read port of a gateway, which has its own limits.
-    /// - The lists that restore child watches after a reconnect, 1,000 at a time.
-    /// - A list of children, which counts as 4 KiB for each name and at most as one node, although servers limit neither.
-    ///   A queue lists up to 1,024 of its items in one request, because they have no children.
-    /// - A consistent backup and a mirror read the nodes that have just changed in one request, of at most 8 MiB by
-    ///   their sizes a moment earlier. Those nodes can grow in that moment.
-    ///
-    /// ```
-    /// let options = zkcells::SessionOptions::default().with_max_read_bytes(256 << 20);
-    /// let conn = zkcells::MemoryEnsemble::new().connect_with(options);
-    /// ```
+    /// Like `max_read_bytes` in the configuration file.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_max_read_bytes(mut self, bytes: usize) -> Self {
         self.max_read_bytes = Some(bytes);

@@ -152,6 +152,7 @@ pub enum ErrorKind {
     Io,
     /// Another socket listens on the address.
     #[error("address in use")]
+    #[doc(hidden)]
     AddressInUse,
     /// The server sent a reply that this crate does not know.
     #[error("unexpected reply")]
@@ -215,6 +216,7 @@ impl Error {
     }
 
     /// A connection returned a reply that does not match the operation.
+    #[doc(hidden)]
     pub fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
         let err = Error::new(op, path, ErrorKind::Unexpected);
         err.with_detail("the reply does not match the request; this is a bug in the connection")

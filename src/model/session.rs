@@ -236,8 +236,7 @@ impl Session {
     /// The time until which servers keep the session, derived from its committed writes.
     ///
     /// It is at least half a timeout after the last write was sent. Regular writes over one
-    /// connection prove more: almost the whole timeout, if the servers' `tickTime` is short and known
-    /// ([`SessionOptions::with_tick`](crate::SessionOptions::with_tick)).
+    /// connection prove more.
     ///
     /// Reads and pings prove nothing. A follower that has lost its leader still replies to them, while the
     /// leader may expire the session.

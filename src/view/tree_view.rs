@@ -41,6 +41,7 @@ use crate::model::{Failed, IntoPath, Node, Result, Updates, ZkPath};
 #[derive(Clone)]
 #[doc(alias = "CuratorCache")]
 #[doc(alias = "TreeCache")]
+#[must_use = "nodes are followed only while this exists"]
 pub struct TreeView(Arc<TaskOwner>);
 
 /// Owns the background task, and aborts it when the last clone of the view is dropped.

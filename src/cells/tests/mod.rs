@@ -74,7 +74,7 @@ fn vitess_addresses_by_path() {
 fn vitess_known_cells() {
     let cells = vitess();
     assert_eq!(names(&cells.known()), ["global", "nyc"]);
-    assert_eq!(names(&cells.with_read_server()), ["nycz"]);
+    assert!(cells.read_server_of(&cell("nycz")).unwrap().is_some());
     assert_eq!(cells.read_server_of(&cell("nycz")).unwrap(), Some("localhost:2182"));
     assert_eq!(cells.read_server_of(&cell("local")).unwrap(), None);
 }

@@ -47,6 +47,7 @@ impl MemoryEnsemble {
     /// # Ok(()) }
     /// ```
     #[must_use]
+    #[doc(hidden)]
     pub fn with_age(self, seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let zxid = (rng.i64(2..100_000) << 32) | rng.i64(0..1 << 31);
@@ -78,6 +79,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
+    #[doc(hidden)]
     pub fn set_sequence(&self, parent: impl IntoPath, next: i32) -> Result<()> {
         self.change_node("set_sequence", parent, |node| node.set_sequence(next))
     }
@@ -96,6 +98,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
+    #[doc(hidden)]
     pub fn set_data_version(&self, path: impl IntoPath, version: i32) -> Result<()> {
         self.change_node("set_data_version", path, |node| node.version = version)
     }

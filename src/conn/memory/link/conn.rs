@@ -104,6 +104,7 @@ impl MemoryEnsemble {
     /// `("digest", "alice:secret")`.
     ///
     /// If the ensemble does not know a scheme, all calls fail with `AuthFailed`.
+    #[doc(hidden)]
     pub fn connect_as(&self, auth: &[(&str, &str)]) -> MemoryConn {
         let auth = auth.iter().map(|(scheme, secret)| Auth::new(*scheme, Secret::new(*secret)));
         self.connect_with(auth.fold(SessionOptions::default(), SessionOptions::with_auth))
