@@ -53,7 +53,8 @@ use shared_session::CellMembership;
 ///
 /// The child of a `fork` lacks that thread. If the parent has used zkcells before, the child's calls fail with `Closed`.
 ///
-/// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases.
+/// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases. Its
+/// [last part](crate::promises#details-of-zkconn) covers the choice of a server, lost replies and ClickHouse Keeper.
 ///
 /// As in other ZooKeeper clients, all nodes below a missing chroot are just missing, so a barrier is open and a group is
 /// empty. Views fail. To make all such calls fail, use a cell or a [`MountedConn`](crate::MountedConn) instead.
@@ -68,78 +69,6 @@ use shared_session::CellMembership;
 /// conn.close().await?;
 /// # Ok(()) }
 /// ```
-///
-/// # ClickHouse Keeper
-///
-/// zkcells has never run against Keeper, so this section is based on Keeper's source code. Keeper is recognized by a
-/// small session id and the node `/keeper/api_version`; without that node, it is treated as ZooKeeper. Operations that
-/// it lacks fail with `Unsupported`.
-///
-/// | without the feature flag | effect |
-/// |---|---|
-/// | `create_with_stats` | no node can be created, so no lock works; reads, `set` and `delete` still work |
-/// | `persistent_watches` | views fail, `CachedConn` sends all reads to the servers, and a dropped watch stays on the server until it fires |
-/// | `create_ttl` | TTL nodes cannot be created |
-///
-/// These limits apply to every Keeper:
-///
-/// - Nodes are read one by one, because Keeper's multi-read has another format. Mirrors, and consistent backups of a
-///   changing tree, need multi-reads.
-/// - Containers are not created, so the parent nodes of recipes are persistent, and are not cleaned up.
-/// - `ephemerals` fails. If cells share a session, the ephemeral nodes of a closed cell stay until the session ends.
-/// - Sequence counters are unknown, so backups store upper bounds. Shard locks refuse Keeper.
-/// - Copies, comparisons and backups of a whole ensemble omit `/keeper`. A `/keeper` on the ZooKeeper side is reported
-///   as skipped if it cannot be compared or copied.
-///
-/// # Choice of a server
-///
-/// A dial probes all servers, and chooses at random among those that serve and reply about as fast as the fastest. A
-/// session that has failed over to a distant server stays there until its connection breaks.
-///
-/// Failed dials are repeated within 0.5 s. Once the servers have reported for 5 s that they have no quorum, the pauses
-/// grow to an eighth of the session timeout, or 4 s at most. They stay short while the session has a lease.
-///
-/// # Silent servers
-///
-/// A connection is *silent* while a request is pending and no bytes arrive.
-///
-/// - After a twentieth of the session timeout, or 1.5 s at most, the servers are probed. The session moves if its
-///   server ignores the probe and another one serves. Behind a load balancer, a new connection is tried after about a
-///   second.
-/// - If its server replies to the probe, the connection is replaced when a renewal has used a sixth of the session
-///   timeout, or a call half of its time. Some writes then fail with `OutcomeUnknown`, although the server was only
-///   slow. So no deadline causes this within 2 s, or within 8 s if the next reply needs a commit.
-/// - A call above 4 KiB may still be in transit, so its connection is kept for two fifths of the session timeout. The
-///   same applies while no server responds.
-/// - A client that sends no requests and has no lease notices a frozen server after two fifths of the session timeout.
-///   Its watch events are late until then.
-///
-/// A dial has one pending handshake per address, so a silent address does not delay the others. If it is the only one,
-/// its connection is replaced after 4 s, then after 8 s, and then every 16 s. The first attempt to resume a session
-/// gets at most a third of the session timeout. Even so, a silent connection to the only address can cost a short
-/// lease. Without TLS, an address that has never responded also gets one connection of 2 s, which checks whether it
-/// speaks HTTP or TLS.
-///
-/// # Lost replies
-///
-/// After a lost reply, the connection reads the nodes of the write. Other calls wait for this check, which takes about
-/// one round trip for each 32 operations of a `multi`. A node is *unchanged* if it is no newer than something that the
-/// client had read from the same cell since its last reconnect. It is *old* if it was created by then.
-///
-/// | write | known to be applied | known not to be applied |
-/// |---|---|---|
-/// | create with `CreateOptions::with_id` | a node that is not old has the id in its name, or in readable and unchanged data | as without an id. Only the ephemeral node of a recipe is created again if it is missing; an error is then `OutcomeUnknown` |
-/// | other create | only with `Request::delete_if_abandoned`: a non-sequential ephemeral node of this session has the same data | the parent's children are unchanged, or an old node has the name |
-/// | set | never | the node is unchanged; or it is old, and has the expected version, or the next version with other data |
-/// | delete | never | the old node is still there, or the parent's children are unchanged |
-/// | `set_acl` | never | the old node still has the expected ACL version |
-/// | multi | one of its creates is known to be applied, and the results of the other operations can still be read | one of its operations is known not to be applied |
-///
-/// A write whose future was dropped is never resent. An [idempotent](crate::ScopedConn::with_idempotence) write is
-/// resent even if the check is inconclusive.
-///
-/// A reply that cannot be decoded fails its call, and the connection stays. A read then fails with `Unexpected`, and a
-/// write with `OutcomeUnknown`.
 #[doc(alias = "DialZk")]
 #[derive(Clone)]
 pub struct ZkConn {
