@@ -28,7 +28,9 @@ use crate::model::{Acl, IntoPath, Result};
 /// assert!(lock.try_acquire().await?.is_none());
 /// println!("held, with token {}", guard.token());
 /// guard.release().await;
-/// assert!(lock.try_acquire().await?.is_some());
+/// if let Some(guard) = lock.try_acquire().await? {
+///     guard.run(async |_| println!("held again")).await?;
+/// }
 /// # Ok(()) }
 /// ```
 ///
@@ -110,6 +112,8 @@ impl Lock {
     }
 
     /// Acquires the lock if it is free. Otherwise deletes this client's node and returns `None`.
+    ///
+    /// **Keep the guard.** `try_acquire().await?.is_some()` releases the lock before any work can start.
     ///
     /// # Errors
     ///

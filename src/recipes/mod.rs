@@ -83,7 +83,8 @@
 //!   background, as long as the session is alive. If the process exits first, its nodes are deleted when the
 //!   session expires.
 //! - A recipe does not overwrite or delete foreign data at its path: it keeps the data, or fails. Only
-//!   [`TypedNode::set`] and [`TypedNode::compare_and_set`] replace data in another format.
+//!   [`TypedNode::set`] and [`TypedNode::compare_and_set`] replace data in another format. But a [`QueueLock`] deletes
+//!   the node that it is given, and [`Barrier::unset`] a node with an IP address as its data, as Curator writes it.
 //! - Locks and double barriers create a missing path as a container, as Curator does. The servers delete it while it
 //!   is not in use, even if it has data by then. Missing ancestors are persistent, and stay.
 //! - A lock or leadership does not outlive its session. Each call documents whether its wait continues in the

@@ -58,7 +58,8 @@ use crate::recipes::common::Grant;
 /// let writes = lock.write().await?;
 /// assert!(lock.try_read().await?.is_none());
 /// let reads = writes.downgrade().await?;
-/// assert!(reads.is_valid() && lock.try_read().await?.is_some());
+/// let other = lock.try_read().await?.expect("readers share the lock");
+/// assert!(reads.is_valid() && other.is_valid());
 /// # Ok(()) }
 /// ```
 ///

@@ -47,7 +47,7 @@ use crate::tree::ancestors::parent_options;
 /// let large = exports.acquire_many(2).await?;
 /// assert!(exports.try_acquire().await?.is_none());
 /// exports.set_limit(4).await?;
-/// assert!(exports.try_acquire().await?.is_some());
+/// let fourth = exports.try_acquire().await?.expect("one permit is free");
 /// # Ok(()) }
 /// ```
 ///

@@ -28,14 +28,19 @@ use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request, Result};
 /// lock of the cache is not held meanwhile, so a dial never blocks `close`. Failed connections are
 /// not kept.
 ///
+/// A [`MetaConn`](crate::MetaConn) has its own pool. Create one yourself only to use the same sessions for nodes outside
+/// of the tree, such as the servers' own:
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{CellName, Cells, ConnCache, ConnExt};
-/// let cells = Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?;
+/// use zkcells::{CellName, Cells, ConnCache, ConnExt, MetaConn, Mode};
+/// let cells = Cells::builder().config_json(r#"{"nyc": {"addrs": "memory:", "root": "/app"}}"#).build()?;
 /// let cache = ConnCache::new(cells);
-/// let local = cache.conn(&CellName::local())?;
-/// let nyc = cache.conn(&CellName::new("nyc")?)?;
-/// assert_eq!(local.session("/").await?.id(), nyc.session("/").await?.id());
+/// MetaConn::from_cache(cache.clone()).create("/zk/nyc/motd", "", Mode::Persistent).await?;
+/// // These paths are the servers', so they depend on the cell's `root`.
+/// let servers = cache.conn(&CellName::new("nyc")?)?;
+/// assert!(servers.exists("/app/motd").await?.is_some());
+/// servers.get("/zookeeper/config").await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]

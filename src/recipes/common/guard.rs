@@ -39,7 +39,8 @@ use crate::runtime::background::sleep;
 /// # Ok(()) }
 /// ```
 ///
-/// Dropping it releases in the background, without waiting.
+/// Dropping it releases in the background. So **await [`release`](Self::release) or close the connection before `main`
+/// returns**, or the lock can stay until its session expires.
 #[must_use = "dropping it releases what is held"]
 pub struct Guard {
     held: Arc<Grant>,
