@@ -245,7 +245,7 @@ pub trait ConnExt: Conn {
     ///
     /// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
     ///   crate is returned as it is. Nothing is written then.
-    /// - `Contended` if other clients change the node on every try until the deadline. A distant client never succeeds while
+    /// - `Contended` if other clients change the node on every try, by default for 10 s. A distant client never succeeds while
     ///   others write more often than once in its round trip; then let all writers take a [`Lock`](crate::recipes::Lock)
     ///   **on another path**, because the servers delete the path of an unused lock.
     /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use

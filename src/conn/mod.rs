@@ -77,7 +77,7 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   survives a reconnect, and dropping it removes it.
 /// - **Limits.** Requests that fail [`Request::check`] are rejected.
 /// - **Reply.** The reply has the variant that [`Reply`] documents. A wrapper forwards unknown operations.
-/// - **Close.** Earlier calls get their replies, later calls fail with `Closed`, and watches report `SessionEnded`.
+/// - **Close.** Queued requests get their replies, later ones fail with `Closed`, and watches report `SessionEnded`.
 ///
 /// `Display` is nested, for example `meta(nyc=zk(127.0.0.1:2181))`, so that messages name the
 /// connection.
@@ -94,7 +94,7 @@ pub trait Conn: Debug + Display + Send + Sync + 'static {
     /// can finish with `conn.close().await?`. The remaining calls then fail, and the session, with its ephemeral nodes,
     /// may be left to expire. The unsent part of a long `read_many` always fails.
     ///
-    /// Unlike a [`Call`], it starts at once, even if it is never awaited.
+    /// Unlike a [`Call`], it starts at once, even if it is never awaited. Calls that have not been polled then fail.
     /// A `GlobalConn` first waits for its copies to confirm earlier calls, at most until their deadlines.
     fn close(&self) -> Pending<()>;
 }

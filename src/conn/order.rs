@@ -23,10 +23,6 @@ impl WriteOrder {
             return reply;
         }
         let write = UnfinishedWrite { turn, seen: Seen::NoLoss };
-        if let Some(result @ Ok(_)) = reply.peek() {
-            write.finish(result);
-            return reply;
-        }
         Pending::new(async move {
             let result = reply.await;
             if is_lost(&result) {
@@ -95,5 +91,14 @@ mod tests {
         lost.failed(ErrorKind::OutcomeUnknown);
         assert!(rejected.now_or_never().unwrap().is_err());
         assert!(order.next_turn(Caller::current()).is_stopped());
+    }
+
+    #[tokio::test]
+    async fn a_write_that_is_lost_at_its_first_poll_stops_the_rest_of_its_join() {
+        let order = WriteOrder::default();
+        let delete = Request::new(Op::Delete { version: Version::Any }, ZkPath::root());
+        let lost = order.call(delete, |_| Pending::ready(Err(ErrorKind::NotSent.into())));
+        let (_, next) = tokio::join!(lost, async { order.next_turn(Caller::current()) });
+        assert!(next.is_stopped());
     }
 }

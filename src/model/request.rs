@@ -534,7 +534,8 @@ impl Request {
 
     /// Sets the deadline, if the caller has chosen one.
     pub(crate) fn with_chosen_deadline(self, deadline: Option<Moment>) -> Self {
-        deadline.into_iter().fold(self, Request::with_deadline)
+        let Some(deadline) = deadline else { return self };
+        self.with_deadline(deadline)
     }
 
     /// Whether this is a `read_many` that must reach its server as one request.
@@ -554,7 +555,6 @@ impl Request {
     /// Keeps the deadline at or before `limit`, whatever the default timeout becomes.
     pub(crate) fn no_later_than(mut self, limit: Option<Moment>) -> Self {
         self.timing.limit = self.timing.limit.into_iter().chain(limit).min();
-        self.has_timeout_per_reply &= limit.is_none();
         self
     }
 

@@ -255,7 +255,7 @@ async fn a_read_does_not_overtake_a_sync() {
     let synced = conn.sync("/").start();
     let one = conn.get("/x").start();
     let many = conn.read_many([get("/y")]).start();
-    let read = conn.read(get("/x"));
+    let read = conn.read(get("/x")).start();
     assert_eq!(one.await.unwrap().data, "new");
     assert_eq!(data_of(many).await, ["new"]);
     assert!(!read.await.unwrap().is_cached);

@@ -49,7 +49,7 @@ pub(crate) async fn wait_for_change(session: &Session, hints: impl IntoIterator<
     }
 }
 
-/// Same as [`ConnExt::exists_watch`]: the request is queued before this returns.
+/// Like [`ConnExt::exists_watch`], but the request is queued before this returns.
 pub(crate) fn exists(
     conn: &dyn Conn,
     path: ZkPath,
@@ -57,7 +57,7 @@ pub(crate) fn exists(
     or_unwatched(conn.exists_watch(&path).start(), move || conn.exists(&path).start())
 }
 
-/// Same as [`ConnExt::get_watch`]: the request is queued before this returns.
+/// Like [`ConnExt::get_watch`], but the request is queued before this returns.
 pub(crate) fn get(
     conn: &dyn Conn,
     path: ZkPath,
@@ -65,7 +65,7 @@ pub(crate) fn get(
     or_unwatched(conn.get_watch(&path).start(), move || conn.get(&path).start())
 }
 
-/// Same as [`ConnExt::children_watch`]: the request is queued before this returns.
+/// Like [`ConnExt::children_watch`], but the request is queued before this returns.
 pub(crate) fn children(
     conn: &dyn Conn,
     path: ZkPath,
