@@ -40,7 +40,7 @@ impl Trees {
         paths: &MirrorPaths,
     ) -> Result<Trees> {
         let (source_session, target_session) =
-            tokio::try_join!(source.session(from).start(), target.session(&paths.copy).start())?;
+            tokio::try_join!(source.session(from), target.session(&paths.copy))?;
         Ok(Trees {
             source: ScopedConn::new(source.clone()).with_session(&source_session),
             // A mirror awaits the writes that it depends on, so its lost writes need not stop other callers.
@@ -92,10 +92,7 @@ impl Trees {
 
     /// Returns the current stat of the source's top node.
     async fn read_top(&self) -> Result<Option<Stat>> {
-        match tokio::try_join!(
-            self.source.sync(self.top()).start(),
-            self.source.get(self.top()).start()
-        ) {
+        match tokio::try_join!(self.source.sync(self.top()), self.source.get(self.top())) {
             Ok(((), node)) => Ok(Some(node.stat)),
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => Ok(None),
             Err(err) => Err(err),
@@ -155,9 +152,9 @@ impl Trees {
         let MirrorPaths { copy, dir, .. } = &self.paths;
         // Another mirror may create both nodes between two reads, so the directory is read twice.
         let found = tokio::try_join!(
-            self.target.exists(dir).start(),
-            self.target.exists(copy).start(),
-            self.target.exists(dir).start()
+            self.target.exists(dir),
+            self.target.exists(copy),
+            self.target.exists(dir)
         )?;
         let why = match found {
             (None, None, _) => return Ok(None),

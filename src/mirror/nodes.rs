@@ -144,8 +144,7 @@ impl Status {
     /// Dropping the future changes nothing.
     pub async fn read(conn: &dyn Conn, path: impl IntoPath) -> Result<Status> {
         let paths = MirrorPaths::new(path)?;
-        let (state, lock) =
-            tokio::try_join!(conn.get(&paths.state).start(), conn.exists(&paths.lock).start())?;
+        let (state, lock) = tokio::try_join!(conn.get(&paths.state), conn.exists(&paths.lock))?;
         let record = Record::parse(&paths.state, &state.data)?;
         let age_of = |millis| wall_clock().saturating_sub(Duration::from_millis(millis));
         Ok(Status {

@@ -30,10 +30,8 @@ const MAX_EXPANDED_NAMES: usize = 25_000;
 pub(super) async fn receive(trees: &Trees, inbox: &Inbox) -> Result<Infallible> {
     let dir = &trees.paths.wait;
     loop {
-        let (events, listing) = tokio::try_join!(
-            trees.target.watch_tree(dir).start(),
-            trees.target.children(dir).start()
-        )?;
+        let (events, listing) =
+            tokio::try_join!(trees.target.watch_tree(dir), trees.target.children(dir))?;
         // This ends at a gap or a change of the directory itself, which is then listed again.
         let created = stream::unfold(events, |mut events| async move {
             loop {

@@ -76,11 +76,8 @@ impl CellList {
     pub async fn find(conn: &dyn Conn) -> Result<Self> {
         let list = ZkPath::new(Cells::PREFIX)?;
         let root = ZkPath::root();
-        let (of_list, of_root, of_quota) = tokio::join!(
-            conn.exists(&list).start(),
-            conn.exists(&root).start(),
-            conn.exists("/zookeeper/quota").start()
-        );
+        let (of_list, of_root, of_quota) =
+            tokio::join!(conn.exists(&list), conn.exists(&root), conn.exists("/zookeeper/quota"));
         let of_list = if_visible(of_list)?.flatten();
         let of_root = if_visible(of_root)?.flatten();
         // A snapshot can give a real node any stat. But a virtual node has no real parent, and a gateway no quotas.
@@ -191,11 +188,8 @@ impl Reserved {
         }
         found.mounts.push(top.clone());
         let [zookeeper, zkcells] = Scope::reserved(top);
-        let (own, system, session) = tokio::join!(
-            conn.exists(top).start(),
-            conn.exists(&zookeeper).start(),
-            conn.session(top).start()
-        );
+        let (own, system, session) =
+            tokio::join!(conn.exists(top), conn.exists(&zookeeper), conn.session(top));
         let is_keeper = session.is_ok_and(|session| session.is_keeper());
         let own = if_visible(own)?.flatten();
         // The top is weaker evidence: in a restored snapshot, it has the stat of the saved node.

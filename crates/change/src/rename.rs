@@ -90,8 +90,7 @@ async fn plan(
     }
     let conn = source.conn;
     let mut source = Subtree { conn, scope: scope_without_reserved(source).await? };
-    let (synced, stat) =
-        tokio::join!(target.conn.sync(&to).start(), target.conn.exists(&to).start());
+    let (synced, stat) = tokio::join!(target.conn.sync(&to), target.conn.exists(&to));
     if stat?.is_some() {
         return Err(Error::new(OPERATION, to, ErrorKind::NodeExists));
     }

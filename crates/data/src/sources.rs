@@ -29,11 +29,7 @@ pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
 pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
     let Some(conn) = source.conn() else { return Ok((0, 0)) };
     // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
-    match tokio::join!(
-        conn.sync(root).start(),
-        conn.exists(root).start(),
-        conn.session(root).start()
-    ) {
+    match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
         (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
         (_, stat, session) => {
             Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))

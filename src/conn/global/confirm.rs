@@ -227,9 +227,9 @@ impl TreeCopy {
 
         // The end of the session deletes the request, too, so a transaction must show that it is alive.
         let (_, state, top) = tokio::try_join!(
-            conn.multi(has_mirror).start(),
-            conn.get(&self.paths.state).start(),
-            self.source.exists(&self.top).start()
+            conn.multi(has_mirror),
+            conn.get(&self.paths.state),
+            self.source.exists(&self.top)
         )?;
         let record = Record::parse(&self.paths.state, &state.data)?;
         if top.is_none_or(|top| SourceId::of(&self.top, &top) != record.source) {

@@ -275,7 +275,7 @@ impl<'a> Top<'a> {
 impl NodeRef<'_> {
     /// Returns the current stat, or `None` if the node is missing, unreadable or virtual.
     async fn stat(self) -> Result<Option<Stat>> {
-        match tokio::join!(self.conn.sync(self.path).start(), self.conn.exists(self.path).start()) {
+        match tokio::join!(self.conn.sync(self.path), self.conn.exists(self.path)) {
             (Err(err), _) | (_, Err(err)) if err.is_unavailable() => Err(err.with_op(OPERATION)),
             (_, stat) => Ok(stat.ok().flatten().filter(|stat| stat.pzxid != 0)),
         }
@@ -287,15 +287,10 @@ async fn look_alike(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool> {
     if !has_same_history(one, other).await? {
         return Ok(false);
     }
-    Ok(
-        match tokio::join!(
-            one.conn.children(one.path).start(),
-            other.conn.children(other.path).start()
-        ) {
-            (Ok(one), Ok(other)) => one.stat != other.stat || one.names == other.names,
-            _ => true,
-        },
-    )
+    Ok(match tokio::join!(one.conn.children(one.path), other.conn.children(other.path)) {
+        (Ok(one), Ok(other)) => one.stat != other.stat || one.names == other.names,
+        _ => true,
+    })
 }
 
 /// Whether the stats of two nodes are what one node would show, even while other clients change it.

@@ -295,8 +295,7 @@ impl<'a> Surveyor<'a> {
     ) -> Result<WriteTest, Error> {
         let session = session.insert(open_session(server, &self.session_options).await?);
         // With local sessions, the handshake alone does not need a quorum.
-        let (synced, node) =
-            futures::join!(session.sync("/").start(), session.get(CONFIG_NODE).start());
+        let (synced, node) = futures::join!(session.sync("/"), session.get(CONFIG_NODE));
         synced?;
         let node = node.ok().filter(|it| it.data.len() <= MAX_CONFIG_BYTES);
         *config = node.map(|node| String::from_utf8_lossy(&node.data).into_owned());
