@@ -51,4 +51,4 @@ pub(crate) use waiter::{
     Waiter, recheck_interval, retry_after_expiry, wait_for_session, with_long_timeout,
 };
 pub(crate) use watched_read::Hint;
-pub(crate) use work::{lost_or_signalled, run_held, signal_on_stop};
+pub(crate) use work::{lost_or_signalled, run_held, signal_on_stop, work_result};

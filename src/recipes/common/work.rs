@@ -5,13 +5,14 @@
 //! signal are `unconstrained`.
 
 use std::future::poll_fn;
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::task::Poll;
 
 use tokio::sync::watch;
 
 use super::grant::Grant;
-use crate::model::Loss;
+use crate::model::{BoxError, Error, ErrorKind, Loss, ZkPath};
 
 /// Runs `work`, and returns its result only if `held` is still valid afterwards. At a loss, the work is dropped.
 ///
@@ -46,6 +47,20 @@ pub(crate) async fn signal_on_stop<T>(
     }
     signal.send_replace(true);
     work.await
+}
+
+/// Converts the error of work at `path`. After a signal, `Cancelled` only means that the work has obeyed it.
+pub(crate) fn work_result<T>(
+    ended: Result<ControlFlow<T>, BoxError>,
+    path: &ZkPath,
+    signal: &watch::Sender<bool>,
+) -> Result<ControlFlow<T>, Error> {
+    match ended.map_err(|err| Error::of_caller("run", path, err)) {
+        Err(err) if err.kind() == ErrorKind::Cancelled && *signal.borrow() => {
+            Ok(ControlFlow::Continue(()))
+        }
+        ended => ended,
+    }
 }
 
 /// Waits until `held` is lost, or the `signal` of [`signal_on_stop`] is set.

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::{Election, OP};
-use crate::model::{BoxError, Error, Moment, Result};
+use crate::model::{BoxError, Moment, Result};
 use crate::recipes::common::{
-    Grant, Released, acquire_with_retries, lost_or_signalled, run_held, signal_on_stop,
+    Grant, Released, acquire_with_retries, lost_or_signalled, run_held, signal_on_stop, work_result,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -33,7 +33,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Waits until `stop` has completed, or the leadership has ended. Only a spawned task sees the latter.
+    /// Waits until `stop` has completed, or the leadership has ended.
     ///
     /// In a `biased` `select!`, put it first, as with [`Grant::lost`].
     ///
@@ -91,8 +91,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// - Any error of the task, even a transient one, unless the leadership was lost. An [`Error`] is returned as it
-    ///   is, and others are the source of an `Aborted`. The run resigns first.
+    /// - Any error of the task, even a transient one, unless the leadership was lost. An `Error` is returned as it
+    ///   is, and others are the source of an `Aborted`. But after `stopped`, a `Cancelled` counts as `Continue`.
     /// - The permanent errors of [`campaign`](Self::campaign), such as `NoAuth`. After others, it campaigns again.
     ///
     /// # Cancel safety
@@ -128,11 +128,12 @@ impl Election {
                 ended = signal_on_stop(stop.as_mut(), &stop_sender, working) => ended,
             };
             let is_short = started.elapsed() < SHORT_TASK;
+            let ended = ended.map(|ended| work_result(ended, &path, &stop_sender));
             // Only the release may discover a loss.
             match (leader.release().await, ended) {
                 (Released::WasLost, _) | (_, Err(_) | Ok(Ok(ControlFlow::Continue(())))) => {}
                 (_, Ok(Ok(ControlFlow::Break(result)))) => return Ok(Some(result)),
-                (_, Ok(Err(err))) => return Err(Error::of_caller("run", &path, err)),
+                (_, Ok(Err(err))) => return Err(err),
             }
             if stop.is_terminated() {
                 return Ok(None);

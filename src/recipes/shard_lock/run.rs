@@ -12,9 +12,9 @@ use tokio::task::unconstrained;
 use super::guard::ShardGuard;
 use super::shard::Shard;
 use super::{OP, ShardLock};
-use crate::model::{BoxError, Error, Result};
+use crate::model::{BoxError, Result};
 use crate::recipes::common::{
-    RETRY_PAUSE, Released, acquire_with_retries, run_held, signal_on_stop,
+    RETRY_PAUSE, Released, acquire_with_retries, run_held, signal_on_stop, work_result,
 };
 use crate::runtime::background::sleep;
 
@@ -25,7 +25,7 @@ impl ShardLock {
     /// The work runs once for each range. Its result indicates whether this worker is done:
     ///
     /// - `Break(value)`: it is done, unless another worker left its part unfinished. If a reshard is
-    ///   requested, because a worker crashed, released early or joined, the range is acknowledged, and the work
+    ///   requested, because a worker crashed, released early or joined, the work
     ///   runs on another range. Otherwise the range is acknowledged, and the run returns `Some(value)`.
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
@@ -120,10 +120,7 @@ impl ShardLock {
             };
             let ended = match ended {
                 Ok(ended) => ended,
-                Err(err) => {
-                    let err = Error::of_caller("run", guard.lock_path(), err);
-                    return unless_lost(guard.release().await, Err(err));
-                }
+                Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
             let keeps_range = ended.is_continue() && !was_signalled;
             // `stop` comes first, because the work may have seen its cause before the run did.
@@ -157,11 +154,11 @@ fn unless_lost<T>(released: Released, result: Result<Option<T>>) -> Result<Optio
 
 /// Does the work once. Returns its result, and whether a shutdown or a reshard was signalled meanwhile. `None`
 /// if the range was lost; then the work is dropped.
-async fn run_work_once<F: Future>(
+async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     guard: &ShardGuard,
     work: &mut impl FnMut(Shard) -> F,
     stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
-) -> Option<(F::Output, bool)> {
+) -> Option<(Result<ControlFlow<T>>, bool)> {
     let signal = watch::Sender::new(false);
     let shard = guard.shard().with_signal(signal.clone());
     // The run watches for a reshard, because a busy loop drops each `Shard::stopped` before any reply arrives.
@@ -175,6 +172,7 @@ async fn run_work_once<F: Future>(
     };
     let working = run_held(guard, Box::pin(async { work(shard).await }));
     let ended = signal_on_stop(must_stop, &signal, working).await.ok()?;
+    let ended = work_result(ended, guard.lock_path(), &signal);
     // This also stops the tasks that the work has spawned.
     Some((ended, signal.send_replace(true)))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use zkcells::recipes::{Election, ShardLock};
+use zkcells::recipes::{Election, Queue, ShardLock};
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn};
 
 const STEP: Duration = Duration::from_secs(1);
@@ -57,4 +57,26 @@ async fn an_error_of_the_work_ends_its_run_after_the_release() {
         assert_eq!([led, worked].map(|run| run.unwrap_err().kind()), [kind; 2]);
         assert!(conn.ephemerals("/").await.unwrap().is_empty());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_the_stop_signal_cancels_is_no_error_of_the_work() {
+    let conn = MemoryConn::new();
+    let queue = &Queue::new(conn.clone(), "/q");
+    let election = Election::new(conn.clone(), "/e");
+    let run = election.run(sleep(STEP), |leader| async move {
+        Ok(ControlFlow::Break(queue.take().until(leader.stopped()).await.map(drop)?))
+    });
+    assert_eq!(run.await.unwrap(), None);
+
+    let shards = &ShardLock::new(conn, "/s");
+    let newcomer = &Cell::new(None);
+    let run = shards.run(pending(), |shard| async move {
+        if shard.count() == 1 {
+            newcomer.set(Some(tokio::spawn(shards.acquire())));
+            drop(queue.take().until(shard.stopped()).await?);
+        }
+        Ok(ControlFlow::Break(shard.count()))
+    });
+    assert_eq!(run.await.unwrap(), Some(2));
 }
