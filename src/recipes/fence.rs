@@ -42,7 +42,7 @@ use crate::model::{
 /// # Ok(()) }
 /// ```
 ///
-/// Do not delete the node while it is in use: it remembers the tokens.
+/// The node remembers the tokens, so do not delete it. Do not use its lock's path either, which the servers delete.
 ///
 /// The register knows a token from its first write on. Before that, it accepts writes of an older holder.
 ///

@@ -98,7 +98,7 @@ impl Lock {
     ///
     /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
     /// or `NotSent` if no server is reachable. Once the node exists, unreachable servers do not end the wait.
-    /// `BadArguments` if another contender needs a [layout](Self::with_layout), or if the path is a
+    /// `BadArguments` if another contender needs a [layout](Self::with_layout), or if the path is a held `QueueLock` or a
     /// [`Semaphore`](super::Semaphore) in any layout, which includes Curator's `InterProcessSemaphoreMutex`.
     ///
     /// # Cancel safety

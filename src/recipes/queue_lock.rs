@@ -300,7 +300,7 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
         names.iter().filter(|name| *name != own && ContenderName::parse(name).is_some());
     if let Some(other) = contenders.find(|other| !(is_vitess(other) && is_vitess(own))) {
         let why = format!(
-            "{other} contends for a plain lock, which has another order; use another directory"
+            "{other} contends for a plain lock, which has another order; use another directory or other names"
         );
         return Err(waiter.error(ErrorKind::BadArguments).with_detail(why));
     }

@@ -21,7 +21,7 @@
 //! it would wait for each other.
 //!
 //! When a session ends, its node is deleted, which releases the lock. Children that are not contenders (see
-//! [`Lock::with_layout`](super::Lock::with_layout)) are ignored here; clients of zksync fail on them.
+//! [`promises`](crate::promises)) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
 //! path with this lock if it has their [`Layout`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's

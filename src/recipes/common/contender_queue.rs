@@ -12,7 +12,7 @@
 //! ```
 //!
 //! `ContenderQueue` has the settings, and decides about each listing without I/O. A `Place` has all that is
-//! valid for only one node, so nothing is left over when a contender queues again.
+//! valid for only one node.
 //!
 //! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
 //! lead to a second node. The node is ephemeral, and is also deleted however the wait ends ([`OwnedNode`]).
@@ -140,9 +140,9 @@ impl ContenderQueue {
         step
     }
 
-    /// Returns the candidates in `rival_dir`.
-    async fn rivals(&self, waiter: &Waiter) -> Result<Rivals> {
-        let Some(dir) = &self.rival_dir else { return Ok(Rivals::Unknown(Vec::new())) };
+    /// Returns the candidates with unknown names in `rival_dir`. Refuses if one has known names.
+    async fn rivals(&self, waiter: &mut Waiter) -> Result<Vec<UnknownContender>> {
+        let Some(dir) = &self.rival_dir else { return Ok(Vec::new()) };
         let mut children = loop {
             match waiter.conn.children(dir).await {
                 Ok(children) => break children.names,
@@ -155,12 +155,13 @@ impl ContenderQueue {
         let unknown = unknown::contenders_beside(waiter, dir, &children).await?;
         remove_non_contenders(&mut children, &unknown, "");
         let Some(name) = rival_names(self.names.layout, &children).map(Layout::name) else {
-            return Ok(Rivals::Unknown(unknown));
+            return Ok(unknown);
         };
-        Ok(Rivals::Known(format!(
+        let why = format!(
             "{dir} has candidates with the names of {name}, which would lead at the same time; join \
              them by choosing the {name} layout"
-        )))
+        );
+        Err(refuse(waiter, why).await)
     }
 
     /// Fails if `rival_dir` has candidates, for a reader that would otherwise report an election without any.
@@ -170,8 +171,14 @@ impl ContenderQueue {
             Err(err) if err.kind() == ErrorKind::NoAuth && *dir == err.path() => return Ok(()),
             found => found?.iter().map(|one| one.path.name().to_owned()).collect(),
         };
-        let Some(layout) = rival_names(self.names.layout, &names) else { return Ok(()) };
-        let why = format!("its candidates have other names; choose the {layout} layout");
+        let has_unknown = names.iter().any(|name| ContenderName::of_contender(name).is_none());
+        let why = match rival_names(self.names.layout, &names) {
+            Some(layout) => format!("its candidates have other names; choose the {layout} layout"),
+            None if has_unknown => {
+                "its candidates have unknown names; list them with Lock::contenders".into()
+            }
+            None => return Ok(()),
+        };
         Err(Error::new("contenders", dir, ErrorKind::BadArguments).with_detail(why))
     }
 
@@ -321,11 +328,11 @@ impl Place<'_> {
         loop {
             // Semaphores of other libraries ignore this node, so one can also arrive during the wait.
             if let Some(layout) = find_semaphore(&self.waiter, &children).await? {
-                return Err(refuse(self.waiter, semaphore_refusal(layout)).await);
+                return Err(refuse(&mut self.waiter, semaphore_refusal(layout)).await);
             }
             if GrantRecord::is_held_beside(&self.waiter, &children).await? {
                 let why = "a queue lock holds it, which has another order; choose another path";
-                return Err(refuse(self.waiter, why.into()).await);
+                return Err(refuse(&mut self.waiter, why.into()).await);
             }
             let dir = &self.waiter.limit.path;
             let mut unknown =
@@ -337,10 +344,7 @@ impl Place<'_> {
                     children = self.wait_for(&nearest, ahead).await?
                 }
                 NextAction::TakeTurn => {
-                    match self.queue.rivals(&self.waiter).await? {
-                        Rivals::Known(why) => return Err(refuse(self.waiter, why).await),
-                        Rivals::Unknown(rivals) => unknown.extend(rivals),
-                    }
+                    unknown.extend(self.queue.rivals(&mut self.waiter).await?);
                     match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                         Older::Absent => return self.take_turn().await,
                         Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
@@ -351,7 +355,7 @@ impl Place<'_> {
                     children = self.until_listed(listing).await?;
                 }
                 NextAction::GiveUp => return Err(self.queue.leave(self.waiter).await),
-                NextAction::Refuse(why) => return Err(refuse(self.waiter, why).await),
+                NextAction::Refuse(why) => return Err(refuse(&mut self.waiter, why).await),
                 NextAction::Missing => return Err(self.missing().await),
             }
         }
@@ -444,14 +448,6 @@ impl EarlyLease {
     }
 }
 
-/// The candidates of an election in the other layout.
-enum Rivals {
-    /// One has known names. The text explains how to join it.
-    Known(String),
-    /// There are only these, if any.
-    Unknown(Vec<UnknownContender>),
-}
-
 /// Removes the `names` that might have been contenders, but are neither `unknown` contenders nor the node `own`.
 fn remove_non_contenders(names: &mut Vec<String>, unknown: &[UnknownContender], own: &str) {
     let proven: HashSet<&str> = unknown.iter().map(|one| one.path.name()).collect();
@@ -478,7 +474,7 @@ fn semaphore_refusal(layout: Layout) -> String {
 }
 
 /// Leaves the queue, and returns a `BadArguments` error with the reason `why`.
-async fn refuse(mut waiter: Waiter, why: String) -> Error {
+async fn refuse(waiter: &mut Waiter, why: String) -> Error {
     waiter.delete_node().await;
     waiter.limit.error(ErrorKind::BadArguments).with_detail(why)
 }

@@ -133,6 +133,10 @@ impl NameChoice {
         let blind = Style::all_of(others).into_iter().find(|other| !other.sees(own))?;
         let remedy = match blind {
             Style::CuratorReadWrite => "take a read-write lock with the curator layout".into(),
+            Style::Of(Layout::Kazoo) if role == LockRole::Reader => {
+                "choose the kazoo layout, and use WriteLock in Kazoo, whose Lock ignores readers"
+                    .into()
+            }
             Style::Of(Layout::Kazoo) => "choose the kazoo layout".into(),
             Style::Of(layout) => format!("take a plain lock with the {layout} layout"),
         };

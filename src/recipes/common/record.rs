@@ -11,6 +11,9 @@ use super::waiter::Waiter;
 use crate::conn::ConnExt as _;
 use crate::model::{Children, Multi, Result, Version, ZkPath};
 
+/// The size of a record without its holder's name. It depends on the digits of `czxid`.
+const RECORD_BYTES: std::ops::Range<usize> = 23..42;
+
 /// The last grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GrantRecord {
@@ -35,13 +38,15 @@ impl GrantRecord {
 
     /// Whether a `QueueLock` holds the directory in which `waiter` queues for a plain lock.
     ///
-    /// Costs one round trip if its `listing` shows data, and a child that is no contender.
+    /// Costs a round trip only if the data has about the size of a record that names another child.
     pub(super) async fn is_held_beside(waiter: &Waiter, listing: &Children) -> Result<bool> {
-        let mut others = listing
-            .names
-            .iter()
-            .filter(|name| *name != waiter.path.name() && ContenderName::parse(name).is_none());
-        if listing.stat.data_length == 0 || others.clone().next().is_none() {
+        let fits = |name: &str| {
+            let escaped = name.len() + name.matches(['"', '\\']).count();
+            RECORD_BYTES.contains(&listing.stat.data_bytes().saturating_sub(escaped))
+        };
+        let mut others =
+            listing.names.iter().filter(|name| fits(name) && ContenderName::parse(name).is_none());
+        if others.clone().all(|name| name == waiter.path.name()) {
             return Ok(false);
         }
         let record = loop {

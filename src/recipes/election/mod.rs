@@ -185,7 +185,7 @@ impl Election {
     }
 
     /// Becomes the leader if there is no other candidate. Otherwise deletes this client's candidate and returns
-    /// `None`.
+    /// `None`. **Keep the guard**, because dropping it resigns.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -274,8 +274,11 @@ impl Election {
 
     /// Writes `leader` again whenever another client has deleted or cleared it. It never returns.
     async fn keep_announced(&self, guard: &Guard) -> Infallible {
+        // A later candidate in another layout must not prevent the repair.
+        let mut alone = self.clone();
+        alone.queue.rival_dir = None;
         if self.has_leader_node()
-            && let Ok(mut observer) = self.observer()
+            && let Ok(mut observer) = alone.observer()
         {
             while guard.is_valid() {
                 let is_own = |leader: Leader| leader.token == *guard.token();
