@@ -10,8 +10,8 @@ use super::{Call, Conn, Pending};
 use crate::model::{
     Acl, BoxError, Children, CreateOptions, Error, ErrorKind, Identity, IntoDeadline, IntoPath,
     Lease, LeaseFrom, LeaveWatch, Multi, MultiOp, MultiReply, Node, Op, Read, ReadReply, Reply,
-    Request, Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, if_exists,
-    null,
+    Request, Result, Session, Stat, TreeWatch, Version, Watch, ZkPath, create_path, delete_path,
+    if_exists, null,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -276,7 +276,7 @@ pub trait ConnExt: Conn {
     /// `NoNode`, `NotEmpty`, `BadVersion`, `NoAuth` without `DELETE` on the parent, `BadArguments`
     /// for `/`.
     fn delete(&self, path: impl IntoPath, version: Version) -> Call<'_, ()> {
-        send(self, Op::Delete { version }, path.into_path(), expect!(Reply::Done => ()))
+        send(self, Op::Delete { version }, delete_path(path), expect!(Reply::Done => ()))
     }
 
     /// Returns the ephemeral nodes of this connection's session at or below `path`, sorted.

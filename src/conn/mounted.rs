@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::root::{Root, RootKind};
 use super::{Conn, Pending};
-use crate::model::{Error, ErrorKind, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPath};
+use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPath};
 
 /// A connection whose `/` is a node of another connection, so that code written for `/svc/…` runs on any cell.
 ///
@@ -96,11 +96,6 @@ impl Chroot {
         conn: &C,
         send: fn(&C, Request) -> Pending<Reply>,
     ) -> Pending<Reply> {
-        if request.deleted_paths().any(ZkPath::is_root) {
-            let why = "the root of a mount or a chroot cannot be deleted through it; delete its children instead";
-            let err = Error::new(request.op.name(), "/", ErrorKind::BadArguments);
-            return Pending::ready(Err(err.with_detail(why)));
-        }
         self.rebase.call(request, |request| self.root.call(request, conn, send))
     }
 }

@@ -6,7 +6,7 @@ use super::error::{Error, Result};
 use super::node::{CreateOptions, Stat, Version};
 use super::null;
 use super::path::{IntoPath, ZkPath};
-use super::request::create_path;
+use super::request::{create_path, delete_path};
 
 /// One operation of a [`Multi`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,7 +158,7 @@ impl Multi {
     /// Adds an operation that deletes a node.
     #[must_use]
     pub fn delete(self, path: impl IntoPath, version: Version) -> Self {
-        self.push(path.into_path().map(|path| MultiOp::Delete { path, version }))
+        self.push(delete_path(path).map(|path| MultiOp::Delete { path, version }))
     }
 
     /// Adds the condition that a node exists with `version`.

@@ -684,6 +684,16 @@ fn rebase_prefix(path: &ZkPath, rebase: &Rebase) -> Result<ZkPath, ZkPath> {
     Ok(moved)
 }
 
+/// Checks the path of a delete. Below a mount or a chroot, `/` is a node that the servers would delete.
+pub(crate) fn delete_path(path: impl IntoPath) -> Result<ZkPath> {
+    let path = path.into_path()?;
+    if path.is_root() {
+        let err = Error::new("delete", "/", ErrorKind::BadArguments);
+        return Err(err.with_detail("the root cannot be deleted; delete its children instead"));
+    }
+    Ok(path)
+}
+
 /// Checks the path of a create. A sequential create's path may end in a slash.
 pub(crate) fn create_path(path: impl IntoPath, options: &CreateOptions) -> Result<ZkPath> {
     if options.mode.is_sequential() { path.into_sequence_prefix() } else { path.into_path() }

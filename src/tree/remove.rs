@@ -10,7 +10,7 @@ use super::lost_write::{MAX_INTERRUPTIONS, is_interrupted, is_lost};
 use super::pin::TreePin;
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath, delete_path};
 use crate::runtime::backoff;
 
 /// Deletes `path` and all its descendants. Returns the number of nodes that this call deleted.
@@ -35,7 +35,7 @@ use crate::runtime::backoff;
 ///
 /// # Errors
 ///
-/// - `NoNode` if `path` does not exist. `BadArguments` for `/`, also of a mount or a chroot.
+/// - `NoNode` if `path` does not exist. `BadArguments` for `/`, also of a mount or a chroot, but not for `/zk/<cell>`.
 /// - `Contended` if other clients create nodes below `path` on every try.
 /// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them.
 /// - `WrongEnsemble` if the session ends, and neither `path` nor an ancestor shows that the next session reaches the
@@ -81,7 +81,7 @@ pub fn remove_all_if(
     path: impl IntoPath,
     version: Version,
 ) -> impl Future<Output = Result<usize>> + Send {
-    let path = path.into_path();
+    let path = delete_path(path);
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         let pin = TreePin::take(conn, &path).await.map_err(|err| err.with_op(OPERATION))?;
