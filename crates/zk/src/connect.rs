@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::internal::{Dialer, default_dialer};
+use zkcells::internal::{CellConfig, CellConnection, Dialer, default_dialer};
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 use crate::read_port::ReadPortAdvice;
@@ -19,7 +19,17 @@ pub(super) fn open(
     is_single_ensemble: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    open_with(cells, is_single_ensemble, default_dialer(give_up_after))
+    open_with(cells, is_single_ensemble, Arc::new(DirectDialer(default_dialer(give_up_after))))
+}
+
+/// A dialer that allows no read servers, whose stale replies must not decide a change.
+#[derive(Debug)]
+struct DirectDialer(Arc<dyn Dialer>);
+
+impl Dialer for DirectDialer {
+    fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
+        self.0.dial(cell)
+    }
 }
 
 /// Like [`open`], with another `dialer`.

@@ -129,9 +129,9 @@ impl Dirs {
 
     /// Checks the layout, and creates the directories that are missing.
     pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<()> {
-        if self.is_curator()
-            && conn.session(&self.root).await?.cell() != conn.session(&self.claims).await?.cell()
-        {
+        // This also keeps the reads below away from a read server.
+        let session = conn.session(&self.root).await?;
+        if self.is_curator() && session.cell() != conn.session(&self.claims).await?.cell() {
             let why = "the lock path must be in the cell of the queue";
             return Err(Error::new("queue", &self.claims, ErrorKind::CrossCell).with_detail(why));
         }

@@ -186,7 +186,9 @@ fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     // For subcommands that wait, `--timeout` may be hours.
     let limit = args.timeout.unwrap_or(DEFAULT_TIMEOUT).min(10 * DEFAULT_TIMEOUT);
     let found = runtime.block_on(async {
-        let conn = connect::open(cells, is_single_ensemble, None).ok()?;
+        let conn =
+            connect::open_with(cells, is_single_ensemble, zkcells::internal::default_dialer(None))
+                .ok()?;
         let found = timeout(limit, complete_children(&*conn, start)).await;
         // A session that cannot be closed expires.
         let _ = timeout(connect::CLOSE_TIMEOUT_AFTER_READS, conn.close()).await;
