@@ -131,8 +131,8 @@ impl CellsBuilder {
     ///
     /// # Errors
     ///
-    /// `Config` if the configuration is missing or invalid. The message has one line, with the file, the
-    /// key, and what was expected.
+    /// `Config` if the configuration is missing or invalid. The message has one line, with the key,
+    /// what was expected, and the file, unless keys from several sources may conflict.
     pub fn build(self) -> Result<Cells> {
         self.build_with(Embedded::default())
     }
@@ -147,8 +147,9 @@ impl CellsBuilder {
             added.insert(name, addrs, &context).map_err(|why| config_error("", why))?;
         }
         entries.set_addresses(added).map_err(|why| config_error("", why))?;
-        let file = files.last().map(|file| file.to_string_lossy()).unwrap_or_default();
-        entries.check_global().map_err(|why| config_error(&file, why))?;
+        check_global_keys(entries.cells.keys(), "")
+            .and(check_global_keys(entries.read_servers.keys(), ":_zkocc"))
+            .map_err(|why| config_error("", why))?;
         if self.options.label.is_some() {
             return Err(config_error(
                 "",
@@ -169,6 +170,7 @@ impl CellsBuilder {
             set_global_address(&mut entries, addrs, &local)
                 .map_err(|why| config_error("", format!("global addrs: {why}")))?;
         }
+        entries.check_global_roots().map_err(|why| config_error("", why))?;
         let has_site_globals = entries.cells.keys().any(|key| key.ends_with("-global"));
         let mut cells = BTreeMap::new();
         let mut gateway_ports = BTreeMap::new();

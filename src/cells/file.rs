@@ -85,8 +85,9 @@ impl FileEntries {
                 } else {
                     continue;
                 };
+                let own = if key == old_key { key } else { "<cell>-global" };
                 return Err(format!(
-                    "\"{key}\" overrides \"{old_key}\", but lacks its \"{lost}\"; configure \"{key}\" \
+                    "\"{key}\" overrides \"{old_key}\", but lacks its \"{lost}\"; configure \"{own}\" \
                      with \"{lost}\", or use a file without \"{old_key}\""
                 ));
             }
@@ -107,13 +108,11 @@ impl FileEntries {
         self.extend(later)
     }
 
-    /// Fails if a key of the global cell would be ignored, or if sites would store that cell in different places.
-    pub(super) fn check_global(&self) -> Result<(), String> {
-        check_global_keys(self.cells.keys(), "")?;
-        check_global_keys(self.read_servers.keys(), ":_zkocc")?;
+    /// Fails if sites would store the global cell in different places.
+    pub(super) fn check_global_roots(&self) -> Result<(), String> {
         let default_root = Cells::path_of(&CellName::global());
         let root = |cell: &CellConfig| cell.root.clone().unwrap_or_else(|| default_root.clone());
-        let sites = || self.cells.iter().filter(|(key, _)| key.ends_with("-global"));
+        let sites = || self.cells.iter().filter(|(key, _)| hides("global", key));
         for ((key, cell), (next_key, next)) in sites().zip(sites().skip(1)) {
             let is_same = match (&cell.address, &next.address) {
                 (Address::Zk(one), Address::Zk(other)) => {

@@ -54,6 +54,8 @@ fn the_global_cell_has_one_kind_of_key_and_one_root() {
     let beside = |nyc| builder(json!({ "nyc-global": nyc, "sjc-global": "b" })).build();
     assert_refused(beside(json!({ "addrs": "a", "root": "/" })), "the same root");
     assert_refused(beside(json!("a/chroot")), "the same root");
+    let chrooted = builder(json!({ "nyc-global": "a/g", "sjc-global": "b/g" }));
+    assert_refused(chrooted.global_addrs("c").build(), "the same root");
     beside(json!({ "addrs": "a", "root": "/zk/global" })).unwrap();
 }
 
