@@ -254,14 +254,6 @@ impl SessionOptions {
         self
     }
 
-    /// Like `max_read_bytes` in the configuration file.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_max_read_bytes(mut self, bytes: usize) -> Self {
-        self.max_read_bytes = Some(bytes);
-        self
-    }
-
     /// Keeps [null data](crate::null) apart from empty data, as exact copies must.
     ///
     /// All requests then pass through a port of this process, which costs some microseconds each.

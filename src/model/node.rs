@@ -75,6 +75,7 @@ impl Perms {
     pub const ADMIN: Perms = Perms(16);
     /// All permissions.
     pub const ALL: Perms = Perms(31);
+
     /// Permissions from ZooKeeper's bits. Unknown bits are ignored.
     pub const fn from_bits(bits: u32) -> Self {
         Perms(bits & 31)
