@@ -151,8 +151,9 @@ impl<C: Conn> ScopedConn<C> {
     }
 
     /// Does not let requests wait until their deadlines for servers that refuse connections.
+    #[doc(hidden)]
     #[must_use]
-    pub(crate) fn failing_fast(mut self) -> Self {
+    pub fn failing_fast(mut self) -> Self {
         self.fails_fast = true;
         self
     }

@@ -345,10 +345,13 @@ impl Group {
     ///
     /// `BadPattern`. All other errors are in [`Partial::failed`].
     pub async fn available_members(&self) -> Result<Partial<Member>> {
-        let resolved = wildcard::resolve::expand(&self.conn, &self.member_pattern()?).await;
+        let pattern = self.member_pattern()?;
+        let conn = ScopedConn::new(self.conn.clone());
+        let conn = if pattern.spans_cells() { conn.failing_fast() } else { conn };
+        let resolved = wildcard::resolve::expand(&conn, &pattern).await;
         let mut members = Members::default();
         resolved.failed.into_iter().for_each(|failed| members.fail(failed.prefix, failed.error));
-        let entries = tree::get_all(&self.conn, &resolved.found).await;
+        let entries = tree::get_all(&conn, &resolved.found).await;
         let mut failed_dirs = HashSet::new();
         for (path, entry) in resolved.found.into_iter().zip(entries) {
             match entry {

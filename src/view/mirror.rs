@@ -22,11 +22,14 @@ use crate::model::{
     Error, ErrorKind, Moment, Result, Session, SessionState, TreeEvent, TreeWatch, ZkPath,
 };
 use crate::runtime::background::{or_pending, sleep};
-use crate::runtime::backoff::Backoff;
+use crate::runtime::backoff::{self, Backoff};
 use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// Delays between attempts to watch a subtree.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+
+/// The delay after an attempt that reached no server. It does not grow, so that a recovery is noticed soon.
+const UNSENT_RETRY: Duration = Duration::from_millis(300);
 
 /// How often unreadable nodes are read again. No event reports that their ACL has changed, or that they were deleted.
 const UNREADABLE_RETRY: Duration = Duration::from_secs(10);
@@ -313,6 +316,11 @@ impl WatchConsumer for MirrorUpdater<'_> {
                 (State::Down(Some(err)), Rewatch::AfterBackoff)
             }
             Some(err) if is_final(err.kind()) => (State::Ended(err), Rewatch::Never),
+            Some(err) if err.kind() == ErrorKind::NotSent => {
+                self.0.set_state(State::Down(Some(err)));
+                sleep(backoff::about(UNSENT_RETRY)).await;
+                return Rewatch::Now;
+            }
             err => (State::Down(err), Rewatch::AfterBackoff),
         };
         self.0.set_state(state);

@@ -157,8 +157,9 @@ impl Pattern {
     }
 
     /// Whether it has a wildcard or braces in place of the cell.
-    pub(super) fn spans_cells(&self) -> bool {
-        matches!(self.components.get(1), Some(Component::Names(_) | Component::Wild { .. }))
+    pub(crate) fn spans_cells(&self) -> bool {
+        self.matches_name(0, "zk")
+            && matches!(self.components.get(1), Some(Component::Names(_) | Component::Wild { .. }))
     }
 
     pub(super) fn components(&self) -> &[Component] {

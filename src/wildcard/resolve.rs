@@ -45,7 +45,8 @@ const CELL_LEVEL: usize = 2;
 /// time, so any number of unreachable cells cost the deadline of one call.
 ///
 /// A cell whose servers all refuse connections costs at most 2 s, and later searches report it at once, until it accepts
-/// a connection. But a search of one named cell, such as `/zk/nyc/*`, waits for its deadline like any other call.
+/// a connection. But a search of one named cell, such as `/zk/nyc/*`, waits for its deadline like any other call. So does
+/// a search of a cell that is silent, has no quorum, or is down behind a gateway.
 ///
 /// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell.
 ///
@@ -96,7 +97,17 @@ pub fn resolve_all<P: IntoPattern>(
     let patterns: Result<Vec<Pattern>> =
         patterns.into_iter().map(IntoPattern::into_pattern).collect();
     async move {
-        let Resolved { found, failed, has_reply, .. } = search(conn, &patterns?).await;
+        let patterns = patterns?;
+        let has_several_cells =
+            patterns.chunk_by(|a, b| a.named_cells() == b.named_cells()).count() > 1;
+        let fails_fast = |pattern: &Pattern| {
+            pattern.spans_cells() || (has_several_cells && pattern.matches_name(0, "zk"))
+        };
+        let searches = patterns
+            .iter()
+            .map(|it| CellSearch { fails_fast: fails_fast(it), ..CellSearch::new(conn, it) });
+        let searches: Vec<_> = searches.collect();
+        let Resolved { found, failed, has_reply, .. } = search(searches).await;
         match failed.first() {
             Some(first) if !has_reply => Err(first.error.clone()),
             _ => Ok(Partial { found, failed }),
@@ -104,18 +115,19 @@ pub fn resolve_all<P: IntoPattern>(
     }
 }
 
-/// Like [`resolve`], for callers that read the nodes next and report each failure. A literal is not checked.
+/// Like [`resolve`], for callers that read the nodes next and report each failure. A literal is not checked, and
+/// `conn` decides how long a cell may refuse connections.
 pub async fn expand(conn: &dyn Conn, pattern: &Pattern) -> Resolved {
     match pattern.literal_path() {
         Some(path) => Resolved { found: vec![path], ..Resolved::default() },
-        None => search(conn, std::slice::from_ref(pattern)).await,
+        None => search(vec![CellSearch::new(conn, pattern)]).await,
     }
 }
 
-async fn search(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
+async fn search(tops: Vec<CellSearch<'_>>) -> Resolved {
     // Futures are collected first, here and below. Otherwise the compiler cannot prove that the
     // stream is `Send`.
-    let tops: Vec<_> = patterns.iter().map(|pattern| split_by_cell(conn, pattern)).collect();
+    let tops: Vec<_> = tops.into_iter().map(CellSearch::split).collect();
     let mut tops = stream::iter(tops).buffered(MAX_CONCURRENT_SEARCHES);
     let mut parts = Vec::new();
     let mut searches: HashMap<ZkPath, Vec<_>> = HashMap::new();
@@ -125,10 +137,6 @@ async fn search(conn: &dyn Conn, patterns: &[Pattern]) -> Resolved {
             searches.entry(search.prefix.clone()).or_default().push((parts.len(), search));
             parts.push(Resolved::default());
         }
-    }
-    let spans_cells = searches.len() > 1 || patterns.iter().any(Pattern::spans_cells);
-    for (_, search) in searches.values_mut().flatten() {
-        search.fails_fast = spans_cells && is_cell(&search.prefix);
     }
     let limit = (MAX_CONCURRENT_SEARCHES / searches.len().max(1)).max(1);
     let cells: Vec<_> = searches.into_values().map(|cell| search_cell(cell, limit)).collect();
@@ -160,16 +168,6 @@ async fn search_cell(
         }
     }
     results
-}
-
-/// Resolves the first components of `pattern`. Returns a search for each cell that they match.
-async fn split_by_cell<'a>(
-    conn: &'a dyn Conn,
-    pattern: &'a Pattern,
-) -> (Resolved, Vec<CellSearch<'a>>) {
-    let mut search = CellSearch::new(conn, pattern);
-    search.descend(CELL_LEVEL).await;
-    search.split()
 }
 
 fn merge(parts: Vec<Resolved>) -> Resolved {
@@ -249,9 +247,10 @@ impl<'a> CellSearch<'a> {
         }
     }
 
-    /// Returns the result so far, one search for each cell, and one for all other paths.
-    fn split(self) -> (Resolved, Vec<CellSearch<'a>>) {
-        let CellSearch { conn, pattern, level, found, known_to_exist, .. } = self;
+    /// Matches the first components. Returns the result so far, one search for each cell, and one for all other paths.
+    async fn split(mut self) -> (Resolved, Vec<CellSearch<'a>>) {
+        self.descend(CELL_LEVEL).await;
+        let CellSearch { conn, pattern, level, found, known_to_exist, fails_fast, .. } = self;
         let mut searches: Vec<CellSearch<'a>> = Vec::new();
         for path in found {
             let prefix = if is_cell(&path) { path.clone() } else { ZkPath::root() };
@@ -259,7 +258,7 @@ impl<'a> CellSearch<'a> {
                 Some(last) if last.prefix == prefix => last.found.push(path),
                 _ => {
                     let found = vec![path];
-                    let new = CellSearch::new(conn, pattern);
+                    let new = CellSearch { fails_fast, ..CellSearch::new(conn, pattern) };
                     searches.push(CellSearch { prefix, level, found, known_to_exist, ..new });
                 }
             }

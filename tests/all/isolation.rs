@@ -101,11 +101,11 @@ async fn resolve_reports_the_bad_cell(fault: CellFault) {
             let conn = if is_warm { warm.clone() } else { Arc::new(cells.connect()) };
             let conn = ScopedConn::new(conn).with_timeout(deadline);
             let start = Instant::now();
-            let found = wildcard::resolve(&conn, cells.at("*", "/*")).await.unwrap();
+            let found = wildcard::resolve(&conn, cells.at("*", "/*")).await;
             let took = start.elapsed();
             assert!(took < deadline + GRACE, "{fault}: {took:?}");
-            if found.failed.len() <= 1 || deadline == LONG_DEADLINE {
-                break found;
+            if found.as_ref().is_ok_and(|it| it.failed.len() <= 1) || deadline == LONG_DEADLINE {
+                break found.unwrap();
             }
             deadline = LONG_DEADLINE;
         };

@@ -81,6 +81,10 @@ async fn only_a_call_to_that_cell_alone_waits_for_a_cell_that_refuses_connection
     assert_eq!((found.found.len(), found.failed.len()), (1, 1));
     let view = view::watch(conn.clone(), "/zk/*/motd", ViewOptions::default()).unwrap();
     assert_eq!(soon("the view", view.ready()).await.unwrap().len(), 1);
+    let both = zkcells::wildcard::resolve_all(&conn, ["/zk/nyc/motd", "/zk/sjc/motd"]);
+    assert_eq!(soon("the two searches", both).await.unwrap().failed.len(), 1);
+    let group = zkcells::recipes::Group::new(conn.clone(), "/zk/s*/members");
+    assert_eq!(soon("the group", group.available_members()).await.unwrap().failed.len(), 1);
 
     drop(socket);
     let _server = zkcells_server::Server::memory().bind(address.as_str()).await.unwrap();

@@ -167,10 +167,12 @@ pub(super) fn events_of_cells(
     let first = Event::default().event("cells").data(json!(cells).to_string());
     let (events, received) = mpsc::channel(0);
     let all = async move {
+        let conn = ScopedConn::new(source.uncached.clone()).with_bulk_reads();
+        let conn = Arc::new(if cells.len() > 1 { conn.failing_fast() } else { conn });
         let each = cells.into_iter().map(|cell| async {
             let pattern = format!("/zk/{cell}{below}");
             let mut search = CellSearch {
-                conn: Arc::new(ScopedConn::new(source.uncached.clone()).with_bulk_reads()),
+                conn: conn.clone(),
                 cell,
                 roots: Vec::new(),
                 unresolved: Vec::new(),
