@@ -8,6 +8,9 @@ use super::escape::escape;
 use super::syntax::{self, Parsed};
 use crate::model::{Error, ErrorKind, Result, ZkPath};
 
+/// The longest alternative from the first wildcard or brace on. A search copies it for each match.
+const MAX_TAIL_BYTES: usize = 1024;
+
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
 ///
 /// The [module page](crate::wildcard) shows the syntax. A pattern without wildcards and braces is
@@ -44,7 +47,8 @@ impl Pattern {
     ///
     /// # Errors
     ///
-    /// `BadPattern` if `text` is malformed, or if all its braces together make more than 1,000 alternatives.
+    /// `BadPattern` if `text` is malformed, if all its braces together make more than 1,000 alternatives, or if one of
+    /// them has more than about 1 KiB from its first wildcard on.
     pub fn new(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         match parse(text) {
@@ -210,9 +214,21 @@ fn parse(text: &str) -> Result<Vec<Component>, String> {
     }
     let mut components = Vec::new();
     let mut alternatives = 1;
+    let mut tail_bytes = 0;
     for component in rest.split('/') {
         let parsed = syntax::parse(component, alternatives)?;
         alternatives *= parsed.alternatives.len();
+        if tail_bytes > 0
+            || alternatives > 1
+            || parsed.alternatives.iter().any(|it| it.name.is_none())
+        {
+            tail_bytes += 1 + parsed.alternatives.iter().map(|it| it.glob.len()).max().unwrap_or(0);
+        }
+        if tail_bytes > MAX_TAIL_BYTES {
+            return Err(format!(
+                "it continues for over {MAX_TAIL_BYTES} bytes from its first wildcard"
+            ));
+        }
         components.push(Component::new(parsed)?);
     }
     Ok(components)

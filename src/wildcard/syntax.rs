@@ -61,12 +61,12 @@ pub(super) fn parse(component: &str, earlier: usize) -> Result<Parsed, String> {
             return Err(format!("its braces make more than {MAX_ALTERNATIVES} alternatives"));
         }
         let heads = std::mem::take(&mut parsed.alternatives);
-        for head in &heads {
-            parsed.alternatives.extend(tails.iter().map(|tail| {
-                let mut joined = head.clone();
+        for head in heads {
+            // The last copy is `head` itself, so a long name is not copied for each of its characters.
+            for (mut joined, tail) in std::iter::repeat_n(head, tails.len()).zip(&tails) {
                 joined.append(tail);
-                joined
-            }));
+                parsed.alternatives.push(joined);
+            }
         }
     }
     Ok(parsed)

@@ -92,3 +92,12 @@ async fn only_a_call_to_that_cell_alone_waits_for_a_cell_that_refuses_connection
     assert!(search().await.unwrap().failed.is_empty());
     until("the view's recovery", || async { view.nodes().failed.is_empty() }).await;
 }
+
+#[test]
+fn a_long_name_is_refused_only_where_a_search_would_multiply_it() {
+    let long = "x".repeat(2000);
+    Pattern::new(format!("/{long}/*")).unwrap();
+    for head in ["/*/", "/{a,b}", "/{a,b}/"] {
+        Pattern::new(format!("{head}{long}")).unwrap_err();
+    }
+}
