@@ -29,7 +29,7 @@ pub(crate) use self::subtree::Listener;
 
 use self::entry::{CachedValue, Key, ReadKind};
 use self::order::Callers;
-use self::subtree::{CacheEntry, Entries, Subtrees, Ticket, WatchedSubtree};
+use self::subtree::{CacheEntry, Subtrees, Ticket, WatchedSubtree};
 use super::{Call, Conn, ConnExt as _, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,
@@ -94,8 +94,6 @@ struct CacheState {
     conn: Arc<dyn Conn>,
     options: CacheOptions,
     callers: Callers,
-    /// The entries of all cells, if they share one size limit, as in a gateway.
-    shared_entries: Option<Entries>,
     subtrees: Subtrees,
     /// Reads in flight. Later reads with the same key may share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
@@ -110,18 +108,6 @@ struct Fill {
     ticket: Ticket,
     deadline: Moment,
     response: WeakShared<FillReply>,
-}
-
-/// The cap on the lifetime of entries, because `moka` panics on extreme durations.
-const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
-
-fn empty_entries(options: &CacheOptions) -> Entries {
-    Entries::builder()
-        .max_capacity(options.max_bytes)
-        .weigher(|key, entry| entry.size(key))
-        .eviction_policy(moka::policy::EvictionPolicy::lru())
-        .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
-        .build()
 }
 
 /// The reply to [`CachedConn::read`].
@@ -159,14 +145,9 @@ impl CachedConn {
         callers: Callers,
         listener: Listener,
     ) -> CachedConn {
-        let shared_entries = (callers == Callers::Independent).then(|| empty_entries(&options));
-        let shared = shared_entries.clone();
-        let limits = options.clone();
-        let new_entries = move || shared.clone().unwrap_or_else(|| empty_entries(&limits));
-        let subtrees = Subtrees::new(conn.clone(), listener, Box::new(new_entries));
+        let subtrees = Subtrees::new(conn.clone(), listener, options.clone(), callers);
         let fills = Mutex::default();
-        let cache =
-            Arc::new(CacheState { conn, options, callers, shared_entries, subtrees, fills });
+        let cache = Arc::new(CacheState { conn, options, callers, subtrees, fills });
         preload::start(&cache);
         CachedConn(cache)
     }
@@ -194,7 +175,7 @@ impl CachedConn {
     /// Returns the size of the entries of a cache with a listener, as [`CacheOptions::with_max_bytes`] counts it.
     #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {
-        let Some(entries) = &self.0.shared_entries else { return 0 };
+        let Some(entries) = self.0.subtrees.shared_entries() else { return 0 };
         // `moka` updates its total lazily.
         entries.run_pending_tasks();
         entries.weighted_size()

@@ -55,7 +55,8 @@ impl CacheOptions {
 
     /// Sets the size limit for the entries **of each cell**: paths, data, and 200 bytes per entry. By default 64 MiB.
     ///
-    /// A burst of new entries can exceed it for a short time. Each cell in use also needs 256 KiB to track changes.
+    /// A burst of new entries can exceed it for a short time. Each cell in use also needs 256 KiB to track changes,
+    /// and frees its expired entries only when it is read.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;
@@ -91,10 +92,10 @@ impl CacheOptions {
     ///
     /// # Errors
     ///
-    /// `BadPath`; `BadArguments` for a path with `*` or `{`, because patterns are not expanded.
+    /// `BadPath`; `BadArguments` for a path with any of `*?[{`, because patterns are not expanded.
     pub fn with_preload(mut self, path: impl IntoPath) -> Result<Self> {
         let path = path.into_path().map_err(|err| err.with_op("preload"))?;
-        if path.as_str().contains(['*', '{']) {
+        if path.as_str().contains(['*', '?', '[', '{']) {
             let err = Error::new("preload", &path, ErrorKind::BadArguments);
             return Err(err.with_detail("it takes no wildcards; add each subtree by its path"));
         }

@@ -12,7 +12,8 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::entry::{CachedValue, Key};
-use super::order::InFlightCount;
+use super::options::CacheOptions;
+use super::order::{Callers, InFlightCount};
 use super::stamps::{PathStamp, Stamps};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
@@ -53,7 +54,9 @@ pub(crate) type Listener = Box<dyn Fn(Notification<'_>) + Send + Sync>;
 struct SubtreeTable {
     conn: Arc<dyn Conn>,
     listener: Listener,
-    new_entries: NewEntries,
+    options: CacheOptions,
+    /// The entries of all cells, if they share one size limit, as in a gateway.
+    shared_entries: Option<Entries>,
     /// The subtrees, by the path of their root, such as `/zk/nyc` or `/`.
     known: RwLock<HashMap<Box<str>, Arc<WatchedSubtree>>>,
 }
@@ -103,8 +106,18 @@ pub(super) struct Ticket {
 }
 
 pub(super) type Entries = moka::sync::Cache<Key, Arc<CacheEntry>>;
-/// Returns the entries of a new subtree.
-pub(super) type NewEntries = Box<dyn Fn() -> Entries + Send + Sync>;
+
+/// The cap on the lifetime of entries, because `moka` panics on extreme durations.
+const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
+fn empty_entries(options: &CacheOptions) -> Entries {
+    Entries::builder()
+        .max_capacity(options.max_bytes)
+        .weigher(|key, entry| entry.size(key))
+        .eviction_policy(moka::policy::EvictionPolicy::lru())
+        .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
+        .build()
+}
 
 /// A cached value, with the `Ticket` that shows whether the value is still valid.
 #[derive(Debug)]
@@ -150,10 +163,17 @@ impl Subtrees {
     pub(super) fn new(
         conn: Arc<dyn Conn>,
         listener: Listener,
-        new_entries: NewEntries,
+        options: CacheOptions,
+        callers: Callers,
     ) -> Subtrees {
-        let table = SubtreeTable { conn, listener, new_entries, known: RwLock::default() };
+        let shared_entries = (callers == Callers::Independent).then(|| empty_entries(&options));
+        let table =
+            SubtreeTable { conn, listener, options, shared_entries, known: RwLock::default() };
         Subtrees { table: Arc::new(table), open: watch::Sender::new(()) }
+    }
+
+    pub(super) fn shared_entries(&self) -> Option<&Entries> {
+        self.table.shared_entries.as_ref()
     }
 
     /// The ticket for a read of `path` that is about to be sent; `None` if it cannot be cached.
@@ -244,12 +264,13 @@ impl Subtrees {
             return subtree.clone();
         }
         let cell = ZkPath::new(root).and_then(|root| Cells::cell_of(&root));
+        let shared = self.shared_entries().cloned();
         let subtree = Arc::new(WatchedSubtree {
             prefix: root.trim_end_matches('/').into(),
             status: watch::Sender::new(WatchStatus::Unwatched),
             is_local: cell.is_ok_and(|cell| cell.is_local()),
             in_flight: InFlightCount::default(),
-            entries: (self.table.new_entries)(),
+            entries: shared.unwrap_or_else(|| empty_entries(&self.table.options)),
             stamps: OnceLock::new(),
         });
         known.insert(root.into(), subtree.clone());
@@ -282,6 +303,8 @@ impl WatchConsumer for Invalidator<'_> {
     async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
         let is_first_attempt = std::mem::take(&mut self.is_first_attempt);
         self.subtree.set(WatchStatus::Unwatched);
+        // `moka` frees expired entries only when it is used, which a removed cell no longer is.
+        self.subtree.entries.run_pending_tasks();
         let last_status = match err.as_ref().map(Error::kind) {
             Some(ErrorKind::UnknownCell) if self.root.is_root() => WatchStatus::HasCells,
             Some(ErrorKind::Unsupported | ErrorKind::Closed) => WatchStatus::Unwatchable,
@@ -421,7 +444,8 @@ mod tests {
         let subtrees = Subtrees::new(
             Arc::new(MetaConn::new(cells)),
             Box::new(|_| {}),
-            Box::new(|| Entries::new(1)),
+            CacheOptions::default(),
+            Callers::One,
         );
         subtrees.watched("/").await;
         for number in 0..4 * MAX_SUBTREES {
