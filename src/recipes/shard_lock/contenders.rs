@@ -1,7 +1,7 @@
 //! Lists the workers of a `ShardLock` without joining: the holders with their ranges, and the waiters.
 
 use super::groups::{GroupsView, ShardGroup};
-use super::shard::Range;
+use super::shard::nth_range;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, Result, Session, Stat, ZkPath};
 use crate::recipes::common::{LockMode, NodeRead, Owner, Token, read_nodes};
@@ -34,7 +34,7 @@ impl ShardContender {
 
     /// Its part of `0.0..1.0`; `None` while it waits.
     pub fn range(&self) -> Option<std::ops::Range<f64>> {
-        Some(Range { index: self.index?, of: self.of? }.positions())
+        Some(nth_range(self.index?, self.of?))
     }
 }
 

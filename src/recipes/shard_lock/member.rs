@@ -39,7 +39,7 @@ use super::groups::{self, GroupNodes, GroupsView, ShardGroup};
 use super::guard::ShardGuard;
 use super::list;
 use super::sequence_numbers;
-use super::shard::{Assignment, Range};
+use super::shard::Assignment;
 use super::{OP, ShardLock};
 use crate::conn::ConnExt;
 use crate::model::{
@@ -141,8 +141,7 @@ impl<'a> GroupMember<'a> {
                     if let Some(index) = index
                         && let Some(lease) = self.acquire_lease(is_own).await?
                     {
-                        let range = Range { index, of: members.len() };
-                        return Ok(Some(self.into_guard(lease, members, range, zxid)));
+                        return Ok(Some(self.into_guard(lease, members, index, zxid)));
                     }
                     break;
                 }
@@ -243,9 +242,9 @@ impl<'a> GroupMember<'a> {
         }
     }
 
-    fn into_guard(self, lease: Lease, members: Vec<i32>, range: Range, zxid: i64) -> ShardGuard {
+    fn into_guard(self, lease: Lease, members: Vec<i32>, index: usize, zxid: i64) -> ShardGuard {
         let GroupMember { lock, waiter, group, .. } = self;
-        let assignment = Assignment { base: waiter.limit.path.clone(), group, members, range };
+        let assignment = Assignment { base: waiter.limit.path.clone(), group, members, index };
         let token = Token::of(&waiter.session, LockMode::Exclusive, zxid);
         ShardGuard::new(waiter.into_guard(lease, token), assignment, lock.acl.clone())
     }

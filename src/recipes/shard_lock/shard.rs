@@ -1,7 +1,7 @@
 //! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and the checks for a requested reshard.
 
 use std::fmt;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -14,23 +14,11 @@ use crate::recipes::common::{
     Grant, is_session_over, lost_or_signalled, pause_after, watched_read,
 };
 
-/// One of several equal ranges.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Range {
-    pub(super) index: usize,
-    pub(super) of: usize,
-}
-
-impl Range {
-    /// Its end is exactly the start of the next range.
-    pub(super) fn positions(self) -> std::ops::Range<f64> {
-        boundary(self.index, self.of)..boundary(self.index + 1, self.of)
-    }
-}
-
-fn boundary(index: usize, of: usize) -> f64 {
+/// Returns the range number `index` of `count` equal ones. Its end is exactly the start of the next.
+pub(super) fn nth_range(index: usize, count: usize) -> Range<f64> {
     // The conversion is exact: a group's data has room for far fewer than 2^53 members.
-    index as f64 / of as f64
+    let boundary = |index: usize| index as f64 / count as f64;
+    boundary(index)..boundary(index + 1)
 }
 
 /// A handle to a held range, for the code that works on the range. Clones do not delay its release.
@@ -48,7 +36,7 @@ pub(super) struct Assignment {
     pub(super) base: ZkPath,
     pub(super) group: ZkPath,
     pub(super) members: Vec<i32>,
-    pub(super) range: Range,
+    pub(super) index: usize,
 }
 
 impl Shard {
@@ -63,8 +51,8 @@ impl Shard {
 
     /// The part of `0.0..1.0` that this worker holds.
     #[doc(alias = "from", alias = "to")]
-    pub fn range(&self) -> std::ops::Range<f64> {
-        self.assignment.range.positions()
+    pub fn range(&self) -> Range<f64> {
+        nth_range(self.index(), self.count())
     }
 
     /// Whether `position` is in the range.
@@ -82,12 +70,12 @@ impl Shard {
     /// Together with the [`token`](Grant::token) it identifies the range forever. All ranges of a generation
     /// have the same token, and later generations have greater tokens. So the token alone fences a position.
     pub fn index(&self) -> usize {
-        self.assignment.range.index
+        self.assignment.index
     }
 
     /// The number of ranges in this generation.
     pub fn count(&self) -> usize {
-        self.assignment.range.of
+        self.assignment.members.len()
     }
 
     /// Whether a reshard is requested: a worker waits for a range, or a member of the group is gone without
