@@ -52,7 +52,8 @@ lost unless you resume it soon.
 Kazoo and Curator ignore nodes whose names they do not recognize, and would hold
 the lock at the same time as zk. Without --names, zk fails if it finds such a
 contender. A free lock does not show who else uses it, so always pass --names for a
-path shared with other libraries. Their read-write locks also need --write or --shared.
+path shared with other libraries. Curator's read-write lock also needs --write or
+--shared. Beside --shared, Kazoo must use WriteLock, because its Lock ignores readers.
 Today's Vitess needs --names vitess-topo, and a PATH that ends in /locks.
 
 An older ephemeral child of PATH with an unknown name that ends in ten digits counts
