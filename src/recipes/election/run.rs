@@ -80,7 +80,7 @@ impl Election {
     /// use zkcells::recipes::Election;
     /// let election = Election::new(MemoryConn::new(), "/app/election");
     /// let result = election
-    ///     .run(pending(), |leadership| async move {
+    ///     .run(pending(), async |leadership| {
     ///         assert!(leadership.is_valid());
     ///         Ok(ControlFlow::Break(42))
     ///     })

@@ -54,7 +54,7 @@ impl ShardLock {
     /// let table = &Mutex::new([(0.1, false), (0.5, false), (0.9, false)]);
     /// let shards = ShardLock::new(MemoryConn::new(), "/table");
     /// shards
-    ///     .run(pending(), |shard| async move {
+    ///     .run(pending(), async |shard| {
     ///         for (position, is_done) in table.lock().unwrap().iter_mut() {
     ///             if shard.contains(*position) && !*is_done {
     ///                 *is_done = true; // Process the row here.
