@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use tokio::sync::watch;
+use tokio::task::unconstrained;
 
 use super::grant::Grant;
 use crate::model::{BoxError, Error, ErrorKind, Loss, ZkPath};
@@ -39,11 +40,18 @@ pub(crate) async fn signal_on_stop<T>(
     signal: &watch::Sender<bool>,
     work: impl Future<Output = T>,
 ) -> T {
+    let mut stop = pin!(unconstrained(stop));
     let mut work = pin!(work);
     tokio::select! {
         biased;
-        () = stop => {}
-        done = &mut work => return done,
+        () = &mut stop => {}
+        done = &mut work => {
+            // In its last poll, the work may have seen the cause of `stop`, such as a shared token.
+            if futures::poll!(stop).is_ready() {
+                signal.send_replace(true);
+            }
+            return done;
+        }
     }
     signal.send_replace(true);
     work.await

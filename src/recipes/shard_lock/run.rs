@@ -7,7 +7,6 @@ use std::pin::{Pin, pin};
 use futures::FutureExt as _;
 use futures::future::{Fuse, FusedFuture as _};
 use tokio::sync::watch;
-use tokio::task::unconstrained;
 
 use super::guard::ShardGuard;
 use super::shard::Shard;
@@ -92,7 +91,7 @@ impl ShardLock {
         F: Future<Output = Result<ControlFlow<T>, BoxError>>,
     {
         self.path.clone().map_err(|err| err.with_op(OP))?;
-        let mut stop = pin!(unconstrained(stop).fuse());
+        let mut stop = pin!(stop.fuse());
         while !stop.is_terminated() {
             let guard = tokio::select! {
                 biased;
@@ -123,7 +122,6 @@ impl ShardLock {
                 Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
             let keeps_range = ended.is_continue() && !was_signalled;
-            // `stop` comes first, because the work may have seen its cause before the run did.
             let reshard = tokio::select! {
                 biased;
                 () = std::future::ready(()), if stop.is_terminated() => None,

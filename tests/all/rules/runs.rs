@@ -80,3 +80,17 @@ async fn a_wait_that_the_stop_signal_cancels_is_no_error_of_the_work() {
     });
     assert_eq!(run.await.unwrap(), Some(2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_sees_the_shutdown_before_its_run_is_no_error_either() {
+    let conn = MemoryConn::new();
+    let queue = &Queue::new(conn.clone(), "/q");
+    let shutdown = &Notify::new();
+    let work = || async move {
+        shutdown.notify_one();
+        Ok(ControlFlow::Break(queue.take().until(async {}).await.map(drop)?))
+    };
+    let led = Election::new(conn.clone(), "/e").run(shutdown.notified(), |_| work()).await;
+    let worked = ShardLock::new(conn, "/s").run(shutdown.notified(), |_| work()).await;
+    assert_eq!([led.unwrap(), worked.unwrap()], [None; 2]);
+}
