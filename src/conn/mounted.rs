@@ -28,7 +28,7 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 ///
 /// The mounted node must exist, or calls fail with [`NoCellRoot`](crate::ErrorKind::NoCellRoot). Create it with
 /// [`ensure_path`](crate::tree::ensure_path) on the inner connection. Below a mount of `/zk`
-/// itself, [views](crate::view) cannot follow a wildcard for the cell.
+/// itself, [views](crate::view) cannot follow a wildcard for the cell, and a search ends at the first cell that is down.
 #[derive(Clone, Debug)]
 #[doc(alias = "chroot")]
 #[doc(alias = "usingNamespace")]
