@@ -155,7 +155,7 @@ impl Multi {
         self.push(path.into_path().map(|path| MultiOp::Set { path, data, version }))
     }
 
-    /// Adds an operation that deletes a node.
+    /// Adds an operation that deletes a node. Unlike a raw [`MultiOp::Delete`], it refuses `/`, also of a mount.
     #[must_use]
     pub fn delete(self, path: impl IntoPath, version: Version) -> Self {
         self.push(delete_path(path).map(|path| MultiOp::Delete { path, version }))
@@ -183,7 +183,7 @@ impl Multi {
     ///
     /// # Errors
     ///
-    /// `BadPath` for the first invalid path, with its index.
+    /// `BadPath` for the first invalid path, or `BadArguments` if [`delete`](Self::delete) was given `/`, with its index.
     pub fn into_ops(self) -> Result<Vec<MultiOp>> {
         match self.error {
             None => Ok(self.ops),
