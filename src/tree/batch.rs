@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use futures::stream::{FuturesOrdered, StreamExt, TryStreamExt};
 
@@ -122,6 +123,28 @@ pub struct Skipped {
     pub kind: ErrorKind,
 }
 
+/// The first `NotReplicated` of a bulk write. The source has that write, so the work goes on, and reports it last.
+#[derive(Default)]
+pub(super) struct Unconfirmed(OnceLock<Error>);
+
+impl Unconfirmed {
+    /// Returns the error of `write`, unless it is `NotReplicated`.
+    pub(super) fn defer<T>(&self, write: Result<T>) -> Result<()> {
+        match write {
+            Err(err) if err.kind() == ErrorKind::NotReplicated => {
+                self.0.get_or_init(|| err);
+                Ok(())
+            }
+            write => write.map(drop),
+        }
+    }
+
+    /// Fails with the deferred error, if there is one.
+    pub(super) fn report(self, operation: &'static str) -> Result<()> {
+        self.0.into_inner().map_or(Ok(()), |err| Err(err.with_op(operation)))
+    }
+}
+
 /// Whether an error of this `kind` means that `op` is not needed, or must wait for another client.
 fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
     match op {
@@ -141,13 +164,16 @@ pub async fn write_in_batches(
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
-    write_pinned(conn, &TreePin::default(), ops, operation).await
+    let unconfirmed = Unconfirmed::default();
+    let skipped = write_pinned(conn, &TreePin::default(), &unconfirmed, ops, operation).await?;
+    unconfirmed.report(operation).map(|()| skipped)
 }
 
 /// Like [`write_in_batches`], for the tree of `pin`.
 pub(super) async fn write_pinned(
     conn: &dyn Conn,
     pin: &TreePin,
+    unconfirmed: &Unconfirmed,
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
@@ -162,8 +188,10 @@ pub(super) async fn write_pinned(
         batches += wave.len();
         // One batch is atomic, but others may be applied although it fails.
         let describe = |err: Error| err.after_write_if(batches > 1);
-        let writes: Vec<_> =
-            wave.into_iter().map(|batch| write_batch(conn, pin, batch.ops, operation)).collect();
+        let writes: Vec<_> = wave
+            .into_iter()
+            .map(|batch| write_batch(conn, pin, unconfirmed, batch.ops, operation))
+            .collect();
         let mut writes = futures::stream::iter(writes).buffer_unordered(MAX_IN_FLIGHT);
         while let Some(more) = writes.try_next().await.map_err(describe)? {
             skipped.extend(more);
@@ -179,13 +207,14 @@ pub(super) async fn write_pinned(
 async fn write_batch(
     conn: &dyn Conn,
     pin: &TreePin,
+    unconfirmed: &Unconfirmed,
     mut ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
     let mut skipped = Vec::new();
     for is_retry in [false, true] {
-        match pin.send_batch(conn, ops.clone()).await {
-            Ok(_) => return Ok(skipped),
+        match unconfirmed.defer(pin.send_batch(conn, ops.clone()).await) {
+            Ok(()) => return Ok(skipped),
             // The limit of this cell is lower than the default.
             Err(err) if err.kind() == ErrorKind::TooLarge => break,
             Err(err) if !ops.iter().any(|op| is_skippable(op, err.kind())) => {
@@ -195,7 +224,7 @@ async fn write_batch(
             Err(_) => (ops, skipped) = remove_unneeded(conn, ops, operation).await?,
         }
     }
-    skipped.extend(write_individually(conn, pin, ops, operation).await?);
+    skipped.extend(write_individually(conn, pin, unconfirmed, ops, operation).await?);
     Ok(skipped)
 }
 
@@ -224,6 +253,7 @@ async fn remove_unneeded(
 async fn write_individually(
     conn: &dyn Conn,
     pin: &TreePin,
+    unconfirmed: &Unconfirmed,
     ops: Vec<MultiOp>,
     operation: &'static str,
 ) -> Result<Vec<Skipped>> {
@@ -231,7 +261,7 @@ async fn write_individually(
         ops.iter().map(|op| pin.send_one(conn, op.clone())).collect();
     let mut skipped = Vec::new();
     for op in &ops {
-        match replies.next().await {
+        match replies.next().await.map(|reply| unconfirmed.defer(reply)) {
             Some(Err(err)) if is_skippable(op, err.kind()) => {
                 skipped.push(Skipped { path: op.path().clone(), kind: err.kind() });
             }

@@ -218,7 +218,9 @@ fn lasting_failure(top: &ZkPath, replies: Vec<Result<Reply>>) -> Option<Error> {
     {
         return Some(err.clone());
     }
-    cause_of_missing_parent(replies).filter(|err| !lost_write::is_lost(err))
+    // `NotReplicated` for an ancestor would tell the caller that the node itself was created.
+    cause_of_missing_parent(replies)
+        .filter(|err| !lost_write::is_lost(err) && err.kind() != ErrorKind::NotReplicated)
 }
 
 /// Writes `data` to the node `path`, and creates the node if it is missing.

@@ -5,7 +5,9 @@ use std::future::Future;
 
 use bytes::Bytes;
 
-use super::{ancestors, batch, put};
+use super::batch::{Unconfirmed, write_pinned};
+use super::pin::TreePin;
+use super::{ancestors, put};
 use crate::conn::Conn;
 use crate::model::{CreateOptions, IntoPath, MultiOp, Result, Version, ZkPath, null};
 
@@ -58,7 +60,9 @@ pub fn create_many<P: IntoPath, D: AsRef<[u8]>>(
     let options = options.into();
     async move {
         let nodes = nodes.map_err(|err| err.with_op(OPERATION))?;
-        create_missing(conn, nodes, &options, OPERATION).await
+        let unconfirmed = Unconfirmed::default();
+        let created = create_missing(conn, &unconfirmed, nodes, &options, OPERATION).await?;
+        unconfirmed.report(OPERATION).map(|()| created)
     }
 }
 
@@ -74,6 +78,7 @@ fn parse<P: IntoPath, D: AsRef<[u8]>>(
 /// Creates the nodes that do not exist yet, and their missing ancestors.
 async fn create_missing(
     conn: &dyn Conn,
+    unconfirmed: &Unconfirmed,
     nodes: Vec<(ZkPath, Bytes)>,
     options: &CreateOptions,
     operation: &'static str,
@@ -89,7 +94,7 @@ async fn create_missing(
     }
     let implied = missing_ancestors(conn, &given, operation).await?;
     ops.extend(ancestors::creates(implied, options).map_err(|err| err.with_op(operation))?);
-    let skipped = batch::write_in_batches(conn, ops, operation)
+    let skipped = write_pinned(conn, &TreePin::default(), unconfirmed, ops, operation)
         .await?
         .into_iter()
         .map(|skipped| skipped.path);
@@ -171,21 +176,23 @@ async fn create_or_set(
     let data: HashMap<ZkPath, Bytes> = nodes.iter().cloned().collect();
     // Readers must never see the earlier data of a repeated path.
     let nodes = nodes.into_iter().rev().collect();
-    let created = create_missing(conn, nodes, options, operation).await?;
+    let unconfirmed = Unconfirmed::default();
+    let created = create_missing(conn, &unconfirmed, nodes, options, operation).await?;
     let sets = created.existed.iter().filter_map(|path| {
         let data = data.get(path)?.clone();
         let path = path.clone();
         Some(MultiOp::Set { path, data, version: Version::Any })
     });
-    let skipped = batch::write_in_batches(conn, sets.collect(), operation).await;
+    let skipped =
+        write_pinned(conn, &TreePin::default(), &unconfirmed, sets.collect(), operation).await;
     for gone in skipped.map_err(|err| err.after_write_if(created.created > 0))? {
         if let Some(data) = data.get(&gone.path) {
-            put(conn, &gone.path, data, options)
-                .await
+            unconfirmed
+                .defer(put(conn, &gone.path, data, options).await)
                 .map_err(|err| err.with_op(operation).after_write())?;
         }
     }
-    Ok(created)
+    unconfirmed.report(operation).map(|()| created)
 }
 
 #[cfg(test)]

@@ -96,11 +96,23 @@ async fn remove_until_done(
     version: Version,
 ) -> Result<usize> {
     let mut tally = Tally::default();
+    remove_despite_interruptions(conn, pin, path, version, &mut tally).await?;
+    let total = tally.total();
+    tally.unconfirmed.report(OPERATION).map(|()| total)
+}
+
+async fn remove_despite_interruptions(
+    conn: &dyn Conn,
+    pin: &TreePin,
+    path: &ZkPath,
+    version: Version,
+    tally: &mut Tally,
+) -> Result<()> {
     let mut interruptions = 0;
     loop {
         let before = tally.removed;
-        let Err(err) = remove(conn, pin, path, version, &mut tally).await else {
-            return Ok(tally.total());
+        let Err(err) = remove(conn, pin, path, version, tally).await else {
+            return Ok(());
         };
         let has_written = tally.total() > 0;
         let err = err.after_write_if(has_written);
@@ -114,8 +126,8 @@ async fn remove_until_done(
             (_, Ok(None)) if !has_written => {}
             (Some(original), Ok(Some(now))) if now.czxid == original => {}
             // The node is gone, or another client has created a new one in its place.
-            (_, Ok(None)) | (Some(_), Ok(Some(_))) => return Ok(tally.total()),
-            (_, Err(other)) if other.kind() == ErrorKind::NoCellRoot => return Ok(tally.total()),
+            (_, Ok(None)) | (Some(_), Ok(Some(_))) => return Ok(()),
+            (_, Err(other)) if other.kind() == ErrorKind::NoCellRoot => return Ok(()),
             (_, Err(other)) if other.kind() == ErrorKind::WrongEnsemble => {
                 return Err(other.with_op(OPERATION).after_write_if(has_written));
             }
@@ -130,6 +142,7 @@ struct Tally {
     removed: usize,
     /// The nodes that lost writes may have deleted. They count once they are gone.
     maybe_removed: HashSet<ZkPath>,
+    unconfirmed: batch::Unconfirmed,
 }
 
 impl Tally {
@@ -205,7 +218,8 @@ async fn remove_with_children(
             MultiOp::Delete { path: node.clone(), version }
         };
         let ops = nodes.iter().map(delete).collect();
-        let skipped = match batch::write_pinned(conn, pin, ops, OPERATION).await {
+        let skipped = match batch::write_pinned(conn, pin, &tally.unconfirmed, ops, OPERATION).await
+        {
             Err(err) if is_interrupted(&err) => {
                 tally.maybe_removed.extend(nodes);
                 return Err(err);

@@ -46,6 +46,7 @@ use crate::runtime::background::BACKGROUND;
 ///
 /// A write fails with `NotReplicated` if a copy has not confirmed it by its deadline, or its mirror has skipped the
 /// node. The error names those copies. **The write stays**, and the mirrors catch up, so do not repeat it.
+/// The bulk writes of [`tree`](crate::tree) finish their work at the source before they report it.
 ///
 /// # Limits
 ///
@@ -105,7 +106,8 @@ impl GlobalConn {
     ///
     /// If a copy differs, its mirror is asked to copy the node again. The read fails with `Diverged` if the difference
     /// stays, unless the node has changed meanwhile. It also fails if a copy cannot be read. Other reads, including
-    /// `read_many`, are not compared.
+    /// `read_many`, are not compared. A call that reads first, such as `retry_change` or `remove_all`, can therefore fail
+    /// before it writes.
     #[must_use]
     pub fn with_compared_reads(mut self) -> Self {
         self.compares_reads = true;

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use tokio::time::sleep;
 use zkcells::mirror::Mirror;
-use zkcells::tree::ensure_path;
+use zkcells::tree::{self, ensure_path};
 use zkcells::{
     Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, MemoryConn, MetaConn,
     Mode, Multi, Perms, Version,
 };
 
 use super::{
-    COMPARISON, COPY, ROUND, SOURCE, Sites, WAIT, assert_error, credentials, follow, private, user,
+    COMPARISON, COPY, ROUND, SOURCE, Sites, WAIT, assert_error, credentials, follow, private,
+    read_tree, user,
 };
 
 fn connect(sites: &Sites) -> GlobalConn {
@@ -216,4 +217,21 @@ async fn the_source_and_the_copy_can_be_cells_of_one_connection() {
     let _mirrors = conn.start_mirrors().unwrap();
     conn.create("/zk/global/config/a", "1", Mode::Persistent).await.unwrap();
     assert_eq!(meta.get("/zk/local/config/a").await.unwrap().data, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_writes_finish_before_they_report_a_missing_copy() {
+    let sites = Sites::new();
+    let conn = connect(&sites);
+    let nodes = |count, data| (0..count).map(move |name| (format!("/config/bulk/{name}/x"), data));
+    let count = |data: &str| {
+        read_tree(&sites.source, "/config/bulk").values().filter(|it| **it == data).count()
+    };
+
+    let err = tree::create_many(&conn, nodes(600, "old"), Mode::Persistent).await.unwrap_err();
+    assert_eq!((err.kind(), count("old")), (ErrorKind::NotReplicated, 600));
+    let err = tree::put_many(&conn, nodes(700, "new"), Mode::Persistent).await.unwrap_err();
+    assert_eq!((err.kind(), count("new")), (ErrorKind::NotReplicated, 700));
+    let err = tree::remove_all(&conn, "/config/bulk").await.unwrap_err();
+    assert_eq!((err.kind(), count("")), (ErrorKind::NotReplicated, 0));
 }
