@@ -23,8 +23,8 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::mirror::nodes::{MirrorPaths, Record, SourceId};
 use crate::mirror::requests::MAX_REQUEST_PATHS;
 use crate::model::{
-    Acl, CreateOptions, ErrorKind, EventKind, Mode, Moment, Multi, Perms, Rebase, Result, Version,
-    ZkPath,
+    Acl, CreateOptions, DEFAULT_TIMEOUT, ErrorKind, EventKind, GIVE_UP_AFTER, Mode, Moment, Multi,
+    Perms, Rebase, Result, Version, ZkPath,
 };
 use crate::recipes::common::{Json as _, random_id};
 use crate::runtime::background::{BACKGROUND, sleep};
@@ -32,6 +32,10 @@ use crate::runtime::backoff::Backoff;
 
 /// The pauses between attempts, as while a mirror starts or a standby takes over.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
+/// How often a request that takes long checks that the copy and its mirror are there.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+
+const NO_MIRROR: &str = "no mirror holds its lock";
 
 /// One copy of the subtree of a `GlobalConn`. Clones share their requests.
 #[derive(Clone, Debug)]
@@ -53,6 +57,8 @@ struct WriteQueue {
     last_request: Option<ZkPath>,
     /// Why the last request could not be made.
     problem: Option<String>,
+    /// The first and the last of the latest checks that have found no lock.
+    unlocked: Option<(Moment, Moment)>,
 }
 
 #[derive(Debug)]
@@ -68,10 +74,20 @@ enum Outcome {
     Copied,
     Skipped,
     OtherSource,
+    NoMirror,
+    Refused,
     Closed,
 }
 
 impl WriteQueue {
+    /// Notes that a check from `start` has found no lock. Returns for how long the lock has been missing.
+    fn note_unlocked(&mut self, start: Moment) -> Duration {
+        let recent = self.unlocked.filter(|(_, last)| start < last.plus(GIVE_UP_AFTER));
+        let first = recent.map_or_else(Moment::now, |(first, _)| first);
+        self.unlocked = Some((first, Moment::now()));
+        first.elapsed()
+    }
+
     /// Takes the writes for the next request. If there are none, the task must end.
     fn take_batch(&mut self) -> Option<Vec<WaitingWrite>> {
         self.writes.retain(|write| !write.outcome.is_closed());
@@ -126,6 +142,8 @@ impl TreeCopy {
                 "its mirror cannot copy the node (see its log), or the path is too long to confirm"
             }
             Some(Outcome::OtherSource) => "it is the copy of another source",
+            Some(Outcome::NoMirror) => NO_MIRROR,
+            Some(Outcome::Refused) => "its servers refuse connections",
             Some(Outcome::Closed) => "the connection is closed",
             None => problem.as_deref().unwrap_or("it has not confirmed in time"),
         };
@@ -144,7 +162,7 @@ impl TreeCopy {
 
     /// Sends one request after another, until no write waits.
     async fn send_requests(self) {
-        let mut halves = Vec::new();
+        let mut halves: Vec<Vec<WaitingWrite>> = Vec::new();
         while let Some(mut batch) = halves.pop().or_else(|| self.queue.lock().take_batch()) {
             let paths: Vec<_> = batch.iter().flat_map(|write| write.paths.clone()).collect();
             let abandoned: Vec<_> = batch.iter_mut().map(|write| write.outcome.closed()).collect();
@@ -152,7 +170,13 @@ impl TreeCopy {
                 biased;
                 _ = join_all(abandoned) => continue,
                 outcome = self.request_with_retries(paths.to_json()) => outcome,
+                outcome = self.until_unavailable() => outcome,
             };
+            if matches!(outcome, Outcome::NoMirror | Outcome::Refused) {
+                // Otherwise each later batch would wait as long again.
+                batch.extend(halves.drain(..).flatten());
+                batch.extend(self.queue.lock().writes.drain(..));
+            }
             // One skipped node must not fail the other writes.
             if outcome == Outcome::Skipped && batch.len() > 1 {
                 halves.push(batch.split_off(batch.len() / 2));
@@ -166,6 +190,30 @@ impl TreeCopy {
         }
     }
 
+    /// Returns once the copy's servers have refused connections, or it has had no mirror, for `GIVE_UP_AFTER`.
+    async fn until_unavailable(&self) -> Outcome {
+        let conn = ScopedConn::new(self.conn.clone()).failing_fast();
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let start = Moment::now();
+            match conn.get(&self.paths.lock).within(Moment::after(DEFAULT_TIMEOUT)).await {
+                Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => {
+                    if self.queue.lock().note_unlocked(start) >= GIVE_UP_AFTER {
+                        return Outcome::NoMirror;
+                    }
+                }
+                // Silent servers use up the probe's time, and may still reply before the deadline of the write.
+                Err(err)
+                    if err.kind() == ErrorKind::NotSent
+                        && start.elapsed() < DEFAULT_TIMEOUT / 2 =>
+                {
+                    return Outcome::Refused;
+                }
+                _ => self.queue.lock().unlocked = None,
+            }
+        }
+    }
+
     async fn request_with_retries(&self, paths: Vec<u8>) -> Outcome {
         let mut pauses = RETRY_BACKOFF;
         loop {
@@ -173,9 +221,7 @@ impl TreeCopy {
                 Ok(Some(outcome)) => return outcome,
                 Ok(None) => None,
                 Err(err) if err.kind() == ErrorKind::Closed => return Outcome::Closed,
-                Err(err) if err.kind() == ErrorKind::NoNode => {
-                    Some("no mirror holds its lock".into())
-                }
+                Err(err) if err.kind() == ErrorKind::NoNode => Some(NO_MIRROR.into()),
                 Err(err) => Some(err.to_string()),
             };
             self.queue.lock().problem = problem;
@@ -216,6 +262,7 @@ impl TreeCopy {
             tokio::try_join!(checked, created, conn.exists_watch(&node).start())?
         };
         self.queue.lock().problem = None;
+        self.queue.lock().unlocked = None;
         if stat.is_none_or(|stat| stat.version != 0 || !session.owns(&stat)) {
             return Ok(None);
         }

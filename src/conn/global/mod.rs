@@ -33,7 +33,10 @@ use crate::runtime::background::BACKGROUND;
 /// let sites = [MemoryEnsemble::new(), MemoryEnsemble::new()];
 /// let copies = sites.iter().map(|site| (site.connect(), "/config"));
 /// let conn = GlobalConn::new(global.connect(), "/config", copies)?;
-/// let _mirrors = conn.start_mirrors()?; // unless they run elsewhere
+/// let mirrors = conn.start_mirrors()?; // unless they run elsewhere
+/// for mirror in &mirrors {
+///     mirror.ready().await?;
+/// }
 ///
 /// conn.create("/config/motd", "hello", Mode::Persistent).await?;
 /// for site in &sites {
@@ -46,12 +49,18 @@ use crate::runtime::background::BACKGROUND;
 ///
 /// A write fails with `NotReplicated` if a copy has not confirmed it by its deadline, or its mirror has skipped the
 /// node. The error names those copies. **The write stays**, and the mirrors catch up, so do not repeat it.
-/// The bulk writes of [`tree`](crate::tree) finish their work at the source before they report it.
+/// It comes within 2 s if a copy has no mirror, or its servers refuse connections. A mirror that was killed counts
+/// as running until its session expires.
+///
+/// The bulk writes of [`tree`](crate::tree) finish their work at the source before they report it. Each of their
+/// batches waits for the copies.
 ///
 /// # Limits
 ///
-/// - Run recipes on the source's own connection, because they do not expect `NotReplicated`.
-/// - Ephemeral nodes are not copied, so their creates and sets do not wait. Their deletes do.
+/// - A call that writes nothing confirms nothing, such as a `retry_change` that finds its value.
+/// - Run recipes and rollouts on the source's own connection, because they do not expect `NotReplicated`.
+/// - Creates and sets of ephemeral nodes do not wait, even if the mirrors copy them. Their deletes do.
+/// - A node that a mirror excludes counts as skipped, so write it on the source's own connection.
 /// - `close` first waits for earlier writes and compared reads, at most until their deadlines.
 /// - While a write waits, any client of a copy's ensemble can read its path, or make it fail with `NotReplicated`.
 /// - Each copy's session needs `CREATE` on `<target>.mirror/wait`. The mirror copies that permission once from the
@@ -115,6 +124,8 @@ impl GlobalConn {
     }
 
     /// Starts a mirror for each copy, on this connection's sessions. They run until they are dropped.
+    ///
+    /// Await [`Mirror::ready`] before the first write.
     ///
     /// # Errors
     ///

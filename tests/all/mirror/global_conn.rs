@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::time::sleep;
 use zkcells::mirror::Mirror;
 use zkcells::tree::{self, ensure_path};
 use zkcells::{
     Cells, Conn as _, ConnExt as _, CreateOptions, ErrorKind, GlobalConn, MemoryConn, MetaConn,
-    Mode, Multi, Perms, Version,
+    Mode, Multi, Perms, Version, ZkConn,
 };
 
 use super::{
-    COMPARISON, COPY, ROUND, SOURCE, Sites, WAIT, assert_error, credentials, follow, private,
+    COMPARISON, COPY, LOCK, ROUND, SOURCE, Sites, WAIT, assert_error, credentials, follow, private,
     read_tree, user,
 };
+use crate::support::within;
 
 fn connect(sites: &Sites) -> GlobalConn {
     GlobalConn::new(sites.source_conn(), SOURCE, [(sites.stranger(), COPY)]).unwrap()
@@ -234,4 +235,41 @@ async fn bulk_writes_finish_before_they_report_a_missing_copy() {
     assert_eq!((err.kind(), count("new")), (ErrorKind::NotReplicated, 700));
     let err = tree::remove_all(&conn, "/config/bulk").await.unwrap_err();
     assert_eq!((err.kind(), count("")), (ErrorKind::NotReplicated, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_waiting_writes_fail_soon_after_the_mirror_is_gone() {
+    let sites = Sites::new();
+    let _mirror = stuck_mirror(&sites).await;
+    let conn = connect(&sites);
+    let writes: Vec<_> =
+        (0..800).map(|_| conn.set("/config/a", "2", Version::Any).start()).collect();
+    sleep(3 * ROUND).await;
+    sites.target.delete(LOCK, Version::Any).await.unwrap();
+    for write in within(2 * ROUND, "the errors", join_all(writes)).await {
+        assert_error(&write.unwrap_err(), ErrorKind::NotReplicated, "no mirror holds its lock");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_outlasts_a_short_takeover_even_after_an_earlier_outage() {
+    let sites = Sites::new();
+    let conn = connect(&sites);
+    conn.set("/config/a", "2", Version::Any).await.unwrap_err();
+    sleep(COMPARISON).await;
+    let write = conn.set("/config/a", "3", Version::Any).start();
+    sleep(ROUND / 2).await;
+    let _mirror = sites.mirror().await;
+    write.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_write_does_not_wait_for_servers_that_refuse_connections() {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let refusing =
+        ZkConn::new(&socket.local_addr().unwrap().to_string(), Default::default()).unwrap();
+    let conn = GlobalConn::new(Sites::new().source_conn(), SOURCE, [(refusing, COPY)]).unwrap();
+    let err = conn.set("/config/a", "2", Version::Any).within(COMPARISON).await.unwrap_err();
+    assert_error(&err, ErrorKind::NotReplicated, "its servers refuse connections");
 }
