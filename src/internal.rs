@@ -9,7 +9,7 @@ pub use crate::cells::missing_root::TopLevel;
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::memory::{LocalSessions, MemorySnapshot};
 pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialer};
-pub use crate::mirror::nodes::MIRROR_SUFFIX;
+pub use crate::mirror::nodes::{MIRROR_SUFFIX, enclosing_copy};
 pub use crate::model::if_exists;
 pub use crate::model::limits::largest_request;
 pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, WatchKind, wall_clock};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::acl::CopyAcls;
-use super::nodes::{MirrorPaths, OPERATION, Record, SourceId};
+use super::nodes::{MirrorPaths, OPERATION, Record, SourceId, enclosing_copy, stat_if_visible};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
@@ -119,7 +119,7 @@ impl Trees {
     /// A chroot can hide such an ancestor. Then the first round meets the mirror's own id in the source.
     async fn check_ancestors(&self, top: &Stat) -> Result<()> {
         for path in std::iter::successors(self.paths.copy.parent(), ZkPath::parent) {
-            let Some(stat) = self.stat_if_visible(&path).await? else { continue };
+            let Some(stat) = stat_if_visible(&self.target, &path).await? else { continue };
             // One transaction can create several nodes, so their names must match, too.
             if stat.czxid == top.czxid
                 && stat.ctime == top.ctime
@@ -128,23 +128,22 @@ impl Trees {
                 let why = "it is inside its source; choose another path";
                 return Err(self.error(ErrorKind::BadArguments, why));
             }
-            if let Ok(outer) = MirrorPaths::new(&path)
-                && self.stat_if_visible(&outer.dir).await?.is_some_and(|it| it.czxid == stat.czxid)
-            {
-                let why = format!("it is inside the copy {path}; choose another path");
-                return Err(self.error(ErrorKind::BadArguments, why));
-            }
+        }
+        // Another mirror may have just created this copy itself.
+        let outer = enclosing_copy(&self.target, &self.paths.copy).await?;
+        if let Some(outer) = outer.filter(|outer| *outer != self.paths.copy) {
+            let why = format!("it is inside the copy {outer}; choose another path");
+            return Err(self.error(ErrorKind::BadArguments, why));
         }
         Ok(())
     }
 
-    async fn stat_if_visible(&self, path: &ZkPath) -> Result<Option<Stat>> {
-        match self.target.exists(path).await {
-            Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => {
-                Ok(None)
-            }
-            stat => stat,
-        }
+    /// Refuses a source that is in a copy, because the age of a copy of a copy would be too low.
+    async fn check_no_chain(&self) -> Result<()> {
+        let Some(copy) = enclosing_copy(&self.source, self.top()).await? else { return Ok(()) };
+        let why =
+            format!("the source is in the copy {copy}; mirror that copy's own source instead");
+        Err(self.error(ErrorKind::BadArguments, why))
     }
 
     /// Returns the `czxid` of the copy, or `None` if there is none yet. Refuses any other node at its path.
@@ -282,7 +281,7 @@ impl Claim {
     async fn try_acquire(trees: &Trees, role: Role, owner: &Acl) -> Result<Claim> {
         let Trees { target, paths, .. } = trees;
         // The source comes first, so that a mirror that cannot read it leaves the lock to others.
-        let top = trees.read_top().await?;
+        let (top, ()) = tokio::try_join!(trees.read_top(), trees.check_no_chain())?;
         let czxid = loop {
             match trees.find_copy().await? {
                 Some(czxid) => break czxid,

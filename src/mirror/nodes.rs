@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, wall_clock};
 use crate::recipes::common::Json as _;
+use crate::tree::ancestors::is_shared;
 use crate::tree::origin::is_mount;
 
 pub(super) const OPERATION: &str = "mirror";
@@ -41,6 +43,33 @@ impl MirrorPaths {
             copy,
             dir,
         })
+    }
+}
+
+/// Returns the top node of the copy that `path` is in, if any. A chroot inside a copy hides it.
+pub async fn enclosing_copy(conn: &dyn Conn, path: &ZkPath) -> Result<Option<ZkPath>> {
+    let tops = std::iter::successors(Some(path.clone()), ZkPath::parent);
+    let tops = tops.filter(|top| !is_shared(top)).filter_map(|top| MirrorPaths::new(top).ok());
+    let checks: Vec<_> = tops.map(|paths| if_copy(conn, paths)).collect();
+    Ok(try_join_all(checks).await?.into_iter().flatten().next())
+}
+
+/// Returns `paths.copy` if a mirror has created it.
+async fn if_copy(conn: &dyn Conn, paths: MirrorPaths) -> Result<Option<ZkPath>> {
+    let Some(dir) = stat_if_visible(conn, &paths.dir).await? else { return Ok(None) };
+    // Newer servers hide the stat of a private copy.
+    let witness = match stat_if_visible(conn, &paths.copy).await? {
+        None => stat_if_visible(conn, &paths.wait).await?,
+        copy => copy,
+    };
+    Ok(witness.is_some_and(|stat| stat.czxid == dir.czxid).then_some(paths.copy))
+}
+
+pub(super) async fn stat_if_visible(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Stat>> {
+    use ErrorKind::{NoAuth, NoCellRoot, UnknownCell};
+    match conn.exists(path).await {
+        Err(err) if matches!(err.kind(), NoAuth | NoCellRoot | UnknownCell) => Ok(None),
+        stat => stat,
     }
 }
 

@@ -230,3 +230,20 @@ async fn a_mirror_whose_lock_is_deleted_cannot_overwrite_its_successor() {
     assert_eq!(sites.target.exists(LOCK).await.unwrap(), Some(lock));
     assert!(matches!(first.state(), State::Standby), "{first:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_source_in_a_copy_is_refused() {
+    let sites = Sites::new();
+    sites.set_acl(SOURCE, private("alice"));
+    let _mirror = sites.mirror().await;
+    for (source, from) in [(sites.target_conn(), COPY), (sites.stranger().into(), "/copy/a")] {
+        let err = refusal(
+            source,
+            from,
+            MemoryEnsemble::new().connect_with(credentials("mirror")),
+            "/third",
+        )
+        .await;
+        assert_error(&err, ErrorKind::BadArguments, "the source is in the copy /copy;");
+    }
+}
