@@ -251,8 +251,10 @@ async fn only_unhealthy_copies_are_reported() {
         let mut state: Value = serde_json::from_slice(&healthy).unwrap();
         state[field] = value;
         sites.nyc.conn.set(STATE, state.to_string(), Version::Any).await.unwrap();
-        let (code, report, _) = sites.run("doctor nyc --only mirror --json");
-        assert_eq!(code, Some(3), "{report}");
-        assert!(report.contains("\"/zk/nyc/config\"") && report.contains(evidence), "{report}");
+        for path in ["nyc", "/zk/nyc/config"] {
+            let (code, report, _) = sites.run(&format!("doctor {path} --only mirror --json"));
+            assert_eq!(code, Some(3), "{report}");
+            assert!(report.contains("\"/zk/nyc/config\"") && report.contains(evidence), "{report}");
+        }
     }
 }

@@ -175,6 +175,7 @@ async fn check_tree(
     scan.excluded.push(ZkPath::root().child("zookeeper"));
     let mut nodes = 0;
     for root in roots {
+        checks.find_copy_around(root).await;
         for entry in tree.clone().into_subtree(root.clone(), scan.clone()) {
             nodes += 1;
             if checks.visit(entry) {

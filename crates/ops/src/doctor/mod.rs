@@ -342,6 +342,7 @@ impl<'a> Exam<'a> {
         scan_options.excluded.push(ZkPath::root().child("zookeeper"));
         let wants_nodes = NEED_NODES.iter().any(|check| options.wants(*check));
         for root in roots.iter().filter(|_| wants_nodes) {
+            checks.find_copy_around(root).await;
             let mut entries = scan(conn, root, scan_options.clone());
             while let Some(entry) = entries.next().await {
                 if checks.visit(entry) {

@@ -3,13 +3,13 @@
 //! Memory holds the ancestors of the current node, one entry for each session with ephemeral nodes, and a bounded
 //! number of candidates for each check.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures::future::join_all;
 use zkcells::internal::recipes::{NodeKind, mixed_names_warning};
 use zkcells::internal::tree::{BatchReader, Entry, Window};
-use zkcells::internal::{Rebase, wall_clock};
+use zkcells::internal::{Rebase, enclosing_copy, wall_clock};
 use zkcells::mirror::Status;
 use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
 use zkcells_data::inspect::recipes::{RIVAL_SEMAPHORE, is_contender, rival_semaphore};
@@ -83,7 +83,7 @@ pub(super) struct NodeChecks<'a> {
     /// The locks in use that may also be semaphores.
     suspect_locks: Vec<ZkPath>,
     /// The copies of mirrors.
-    copies: Vec<ZkPath>,
+    copies: BTreeSet<ZkPath>,
     unreadable: Option<(u64, Error)>,
 }
 
@@ -107,7 +107,7 @@ impl<'a> NodeChecks<'a> {
             cliffs: BTreeMap::new(),
             suspects: Vec::new(),
             suspect_locks: Vec::new(),
-            copies: Vec::new(),
+            copies: BTreeSet::new(),
             unreadable: None,
         }
     }
@@ -160,7 +160,7 @@ impl<'a> NodeChecks<'a> {
         }
         if let Some(copy) = mirrors::copy_of(&path).filter(|_| self.options.wants(Check::Mirror)) {
             if self.copies.len() < MAX_COPIES {
-                self.copies.push(copy);
+                self.copies.insert(copy);
             } else {
                 self.report
                     .checks
@@ -300,6 +300,20 @@ impl<'a> NodeChecks<'a> {
             {
                 let evidence = format!("{system}: {} is missing", self.shown(&referent));
                 self.add(Finding::new(Check::Orphan, evidence), &path);
+            }
+        }
+    }
+
+    /// Notes the copy that `root` is in. A scan of `root` misses it, because the mirror's nodes are beside the copy.
+    pub(super) async fn find_copy_around(&mut self, root: &ZkPath) {
+        if !self.options.wants(Check::Mirror) {
+            return;
+        }
+        match enclosing_copy(self.conn, root).await {
+            Ok(copy) => self.copies.extend(copy),
+            Err(err) => {
+                let reason = format!("{}: {}", self.shown(root), err.kind());
+                self.report.checks.leave(&[Check::Mirror], &reason);
             }
         }
     }
