@@ -1,10 +1,13 @@
 //! How a mirror becomes the only writer of a copy: it creates or recognizes the copy, and takes its lock.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
+
+use tracing::{Level, warn};
 
 use super::acl::CopyAcls;
 use super::nodes::{MirrorPaths, OPERATION, Record, SourceId, enclosing_copy, stat_if_visible};
+use super::options::MirrorOptions;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
@@ -14,11 +17,21 @@ use crate::model::{
 };
 use crate::recipes::common::{Json as _, Owner, random_id};
 use crate::runtime::background::sleep;
-use crate::tree::ensure_path;
+use crate::runtime::reports;
+use crate::tree::diff::Scope;
 use crate::tree::origin::Reserved;
+use crate::tree::{Entry, ensure_path};
 
 /// How often a standby checks the source and the lock without an event.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// What all attempts of one mirror share.
+pub(super) struct Settings {
+    pub(super) options: MirrorOptions,
+    /// The source without its excluded subtrees.
+    pub(super) scope: Scope,
+    pub(super) ephemeral_warning: Once,
+}
 
 /// The source and the target, each in one session.
 ///
@@ -29,24 +42,27 @@ pub(super) struct Trees {
     /// Maps the source's paths to the copy's.
     pub(super) to_copy: Rebase,
     pub(super) paths: MirrorPaths,
+    pub(super) settings: Arc<Settings>,
     target_session: Session,
 }
 
 impl Trees {
     pub(super) async fn connect(
         source: &Arc<dyn Conn>,
-        from: &ZkPath,
         target: &Arc<dyn Conn>,
         paths: &MirrorPaths,
+        settings: &Arc<Settings>,
     ) -> Result<Trees> {
+        let from = settings.scope.top();
         let (source_session, target_session) =
-            tokio::try_join!(source.session(from), target.session(&paths.copy))?;
+            tokio::try_join!(source.session(&from), target.session(&paths.copy))?;
         Ok(Trees {
             source: ScopedConn::new(source.clone()).with_session(&source_session),
             // A mirror awaits the writes that it depends on, so its lost writes need not stop other callers.
             target: ScopedConn::new(target.clone()).with_session(&target_session).with_reordering(),
-            to_copy: Rebase::new(from.clone(), paths.copy.clone()),
+            to_copy: Rebase::new(from, paths.copy.clone()),
             paths: paths.clone(),
+            settings: settings.clone(),
             target_session,
         })
     }
@@ -54,6 +70,22 @@ impl Trees {
     /// Returns the path of the source's top node.
     pub(super) fn top(&self) -> &ZkPath {
         self.to_copy.from()
+    }
+
+    /// Whether `entry` of the source is an ephemeral node that is not copied. Warns about the first one.
+    pub(super) fn leaves_out(&self, entry: &Entry) -> bool {
+        if !entry.stat.is_ephemeral() || self.settings.options.selection.ephemerals {
+            return false;
+        }
+        self.settings.ephemeral_warning.call_once(|| {
+            let copy = self.paths.copy.clone();
+            let path = entry.path.clone();
+            reports::send(Level::WARN, move || {
+                warn!(target: "zkcells::mirror", %copy, %path,
+                    "ephemeral nodes are left out; to copy them, start the mirror with the option \"ephemerals\"");
+            });
+        });
+        true
     }
 
     /// Returns an error about the copy.
@@ -105,7 +137,7 @@ impl Trees {
             |why| self.error(ErrorKind::BadArguments, format!("the source {} {why}", self.top()));
         let top = top.ok_or_else(|| refusal("does not exist; check its path, or create it"))?;
         if top.is_ephemeral() {
-            return Err(refusal("is ephemeral, and only persistent nodes are copied"));
+            return Err(refusal("is ephemeral; mirror its parent"));
         }
         // An empty ensemble has these nodes, too, so its mirror would not stop.
         if top.czxid == 0 || !Reserved::at(&self.source, self.top()).await?.ensembles.is_empty() {
@@ -183,11 +215,7 @@ impl Trees {
         let nodes = Multi::new()
             .create(copy, "", CreateOptions::default().with_acl(vec![owner.clone()]))
             .create(dir, "", shared(owner, Perms::READ))
-            .create(
-                state,
-                Record::new(SourceId::of(self.top(), &top)).to_json(),
-                shared(owner, Perms::READ),
-            )
+            .create(state, self.new_record(&top).to_json(), shared(owner, Perms::READ))
             .create(wait, "", self.for_requests(owner).await?);
         self.target.multi(nodes).await.map(drop).map_err(|err| err.at_index(None))
     }
@@ -206,11 +234,28 @@ impl Trees {
         Ok(options)
     }
 
-    async fn read_record(&self) -> Result<Option<(Record, i32)>> {
-        let Some(node) = self.target.get_opt(&self.paths.state).await? else {
+    fn new_record(&self, top: &Stat) -> Record {
+        Record::new(SourceId::of(self.top(), top), self.settings.options.selection.clone())
+    }
+
+    /// Reads the node `state`, and refuses a copy that was made from another path or with other options.
+    async fn read_record(&self) -> Result<Option<(Record, Stat)>> {
+        let Some((record, stat)) = Record::read(&self.target, &self.paths).await? else {
             return Ok(None);
         };
-        Ok(Some((Record::parse(&self.paths.state, &node.data)?, node.stat.version)))
+        let selection = &self.settings.options.selection;
+        let difference = if record.source.path != SourceId::path_of(self.top()) {
+            format!("its source is {:?} in its cell, and not {}", record.source.path, self.top())
+        } else if record.selection != *selection {
+            format!("it has the options ({}), but this mirror has ({selection})", record.selection)
+        } else {
+            return Ok(Some((record, stat)));
+        };
+        let why = format!(
+            "{difference}; to change that, stop all its mirrors, delete {}, and start them again",
+            self.paths.state
+        );
+        Err(self.error(ErrorKind::Config, why))
     }
 
     fn foreign_copy(&self) -> Error {
@@ -324,10 +369,10 @@ impl Claim {
             target.create(&paths.wait, "", trees.for_requests(owner).await?).await?;
         }
         let (mut record, version) = match stored {
-            Some(stored) => stored,
+            Some((record, stat)) => (record, stat.version),
             None => {
                 let top = trees.check_new_source(top).await?;
-                let record = Record::new(SourceId::of(trees.top(), &top));
+                let record = trees.new_record(&top);
                 target.create(&paths.state, record.to_json(), shared(owner, Perms::READ)).await?;
                 (record, 0)
             }

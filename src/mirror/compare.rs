@@ -38,7 +38,7 @@ pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result
 
 /// Adds all differences to `inbox`. Returns the newest zxid of the source.
 async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
-    let source = Subtree::at(&trees.source, trees.top())?;
+    let source = Subtree { conn: &trees.source, scope: trees.settings.scope.clone() };
     let target = Subtree::at(&trees.target, &trees.paths.copy)?;
     let to_source = trees.to_copy.inverse();
     let mut skipped = inbox.skipped.lock().clone();
@@ -46,9 +46,10 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
     let mut pairs = pairs(&source, &target, Aspects { counters: false, ..Aspects::default() });
     while let Some(pair) = pairs.next().await {
         match pair {
-            Ok(pair) => {
+            Ok(mut pair) => {
                 let stat = pair.source.as_ref().map(|entry| entry.stat).unwrap_or_default();
                 newest = newest.max(last_change(&stat));
+                pair.source.take_if(|entry| trees.leaves_out(entry));
                 if let Some(path) = to_source.apply(&pair.path).filter(|_| differs(&pair, acls)) {
                     skipped.remove(&path);
                     inbox.add_difference(path, stat.data_length.unsigned_abs() as usize).await;
@@ -74,11 +75,15 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
     for path in skipped {
         inbox.add_difference(path, 0).await;
     }
+    // The copy may have these from a mirror with other options.
+    for path in &trees.settings.scope.excluded {
+        inbox.add_difference(path.clone(), 0).await;
+    }
     Ok(newest)
 }
 
 fn differs(pair: &Pair, acls: &CopyAcls) -> bool {
-    match (pair.source.as_ref().filter(|it| !it.stat.is_ephemeral()), &pair.target) {
+    match (&pair.source, &pair.target) {
         (Some(source), Some(target)) => {
             source.data != target.data
                 || target.stat.is_ephemeral()
@@ -119,7 +124,8 @@ pub(super) async fn wait_for_position(
 ///
 /// A deletion counts for the parent.
 async fn may_have_reached(trees: &Trees, zxid: i64) -> Result<bool> {
-    let options = ScanOptions { only_stats: true, ..ScanOptions::default() };
+    let excluded = trees.settings.scope.excluded.clone();
+    let options = ScanOptions { only_stats: true, excluded, ..ScanOptions::default() };
     let mut entries = scan(&trees.source, trees.top(), options);
     while let Some(entry) = entries.next().await {
         match entry {

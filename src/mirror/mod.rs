@@ -17,8 +17,8 @@
 //!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do catch-ups and the rounds
 //!   of a source that is too busy to be read at one zxid. [`Status::is_consistent`] is then `false`.
 //!   No node goes back in time, unless the source does.
-//! - **Names and data.** Ephemeral nodes, versions, sequence counters and quotas are not copied. Containers and TTL
-//!   nodes become persistent, and a recreated node is an update.
+//! - **Names and data.** Versions, sequence counters and quotas are not copied, and ephemeral nodes only
+//!   [on request](MirrorOptions). All copied nodes are persistent, and a recreated node is an update.
 //! - **Data only under an ACL that it had at the source.** The source's readers get `READ`, and only the mirror's
 //!   identities may write. Without credentials on the target, only world-readable nodes are copied, and anyone can write
 //!   the copy.
@@ -52,6 +52,7 @@ mod claim;
 mod compare;
 mod inbox;
 pub(crate) mod nodes;
+mod options;
 mod plan;
 pub(crate) mod requests;
 mod round;
@@ -59,20 +60,21 @@ mod writer;
 
 use std::convert::Infallible;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tracing::{Level, info, warn};
 
 pub use self::nodes::Status;
+pub use self::options::MirrorOptions;
 
-use self::claim::{Claim, Role, Trees};
+use self::claim::{Claim, Role, Settings, Trees};
 use self::inbox::Inbox;
 use self::nodes::{MirrorPaths, OPERATION};
 use self::round::Rounds;
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, IntoPath, Moment, Result, Updates, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, Moment, Result, Updates};
 use crate::runtime::background::{Background, sleep};
 use crate::runtime::backoff::Backoff;
 use crate::runtime::reports;
@@ -156,12 +158,28 @@ impl Mirror {
         target: impl Conn,
         to: impl IntoPath,
     ) -> Result<Mirror> {
+        Mirror::start_with(source, from, target, to, MirrorOptions::default())
+    }
+
+    /// Like [`start`](Self::start), with `options`. [`MirrorOptions`] has an example.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `start`, and `BadPath` for an excluded path that is not relative.
+    pub fn start_with(
+        source: impl Conn,
+        from: impl IntoPath,
+        target: impl Conn,
+        to: impl IntoPath,
+        options: MirrorOptions,
+    ) -> Result<Mirror> {
+        let scope = options.selection.scope(&from.into_path()?)?;
         let (state, states) = watch::channel(State::Starting);
         let task = MirrorTask {
             source: Arc::new(source),
-            from: from.into_path()?,
             target: Arc::new(target),
             paths: MirrorPaths::new(to)?,
+            settings: Arc::new(Settings { options, scope, ephemeral_warning: Once::new() }),
             state,
         };
         let no_thread = Error::new(OPERATION, &task.paths.copy, ErrorKind::Io);
@@ -199,7 +217,9 @@ impl Mirror {
     ///
     /// The reason why it has stopped:
     ///
-    /// - `BadArguments` if the source is missing or ephemeral, the target is not a mirror's copy, or they overlap.
+    /// - `BadArguments` if the source is missing or ephemeral, the target is not a mirror's copy, they overlap, or the
+    ///   source is in a copy.
+    /// - `Config` if the copy was made with other [options](MirrorOptions), or from another path.
     /// - `NoAuth` or `AuthFailed` if it may not read the source's top node or write the copy.
     /// - `WrongEnsemble` if the source's top node was deleted or replaced, or a chroot has hidden an overlap. To accept
     ///   a new source, delete `<target>.mirror/state`, and start the mirror again.
@@ -223,9 +243,9 @@ impl Mirror {
 /// The background task of a `Mirror`.
 struct MirrorTask {
     source: Arc<dyn Conn>,
-    from: ZkPath,
     target: Arc<dyn Conn>,
     paths: MirrorPaths,
+    settings: Arc<Settings>,
     state: watch::Sender<State>,
 }
 
@@ -276,7 +296,7 @@ impl MirrorTask {
 
     /// Mirrors in the current sessions until any error. That releases the lock, because a standby may do better.
     async fn attempt(&self, history: &mut History) -> Result<Infallible> {
-        let trees = Trees::connect(&self.source, &self.from, &self.target, &self.paths).await?;
+        let trees = Trees::connect(&self.source, &self.target, &self.paths, &self.settings).await?;
         history.has_connected = true;
         history.last_error = None;
         let claim = Claim::acquire(&trees, history.role, || self.enter(State::Standby)).await?;

@@ -1,5 +1,7 @@
 //! The nodes beside a copy: their paths, the record in `state`, and the `Status` that readers get from it.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -10,6 +12,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, wall_clock};
 use crate::recipes::common::Json as _;
 use crate::tree::ancestors::is_shared;
+use crate::tree::diff::Scope;
 use crate::tree::origin::is_mount;
 
 pub(super) const OPERATION: &str = "mirror";
@@ -84,9 +87,42 @@ pub(crate) struct SourceId {
 
 impl SourceId {
     pub(crate) fn of(path: &ZkPath, stat: &Stat) -> Self {
+        SourceId { path: SourceId::path_of(path), czxid: stat.czxid, ctime: stat.ctime }
+    }
+
+    /// Returns `path` without its cell.
+    pub(super) fn path_of(path: &ZkPath) -> String {
         let above = if Cells::cell_of(path).is_ok() { 2 } else { 0 };
         let names: Vec<_> = path.components().skip(above).collect();
-        SourceId { path: format!("/{}", names.join("/")), czxid: stat.czxid, ctime: stat.ctime }
+        format!("/{}", names.join("/"))
+    }
+}
+
+/// The options on which all mirrors of a copy must agree.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Selection {
+    pub(crate) ephemerals: bool,
+    pub(super) exclude: BTreeSet<String>,
+}
+
+impl Selection {
+    /// Returns the selected subtrees of the source `top`.
+    pub(crate) fn scope(&self, top: &ZkPath) -> Result<Scope> {
+        let mut scope = Scope::new([top.clone()]);
+        for subpath in &self.exclude {
+            scope.excluded.push(ZkPath::new(format!("{top}/{subpath}")).map_err(|_| {
+                let err = Error::new(OPERATION, &**subpath, ErrorKind::BadPath);
+                err.with_detail("an excluded path is relative to the source, such as locks/old")
+            })?);
+        }
+        Ok(scope)
+    }
+}
+
+impl fmt::Display for Selection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ephemerals: {}, exclude: {:?}", self.ephemerals, Vec::from_iter(&self.exclude))
     }
 }
 
@@ -94,6 +130,8 @@ impl SourceId {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) source: SourceId,
+    #[serde(flatten)]
+    pub(crate) selection: Selection,
     /// The random id of the lock holder that wrote this.
     pub(super) writer: String,
     /// The newest zxid of the source that the copy may show.
@@ -107,9 +145,10 @@ pub(crate) struct Record {
 
 impl Record {
     /// Returns the record of a copy of `source` before its first round.
-    pub(super) fn new(source: SourceId) -> Self {
+    pub(super) fn new(source: SourceId, selection: Selection) -> Self {
         Record {
             source,
+            selection,
             writer: String::new(),
             position: 0,
             as_of_ms: None,
@@ -117,6 +156,12 @@ impl Record {
             skipped: 0,
             stopped: None,
         }
+    }
+
+    /// Returns the record of the copy at `paths` with its stat, unless an operator has deleted it.
+    pub(super) async fn read(conn: &dyn Conn, paths: &MirrorPaths) -> Result<Option<(Self, Stat)>> {
+        let Some(node) = conn.get_opt(&paths.state).await? else { return Ok(None) };
+        Ok(Some((Record::parse(&paths.state, &node.data)?, node.stat)))
     }
 
     pub(crate) fn parse(path: &ZkPath, data: &[u8]) -> Result<Self> {

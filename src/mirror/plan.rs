@@ -69,15 +69,15 @@ pub(super) struct Planner<'a> {
     pub(super) position: i64,
 }
 
-/// Returns the node of `value`, if it belongs into a copy.
-fn persistent(value: &Value) -> Option<&Entry> {
-    value.as_ref().ok()?.as_ref().filter(|entry| !entry.stat.is_ephemeral())
+/// Returns the node of `value`, if it exists and is readable.
+fn existing(value: &Value) -> Option<&Entry> {
+    value.as_ref().ok()?.as_ref()
 }
 
 /// Whether `nodes` show that an ancestor of `path` does not belong into the copy.
 fn has_deleted_ancestor(nodes: &BTreeMap<ZkPath, Value>, path: &ZkPath) -> bool {
     let mut ancestors = with_ancestors(path).skip(1).filter_map(|path| nodes.get(&path));
-    ancestors.any(|value| value.is_ok() && persistent(value).is_none())
+    ancestors.any(|value| value.is_ok() && existing(value).is_none())
 }
 
 impl Planner<'_> {
@@ -89,18 +89,17 @@ impl Planner<'_> {
         for (path, value) in nodes {
             if has_deleted_ancestor(nodes, path) {
                 // Without a cut, a node may have been read after its ancestor was created again.
-                plan.postponed.extend(persistent(value).map(|_| path.clone()));
+                plan.postponed.extend(existing(value).map(|_| path.clone()));
             } else if let Some(copy) = self.trees.to_copy.apply(path) {
                 // A node that was set since the last round is written without a comparison. Another one may only have
                 // a new child or a repeated event.
-                if let Some(source) = persistent(value).filter(|it| it.stat.mzxid <= self.position)
-                {
+                if let Some(source) = existing(value).filter(|it| it.stat.mzxid <= self.position) {
                     compared.push((copy.clone(), source));
                 }
                 reads.push(async move {
                     match self.read_copy(&copy, value).await {
                         Err(err) if err.kind() != ErrorKind::NoAuth => Err(err),
-                        old => Ok((path, persistent(value), copy, old)),
+                        old => Ok((path, existing(value), copy, old)),
                     }
                 });
             }
@@ -202,7 +201,7 @@ impl Planner<'_> {
         }
         let Some((acl, stat)) = found else { return Ok(None) };
         let mut node = CopiedNode { acl, stat, needs_data: true, descendants: Vec::new() };
-        if persistent(value).is_none() && stat.num_children > 0 {
+        if existing(value).is_none() && stat.num_children > 0 {
             node.descendants = walk(target, copy).await?;
         }
         Ok(Some(node))

@@ -2,7 +2,7 @@
 //!
 //! A request is a JSON list of paths, in which `/` is the top node. Other clients create it, so it only triggers a round,
 //! and is ignored if it cannot be read or deleted. After a round that began later, the mirror deletes the
-//! request. If a path was skipped, the same transaction first sets its data.
+//! request. If a path was skipped or is excluded, the same transaction first sets its data.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -88,10 +88,11 @@ fn parse(top: &ZkPath, data: &[u8]) -> Option<Vec<ZkPath>> {
 
 /// Replies to `requests`, whose paths a completed round has read.
 pub(super) async fn reply(trees: &Trees, inbox: &Inbox, requests: Vec<WaitRequest>) -> Result<()> {
+    let is_skipped = |path: &ZkPath| inbox.is_skipped(path) || !trees.settings.scope.contains(path);
     let mut replies = Vec::new();
     for WaitRequest { node, paths } in requests {
         let mut reply = Multi::new();
-        if paths.is_none_or(|paths| paths.iter().any(|path| inbox.is_skipped(path))) {
+        if paths.is_none_or(|paths| paths.iter().any(is_skipped)) {
             reply = reply.set(&node, "skipped", Version::Any);
         }
         replies.push(trees.target.multi(reply.delete(&node, Version::Any)).start());

@@ -22,11 +22,10 @@ use super::requests;
 use super::writer::Writer;
 use crate::conn::ConnExt as _;
 use crate::model::panics::contain;
-use crate::model::{ErrorKind, Result, TreeWatch, ZkPath, wall_clock};
+use crate::model::{ErrorKind, Result, TreeEvent, TreeWatch, ZkPath, wall_clock};
 use crate::recipes::common::Json as _;
 use crate::runtime::reports;
 use crate::tree::cut::{Changes, Tracker, Value};
-use crate::tree::diff::Scope;
 
 /// How often a round tries to read a cut, before it copies the nodes as they are.
 const MAX_CUT_TRIES: usize = 10;
@@ -56,16 +55,21 @@ impl<'a> Rounds<'a> {
         claim: &'a Claim,
         inbox: &'a Arc<Inbox>,
     ) -> Result<Self> {
-        let mut tracker = Tracker::new(Scope::new([trees.top().clone()]), true);
+        let mut tracker = Tracker::new(trees.settings.scope.clone(), true);
         tracker.limit_rounds(MAX_CUT_TRIES);
         tracker.keep_acls(MAX_REMEMBERED_ACLS);
         tracker.mark(trees.top().clone());
         let mut record = tracker.recorder();
         let woken = inbox.clone();
         let mut watch = trees.source.watch_tree(trees.top()).await?;
+        let settings = trees.settings.clone();
         watch.deliver_to(move |event| {
+            let is_excluded =
+                matches!(&event, TreeEvent::Changed(it) if !settings.scope.contains(&it.path));
             record(event);
-            woken.wake();
+            if !is_excluded {
+                woken.wake();
+            }
         });
         let writer = Writer::new(trees, claim);
         Ok(Rounds {
@@ -101,7 +105,8 @@ impl<'a> Rounds<'a> {
 
     /// Makes the next cut read `paths`. Their ancestors are read, too, because those may be missing or unreadable.
     fn mark(&mut self, paths: &[ZkPath]) {
-        for path in paths.iter().flat_map(with_ancestors) {
+        let scope = &self.trees.settings.scope;
+        for path in paths.iter().filter(|path| scope.contains(path)).flat_map(with_ancestors) {
             if path.is_in(self.trees.top()) {
                 self.tracker.mark(path);
             }
@@ -119,7 +124,7 @@ impl<'a> Rounds<'a> {
         if self.tracker.check_events().is_err() {
             return Err(trees.error(ErrorKind::ConnectionLoss, "events of the source were missed"));
         }
-        let (Changes { zxid, nodes }, is_cut) = match self.tracker.cut(&trees.source).await {
+        let (Changes { zxid, mut nodes }, is_cut) = match self.tracker.cut(&trees.source).await {
             Err(err) if err.kind() == ErrorKind::Contended => {
                 (self.tracker.read_without_cut(&trees.source).await?, false)
             }
@@ -130,6 +135,7 @@ impl<'a> Rounds<'a> {
             return Err(trees.error(ErrorKind::Contended, why));
         }
         self.check_source(&nodes).await?;
+        self.apply_selection(&mut nodes, &work.paths);
 
         let position = self.writer.record.position;
         let planner = Planner { trees, claim, inbox, position };
@@ -175,6 +181,18 @@ impl<'a> Rounds<'a> {
             });
         }
         Ok(is_complete)
+    }
+
+    /// Makes the nodes that the options leave out look deleted, including the excluded ones among `requested`.
+    fn apply_selection(&self, nodes: &mut BTreeMap<ZkPath, Value>, requested: &[ZkPath]) {
+        for node in nodes.values_mut().flatten() {
+            node.take_if(|entry| self.trees.leaves_out(entry));
+        }
+        for path in
+            requested.iter().filter(|path| self.trees.settings.scope.excluded.contains(path))
+        {
+            nodes.insert(path.clone(), Ok(None));
+        }
     }
 
     /// Returns a recent time since 1970, such that the source's server has all earlier and all requested writes.

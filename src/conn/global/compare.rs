@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::confirm::TreeCopy;
 use crate::conn::ConnExt as _;
+use crate::mirror::nodes::Record;
 use crate::model::{
     Error, ErrorKind, Moment, Read, ReadReply, Rebase, Reply, Request, Result, Stat, ZkPath,
 };
@@ -57,7 +58,7 @@ impl Seen {
     async fn differences(&self, copy: &TreeCopy, request: &Request) -> Result<Vec<ZkPath>> {
         let path = &request.path;
         let to_copy = Rebase::new(copy.top.clone(), copy.paths.copy.clone());
-        let Some(copied) = to_copy.apply(path).filter(|_| !self.stat.is_ephemeral()) else {
+        let Some(copied) = to_copy.apply(path) else {
             return Ok(Vec::new());
         };
         let TreeCopy { source, conn: target, .. } = copy;
@@ -75,7 +76,7 @@ impl Seen {
                 })
             }
         };
-        let paths = match found {
+        let mut paths = match found {
             Ok(paths) if paths.is_empty() => return Ok(paths),
             Ok(paths) => paths,
             // The copy may lack the node or its new ACL.
@@ -84,6 +85,17 @@ impl Seen {
             }
             Err(err) => return Err(err),
         };
+
+        let selection = match target.get_opt(&copy.paths.state).within(deadline).await? {
+            Some(state) => Record::parse(&copy.paths.state, &state.data)?.selection,
+            None => Default::default(),
+        };
+        let scope = selection.scope(&copy.top)?;
+        let is_left_out = |stat: &Stat| stat.is_ephemeral() && !selection.ephemerals;
+        paths.retain(|path| scope.contains(path));
+        if paths.is_empty() || is_left_out(&self.stat) {
+            return Ok(Vec::new());
+        }
 
         // The mirror may have read from a server that is ahead of this session's.
         source.sync(path).within(deadline).await?;
@@ -95,7 +107,7 @@ impl Seen {
         let mut differences = Vec::new();
         for (path, stat) in paths.into_iter().zip(stats) {
             match stat {
-                Ok(ReadReply::Exists(Some(stat))) if stat.is_ephemeral() => {}
+                Ok(ReadReply::Exists(Some(stat))) if is_left_out(&stat) => {}
                 Ok(_) => differences.push(path),
                 // An unreadable child may be ephemeral.
                 Err(err) if err.kind() == ErrorKind::NoAuth => {}

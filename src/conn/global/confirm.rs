@@ -139,7 +139,7 @@ impl TreeCopy {
         let why = match outcome {
             Some(Outcome::Copied) => return Ok(()),
             Some(Outcome::Skipped) => {
-                "its mirror cannot copy the node (see its log), or the path is too long to confirm"
+                "its mirror excludes or cannot copy the node (see its log), or the path is too long to confirm"
             }
             Some(Outcome::OtherSource) => "it is the copy of another source",
             Some(Outcome::NoMirror) => NO_MIRROR,

@@ -111,7 +111,9 @@ impl GlobalConn {
         })
     }
 
-    /// Compares the data of each successful `get`, and the persistent children of each `children`, with all copies.
+    /// Compares the data of each successful `get`, and the names of each `children`, with all copies.
+    ///
+    /// Nodes that the [options](crate::mirror::MirrorOptions) of a copy leave out are ignored.
     ///
     /// If a copy differs, its mirror is asked to copy the node again. The read fails with `Diverged` if the difference
     /// stays, unless the node has changed meanwhile. It also fails if a copy cannot be read. Other reads, including
@@ -125,7 +127,7 @@ impl GlobalConn {
 
     /// Starts a mirror for each copy, on this connection's sessions. They run until they are dropped.
     ///
-    /// Await [`Mirror::ready`] before the first write.
+    /// Await [`Mirror::ready`] before the first write. For other options, use [`Mirror::start_with`] instead.
     ///
     /// # Errors
     ///

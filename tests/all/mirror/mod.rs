@@ -5,6 +5,7 @@ mod contract;
 mod copying;
 mod global_conn;
 mod ownership;
+mod selection;
 mod simulation;
 
 use std::collections::BTreeMap;

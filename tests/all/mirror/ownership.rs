@@ -171,7 +171,7 @@ async fn a_mistyped_source_does_not_stop_the_right_mirror() {
     sleep(ROUND).await;
     for typo in ["/typo", "/config/a"] {
         let err = refusal(sites.source_conn(), typo, sites.target_conn(), COPY).await;
-        assert_error(&err, ErrorKind::WrongEnsemble, typo);
+        assert_error(&err, ErrorKind::Config, typo);
     }
     sites.put("/config/a", "2");
     let _mirror = sites.mirror().await;
@@ -187,7 +187,7 @@ async fn two_nodes_of_one_transaction_are_different_sources() {
     let mirror = Mirror::start(sites.source_conn(), "/x", sites.source_conn(), "/y/copy").unwrap();
     soon("the first copy", mirror.ready()).await.unwrap();
     let err = refusal(sites.source_conn(), "/y", sites.source_conn(), "/y/copy").await;
-    assert_error(&err, ErrorKind::WrongEnsemble, "not the node that was copied");
+    assert_error(&err, ErrorKind::Config, "and not /y");
     assert_eq!(sites.source.get("/y/copy").await.unwrap().data, "x");
 }
 

@@ -1,0 +1,47 @@
+//! `MirrorOptions`: what a mirror copies.
+
+use super::nodes::Selection;
+
+/// Which nodes a [`Mirror`](super::Mirror) copies. The default is all nodes that are not ephemeral.
+///
+/// A copy records these options, and refuses a mirror with different ones. To change them, stop all its mirrors, and
+/// delete `<target>.mirror/state`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::mirror::{Mirror, MirrorOptions};
+/// use zkcells::{ConnExt, MemoryEnsemble, Mode};
+/// let global = MemoryEnsemble::from_json(r#"{"/services/locks": ""}"#)?;
+/// let service = global.connect();
+/// service.create("/services/web1", "10.0.0.1:80", Mode::Ephemeral).await?;
+///
+/// let site = MemoryEnsemble::new();
+/// let options = MirrorOptions::default().with_ephemerals().with_excluded("locks");
+/// let mirror = Mirror::start_with(global.connect(), "/services", site.connect(), "/services", options)?;
+/// mirror.ready().await?;
+/// assert_eq!(site.connect().children("/services").await?.names, ["web1"]);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct MirrorOptions {
+    pub(super) selection: Selection,
+}
+
+impl MirrorOptions {
+    /// Also copies ephemeral nodes, as persistent ones.
+    ///
+    /// They are deleted after their originals, and stay while the site is cut off, like the last known endpoints in
+    /// Consul and Envoy. So a copy can show a former member or leader, and must never become a source.
+    #[must_use]
+    pub fn with_ephemerals(mut self) -> Self {
+        self.selection.ephemerals = true;
+        self
+    }
+
+    /// Leaves out a subtree, and deletes its older copy. `subpath` is relative to the source, as in `locks/old`.
+    #[must_use]
+    pub fn with_excluded(mut self, subpath: impl Into<String>) -> Self {
+        self.selection.exclude.insert(subpath.into());
+        self
+    }
+}
