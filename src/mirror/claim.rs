@@ -298,6 +298,8 @@ pub(super) struct Claim {
     pub(super) czxid: i64,
     /// The zxid on the target from which on this holder writes.
     pub(super) since: i64,
+    /// The zxid on the target of the last write of earlier holders, or a later one.
+    pub(super) handover: i64,
     pub(super) acls: CopyAcls,
     /// The data and the version that `state` had after the lock was taken.
     pub(super) record: Record,
@@ -368,26 +370,29 @@ impl Claim {
         if target.exists(&paths.wait).await?.is_none() {
             target.create(&paths.wait, "", trees.for_requests(owner).await?).await?;
         }
-        let (mut record, version) = match stored {
-            Some((record, stat)) => (record, stat.version),
+        let (mut record, old) = match stored {
+            Some(stored) => stored,
             None => {
                 let top = trees.check_new_source(top).await?;
                 let record = trees.new_record(&top);
-                target.create(&paths.state, record.to_json(), shared(owner, Perms::READ)).await?;
-                (record, 0)
+                let (_, stat) = target
+                    .create(&paths.state, record.to_json(), shared(owner, Perms::READ))
+                    .await?;
+                (record, stat)
             }
         };
         record.writer = id;
         let reason_to_stop = trees.reason_to_stop(&record, top.as_ref());
         record.stopped = record.stopped.or(reason_to_stop.clone());
         // The new version fails all transactions of earlier holders that are still on their way.
-        let stat = target.set(&paths.state, record.to_json(), Version::Exact(version)).await?;
+        let stat = target.set(&paths.state, record.to_json(), Version::Exact(old.version)).await?;
         match &reason_to_stop {
             Some(why) => Err(trees.stopped(why)),
             None => Ok(Claim {
                 _lock: lock,
                 czxid,
                 since: stat.mzxid,
+                handover: old.mzxid,
                 acls,
                 record,
                 version: stat.version,

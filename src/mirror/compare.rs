@@ -1,6 +1,7 @@
 //! Reads whole trees, to find what no event has reported: earlier changes, new ACLs, and writes to the copy.
 //!
 //! A comparison only names paths. A round reads them again, so what a comparison has seen is never written.
+//! Only the first comparison of an attempt reads data. Later ones compare ACLs, and stats with the `Ledger`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,13 +11,13 @@ use futures::StreamExt as _;
 use super::acl::{self, CopyAcls};
 use super::claim::Trees;
 use super::inbox::Inbox;
-use crate::conn::ConnExt as _;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree::cut::last_change;
-use crate::tree::diff::{Aspects, Pair, Subtree, pairs};
-use crate::tree::scan::{ScanOptions, scan};
+use crate::tree::diff::{Aspects, Pair, Scope, Source, Subtree, pairs};
+use crate::tree::scan::{Entries, ScanOptions, scan};
 
 /// The shortest pause between comparisons.
 const MIN_PAUSE: Duration = Duration::from_secs(30);
@@ -25,34 +26,72 @@ const MIN_PAUSE_BEHIND: Duration = Duration::from_secs(5);
 /// How much longer than a scan the pause after it is, which bounds the load of a large tree.
 const PAUSE_FACTOR: u32 = 20;
 
-/// Compares the trees for each catch-up and periodically, until an error.
-pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<Infallible> {
-    let mut pause = MIN_PAUSE;
-    loop {
-        inbox.begin_comparison(pause).await;
-        let start = Moment::now();
-        inbox.end_comparison(compare(trees, acls, inbox).await?);
-        pause = backoff::about(MIN_PAUSE).max(start.elapsed() * PAUSE_FACTOR);
+/// What a comparison reads besides ACLs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Data,
+    Stats,
+}
+
+/// One side of a comparison.
+struct Side<'a>(Subtree<'a>, Depth);
+
+impl Source for Side<'_> {
+    fn scope(&self) -> &Scope {
+        self.0.scope()
+    }
+
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+        self.0.entries(roots, ScanOptions { only_stats: self.1 == Depth::Stats, ..options })
+    }
+
+    fn conn(&self) -> Option<&dyn Conn> {
+        self.0.conn()
     }
 }
 
-/// Adds all differences to `inbox`. Returns the newest zxid of the source.
-async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
-    let source = Subtree { conn: &trees.source, scope: trees.settings.scope.clone() };
-    let target = Subtree::at(&trees.target, &trees.paths.copy)?;
+/// Compares the trees for each catch-up and periodically, until an error.
+pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<Infallible> {
+    let mut pause = MIN_PAUSE;
+    let mut depth = Depth::Data;
+    loop {
+        inbox.begin_comparison(pause).await;
+        let is_catch_up = !inbox.knows_all_differences();
+        let read_time = compare(trees, acls, inbox, depth).await?;
+        pause = backoff::about(MIN_PAUSE);
+        // The reads of a catch-up queue behind its writes, so they say nothing about the next comparison.
+        if !is_catch_up {
+            pause = pause.max(read_time * PAUSE_FACTOR);
+        }
+        depth = Depth::Stats;
+    }
+}
+
+/// Adds all possible differences to `inbox`. Returns how long it has read, without its waits for rounds.
+async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) -> Result<Duration> {
+    let source = Side(Subtree { conn: &trees.source, scope: trees.settings.scope.clone() }, depth);
+    let target = Side(Subtree::at(&trees.target, &trees.paths.copy)?, depth);
     let to_source = trees.to_copy.inverse();
     let mut skipped = inbox.skipped.lock().clone();
     let mut newest = 0;
+    let mut read_time = Duration::ZERO;
     let mut pairs = pairs(&source, &target, Aspects { counters: false, ..Aspects::default() });
-    while let Some(pair) = pairs.next().await {
+    loop {
+        let start = Moment::now();
+        let Some(pair) = pairs.next().await else { break };
+        read_time += start.elapsed();
         match pair {
             Ok(mut pair) => {
                 let stat = pair.source.as_ref().map(|entry| entry.stat).unwrap_or_default();
                 newest = newest.max(last_change(&stat));
                 pair.source.take_if(|entry| trees.leaves_out(entry));
-                if let Some(path) = to_source.apply(&pair.path).filter(|_| differs(&pair, acls)) {
+                if may_differ(&pair, acls, inbox, depth)
+                    && let Some(path) = to_source.apply(&pair.path)
+                    // A subtree that is no longer skipped gets its own catch-up.
+                    && path.parent().is_none_or(|parent| !inbox.is_skipped(&parent))
+                {
                     skipped.remove(&path);
-                    inbox.add_difference(path, stat.data_length.unsigned_abs() as usize).await;
+                    inbox.add_difference(path, stat.data_bytes()).await;
                 }
             }
             // The error does not say which side is unreadable.
@@ -79,18 +118,25 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<i64> {
     for path in &trees.settings.scope.excluded {
         inbox.add_difference(path.clone(), 0).await;
     }
-    Ok(newest)
+    inbox.end_comparison(newest);
+    Ok(read_time)
 }
 
-fn differs(pair: &Pair, acls: &CopyAcls) -> bool {
-    match (&pair.source, &pair.target) {
-        (Some(source), Some(target)) => {
-            source.data != target.data
-                || target.stat.is_ephemeral()
-                || !acls.for_copy(&source.acl).is_ok_and(|acl| acl::is_same(&acl, &target.acl))
-        }
-        (source, target) => source.is_some() || target.is_some(),
+/// Whether a round must read the nodes of `pair`. Remembers their stats if their data shows that they are equal.
+fn may_differ(pair: &Pair, acls: &CopyAcls, inbox: &Inbox, depth: Depth) -> bool {
+    let (Some(source), Some(target)) = (&pair.source, &pair.target) else {
+        return pair.source.is_some() || pair.target.is_some();
+    };
+    if target.stat.is_ephemeral()
+        || !acls.for_copy(&source.acl).is_ok_and(|acl| acl::is_same(&acl, &target.acl))
+    {
+        return true;
     }
+    let mut ledger = inbox.ledger.lock();
+    if depth == Depth::Data && source.data == target.data {
+        ledger.note_compared(&pair.path, &source.stat, &target.stat);
+    }
+    !ledger.is_equal(&pair.path, &source.stat, &target.stat)
 }
 
 /// Waits until the source shows the zxid `position`, so that a restored source does not take the copy back in time.

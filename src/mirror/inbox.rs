@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::ledger::Ledger;
 use crate::model::ZkPath;
 use crate::runtime::background::sleep;
 
@@ -70,6 +71,7 @@ pub(super) struct Inbox {
     state: watch::Sender<InboxState>,
     /// The nodes of the source that are left out with their subtrees.
     pub(super) skipped: Mutex<BTreeSet<ZkPath>>,
+    pub(super) ledger: Mutex<Ledger>,
 }
 
 impl Inbox {

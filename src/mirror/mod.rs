@@ -26,7 +26,8 @@
 //! # Limits
 //!
 //! - A new ACL has no event, so it waits for the node's next change or the next comparison of both trees. The pause
-//!   between comparisons is about 30 s, or 20 times their duration if that is longer.
+//!   between comparisons is about 30 s, or 20 times as long as they read if that is longer. They read the data of a
+//!   node only if its stat has changed, or after a start or a reconnect.
 //! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
 //!   readers' digest hashes from a mirror without `ADMIN`. **Its older copy stays**, under its older ACL, so a
 //!   revocation that also locks out the mirror never arrives. An unreadable node counts as skipped even if it is
@@ -51,6 +52,7 @@ mod acl;
 mod claim;
 mod compare;
 mod inbox;
+mod ledger;
 pub(crate) mod nodes;
 mod options;
 mod plan;

@@ -35,6 +35,18 @@ pub(super) struct Plan {
     pub(super) retried: BTreeSet<ZkPath>,
     /// The nodes whose parents the copy lacks. The next round reads them with their ancestors.
     pub(super) postponed: Vec<ZkPath>,
+    /// The nodes that the copy has after this plan, unless they are skipped. They need not be written.
+    pub(super) present: BTreeMap<ZkPath, PlannedNode>,
+    /// The nodes whose copies another client has changed.
+    pub(super) reverted: Vec<ZkPath>,
+}
+
+/// The stats from which the copy of a node was planned.
+pub(super) struct PlannedNode {
+    pub(super) copy: ZkPath,
+    pub(super) source: Stat,
+    /// The default if the node had no copy.
+    pub(super) old: Stat,
 }
 
 /// A new ACL for a node of the copy.
@@ -45,6 +57,10 @@ pub(super) struct AclChange {
 }
 
 impl Plan {
+    fn writes(&self) -> usize {
+        self.narrow.len() + self.ops.len() + self.widen.len()
+    }
+
     /// Whether `path` is in a subtree that this round skips.
     pub(super) fn is_skipped(&self, path: &ZkPath) -> bool {
         !self.skipped.is_empty() && with_ancestors(path).any(|it| self.skipped.contains_key(&it))
@@ -105,19 +121,21 @@ impl Planner<'_> {
             }
         }
         let pairs = stream::iter(reads).buffered(MAX_QUEUED_ACLS).boxed().try_collect::<Vec<_>>();
-        let (mut differences, pairs) =
+        let (mut matches, pairs) =
             try_join(self.compare_data(&compared).boxed(), pairs.boxed()).await?;
 
         let was_skipped = self.inbox.skipped.lock();
         let is_retried =
             |path: &&ZkPath| nodes.contains_key(*path) || has_deleted_ancestor(nodes, path);
         plan.retried = was_skipped.iter().filter(is_retried).cloned().collect();
-        // The nodes that the copy is known to have after the plan. Parents come first in `pairs`.
-        let mut present = BTreeSet::new();
+        // Parents come first in `pairs`.
         for (path, source, copy, mut old) in pairs {
             if let Ok(Some(node)) = &mut old {
-                match differences.remove(&copy) {
-                    Some(Ok(differs)) => node.needs_data = differs,
+                node.needs_data = source.is_none_or(|source| {
+                    !self.inbox.ledger.lock().is_equal(&copy, &source.stat, &node.stat)
+                });
+                match matches.remove(&copy) {
+                    Some(Ok(equal_at)) => node.needs_data = equal_at != Some(node.stat.mzxid),
                     Some(Err(err)) if err.kind() == ErrorKind::NoAuth => old = Err(err),
                     Some(Err(err)) => return Err(err),
                     None => {}
@@ -139,32 +157,61 @@ impl Planner<'_> {
                     continue;
                 }
             };
-            match (source.zip(acl), old) {
-                (None, old) => delete(&mut plan, path, copy, old),
-                (Some(_), None) if path.parent().is_none_or(|it| !present.contains(&it)) => {
-                    plan.postponed.push(path.clone());
-                }
-                (Some((source, acl)), Some(old)) if !old.stat.is_ephemeral() => {
-                    self.update(&mut plan, source, acl, copy, &old);
-                    present.insert(path);
-                }
-                (Some((source, acl)), old) => {
-                    delete(&mut plan, path, copy.clone(), old);
-                    let options = CreateOptions::default().with_acl(acl);
-                    let create = MultiOp::Create { path: copy, data: source.data.clone(), options };
-                    plan.ops.push((path.clone(), create));
-                    present.insert(path);
-                }
-            }
+            self.plan_node(&mut plan, path, source.zip(acl), copy, old);
         }
         Ok(plan)
     }
 
-    /// Returns for each path of the copy in `nodes` whether its data differs from its source.
+    /// Adds the writes that turn `old`, the node `copy`, into the source's node `path` under the given ACL.
+    fn plan_node(
+        &self,
+        plan: &mut Plan,
+        path: &ZkPath,
+        source: Option<(&Entry, Vec<Acl>)>,
+        copy: ZkPath,
+        old: Option<CopiedNode>,
+    ) {
+        let source_stat = source.as_ref().map(|(entry, _)| entry.stat);
+        let old_stat = old.as_ref().map(|old| old.stat);
+        let earlier_writes = plan.writes();
+        match (source, old) {
+            (None, old) => delete(plan, path, copy.clone(), old),
+            (Some(_), None) if path.parent().is_none_or(|it| !plan.present.contains_key(&it)) => {
+                return plan.postponed.push(path.clone());
+            }
+            (Some((source, acl)), Some(old)) if !old.stat.is_ephemeral() => {
+                self.update(plan, source, acl, copy.clone(), &old);
+            }
+            (Some((source, acl)), old) => {
+                delete(plan, path, copy.clone(), old);
+                let options = CreateOptions::default().with_acl(acl);
+                let create =
+                    MultiOp::Create { path: copy.clone(), data: source.data.clone(), options };
+                plan.ops.push((path.clone(), create));
+            }
+        }
+        let ledger = self.inbox.ledger.lock();
+        if plan.writes() > earlier_writes
+            && ledger.is_foreign(
+                &copy,
+                source_stat.as_ref(),
+                old_stat.as_ref(),
+                self.claim.handover,
+            )
+        {
+            plan.reverted.push(path.clone());
+        }
+        if let Some(source) = source_stat {
+            let node = PlannedNode { copy, source, old: old_stat.unwrap_or_default() };
+            plan.present.insert(path.clone(), node);
+        }
+    }
+
+    /// Returns for each path of the copy in `nodes` its `mzxid`, if its data equals its source.
     async fn compare_data(
         &self,
         nodes: &[(ZkPath, &Entry)],
-    ) -> Result<BTreeMap<ZkPath, Result<bool>>> {
+    ) -> Result<BTreeMap<ZkPath, Result<Option<i64>>>> {
         let mut batches = Vec::new();
         for batch in nodes.chunks(Window::DATA.reads) {
             batches.push(async move {
@@ -174,19 +221,19 @@ impl Planner<'_> {
             });
         }
         let mut batches = stream::iter(batches).buffer_unordered(Window::DATA.batches).boxed();
-        let mut differences = BTreeMap::new();
+        let mut matches = BTreeMap::new();
         while let Some((batch, replies)) = batches.next().await {
             for ((copy, source), reply) in batch.iter().zip(replies?) {
-                let differs = match reply {
+                let equal_at = match reply {
                     // Each further batch would cost another timeout.
                     Err(err) if err.is_unavailable() => return Err(err),
-                    reply => reply
-                        .map(|it| !matches!(it, ReadReply::Node(old) if old.data == source.data)),
+                    Ok(ReadReply::Node(old)) if old.data == source.data => Ok(Some(old.stat.mzxid)),
+                    reply => reply.map(|_| None),
                 };
-                differences.insert(copy.clone(), differs);
+                matches.insert(copy.clone(), equal_at);
             }
         }
-        Ok(differences)
+        Ok(matches)
     }
 
     /// Reads what is needed to give the node `copy` the source's `value`. Fails with `NoAuth` if either is unreadable.

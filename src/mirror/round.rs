@@ -25,7 +25,7 @@ use crate::model::panics::contain;
 use crate::model::{ErrorKind, Result, TreeEvent, TreeWatch, ZkPath, wall_clock};
 use crate::recipes::common::Json as _;
 use crate::runtime::reports;
-use crate::tree::cut::{Changes, Tracker, Value};
+use crate::tree::cut::{Changes, Tracker, Value, some_of};
 
 /// How often a round tries to read a cut, before it copies the nodes as they are.
 const MAX_CUT_TRIES: usize = 10;
@@ -71,7 +71,7 @@ impl<'a> Rounds<'a> {
                 woken.wake();
             }
         });
-        let writer = Writer::new(trees, claim);
+        let writer = Writer::new(trees, claim, &inbox.ledger);
         Ok(Rounds {
             trees,
             claim,
@@ -168,6 +168,7 @@ impl<'a> Rounds<'a> {
         if let Some(why) = plan.skipped.get(trees.top()) {
             return Err(trees.uncopyable(why));
         }
+        self.note_copied(&plan);
         self.note_skipped(&plan);
         if resumes_subtree(&plan) {
             inbox.need_catch_up();
@@ -226,6 +227,27 @@ impl<'a> Rounds<'a> {
         self.writer.record.stopped = Some(why);
         self.writer.commit(Vec::new(), self.writer.record.clone()).await?;
         Err(stopped)
+    }
+
+    /// Remembers which nodes are equal to their copies after `plan`, and logs the writes that it has reverted.
+    fn note_copied(&self, plan: &Plan) {
+        let mut ledger = self.inbox.ledger.lock();
+        for (path, node) in &plan.present {
+            if plan.is_skipped(path) {
+                ledger.note_skipped(&node.copy);
+            } else {
+                ledger.note_copied(&node.copy, &node.source, &node.old);
+            }
+        }
+        let reverted = plan.reverted.iter().filter(|path| !plan.is_skipped(path));
+        let reverted: Vec<_> = reverted.filter_map(|path| self.trees.to_copy.apply(path)).collect();
+        if !reverted.is_empty() {
+            let copy = self.trees.paths.copy.clone();
+            let paths = some_of(&reverted);
+            reports::send(Level::WARN, move || {
+                warn!(target: "zkcells::mirror", %copy, paths, "reverted the writes of another client; write to the source");
+            });
+        }
     }
 
     /// Remembers which nodes `plan` has skipped, and logs the new ones.

@@ -3,11 +3,14 @@
 use std::collections::VecDeque;
 use std::mem::take;
 
+use parking_lot::Mutex;
+
 use super::claim::{Claim, Trees};
-use super::nodes::Record;
+use super::ledger::Ledger;
+use super::nodes::{OPERATION, Record};
 use super::plan::{AclChange, Plan};
 use crate::conn::ConnExt as _;
-use crate::model::{Error, ErrorKind, Multi, MultiOp, Result, Version, ZkPath};
+use crate::model::{Error, ErrorKind, Multi, MultiOp, MultiReply, Result, Version, ZkPath};
 use crate::recipes::common::Json as _;
 
 /// How many ACLs are set at once.
@@ -16,6 +19,7 @@ const MAX_IN_FLIGHT: usize = 256;
 /// The only writer of a copy.
 pub(super) struct Writer<'a> {
     trees: &'a Trees,
+    ledger: &'a Mutex<Ledger>,
     /// The basis of the next data of `state`.
     pub(super) record: Record,
     version: i32,
@@ -28,8 +32,8 @@ fn is_rejection(err: &Error) -> bool {
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(trees: &'a Trees, claim: &Claim) -> Self {
-        Writer { trees, record: claim.record.clone(), version: claim.version }
+    pub(super) fn new(trees: &'a Trees, claim: &Claim, ledger: &'a Mutex<Ledger>) -> Self {
+        Writer { trees, ledger, record: claim.record.clone(), version: claim.version }
     }
 
     /// Applies `plan`, and adds the nodes that the target rejects to its skipped ones. `finish` completes the record
@@ -128,11 +132,17 @@ impl<'a> Writer<'a> {
     pub(super) async fn commit(&mut self, ops: Vec<MultiOp>, record: Record) -> Result<()> {
         let version = Version::Exact(self.version);
         let mut transaction = Multi::new().set(&self.trees.paths.state, record.to_json(), version);
-        transaction.extend(ops);
+        transaction.extend(ops.iter().cloned());
         let paths = &self.trees.paths;
         let transaction =
             transaction.check(&paths.lock, Version::Any).check(&paths.copy, Version::Any);
-        self.trees.target.multi(transaction).await?;
+        let replies = self.trees.target.multi(transaction).await?;
+        let Some(MultiReply::Set(state)) = replies.first() else {
+            return Err(Error::unexpected_reply(OPERATION, &paths.state));
+        };
+        for op in &ops {
+            self.ledger.lock().note_write(op, state.mzxid);
+        }
         self.version = self.version.wrapping_add(1);
         self.record = record;
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::Op;
-use zkcells::mirror::State;
+use zkcells::mirror::{Mirror, State};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, Intercept, Mode, Multi, Pending, Perms, Version,
 };
@@ -15,6 +15,7 @@ use super::{
     now, private, refusal, user,
 };
 use crate::support::intercept::{Part, hold_next};
+use crate::support::within;
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_has_the_readers_of_the_source_and_only_the_mirror_as_writer() {
@@ -303,4 +304,32 @@ async fn a_late_acl_of_a_former_mirror_does_not_expose_newer_data() {
     sleep(ROUND).await;
     sites.assert_equal();
     assert_eq!(sites.target.get("/copy/a").await.unwrap().stat.aversion, fenced);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_an_event_arrives_with_the_next_comparison() {
+    let sites = Sites::new();
+    let _mirror = sites.mirror().await;
+    sites.set_acl("/config/a", vec![user("alice", Perms::ALL)]);
+    sites.put("/config/a", "2");
+    sites.set_acl("/config/a", Acl::open());
+    sites.put("/config/newer", "");
+    sleep(COMPARISON).await;
+    sites.assert_equal();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_first_copy_does_not_delay_a_revocation() {
+    let sites = Sites::new();
+    for name in 0..2100 {
+        sites.put(&format!("/config/a/{name}"), "");
+    }
+    let target = sites.target_conn();
+    target.delay(3 * ROUND);
+    let mirror = Mirror::start(sites.source_conn(), SOURCE, target.clone(), COPY).unwrap();
+    within(10 * COMPARISON, "the first copy", mirror.ready()).await.unwrap();
+    target.delay(std::time::Duration::ZERO);
+    sites.set_acl("/config/a", private("alice"));
+    sleep(COMPARISON).await;
+    assert_eq!(sites.stranger().get("/copy/a").await.unwrap_err().kind(), ErrorKind::NoAuth);
 }

@@ -215,3 +215,29 @@ async fn a_set_during_the_first_cut_after_a_restart_deletes_nothing() {
     assert_eq!(sites.copy()["/a/newer"], "2");
     assert_eq!(sites.target.exists("/copy/a/newer/child").await.unwrap(), Some(child));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_mirror_reads_no_data_after_a_first_copy_or_a_restart() {
+    let sites = Sites::new();
+    sites.put("/config/b", "");
+    for data in ["first", "restarted"] {
+        let sides = [sites.source_conn(), sites.target_conn()].map(Intercept::new);
+        let mirror = follow(sides[0].clone(), sides[1].clone()).await;
+        sites.put("/config/b", data);
+        sleep(ROUND).await;
+        let reads = Arc::new(Mutex::new(Vec::new()));
+        for side in sides {
+            let reads = reads.clone();
+            side.on(move |request| {
+                if matches!(request.op, Op::Get(_) | Op::ReadMany(_)) {
+                    reads.lock().push(request.to_string());
+                }
+                None
+            });
+        }
+        sleep(COMPARISON).await;
+        assert_eq!(*reads.lock(), [""; 0]);
+        drop(mirror);
+        sleep(ROUND).await;
+    }
+}
