@@ -18,8 +18,10 @@ use crate::model::{
 use crate::recipes::common::{Json as _, Owner, random_id};
 use crate::runtime::background::sleep;
 use crate::runtime::reports;
+use crate::tree::cut::last_change;
 use crate::tree::diff::Scope;
 use crate::tree::origin::Reserved;
+use crate::tree::scan::{ScanOptions, scan};
 use crate::tree::{Entry, ensure_path};
 
 /// How often a standby checks the source and the lock without an event.
@@ -96,16 +98,13 @@ impl Trees {
     /// Returns why the copy with `record` must not follow a source whose top node has the stat `top`.
     pub(super) fn reason_to_stop(&self, record: &Record, top: Option<&Stat>) -> Option<String> {
         let path = self.top();
-        let earlier =
-            record.stopped.as_ref().map(|why| format!("a mirror stopped earlier because {why}"));
-        earlier.or_else(|| match top {
-            None => Some(format!("the source {path} is missing")),
+        match top {
+            _ if record.stays_stopped => record.stopped.clone(),
             Some(top) if SourceId::of(path, top) == record.source => None,
-            Some(_) => Some(format!(
-                "the source {path} is not the node that was copied so far (which had the path {} in its cell)",
-                record.source.path
+            _ => Some(format!(
+                "the source {path} is missing, or is not the node that was copied so far"
             )),
-        })
+        }
     }
 
     /// Returns the error of a mirror that stops for the reason `why`.
@@ -258,6 +257,56 @@ impl Trees {
         Err(self.error(ErrorKind::Config, why))
     }
 
+    /// Returns why this mirror cannot follow the source `top`. Fails instead if it need not take the lock to say so.
+    async fn find_obstacle(&self, top: Option<Stat>) -> Result<Option<Error>> {
+        let Some((record, _)) = self.read_record().await? else {
+            let why = format!(
+                "the source {} is missing; once it exists, it overwrites the copy",
+                self.top()
+            );
+            return top.map(|_| None).ok_or_else(|| self.error(ErrorKind::NoNode, why));
+        };
+        match self.reason_to_stop(&record, top.as_ref()).map(|why| self.stopped(&why)) {
+            Some(err) if record.stopped.is_some() => Err(err),
+            obstacle => Ok(obstacle),
+        }
+    }
+
+    /// Sets or clears the stop in `record`, for a source whose top node has the stat `top`.
+    async fn stop_or_resume(&self, record: &mut Record, top: Option<Stat>) -> Result<()> {
+        let mut why = self.reason_to_stop(record, top.as_ref());
+        // Later writes take a restored source past any position, so this is decided only once.
+        if why.is_none()
+            && record.stopped.is_some()
+            && self.progress(record.position).await? != Progress::Reached
+        {
+            why = Some(format!(
+                "the source {} has returned, but its readable nodes were older than the copy",
+                self.top()
+            ));
+            record.stays_stopped = true;
+        }
+        record.stopped = why;
+        Ok(())
+    }
+
+    /// Returns whether a node of the source has changed at or after `zxid`. A deletion counts for the parent.
+    pub(super) async fn progress(&self, zxid: i64) -> Result<Progress> {
+        let excluded = self.settings.scope.excluded.clone();
+        let options = ScanOptions { only_stats: true, excluded, ..ScanOptions::default() };
+        let mut entries = scan(&self.source, self.top(), options);
+        let mut progress = Progress::Behind;
+        while let Some(entry) = entries.next().await {
+            match entry {
+                Ok(entry) if last_change(&entry.stat) >= zxid => return Ok(Progress::Reached),
+                Ok(_) => {}
+                Err(err) if err.kind() == ErrorKind::NoAuth => progress = Progress::Unknown,
+                Err(err) => return Err(err),
+            }
+        }
+        Ok(progress)
+    }
+
     fn foreign_copy(&self) -> Error {
         let why = format!(
             "it was created with other credentials; use those, or delete it together with {}",
@@ -267,19 +316,18 @@ impl Trees {
     }
 }
 
+/// Whether the source has reached a zxid.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    Reached,
+    Behind,
+    /// Only an unreadable node could show it.
+    Unknown,
+}
+
 /// Returns the options for a node of `owner` on which all other clients have the permissions `others`.
 fn shared(owner: &Acl, others: Perms) -> CreateOptions {
     CreateOptions::default().with_acl(vec![Acl::world(others), owner.clone()])
-}
-
-/// Whether a mirror has shown that it was given the copy's source.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Role {
-    /// Another source may be a typo, so it stops only this mirror.
-    #[default]
-    Candidate,
-    /// Another source has replaced the right one, which stops all mirrors of the copy.
-    FormerHolder,
 }
 
 /// The lock's node. It is read before its deletion, because it may have been deleted and taken by another mirror.
@@ -308,10 +356,10 @@ pub(super) struct Claim {
 
 impl Claim {
     /// Creates the copy if it is missing, and waits for its lock. Calls `on_standby` before it waits.
-    pub(super) async fn acquire(trees: &Trees, role: Role, on_standby: impl Fn()) -> Result<Claim> {
+    pub(super) async fn acquire(trees: &Trees, on_standby: impl Fn()) -> Result<Claim> {
         let mut owner = Acl::creator(Perms::ALL);
         loop {
-            match Claim::try_acquire(trees, role, &owner).await {
+            match Claim::try_acquire(trees, &owner).await {
                 // Only this shows on all versions that the session has no credentials.
                 Err(err) if err.kind() == ErrorKind::InvalidAcl && owner.scheme == "auth" => {
                     owner = Acl::world(Perms::ALL);
@@ -325,9 +373,9 @@ impl Claim {
     }
 
     /// Fails with `NodeExists` if another mirror is ahead.
-    async fn try_acquire(trees: &Trees, role: Role, owner: &Acl) -> Result<Claim> {
+    async fn try_acquire(trees: &Trees, owner: &Acl) -> Result<Claim> {
         let Trees { target, paths, .. } = trees;
-        // The source comes first, so that a mirror that cannot read it leaves the lock to others.
+        // The source comes first, so that a mirror that cannot reach it leaves the lock to others.
         let (top, ()) = tokio::try_join!(trees.read_top(), trees.check_no_chain())?;
         let czxid = loop {
             match trees.find_copy().await? {
@@ -335,13 +383,7 @@ impl Claim {
                 None => trees.create_copy(top, owner).await?,
             }
         };
-
-        if role == Role::Candidate
-            && let Some((record, _)) = trees.read_record().await?
-            && let Some(why) = trees.reason_to_stop(&record, top.as_ref())
-        {
-            return Err(trees.stopped(&why));
-        }
+        let obstacle = trees.find_obstacle(top).await?;
 
         let id = random_id();
         let options = CreateOptions { mode: Mode::Ephemeral, ..shared(owner, Perms::READ) };
@@ -350,6 +392,8 @@ impl Claim {
         let lock = OwnedNode::create(target, &trees.target_session, &paths.lock, holder, &options);
         let (lock, _, created) = lock.await.map_err(|err| match err.kind() {
             ErrorKind::NoAuth => trees.foreign_copy(),
+            // A mirror that could not take over must not call itself a standby.
+            ErrorKind::NodeExists => obstacle.unwrap_or(err),
             _ => err,
         })?;
         let lock = HeldLock(lock);
@@ -373,20 +417,17 @@ impl Claim {
         let (mut record, old) = match stored {
             Some(stored) => stored,
             None => {
-                let top = trees.check_new_source(top).await?;
-                let record = trees.new_record(&top);
-                let (_, stat) = target
-                    .create(&paths.state, record.to_json(), shared(owner, Perms::READ))
-                    .await?;
+                let record = trees.new_record(&trees.check_new_source(top).await?);
+                let options = shared(owner, Perms::READ);
+                let (_, stat) = target.create(&paths.state, record.to_json(), options).await?;
                 (record, stat)
             }
         };
         record.writer = id;
-        let reason_to_stop = trees.reason_to_stop(&record, top.as_ref());
-        record.stopped = record.stopped.or(reason_to_stop.clone());
+        trees.stop_or_resume(&mut record, top).await?;
         // The new version fails all transactions of earlier holders that are still on their way.
         let stat = target.set(&paths.state, record.to_json(), Version::Exact(old.version)).await?;
-        match &reason_to_stop {
+        match &record.stopped {
             Some(why) => Err(trees.stopped(why)),
             None => Ok(Claim {
                 _lock: lock,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 
 use super::acl::{self, CopyAcls};
-use super::claim::Trees;
+use super::claim::{Progress, Trees};
 use super::inbox::Inbox;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
@@ -17,7 +17,7 @@ use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree::cut::last_change;
 use crate::tree::diff::{Aspects, Pair, Scope, Source, Subtree, pairs};
-use crate::tree::scan::{Entries, ScanOptions, scan};
+use crate::tree::scan::{Entries, ScanOptions};
 
 /// The shortest pause between comparisons.
 const MIN_PAUSE: Duration = Duration::from_secs(30);
@@ -149,7 +149,7 @@ pub(super) async fn wait_for_position(
     loop {
         let start = Moment::now();
         trees.source.sync(trees.top()).await?;
-        if may_have_reached(trees, position).await? {
+        if trees.progress(position).await? != Progress::Behind {
             return Ok(());
         }
         let why = format!(
@@ -164,22 +164,4 @@ pub(super) async fn wait_for_position(
             return Err(behind);
         }
     }
-}
-
-/// Whether a node of the source has changed at or after `zxid`, or is unreadable and so may have.
-///
-/// A deletion counts for the parent.
-async fn may_have_reached(trees: &Trees, zxid: i64) -> Result<bool> {
-    let excluded = trees.settings.scope.excluded.clone();
-    let options = ScanOptions { only_stats: true, excluded, ..ScanOptions::default() };
-    let mut entries = scan(&trees.source, trees.top(), options);
-    while let Some(entry) = entries.next().await {
-        match entry {
-            Ok(entry) if last_change(&entry.stat) >= zxid => return Ok(true),
-            Ok(_) => {}
-            Err(err) if err.kind() == ErrorKind::NoAuth => return Ok(true),
-            Err(err) => return Err(err),
-        }
-    }
-    Ok(false)
 }

@@ -71,7 +71,7 @@ use tracing::{Level, info, warn};
 pub use self::nodes::Status;
 pub use self::options::MirrorOptions;
 
-use self::claim::{Claim, Role, Settings, Trees};
+use self::claim::{Claim, Settings, Trees};
 use self::inbox::Inbox;
 use self::nodes::{MirrorPaths, OPERATION};
 use self::round::Rounds;
@@ -127,6 +127,9 @@ pub enum State {
     /// It has failed for this reason, and tries again by itself.
     Waiting(Error),
     /// It has stopped for this reason, which needs an operator. The copy stays readable.
+    ///
+    /// After `WrongEnsemble`, it checks again about every five seconds. It resumes when `<target>.mirror/state` is deleted,
+    /// or when the source's original top node returns and is not behind the copy. Any other reason is final.
     Stopped(Error),
 }
 
@@ -202,7 +205,7 @@ impl Mirror {
         self.state.borrow().clone()
     }
 
-    /// Returns the current state, and then the latest state after each change. It ends when the mirror stops.
+    /// Returns the current state, and then the latest state after each change. It ends after a final stop.
     pub fn states(&self) -> Updates<State> {
         let mut changes = self.state.clone();
         changes.mark_changed();
@@ -224,7 +227,7 @@ impl Mirror {
     /// - `Config` if the copy was made with other [options](MirrorOptions), or from another path.
     /// - `NoAuth` or `AuthFailed` if it may not read the source's top node or write the copy.
     /// - `WrongEnsemble` if the source's top node was deleted or replaced, or a chroot has hidden an overlap. To accept
-    ///   a new source, delete `<target>.mirror/state`, and start the mirror again.
+    ///   a new source, delete `<target>.mirror/state`.
     ///
     /// # Cancel safety
     ///
@@ -256,17 +259,17 @@ struct MirrorTask {
 struct History {
     /// Whether both ensembles have ever accepted the credentials.
     has_connected: bool,
-    role: Role,
+    has_held_lock: bool,
     last_error: Option<ErrorKind>,
 }
 
 impl History {
-    /// Whether an error of this `kind` needs an operator.
+    /// Whether an error of this `kind` ends the mirror.
     fn is_permanent(&self, kind: ErrorKind) -> bool {
         use ErrorKind::*;
         match kind {
             BadArguments | BadData | BadPath | Config | NoAuth | NoCellRoot | UnknownCell
-            | Unsupported | WrongEnsemble => true,
+            | Unsupported => true,
             // A ticket or a certificate that has worked will probably be renewed.
             AuthFailed => !self.has_connected,
             // A reload of the configuration closes a cell's connection, and opens another.
@@ -277,7 +280,7 @@ impl History {
 }
 
 impl MirrorTask {
-    /// Mirrors until an error that needs an operator.
+    /// Mirrors until an error that no retry can repair.
     async fn run(&self) -> Error {
         let mut pauses = RETRY_BACKOFF;
         let mut history = History::default();
@@ -288,7 +291,10 @@ impl MirrorTask {
                 return err;
             }
             history.last_error = Some(err.kind());
-            self.enter(State::Waiting(err));
+            self.enter(match err.kind() {
+                ErrorKind::WrongEnsemble => State::Stopped(err),
+                _ => State::Waiting(err),
+            });
             if start.elapsed() > STABLE_AFTER {
                 pauses.reset();
             }
@@ -301,15 +307,15 @@ impl MirrorTask {
         let trees = Trees::connect(&self.source, &self.target, &self.paths, &self.settings).await?;
         history.has_connected = true;
         history.last_error = None;
-        let claim = Claim::acquire(&trees, history.role, || self.enter(State::Standby)).await?;
-        if claim.acls.is_anonymous() && history.role == Role::Candidate {
+        let claim = Claim::acquire(&trees, || self.enter(State::Standby)).await?;
+        if claim.acls.is_anonymous() && !history.has_held_lock {
             let copy = self.paths.copy.clone();
             reports::send(Level::WARN, move || {
                 warn!(target: "zkcells::mirror", %copy,
                     "the mirror has no credentials, so it copies only world-readable nodes, and anyone can write the copy");
             });
         }
-        history.role = Role::FormerHolder;
+        history.has_held_lock = true;
 
         let inbox = Arc::new(Inbox::default());
         let mut rounds = Rounds::start(&trees, &claim, &inbox).await?;

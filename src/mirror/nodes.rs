@@ -141,6 +141,9 @@ pub(crate) struct Record {
     pub(super) consistent: bool,
     pub(super) skipped: usize,
     pub(super) stopped: Option<String>,
+    /// Whether not even the original top node ends the stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) stays_stopped: bool,
 }
 
 impl Record {
@@ -155,6 +158,7 @@ impl Record {
             consistent: false,
             skipped: 0,
             stopped: None,
+            stays_stopped: false,
         }
     }
 
@@ -202,7 +206,7 @@ pub struct Status {
     pub skipped: usize,
     /// Whether a mirror holds the lock. A mirror that was killed holds it until its session expires.
     pub has_mirror: bool,
-    /// Why all mirrors of this copy stay stopped until `<target>.mirror/state` is deleted.
+    /// Why all mirrors of this copy have stopped. [`State::Stopped`](super::State::Stopped) says when they resume.
     pub stopped: Option<String>,
 }
 

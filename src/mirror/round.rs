@@ -210,7 +210,7 @@ impl<'a> Rounds<'a> {
 
     /// Stops all mirrors of the copy if `nodes` are from a replaced source, or from one that contains the copy.
     async fn check_source(&mut self, nodes: &BTreeMap<ZkPath, Value>) -> Result<()> {
-        let record = &self.writer.record;
+        let record = &mut self.writer.record;
         // The top node is in each round that follows its deletion, and in the first round.
         let top = nodes.get(self.trees.top()).cloned().transpose()?;
         let mut why =
@@ -220,6 +220,7 @@ impl<'a> Rounds<'a> {
                 && Record::from_json(&entry.data).is_some_and(|it| it.writer == record.writer)
             {
                 why = Some(format!("the source contains this mirror's own node {}", entry.path));
+                record.stays_stopped = true;
             }
         }
         let Some(why) = why else { return Ok(()) };

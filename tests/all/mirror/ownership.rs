@@ -1,6 +1,5 @@
 //! Which sources and targets a mirror accepts, when it stops, and which of several mirrors writes.
 
-use futures::StreamExt as _;
 use tokio::time::sleep;
 use zkcells::mirror::{Mirror, State};
 use zkcells::{
@@ -16,9 +15,9 @@ use crate::support::intercept::{Part, hold_next, is_writing_multi};
 use crate::support::soon;
 
 async fn assert_stops(mirror: &Mirror, kind: ErrorKind, text: &str) {
-    let states: Vec<State> = soon("the stop", mirror.states().collect()).await;
-    let Some(State::Stopped(err)) = states.last() else { panic!("{states:?}") };
-    assert_error(err, kind, text);
+    sleep(COMPARISON).await;
+    let State::Stopped(err) = mirror.state() else { panic!("{mirror:?}") };
+    assert_error(&err, kind, text);
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,24 +105,56 @@ async fn a_wrong_password_on_either_side_deletes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_source_stops_all_mirrors_until_the_state_is_deleted() {
+async fn an_empty_source_stops_the_mirror_until_the_original_returns() {
     let sites = Sites::new();
     let mirror = sites.mirror().await;
-    let backup = sites.source.ensemble().snapshot();
+    let original = sites.source.ensemble().snapshot();
     sites.source.ensemble().restore(&MemoryEnsemble::new().snapshot());
     assert_stops(&mirror, ErrorKind::WrongEnsemble, "/config is missing").await;
     assert!(sites.status().stopped.is_some());
-
-    sites.source.ensemble().restore(&backup);
-    sites.put("/config/a", "2");
-    let err = refusal(sites.source_conn(), SOURCE, sites.target_conn(), COPY).await;
-    assert_error(&err, ErrorKind::WrongEnsemble, "delete /copy.mirror/state");
     assert_eq!(sites.copy()["/a"], "1");
 
-    sites.target.delete(STATE, Version::Any).await.unwrap();
-    let _mirror = sites.mirror().await;
-    sleep(ROUND).await;
+    sites.source.ensemble().restore(&original);
+    sites.put("/config/a", "2");
+    sleep(COMPARISON).await;
     sites.assert_equal();
+    assert_eq!(sites.status().stopped, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_that_returns_behind_the_copy_waits_for_the_deletion_of_the_state() {
+    let sites = Sites::new();
+    let backup = sites.source.ensemble().snapshot();
+    sites.put("/config/a", "2");
+    let mirror = sites.mirror().await;
+    sites.source.ensemble().restore(&MemoryEnsemble::new().snapshot());
+    sleep(COMPARISON).await;
+    sites.source.ensemble().restore(&backup);
+    sleep(COMPARISON).await;
+    for _ in 0..20 {
+        sites.put("/config/b", "past the position");
+    }
+    assert_stops(&mirror, ErrorKind::WrongEnsemble, "older than the copy").await;
+    let err = refusal(sites.source_conn(), SOURCE, sites.target_conn(), COPY).await;
+    assert_error(&err, ErrorKind::WrongEnsemble, "delete /copy.mirror/state");
+    assert_eq!(sites.copy()["/a"], "2");
+
+    sites.target.delete(STATE, Version::Any).await.unwrap();
+    sleep(COMPARISON).await;
+    sites.assert_equal();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mirror_of_another_ensemble_does_not_keep_the_right_mirror_stopped() {
+    let sites = Sites::new();
+    drop(sites.mirror().await);
+    let wrong =
+        Mirror::start(MemoryEnsemble::new().connect(), SOURCE, sites.target_conn(), COPY).unwrap();
+    assert_stops(&wrong, ErrorKind::WrongEnsemble, "is missing").await;
+    assert!(sites.status().stopped.is_some());
+    let _mirror = sites.mirror().await;
+    assert_stops(&wrong, ErrorKind::WrongEnsemble, "is missing").await;
+    assert_eq!(sites.status().stopped, None);
 }
 
 #[tokio::test(start_paused = true)]
