@@ -16,7 +16,7 @@
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped`, with its `path` and the `reason`; `the mirror has no credentials`, once |
+//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped`, with its `path` and the `reason`; `reverted the writes of another client` and `closed` or `removed nodes that are no longer public`, with some `paths`; `the mirror has no credentials` and `ephemeral nodes are left out`, once |
 //! | | info | every other change of state |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Lock::with_layout`]; `member data overwritten`; `last good value kept`, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow; `waiting for a thread`, with the `reason` |
@@ -40,6 +40,7 @@
 //! | `zkcells_operation_seconds` | `cell`, `op` | histogram: from the call to the server's reply, queueing and dials included |
 //! | `zkcells_retries_total` | `cell`, `op` | operations sent again |
 //! | `zkcells_mirror_as_of_timestamp_seconds` | `copy` | gauge: when the last completed round of a [`mirror`] started, in Unix time; subtract it from the current time to get the age of the copy |
+//! | `zkcells_mirror_skipped_nodes` | `copy` | gauge: the subtrees that a mirror cannot copy; 0 on a standby |
 //!
 //! Install the recorder before the first connection is made, because handles are created once. A
 //! `read_many` counts as the requests that it needs.

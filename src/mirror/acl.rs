@@ -35,6 +35,11 @@ impl CopyAcls {
         Ok(self.with_own(readers))
     }
 
+    /// Returns the ACL for a skipped copy that keeps the readers in its `old` ACL. Former mirrors are not readers.
+    pub(super) fn for_skipped(&self, old: &[Acl]) -> Vec<Acl> {
+        self.with_own(old.iter().filter(|entry| entry.perms == Perms::READ).cloned().collect())
+    }
+
     /// Returns the ACL under which both the `old` and the `new` data of a node may be read.
     pub(super) fn intersection(&self, old: &[Acl], new: &[Acl]) -> Vec<Acl> {
         let old = readers(old);

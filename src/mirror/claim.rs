@@ -27,6 +27,9 @@ use crate::tree::{Entry, ensure_path};
 /// How often a standby checks the source and the lock without an event.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The stat of the source's top node: `None` if it is missing, `NoAuth` if the server hides it.
+type Top = Result<Option<Stat>>;
+
 /// What all attempts of one mirror share.
 pub(super) struct Settings {
     pub(super) options: MirrorOptions,
@@ -122,10 +125,23 @@ impl Trees {
     }
 
     /// Returns the current stat of the source's top node.
-    async fn read_top(&self) -> Result<Option<Stat>> {
-        match tokio::try_join!(self.source.sync(self.top()), self.source.get(self.top())) {
-            Ok(((), node)) => Ok(Some(node.stat)),
-            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => Ok(None),
+    async fn read_top(&self) -> Result<Top> {
+        match tokio::try_join!(self.source.sync(self.top()), self.source.exists(self.top())) {
+            Ok(((), stat)) => Ok(Ok(stat)),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => {
+                Ok(Ok(None))
+            }
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Err(err)),
+            Err(err) => Err(err),
+        }
+    }
+
+    /// Returns why a mirror with `acls` cannot copy the source's top node, if that is because of its ACL.
+    async fn find_denial(&self, acls: &CopyAcls) -> Result<Option<Error>> {
+        // `ADMIN` alone is enough to read an ACL.
+        match tokio::try_join!(self.source.get(self.top()), self.source.acl(self.top())) {
+            Ok((_, (acl, _))) => Ok(acls.for_copy(&acl).err().map(|why| self.uncopyable(why))),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Some(err)),
             Err(err) => Err(err),
         }
     }
@@ -205,8 +221,9 @@ impl Trees {
         let top = self.check_new_source(top).await?;
         self.check_ancestors(&top).await?;
         // This comes first, because a copy that was created without credentials would block a later start with them.
-        let (acl, _) = self.source.acl(self.top()).await?;
-        CopyAcls::new(vec![owner.clone()]).for_copy(&acl).map_err(|why| self.uncopyable(why))?;
+        if let Some(denial) = self.find_denial(&CopyAcls::new(vec![owner.clone()])).await? {
+            return Err(denial);
+        }
         let MirrorPaths { copy, dir, state, wait, .. } = &self.paths;
         if let Some(parent) = copy.parent() {
             ensure_path(&self.target, parent).await?;
@@ -257,19 +274,23 @@ impl Trees {
         Err(self.error(ErrorKind::Config, why))
     }
 
-    /// Returns why this mirror cannot follow the source `top`. Fails instead if it need not take the lock to say so.
-    async fn find_obstacle(&self, top: Option<Stat>) -> Result<Option<Error>> {
+    /// Returns why this mirror cannot follow the source `top`.
+    ///
+    /// It still takes a free lock, to record a stop or to close the copy. If neither is needed, this fails instead.
+    async fn find_obstacle(&self, top: Top, owner: &Acl) -> Result<Option<Error>> {
         let Some((record, _)) = self.read_record().await? else {
             let why = format!(
                 "the source {} is missing; once it exists, it overwrites the copy",
                 self.top()
             );
-            return top.map(|_| None).ok_or_else(|| self.error(ErrorKind::NoNode, why));
+            return top?.map(|_| None).ok_or_else(|| self.error(ErrorKind::NoNode, why));
         };
-        match self.reason_to_stop(&record, top.as_ref()).map(|why| self.stopped(&why)) {
-            Some(err) if record.stopped.is_some() => Err(err),
-            obstacle => Ok(obstacle),
-        }
+        let obstacle = match top.map(|top| self.reason_to_stop(&record, top.as_ref())) {
+            Ok(None) => return self.find_denial(&CopyAcls::new(vec![owner.clone()])).await,
+            Ok(Some(why)) => self.stopped(&why),
+            Err(denial) => denial,
+        };
+        if record.stopped.is_some() { Err(obstacle) } else { Ok(Some(obstacle)) }
     }
 
     /// Sets or clears the stop in `record`, for a source whose top node has the stat `top`.
@@ -348,6 +369,8 @@ pub(super) struct Claim {
     pub(super) since: i64,
     /// The zxid on the target of the last write of earlier holders, or a later one.
     pub(super) handover: i64,
+    /// Why the source's top node cannot be copied. The holder may then only close the copy.
+    pub(super) denial: Option<Error>,
     pub(super) acls: CopyAcls,
     /// The data and the version that `state` had after the lock was taken.
     pub(super) record: Record,
@@ -380,10 +403,10 @@ impl Claim {
         let czxid = loop {
             match trees.find_copy().await? {
                 Some(czxid) => break czxid,
-                None => trees.create_copy(top, owner).await?,
+                None => trees.create_copy(top.clone()?, owner).await?,
             }
         };
-        let obstacle = trees.find_obstacle(top).await?;
+        let obstacle = trees.find_obstacle(top.clone(), owner).await?;
 
         let id = random_id();
         let options = CreateOptions { mode: Mode::Ephemeral, ..shared(owner, Perms::READ) };
@@ -393,7 +416,7 @@ impl Claim {
         let (lock, _, created) = lock.await.map_err(|err| match err.kind() {
             ErrorKind::NoAuth => trees.foreign_copy(),
             // A mirror that could not take over must not call itself a standby.
-            ErrorKind::NodeExists => obstacle.unwrap_or(err),
+            ErrorKind::NodeExists => obstacle.clone().unwrap_or(err),
             _ => err,
         })?;
         let lock = HeldLock(lock);
@@ -417,14 +440,16 @@ impl Claim {
         let (mut record, old) = match stored {
             Some(stored) => stored,
             None => {
-                let record = trees.new_record(&trees.check_new_source(top).await?);
+                let record = trees.new_record(&trees.check_new_source(top.clone()?).await?);
                 let options = shared(owner, Perms::READ);
                 let (_, stat) = target.create(&paths.state, record.to_json(), options).await?;
                 (record, stat)
             }
         };
         record.writer = id;
-        trees.stop_or_resume(&mut record, top).await?;
+        if let Ok(top) = top {
+            trees.stop_or_resume(&mut record, top).await?;
+        }
         // The new version fails all transactions of earlier holders that are still on their way.
         let stat = target.set(&paths.state, record.to_json(), Version::Exact(old.version)).await?;
         match &record.stopped {
@@ -434,6 +459,7 @@ impl Claim {
                 czxid,
                 since: stat.mzxid,
                 handover: old.mzxid,
+                denial: obstacle.filter(|err| err.kind() == ErrorKind::NoAuth),
                 acls,
                 record,
                 version: stat.version,

@@ -39,8 +39,8 @@ pub(super) struct Work {
     /// The size of the data of `paths`, as far as it is known.
     bytes: usize,
     pub(super) requests: Vec<WaitRequest>,
-    /// The newest zxid that a comparison has seen in the source.
-    pub(super) newest: i64,
+    /// The newest zxid of the source, if a comparison has ended.
+    pub(super) newest: Option<i64>,
     is_due: bool,
 }
 
@@ -161,7 +161,7 @@ impl Inbox {
             if state.catch_up == CatchUp::Comparing {
                 state.catch_up = CatchUp::Done;
             }
-            state.work.newest = newest;
+            state.work.newest = Some(newest);
             state.work.is_due = true;
         });
     }

@@ -29,9 +29,11 @@
 //!   between comparisons is about 30 s, or 20 times as long as they read if that is longer. They read the data of a
 //!   node only if its stat has changed, or after a start or a reconnect.
 //! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
-//!   readers' digest hashes from a mirror without `ADMIN`. **Its older copy stays**, under its older ACL, so a
-//!   revocation that also locks out the mirror never arrives. An unreadable node counts as skipped even if it is
+//!   readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is
 //!   ephemeral. Since ZooKeeper 3.8.4 and 3.9.2, it triggers no events, so it may go unnoticed until the next comparison.
+//! - The older copy of a skipped node stays. If that copy is public but the source no longer is, it is closed to all
+//!   readers with its descendants. Without credentials, it is deleted instead, or emptied if it is the top node.
+//!   **A private copy keeps its readers**, because a denial could also mean that the mirror has a wrong password.
 //! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source.
 //! - During a catch-up, a node that has become readable can still list children that were deleted while it was private.
 //! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
@@ -46,8 +48,9 @@
 //! - There is no failover. Write and lock at the source.
 
 // `claim` checks the target and takes its lock. Then three loops run until one fails: `compare` and `requests` put
-// paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. After a failure, all of this
-// starts again, so nothing that was known before a gap or a lost reply is trusted.
+// paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. `revoke` closes what a round
+// has skipped. After a failure, all of this starts again, so
+// nothing that was known before a gap or a lost reply is trusted.
 mod acl;
 mod claim;
 mod compare;
@@ -57,6 +60,7 @@ pub(crate) mod nodes;
 mod options;
 mod plan;
 pub(crate) mod requests;
+mod revoke;
 mod round;
 mod writer;
 
@@ -75,6 +79,7 @@ use self::claim::{Claim, Settings, Trees};
 use self::inbox::Inbox;
 use self::nodes::{MirrorPaths, OPERATION};
 use self::round::Rounds;
+use self::writer::{Writer, export_skipped};
 use crate::conn::Conn;
 use crate::model::{Error, ErrorKind, IntoPath, Moment, Result, Updates};
 use crate::runtime::background::{Background, sleep};
@@ -86,6 +91,8 @@ static THREAD: Background = Background::new("zkcells-mirror", || {}).or_paused_r
 
 /// The pauses after failures.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+/// How much longer the pauses after `NoAuth` are, because each such attempt may scan the copy.
+const DENIAL_FACTOR: u32 = 6;
 /// How long an attempt must last for the pauses to start short again.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
@@ -268,8 +275,11 @@ impl History {
     fn is_permanent(&self, kind: ErrorKind) -> bool {
         use ErrorKind::*;
         match kind {
-            BadArguments | BadData | BadPath | Config | NoAuth | NoCellRoot | UnknownCell
-            | Unsupported => true,
+            BadArguments | BadData | BadPath | Config | NoCellRoot | UnknownCell | Unsupported => {
+                true
+            }
+            // The next attempt closes the copy of a revoked top node, and a later one may find it readable again.
+            NoAuth => !self.has_held_lock,
             // A ticket or a certificate that has worked will probably be renewed.
             AuthFailed => !self.has_connected,
             // A reload of the configuration closes a cell's connection, and opens another.
@@ -298,7 +308,8 @@ impl MirrorTask {
             if start.elapsed() > STABLE_AFTER {
                 pauses.reset();
             }
-            sleep(pauses.next_delay()).await;
+            let is_denied = history.last_error == Some(ErrorKind::NoAuth);
+            sleep(pauses.next_delay() * if is_denied { DENIAL_FACTOR } else { 1 }).await;
         }
     }
 
@@ -308,6 +319,14 @@ impl MirrorTask {
         history.has_connected = true;
         history.last_error = None;
         let claim = Claim::acquire(&trees, || self.enter(State::Standby)).await?;
+        let inbox = Arc::new(Inbox::default());
+        if let Some(denial) = &claim.denial {
+            let mut writer = Writer::new(&trees, &claim, &inbox.ledger);
+            writer.record.skipped = 1;
+            writer.commit(Vec::new(), writer.record.clone()).await?;
+            revoke::apply(&trees, &claim.acls, &mut writer, &trees.settings.scope.roots).await?;
+            return Err(denial.clone());
+        }
         if claim.acls.is_anonymous() && !history.has_held_lock {
             let copy = self.paths.copy.clone();
             reports::send(Level::WARN, move || {
@@ -317,7 +336,6 @@ impl MirrorTask {
         }
         history.has_held_lock = true;
 
-        let inbox = Arc::new(Inbox::default());
         let mut rounds = Rounds::start(&trees, &claim, &inbox).await?;
         compare::wait_for_position(&trees, claim.record.position, |err| {
             self.enter(State::Waiting(err));
@@ -339,6 +357,10 @@ impl MirrorTask {
             return;
         }
         let copy = self.paths.copy.clone();
+        if matches!(state, State::Standby) {
+            // The count is now up to the mirror that holds the lock.
+            export_skipped(&copy, 0);
+        }
         if matches!(state, State::Waiting(_) | State::Stopped(_)) {
             reports::send(Level::WARN, move || warn!(target: "zkcells::mirror", %copy, "{text}"));
         } else {

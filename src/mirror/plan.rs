@@ -57,7 +57,7 @@ pub(super) struct AclChange {
 }
 
 impl Plan {
-    fn writes(&self) -> usize {
+    pub(super) fn writes(&self) -> usize {
         self.narrow.len() + self.ops.len() + self.widen.len()
     }
 

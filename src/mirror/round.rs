@@ -18,8 +18,8 @@ use super::claim::{Claim, Trees};
 use super::inbox::{Inbox, WaitRequest, Work, with_ancestors};
 use super::nodes::Record;
 use super::plan::{Plan, Planner};
-use super::requests;
 use super::writer::Writer;
+use super::{requests, revoke};
 use crate::conn::ConnExt as _;
 use crate::model::panics::contain;
 use crate::model::{ErrorKind, Result, TreeEvent, TreeWatch, ZkPath, wall_clock};
@@ -151,7 +151,7 @@ impl<'a> Rounds<'a> {
         let is_complete = knew_all_differences && self.tracker.marked().is_empty();
         let resumes_subtree = |plan: &Plan| subtrees.iter().any(|path| !plan.is_skipped(path));
 
-        self.writer.record.position = position.max(zxid).max(work.newest);
+        self.writer.record.position = position.max(zxid).max(work.newest.unwrap_or_default());
         let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
         let finish = |plan: &Plan, record: &mut Record| {
             let skipped = skipped_elsewhere + plan.skipped.len();
@@ -169,7 +169,12 @@ impl<'a> Rounds<'a> {
             return Err(trees.uncopyable(why));
         }
         self.note_copied(&plan);
-        self.note_skipped(&plan);
+        let mut skipped = self.note_skipped(&plan);
+        if work.newest.is_some() {
+            // A comparison does not look into skipped subtrees.
+            skipped = inbox.skipped.lock().iter().cloned().collect();
+        }
+        revoke::apply(trees, &claim.acls, &mut self.writer, &skipped).await?;
         if resumes_subtree(&plan) {
             inbox.need_catch_up();
             return Ok(false);
@@ -251,17 +256,20 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Remembers which nodes `plan` has skipped, and logs the new ones.
-    fn note_skipped(&self, plan: &Plan) {
+    /// Remembers which nodes `plan` has skipped, and logs and returns the new ones.
+    fn note_skipped(&self, plan: &Plan) -> Vec<ZkPath> {
+        let mut new = Vec::new();
         let mut skipped = self.inbox.skipped.lock();
         skipped.retain(|path| !plan.retried.contains(path) || plan.skipped.contains_key(path));
         for (path, reason) in plan.skipped.clone() {
             if skipped.insert(path.clone()) {
+                new.push(path.clone());
                 let copy = self.trees.paths.copy.clone();
                 reports::send(Level::WARN, move || {
                     warn!(target: "zkcells::mirror", %copy, %path, reason, "node skipped");
                 });
             }
         }
+        new
     }
 }

@@ -10,6 +10,7 @@ use super::ledger::Ledger;
 use super::nodes::{OPERATION, Record};
 use super::plan::{AclChange, Plan};
 use crate::conn::ConnExt as _;
+use crate::model::panics::contain;
 use crate::model::{Error, ErrorKind, Multi, MultiOp, MultiReply, Result, Version, ZkPath};
 use crate::recipes::common::Json as _;
 
@@ -19,7 +20,7 @@ const MAX_IN_FLIGHT: usize = 256;
 /// The only writer of a copy.
 pub(super) struct Writer<'a> {
     trees: &'a Trees,
-    ledger: &'a Mutex<Ledger>,
+    pub(super) ledger: &'a Mutex<Ledger>,
     /// The basis of the next data of `state`.
     pub(super) record: Record,
     version: i32,
@@ -29,6 +30,14 @@ pub(super) struct Writer<'a> {
 fn is_rejection(err: &Error) -> bool {
     use ErrorKind::{InvalidAcl, NoAuth, QuotaExceeded, TooLarge};
     matches!(err.kind(), InvalidAcl | NoAuth | QuotaExceeded | TooLarge)
+}
+
+/// Sets the metric for the skipped nodes of `copy`.
+pub(super) fn export_skipped(copy: &ZkPath, count: usize) {
+    contain(|| {
+        metrics::gauge!("zkcells_mirror_skipped_nodes", "copy" => copy.to_string())
+            .set(count as f64);
+    });
 }
 
 impl<'a> Writer<'a> {
@@ -144,6 +153,7 @@ impl<'a> Writer<'a> {
             self.ledger.lock().note_write(op, state.mzxid);
         }
         self.version = self.version.wrapping_add(1);
+        export_skipped(&paths.copy, record.skipped);
         self.record = record;
         Ok(())
     }

@@ -145,4 +145,9 @@ fn describe() {
         Unit::Seconds,
         "from the call to the server's reply, queueing and dials included"
     );
+    gauge!(
+        "zkcells_mirror_as_of_timestamp_seconds",
+        "when the last completed round of a mirror started"
+    );
+    gauge!("zkcells_mirror_skipped_nodes", "subtrees that a mirror cannot copy");
 }

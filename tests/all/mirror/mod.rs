@@ -5,6 +5,7 @@ mod contract;
 mod copying;
 mod global_conn;
 mod ownership;
+mod revocation;
 mod selection;
 mod simulation;
 

@@ -1,0 +1,120 @@
+//! Takes the public copies of skipped nodes away from their readers, once the source no longer shows them to everyone.
+//!
+//! A denial proves a revocation only for a public copy, because no credentials were needed to read its source. For a
+//! private copy, it may just mean that the mirror has a wrong password.
+
+use std::collections::BTreeSet;
+
+use futures::future::try_join_all;
+use tracing::{Level, warn};
+
+use super::acl::{CopyAcls, is_public, is_same};
+use super::claim::Trees;
+use super::inbox::with_ancestors;
+use super::plan::{AclChange, Plan};
+use super::writer::Writer;
+use crate::conn::ConnExt as _;
+use crate::model::{ErrorKind, MultiOp, Result, Version, ZkPath};
+use crate::runtime::reports;
+use crate::tree::cut::some_of;
+use crate::tree::diff::Scope;
+use crate::tree::scan::{Entry, ScanOptions, scan_all};
+
+/// How many ACLs of the source are requested at once.
+const MAX_IN_FLIGHT: usize = 1000;
+
+/// Closes the revoked nodes in the source's subtrees `skipped` with their descendants, or deletes them if the mirror has
+/// no credentials. The other nodes of these subtrees keep their readers, but follow a change of the mirror's identities.
+pub(super) async fn apply(
+    trees: &Trees,
+    acls: &CopyAcls,
+    writer: &mut Writer<'_>,
+    skipped: &[ZkPath],
+) -> Result<()> {
+    let nodes = read_copies(trees, skipped).await?;
+    let mut revoked = BTreeSet::new();
+    for nodes in nodes.chunks(MAX_IN_FLIGHT) {
+        let checks: Vec<_> = nodes.iter().map(|node| if_revoked(trees, node)).collect();
+        revoked.extend(try_join_all(checks).await?.into_iter().flatten());
+    }
+
+    // The top of a revoked subtree is changed last, so that the next try finds what an interruption has left.
+    let mut descendants = Plan::default();
+    let mut tops = Plan::default();
+    let mut changed = Vec::new();
+    for Entry { path, acl: old, stat, .. } in nodes.into_iter().rev() {
+        let top = with_ancestors(&path).filter(|it| revoked.contains(it)).last();
+        let plan = if top.as_ref() == Some(&path) { &mut tops } else { &mut descendants };
+        if !acls.is_anonymous() {
+            let acl = acls.for_skipped(if top.is_some() { &[] } else { &old });
+            if is_same(&acl, &old) {
+                continue;
+            }
+            let change = AclChange { path: path.clone(), acl, version: stat.aversion };
+            plan.narrow.push((path.clone(), change));
+        } else if top.is_some() && path != trees.paths.copy {
+            let delete = MultiOp::Delete { path: path.clone(), version: Version::Any };
+            plan.ops.push((path.clone(), delete));
+        } else if top.is_some() && stat.data_length > 0 {
+            let set = MultiOp::Set {
+                path: path.clone(),
+                data: Default::default(),
+                version: Version::Any,
+            };
+            plan.ops.push((path.clone(), set));
+        } else {
+            continue;
+        }
+        writer.ledger.lock().note_skipped(&path);
+        changed.extend(top.map(|_| path));
+    }
+
+    // `consistent` does not cover skipped nodes.
+    let was_consistent = writer.record.consistent;
+    for mut plan in [descendants, tops] {
+        if plan.writes() > 0 {
+            writer.apply(&mut plan, |_, record| record.consistent = was_consistent).await?;
+            changed.retain(|path| !plan.is_skipped(path));
+        }
+    }
+    if !changed.is_empty() {
+        changed.reverse();
+        let copy = trees.paths.copy.clone();
+        let paths = some_of(&changed);
+        let action = if acls.is_anonymous() { "removed" } else { "closed" };
+        reports::send(Level::WARN, move || {
+            warn!(target: "zkcells::mirror", %copy, paths, "{action} nodes that are no longer public at the source");
+        });
+    }
+    Ok(())
+}
+
+/// Returns the stats and ACLs of the copies of the subtrees `roots`, parents first.
+async fn read_copies(trees: &Trees, roots: &[ZkPath]) -> Result<Vec<Entry>> {
+    let scope = Scope::new(roots.iter().filter_map(|path| trees.to_copy.apply(path)));
+    let options = ScanOptions { only_stats: true, acl: true, ..ScanOptions::default() };
+    let mut entries = scan_all(&trees.target, scope.roots, options);
+    let mut nodes = Vec::new();
+    while let Some(entry) = entries.next().await {
+        match entry {
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {}
+            entry => nodes.push(entry?),
+        }
+    }
+    Ok(nodes)
+}
+
+/// Returns the path of `copy` if it is public, but its source is not.
+async fn if_revoked(trees: &Trees, copy: &Entry) -> Result<Option<ZkPath>> {
+    let Some(path) = trees.to_copy.inverse().apply(&copy.path).filter(|_| is_public(&copy.acl))
+    else {
+        return Ok(None);
+    };
+    let is_revoked = match trees.source.acl(path).await {
+        Ok((acl, _)) => !is_public(&acl),
+        Err(err) if err.kind() == ErrorKind::NoAuth => true,
+        Err(err) if err.kind() == ErrorKind::NoNode => false,
+        Err(err) => return Err(err),
+    };
+    Ok(is_revoked.then(|| copy.path.clone()))
+}
