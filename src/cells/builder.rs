@@ -47,6 +47,8 @@ pub struct CellsBuilder {
     pub(super) local_cell: Option<String>,
     pub(super) global_addrs: Option<String>,
     pub(super) options: SessionOptions,
+    /// Whether cells get the credentials and client certificates of their entries.
+    pub(super) uses_cell_credentials: bool,
     environment: Environment,
 }
 
@@ -67,6 +69,7 @@ impl CellsBuilder {
             local_cell: None,
             global_addrs: None,
             options: SessionOptions::default(),
+            uses_cell_credentials: true,
             environment: Environment::real(),
         }
     }
@@ -195,7 +198,16 @@ impl CellsBuilder {
     }
 
     /// Returns the cell `name`: its `entry` in the file, with the settings that all cells get.
-    fn apply_to(&self, name: CellName, entry: CellConfig, embedded: &Embedded) -> CellConfig {
+    fn apply_to(&self, name: CellName, mut entry: CellConfig, embedded: &Embedded) -> CellConfig {
+        if !self.uses_cell_credentials {
+            entry.auth.clear();
+            entry.tls = entry.tls.map(|tls| crate::model::Tls {
+                cert: None,
+                key: None,
+                password: None,
+                ..tls
+            });
+        }
         let options = &self.options;
         CellConfig {
             name,

@@ -181,6 +181,21 @@ impl Cells {
         settings.build_with(self.0.embedded.clone())
     }
 
+    /// Returns this configuration without the credentials and client certificates in its file, also after a reload.
+    #[doc(hidden)]
+    pub fn without_cell_credentials(&self) -> Result<Cells> {
+        let mut settings = self.settings();
+        settings.uses_cell_credentials = false;
+        settings.build_with(self.0.embedded.clone())
+    }
+
+    /// Whether the options for all cells have credentials or a client certificate.
+    #[doc(hidden)]
+    pub fn has_common_credentials(&self) -> bool {
+        let options = &self.0.settings.options;
+        !options.auth.is_empty() || options.tls.as_ref().is_some_and(|tls| tls.cert.is_some())
+    }
+
     /// Reads the same sources again, and returns a new snapshot.
     ///
     /// Both snapshots share their in-memory ensembles.

@@ -233,7 +233,11 @@ impl Trees {
             .create(dir, "", shared(owner, Perms::READ))
             .create(state, self.new_record(&top).to_json(), shared(owner, Perms::READ))
             .create(wait, "", self.for_requests(owner).await?);
-        self.target.multi(nodes).await.map(drop).map_err(|err| err.at_index(None))
+        self.target.multi(nodes).await.map(drop).map_err(|err| match err.kind() {
+            ErrorKind::NoAuth => self
+                .error(err.kind(), "the mirror may not create it; grant it CREATE on the parent"),
+            _ => err.at_index(None),
+        })
     }
 
     /// Returns the options for the node `wait`. Only clients with `CREATE` on the copy's parent get it here, so that a
@@ -385,6 +389,11 @@ impl Claim {
             match Claim::try_acquire(trees, &owner).await {
                 // Only this shows on all versions that the session has no credentials.
                 Err(err) if err.kind() == ErrorKind::InvalidAcl && owner.scheme == "auth" => {
+                    if trees.settings.options.needs_credentials {
+                        let why = "the target has not authenticated the mirror, so anyone could write the copy; \
+                                   give the mirror a password";
+                        return Err(trees.error(ErrorKind::NoAuth, why));
+                    }
                     owner = Acl::world(Perms::ALL);
                 }
                 Err(err) if err.kind() == ErrorKind::NodeExists => {
@@ -447,6 +456,10 @@ impl Claim {
             }
         };
         record.writer = id;
+        if obstacle.is_none() {
+            let name = trees.settings.options.source_name.clone();
+            record.source_name = name.unwrap_or_else(|| trees.top().to_string());
+        }
         if let Ok(top) = top {
             trees.stop_or_resume(&mut record, top).await?;
         }

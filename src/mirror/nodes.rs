@@ -130,6 +130,9 @@ impl fmt::Display for Selection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) source: SourceId,
+    /// Where clients should write instead.
+    #[serde(default)]
+    pub(super) source_name: String,
     #[serde(flatten)]
     pub(crate) selection: Selection,
     /// The random id of the lock holder that wrote this.
@@ -150,6 +153,7 @@ impl Record {
     /// Returns the record of a copy of `source` before its first round.
     pub(super) fn new(source: SourceId, selection: Selection) -> Self {
         Record {
+            source_name: source.path.clone(),
             source,
             selection,
             writer: String::new(),
@@ -193,6 +197,8 @@ impl Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
+    /// The path or address of the source, as the last mirror has named it.
+    pub source: String,
     /// The time since the last completed round started, or up to 1 s more; `None` until the first copy is complete.
     ///
     /// The copy has all older writes, except for new ACLs, skipped nodes, and writes that the mirror could not read when
@@ -226,6 +232,7 @@ impl Status {
         let record = Record::parse(&paths.state, &state.data)?;
         let age_of = |millis| wall_clock().saturating_sub(Duration::from_millis(millis));
         Ok(Status {
+            source: record.source_name,
             age: record.as_of_ms.map(age_of),
             is_consistent: record.consistent,
             skipped: record.skipped,

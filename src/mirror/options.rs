@@ -25,6 +25,8 @@ use super::nodes::Selection;
 #[derive(Clone, Debug, Default)]
 pub struct MirrorOptions {
     pub(super) selection: Selection,
+    pub(super) needs_credentials: bool,
+    pub(super) source_name: Option<String>,
 }
 
 impl MirrorOptions {
@@ -42,6 +44,22 @@ impl MirrorOptions {
     #[must_use]
     pub fn with_excluded(mut self, subpath: impl Into<String>) -> Self {
         self.selection.exclude.insert(subpath.into());
+        self
+    }
+
+    /// Refuses a target that gives the session no identity, so that anyone could write the copy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_credentials_required(mut self) -> Self {
+        self.needs_credentials = true;
+        self
+    }
+
+    /// Sets [`Status::source`](super::Status::source), for a source whose path means something else in other sites.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_source_name(mut self, name: String) -> Self {
+        self.source_name = Some(name);
         self
     }
 }

@@ -13,9 +13,10 @@ use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::command::{Outcome, Workdir, exit_code, signal, silent};
-use crate::support::{until, within};
+use crate::support::until;
 
-const TO_ALL: &str = "/zk/global/config /zk/*/config";
+const TO_ALL: &str = "/zk/global/config /zk/*/config --insecure";
+const PROTECTED: &str = "/zk/global/config /zk/*/config --target-auth digest:secret";
 const STATE: &str = "/config.mirror/state";
 const LOCK: &str = "/config.mirror/lock";
 
@@ -62,6 +63,7 @@ impl Sites {
         let sites =
             Sites { global: Site::start().await, nyc: Site::start().await, zk: Workdir::new("{}") };
         sites.global.conn.create("/config", "one", Mode::Persistent).await.unwrap();
+        std::fs::write(sites.zk.dir.join("secret"), "mirror:secret").unwrap();
         sites.configure(json!({}));
         sites
     }
@@ -69,7 +71,9 @@ impl Sites {
     /// Replaces the configuration by both cells and `others`.
     fn configure(&self, mut others: Value) {
         others["global"] = self.global.cell();
-        others["nyc"] = self.nyc.cell();
+        if others["nyc"].is_null() {
+            others["nyc"] = self.nyc.cell();
+        }
         let new = self.zk.dir.join("new.json");
         std::fs::write(&new, others.to_string()).unwrap();
         std::fs::rename(new, self.zk.dir.join("cells.json")).unwrap();
@@ -157,7 +161,6 @@ async fn a_signal_passes_the_lock_to_a_standby() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_between_addresses_is_protected_by_the_credentials_of_the_target() {
     let sites = Sites::start().await;
-    std::fs::write(sites.zk.dir.join("secret"), "mirror:secret").unwrap();
     let from = sites.global.server.address();
     let to = sites.nyc.server.address();
     let _follower =
@@ -173,7 +176,7 @@ async fn wrong_arguments_are_explained_and_create_nothing() {
     for (words, code, text) in [
         ("/zk/global/config /zk/nyc/config --yes", 2, "cannot be used with"),
         ("/zk/global/config /zk/nyc/config --dry-run", 2, "cannot be used with"),
-        ("/zk/global/config /zk/nyc/config --exclude a", 2, "cannot be used with"),
+        ("/zk/global/config /zk/nyc/config --exclude /a", 2, "a relative path"),
         ("/zk/global/config /zk/nyc/config --offline .", 2, "--offline only works"),
         ("dir:. /zk/nyc/config", 2, "only between nodes"),
         ("/zk/*/config /zk/nyc/config", 2, "one source"),
@@ -182,7 +185,7 @@ async fn wrong_arguments_are_explained_and_create_nothing() {
         ("/zk/local/other /zk/n*/config", 1, "matches no cell"),
         ("/zk/global/typo /zk/*/config", 1, "does not exist"),
     ] {
-        let mut follower = sites.follow(words);
+        let mut follower = sites.follow(&format!("{words} --insecure"));
         assert_eq!(follower.exit_code().await, Some(code), "{words}: {}", follower.log());
         assert!(follower.log().contains(text), "{words}: {}", follower.log());
     }
@@ -190,26 +193,68 @@ async fn wrong_arguments_are_explained_and_create_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replaced_source_is_copied_only_where_the_state_is_deleted() {
+async fn a_replaced_source_is_copied_after_the_command_in_the_log() {
     let sites = Sites::start().await;
-    let mut first = sites.follow(TO_ALL);
-    first.logs("following copy=").await;
+    let follower = sites.follow(PROTECTED);
+    follower.logs("following copy=").await;
     sites.global.conn.delete("/config", Version::Any).await.unwrap();
-    assert_eq!(first.exit_code().await, Some(1));
-    assert!(first.log().contains("delete /zk/nyc/config.mirror/state"), "{}", first.log());
-
-    // The mirror of a new cell keeps the process running.
     sites.global.conn.create("/config", "two", Mode::Persistent).await.unwrap();
-    let sjc = Site::start().await;
-    sites.configure(json!({"sjc": sjc.cell()}));
-    let second = sites.follow(TO_ALL);
-    second.logs("stopped: ").await;
-    sjc.shows("two").await;
+    let command = "rm --auth digest:secret /zk/nyc/config.mirror/state";
+    follower.logs(&format!("zk {command}")).await;
     sites.nyc.shows("one").await;
-    let (_, changed) = sites.nyc.conn.get_watch("/config").await.unwrap();
-    sites.nyc.conn.delete(STATE, Version::Any).await.unwrap();
-    within(Duration::from_secs(120), "the restart", changed).await;
+    let (code, _, errors) = sites.run(command);
+    assert_eq!(code, Some(0), "{errors}");
     sites.nyc.shows("two").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_credentials_of_a_cell_neither_count_nor_enter_the_copy() {
+    let sites = Sites::start().await;
+    std::fs::write(sites.zk.dir.join("app"), "app:secret").unwrap();
+    let mut nyc = sites.nyc.cell();
+    nyc["auth"] = json!([{"scheme": "digest", "file": "app"}]);
+    sites.configure(json!({"nyc": nyc}));
+    let mut refused = sites.follow("/zk/global/config /zk/nyc/config");
+    assert_eq!(refused.exit_code().await, Some(2));
+    assert!(refused.log().contains("--insecure"), "{}", refused.log());
+
+    let follower = sites.follow(PROTECTED);
+    follower.logs("following copy=").await;
+    for path in ["/config", "/config.mirror", STATE, LOCK] {
+        let (acl, _) = sites.nyc.conn.acl(path).await.unwrap();
+        assert_eq!(Vec::from_iter(acl.iter().map(|it| &*it.id)), ["anyone", "mirror:x"], "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ephemeral_nodes_are_copied_on_request_or_cause_one_warning() {
+    let sites = Sites::start().await;
+    for path in ["/config/leader", "/config/web"] {
+        sites.global.conn.create(path, "", Mode::Ephemeral).await.unwrap();
+    }
+    for (words, warnings, names) in
+        [("without", 1, &[][..]), ("with --ephemerals --exclude leader", 0, &["web"])]
+    {
+        let follower = sites.follow(&format!("--insecure /zk/global/config /zk/nyc/{words}"));
+        follower.logs("following copy=").await;
+        assert_eq!(follower.log().matches("are left out").count(), warnings, "{}", follower.log());
+        let copy = format!("/{}", words.split(' ').next().unwrap());
+        assert_eq!(sites.nyc.conn.children(copy).await.unwrap().names, names);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_writes_of_other_clients_are_logged_as_reverted() {
+    let sites = Sites::start().await;
+    sites.global.conn.create("/config/a", "", Mode::Persistent).await.unwrap();
+    let follower = sites.follow(TO_ALL);
+    follower.logs("following copy=").await;
+    sites.global.conn.set("/config", "two", Version::Any).await.unwrap();
+    sites.nyc.shows("two").await;
+    sites.nyc.conn.set("/config/a", "local", Version::Any).await.unwrap();
+    sites.global.conn.set("/config/a", "global", Version::Any).await.unwrap();
+    follower.logs("/zk/nyc/config/a").await;
+    assert_eq!(follower.log().matches("reverted").count(), 1, "{}", follower.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -225,6 +270,7 @@ async fn the_time_of_a_copy_is_a_metric() {
     stream.read_to_string(&mut page).unwrap();
     let series = r#"zkcells_mirror_as_of_timestamp_seconds{copy="/zk/nyc/config"} "#;
     assert!(page.contains(series), "{page}");
+    assert!(page.contains(r#"zkcells_mirror_skipped_nodes{copy="/zk/nyc/config"} 0"#), "{page}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -73,7 +73,7 @@ def main():
     site, site_address = connect("sjc")
     source.create(f"{SOURCE}/motd", b"old", makepath=True)
     source.create(f"{SOURCE}/moves/0", makepath=True)
-    with subprocess.Popen([sys.argv[1], "sync", "--follow", source_address + SOURCE, site_address + COPY]) as mirror:
+    with subprocess.Popen([sys.argv[1], "sync", "--follow", "--insecure", source_address + SOURCE, site_address + COPY]) as mirror:
         try:
             check_sets(source, site)
             check_moves(source, site)

@@ -396,6 +396,11 @@ impl SideSecurity {
         !matches!(self.options.tls(), Ok(None)) || !self.options.auth.is_empty()
     }
 
+    /// Returns the values of the option for the credentials. After `apply`, they are known to contain no password.
+    pub(super) fn auth(&self) -> &[String] {
+        &self.options.auth
+    }
+
     /// Returns `cells` with these settings in place of the global options.
     pub(super) fn apply(&self, cells: &Cells) -> Result<Cells, Error> {
         let credentials = self.options.credentials().map_err(|err| err.at(self.flag))?;

@@ -16,7 +16,7 @@ const MAX_REASON: usize = 300;
 
 const SKIPPED_ADVICE: &str =
     "their copies are missing or old; the log of \"zk sync --follow\" names them, and says why";
-const STOPPED_ADVICE: &str = "check the source; to overwrite the copy with it, delete the node state in the copy's sibling NAME.mirror";
+const STOPPED_ADVICE: &str = "check the source; the log of \"zk sync --follow\" has the command that overwrites the copy with it";
 
 /// Returns the path of the copy, if `path` is the node `wait` of its mirror. Unlike `state`, that node is never deleted.
 pub(super) fn copy_of(path: &ZkPath) -> Option<ZkPath> {

@@ -1,4 +1,4 @@
-//! `zk sync --follow`: runs a mirror for each target, until a signal arrives or all of them have stopped.
+//! `zk sync --follow`: runs a mirror for each target, until a signal arrives or all of them are refused.
 //!
 //! The mirrors log their own states. After a signal, `lifecycle` drops them and closes their sessions, which releases
 //! their locks.
@@ -9,29 +9,31 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::{Level, info};
-use zkcells::internal::telemetry;
-use zkcells::mirror::{Mirror, State};
+use tracing::{Level, info, warn};
+use zkcells::internal::{MIRROR_SUFFIX, telemetry};
+use zkcells::mirror::{Mirror, MirrorOptions, State};
 use zkcells::wildcard::Pattern;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, MetaConn, ScopedConn, ZkPath};
 
 use crate::connect;
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::location::subpath;
 use crate::input::side::{is_pattern, node_path};
 use crate::input::{address, target};
 use crate::options::{SideOptions, SideSecurity};
+use crate::term::names::shell_quoted;
 
 /// How often the configuration and the states of the mirrors are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The shortest time between two starts of a mirror. A stopped mirror does not notice a repair by itself.
+/// The shortest time between two starts of a mirror. A refused mirror does not notice a repair by itself.
 const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 const LOG_TARGET: &str = "zkcells::mirror";
 const HEADING: &str = "Mirrors";
 
 /// The options of `zk sync` that only apply to a plan.
-const PLAN_OPTIONS: [&str; 25] = [
+const PLAN_OPTIONS: [&str; 24] = [
     "allow_empty",
     "allow_inconsistent",
     "allow_invalid_json",
@@ -39,7 +41,6 @@ const PLAN_OPTIONS: [&str; 25] = [
     "check_timeout",
     "container",
     "dry_run",
-    "exclude",
     "first",
     "force_top",
     "keep",
@@ -65,6 +66,12 @@ pub(super) struct FollowArgs {
     /// Create TARGET as a read-only copy, and keep it up to date until this command is stopped
     #[arg(long, help_heading = HEADING, conflicts_with_all = PLAN_OPTIONS)]
     pub(super) follow: bool,
+    /// With --follow: also copy ephemeral nodes, as persistent ones
+    #[arg(long, help_heading = HEADING, requires = "follow", conflicts_with_all = PLAN_OPTIONS)]
+    ephemerals: bool,
+    /// With --follow: run without credentials on the target, so that any client can write the copy
+    #[arg(long, help_heading = HEADING, requires = "follow", conflicts_with_all = PLAN_OPTIONS)]
+    insecure: bool,
     /// With --follow: serve /metrics at this address, without a login
     #[cfg(feature = "servers")]
     #[arg(long, help_heading = HEADING, value_name = "IP:PORT")]
@@ -79,6 +86,7 @@ impl FollowArgs {
         context: &mut Context,
         from: &str,
         to: &str,
+        excluded: &[String],
         sides: &SideOptions,
     ) -> Result<(), Stop> {
         if let Some(text) = [from, to].into_iter().find(|text| node_path(text).is_none()) {
@@ -96,16 +104,100 @@ impl FollowArgs {
             Some(address) => Some(serve_metrics(address).await?),
             None => None,
         };
-        let source = MirrorSide::open(context, from, &sides.source())?;
-        let copies = MirrorSide::open(context, to, &sides.target())?;
+        let security = sides.target();
+        // Applications have the credentials of a cell, so they would get the mirror's permissions.
+        let target_cells = context.cells.without_cell_credentials()?;
+        let source = MirrorSide::open(context, &context.cells, from, &sides.source())?;
+        let copies = MirrorSide::open(context, &target_cells, to, &security)?;
         let top = target::literal(address::path(from))?;
-        let targets = Targets::new(to, copies.tree, source.cell_of(&top)?)?;
-        let mut mirrors =
-            Mirrors { source: source.conn, top, target: copies.conn, by_copy: BTreeMap::new() };
+        let source_cell = source.cell_of(&top)?;
+        let source_name = match &source_cell {
+            Some(cell) => top
+                .components()
+                .skip(2)
+                .fold(Cells::path_of(cell), |at, name| at.child(name))
+                .to_string(),
+            None => from.into(),
+        };
+        let targets = Targets::new(to, copies.tree, source_cell)?;
+        let options = self.options(excluded)?.with_source_name(source_name);
+        if !self.insecure && !copies.has_credentials {
+            return Err(usage(
+                to,
+                "without credentials of its own, a mirror lets any client write the copy; add \
+                 --target-auth digest:FILE, where FILE contains a new user:password, or --insecure",
+            ));
+        }
+        if !address::is_address(to) {
+            log_unused_credentials(&context.cells, &target_cells, &targets.paths()?);
+        }
+        let mut mirrors = Mirrors {
+            source: source.conn,
+            top,
+            target: copies.conn,
+            options,
+            resume: ResumeCommand::new(to, &security)?,
+            by_copy: BTreeMap::new(),
+        };
         loop {
             mirrors.update(targets.paths()?)?;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    fn options(&self, excluded: &[String]) -> Result<MirrorOptions, Stop> {
+        let mut options = MirrorOptions::default();
+        if self.ephemerals {
+            options = options.with_ephemerals();
+        }
+        if !self.insecure {
+            options = options.with_credentials_required();
+        }
+        for text in excluded {
+            options = options.with_excluded(subpath(text)?.as_str().trim_start_matches('/'));
+        }
+        Ok(options)
+    }
+}
+
+/// Names the `copies` whose cells have `configured` credentials that are not `used`, which explains a later denial.
+fn log_unused_credentials(configured: &Cells, used: &Cells, copies: &BTreeSet<ZkPath>) {
+    for copy in copies {
+        let security = |cells: &Cells| {
+            let cell = cells.cell(&Cells::cell_of(copy).ok()?).ok()?;
+            Some((cell.auth, cell.tls))
+        };
+        if security(configured) != security(used) {
+            let copy = copy.clone();
+            telemetry::send(Level::INFO, move || {
+                info!(target: LOG_TARGET, %copy,
+                    "the cell's credentials and certificate are not used; see --target-auth and --target-tls-cert");
+            });
+        }
+    }
+}
+
+/// The command that deletes the state of a copy, without the path.
+struct ResumeCommand {
+    flags: String,
+    /// `zk://HOST:PORT`, or empty.
+    servers: String,
+}
+
+impl ResumeCommand {
+    fn new(to: &str, security: &SideSecurity) -> Result<Self, Error> {
+        let flags =
+            security.auth().iter().map(|it| format!(" --auth {}", shell_quoted(it))).collect();
+        let servers = address::split(to)?.map(|(servers, _)| format!("zk://{servers}"));
+        Ok(ResumeCommand { flags, servers: servers.unwrap_or_default() })
+    }
+
+    fn log(&self, copy: ZkPath) {
+        let state = shell_quoted(format!("{}{copy}{MIRROR_SUFFIX}/state", self.servers));
+        let command = format!("zk rm{} {state}", self.flags);
+        telemetry::send(Level::WARN, move || {
+            warn!(target: LOG_TARGET, %copy, "once the source is right, resume with \"{command}\" and this command's other connection options");
+        });
     }
 }
 
@@ -138,17 +230,25 @@ struct MirrorSide {
     conn: Arc<dyn Conn>,
     /// The same connection; `None` for a single ensemble.
     tree: Option<MetaConn>,
+    /// Whether the options of the command give it credentials.
+    has_credentials: bool,
 }
 
 impl MirrorSide {
-    fn open(context: &Context, text: &str, security: &SideSecurity) -> Result<Self, Error> {
+    fn open(
+        context: &Context,
+        cells: &Cells,
+        text: &str,
+        security: &SideSecurity,
+    ) -> Result<Self, Error> {
         let cells = match address::split(text)? {
             Some((servers, _)) => {
-                connect::with_single_ensemble(context.cells.settings(), servers)?.build()?
+                connect::with_single_ensemble(cells.settings(), servers)?.build()?
             }
-            None => context.cells.clone(),
+            None => cells.clone(),
         };
         let cells = security.apply(&cells)?;
+        let has_credentials = cells.has_common_credentials();
         let has_cells = !context.is_single_ensemble && !address::is_address(text);
         let tree = has_cells.then(|| MetaConn::new(cells.clone()));
         let conn: Arc<dyn Conn> = match &tree {
@@ -161,7 +261,7 @@ impl MirrorSide {
             None => connect::open(cells, true, None)?,
         };
         let conn = Arc::new(ScopedConn::new(conn).with_timeout(context.timeout));
-        Ok(MirrorSide { conn: context.close_at_end(security.flag, conn), tree })
+        Ok(MirrorSide { conn: context.close_at_end(security.flag, conn), tree, has_credentials })
     }
 
     /// Returns the cell of `path`, with `local` resolved; `None` for a single ensemble.
@@ -234,12 +334,20 @@ struct Mirrors {
     source: Arc<dyn Conn>,
     top: ZkPath,
     target: Arc<dyn Conn>,
-    /// Each mirror, and when it was started.
-    by_copy: BTreeMap<ZkPath, (Mirror, Instant)>,
+    options: MirrorOptions,
+    resume: ResumeCommand,
+    by_copy: BTreeMap<ZkPath, Running>,
+}
+
+struct Running {
+    mirror: Mirror,
+    started: Instant,
+    /// Whether the log has the command that ends its current stop.
+    has_advised: bool,
 }
 
 impl Mirrors {
-    /// Starts and drops mirrors, so that each of `copies` has one. Fails with one's reason if all have stopped.
+    /// Starts and drops mirrors, so that each of `copies` has one. Fails with one's reason if all are refused.
     fn update(&mut self, copies: BTreeSet<ZkPath>) -> Result<(), Error> {
         for copy in self.by_copy.keys().filter(|copy| !copies.contains(*copy)) {
             let copy = copy.clone();
@@ -249,20 +357,36 @@ impl Mirrors {
         }
         self.by_copy.retain(|copy, _| copies.contains(copy));
 
-        let mut stopped = 0;
+        let mut refused = 0;
         for copy in &copies {
-            if let Some((mirror, started)) = self.by_copy.get(copy) {
-                let State::Stopped(err) = mirror.state() else { continue };
-                stopped += 1;
-                if stopped == copies.len() {
+            if let Some(running) = self.by_copy.get_mut(copy) {
+                let State::Stopped(err) = running.mirror.state() else {
+                    running.has_advised = false;
+                    continue;
+                };
+                let is_about_copy = err.op() == "mirror";
+                // This mirror notices the repair by itself.
+                if err.kind() == ErrorKind::WrongEnsemble {
+                    if is_about_copy && !std::mem::replace(&mut running.has_advised, true) {
+                        self.resume.log(copy.clone());
+                    }
+                    continue;
+                }
+                refused += 1;
+                if refused == copies.len() {
                     return Err(err);
                 }
-                if started.elapsed() < RESTART_INTERVAL {
+                // A restart would impose these options when the state is deleted for another reason.
+                let has_other_options = is_about_copy && err.kind() == ErrorKind::Config;
+                if has_other_options || running.started.elapsed() < RESTART_INTERVAL {
                     continue;
                 }
             }
-            let mirror = Mirror::start(self.source.clone(), &self.top, self.target.clone(), copy)?;
-            self.by_copy.insert(copy.clone(), (mirror, Instant::now()));
+            let Mirrors { source, top, target, options, .. } = &*self;
+            let mirror =
+                Mirror::start_with(source.clone(), top, target.clone(), copy, options.clone())?;
+            let running = Running { mirror, started: Instant::now(), has_advised: false };
+            self.by_copy.insert(copy.clone(), running);
         }
         Ok(())
     }

@@ -46,7 +46,8 @@ Examples:
   zk sync zk://old:2181/ zk://old:2181/kafka    the same, into a chroot of itself
   zk sync dir:conf /zk/nyc/conf                 from a directory, as in zk cp -r
   zk sync dir:conf '/zk/*/conf' --dry-run       exit with 3 if a cell has drifted
-  zk sync --follow /zk/global/a '/zk/*/a'       keep a copy in each other cell
+  zk sync --follow /zk/global/a '/zk/*/a' --target-auth digest:mirror.secret
+                                                keep a copy in each other cell
 
 A sync from a directory deletes nothing unless --prune is given.
 Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
@@ -68,8 +69,9 @@ If the command is interrupted, run it again.
 
 With --follow, there is no plan. TARGET must be new or a mirror's copy, and only the
 name of its cell can have wildcards. Data and read permissions are copied. Further
-processes are standbys. If all mirrors have stopped, the exit code is 1. See
-etc/docs/global-data.md.")]
+processes are standbys. On the target, a mirror uses only the credentials and
+the certificate in its options, and not the cell's. If all mirrors are refused, the
+exit code is 1. See etc/docs/global-data.md.")]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
@@ -200,7 +202,8 @@ impl SyncFlags {
 
 pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Stop> {
     if args.follows() {
-        return args.mirrors.run(context, &args.source, &args.target, &args.sides).await;
+        let excluded = &args.flags.filter.exclude;
+        return args.mirrors.run(context, &args.source, &args.target, excluded, &args.sides).await;
     }
     check_target(&args.target)?;
     let target = Side::open_tree(context, &unexpanded(&args.target), &args.sides.target())?;

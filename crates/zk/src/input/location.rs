@@ -66,6 +66,14 @@ impl FilterArgs {
     }
 }
 
+/// Parses a value of `--exclude` into a path in which `/` is the top of the tree.
+pub(crate) fn subpath(text: &str) -> Result<ZkPath, Stop> {
+    let is_relative = !text.is_empty() && !text.starts_with('/');
+    target::literal(&format!("/{text}")).ok().filter(|_| is_relative).ok_or_else(|| {
+        Stop::usage(text, "--exclude takes a relative path without wildcards, such as locks/old")
+    })
+}
+
 /// A source or destination: subtrees in a cell, in an ensemble given by address, or in a backup file.
 pub(crate) struct Location {
     scope: Scope,
@@ -234,14 +242,7 @@ impl Location {
     /// Excludes the relative `paths` below each of `tops`.
     pub(crate) fn exclude(&mut self, tops: &[ZkPath], paths: &[String]) -> Result<(), Stop> {
         for path in paths {
-            let is_relative = !path.is_empty() && !path.starts_with('/');
-            let Some(path) = target::literal(&format!("/{path}")).ok().filter(|_| is_relative)
-            else {
-                let err = Error::new("", &**path, ErrorKind::BadArguments);
-                return Err(Stop::Usage(err.with_detail(
-                    "--exclude takes a relative path without wildcards, such as locks/old",
-                )));
-            };
+            let path = subpath(path)?;
             let below =
                 |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
             for excluded in tops.iter().map(below) {
