@@ -304,3 +304,23 @@ async fn only_unhealthy_copies_are_reported() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_denied_write_to_a_copy_names_the_source() {
+    let sites = Sites::start().await;
+    sites.global.conn.create("/config/a", "", Mode::Persistent).await.unwrap();
+    let follower = sites.follow(PROTECTED);
+    follower.logs("following copy=").await;
+    for words in [
+        "set /zk/nyc/config/a new",
+        "touch /zk/local/config/b",
+        "rm /zk/nyc/config/a",
+        "rm --yes /zk/nyc/config/a",
+        "acl add world:anyone:rw /zk/nyc/config",
+    ] {
+        let (code, _, errors) = sites.run(words);
+        assert_eq!(code, Some(1), "{words}: {errors}");
+        assert!(errors.contains("copy of /zk/global/config; write there"), "{words}: {errors}");
+        assert!(!errors.contains("auth"), "{words}: {errors}");
+    }
+}

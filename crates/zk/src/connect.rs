@@ -7,6 +7,7 @@ use serde_json::json;
 use zkcells::internal::{CellConfig, CellConnection, Dialer, default_dialer};
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
+use crate::copy_advice::CopyAdvice;
 use crate::read_port::ReadPortAdvice;
 
 /// How long a read-only session may take to close. The request has been sent by then, and waiting for
@@ -19,7 +20,8 @@ pub(super) fn open(
     is_single_ensemble: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    open_with(cells, is_single_ensemble, Arc::new(DirectDialer(default_dialer(give_up_after))))
+    let dialer = Arc::new(DirectDialer(default_dialer(give_up_after)));
+    Ok(Arc::new(CopyAdvice::new(open_with(cells, is_single_ensemble, dialer)?)))
 }
 
 /// A dialer that allows no read servers, whose stale replies must not decide a change.

@@ -28,6 +28,7 @@ mod child;
 mod commands;
 mod connect;
 mod context;
+mod copy_advice;
 mod exit;
 mod fan_out;
 mod help;

@@ -20,6 +20,7 @@ use super::report::View;
 use super::targets::{Matches, cell_of, has_cell_wildcard};
 use super::terminal::{self, Approved, Executed};
 use crate::context::Context;
+use crate::copy_advice::name_source;
 use crate::exit::{PARTIAL, Stop};
 use crate::input::address;
 use crate::input::read_ahead::ReadAhead;
@@ -352,6 +353,12 @@ impl<'a> Planner<'a> {
     /// Returns the draft with the ACLs that its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
         let mut draft = std::mem::take(&mut self.draft);
+        // Other subcommands also fail on nodes that they only read.
+        if matches!(context.subcommand(), "acl" | "chmod" | "mv" | "rm") {
+            let shown = draft.failures.iter_mut().take(MAX_FAILURES);
+            let lookups: Vec<_> = shown.map(|err| name_source(&*self.conn, err)).collect();
+            join_all(lookups).await;
+        }
         let left_out = draft.check_failures(context, self.args)?;
         add_acls_to_sets(&*self.conn, &mut draft.plan).await?;
         Ok((draft, left_out))

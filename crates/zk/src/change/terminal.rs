@@ -15,6 +15,7 @@ use super::report::{self, View};
 use super::supervisor::Running;
 use super::{ConfirmArgs, PlanArgs};
 use crate::context::Context;
+use crate::copy_advice;
 use crate::exit::{FAILED, Stop};
 use crate::input::new_file::NewFile;
 use crate::term::describe::{counted, printable};
@@ -63,6 +64,13 @@ pub(crate) async fn approve(
 ) -> Result<Option<Approved>, Stop> {
     let assessed = proposal.assess(conn).await?;
     warn_about(&assessed.damage);
+    // A copy hides its hashes, so this is where a change to it shows before the user is asked.
+    if let Some(why) = assessed.damage.irreversible.first.first()
+        && !args.confirm.yes
+        && let Some(advice) = copy_advice::advice(conn, why.path()).await
+    {
+        print_message(advice);
+    }
     context.count_success();
     let is_only_shown = args.confirm.dry_run || args.save.is_some();
     view.is_unattended = args.confirm.yes;

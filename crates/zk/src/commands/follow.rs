@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tracing::{Level, info, warn};
-use zkcells::internal::{MIRROR_SUFFIX, telemetry};
+use zkcells::internal::{MIRROR_SUFFIX, default_dialer, telemetry};
 use zkcells::mirror::{Mirror, MirrorOptions, State};
 use zkcells::wildcard::Pattern;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, MetaConn, ScopedConn, ZkPath};
@@ -258,7 +258,7 @@ impl MirrorSide {
                 }
                 Arc::new(tree.clone())
             }
-            None => connect::open(cells, true, None)?,
+            None => connect::open_with(cells, true, default_dialer(None))?,
         };
         let conn = Arc::new(ScopedConn::new(conn).with_timeout(context.timeout));
         Ok(MirrorSide { conn: context.close_at_end(security.flag, conn), tree, has_credentials })
