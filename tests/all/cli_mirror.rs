@@ -8,7 +8,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version};
+use zkcells::{Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version};
 use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
@@ -323,4 +323,34 @@ async fn a_denied_write_to_a_copy_names_the_source() {
         assert!(errors.contains("copy of /zk/global/config; write there"), "{words}: {errors}");
         assert!(!errors.contains("auth"), "{words}: {errors}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_has_the_copy_and_needs_no_credentials_of_the_mirror() {
+    let sites = Sites::start().await;
+    let follower = sites.follow(PROTECTED);
+    follower.logs("following copy=").await;
+    for words in ["/zk/nyc", "/zk/nyc/config", "/zk/nyc --exclude config.mirror"] {
+        let (code, lines, errors) = sites.run(&format!("backup --format jsonl -o - {words}"));
+        assert_eq!(code, Some(0), "{words}: {errors}");
+        assert!(lines.contains("\"one\""), "{words}: {lines}");
+    }
+    sites.run("backup -o nyc.zst /zk/nyc");
+    let new = Site::start().await;
+    let restore = format!("restore --yes nyc.zst zk://{}/restored", new.server.address());
+    let (_, _, errors) = sites.run(&restore);
+    assert!(errors.contains("--exclude both"), "{errors}");
+    let (code, _, errors) =
+        sites.run(&format!("{restore} --exclude config --exclude config.mirror"));
+    assert_eq!(code, Some(0), "{errors}");
+
+    // Nodes that are only named like a copy still need their hashes.
+    let acl = vec![Acl::world(Perms::READ), Acl::digest(Perms::ALL, "app", "secret")];
+    for path in ["/app", "/app.mirror"] {
+        let options = CreateOptions::default().with_acl(acl.clone());
+        sites.nyc.conn.create(path, "", options).await.unwrap();
+    }
+    let (code, _, errors) = sites.run("backup --format jsonl -o - /zk/nyc");
+    assert_eq!(code, Some(3), "{errors}");
+    assert!(errors.contains("/app") && !errors.contains("/config"), "{errors}");
 }

@@ -24,6 +24,7 @@
 mod base;
 mod cut;
 mod format;
+mod hidden_acls;
 mod snapshot;
 mod spool;
 
@@ -41,6 +42,7 @@ use zkcells_os::files;
 
 pub use self::cut::{Cut, CutOptions, makes_partial};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
+use self::hidden_acls::HiddenAcls;
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
 
 /// The encoding of a backup. Readers detect it automatically.
@@ -160,7 +162,8 @@ async fn write_lines(
     let mut scan = ScanOptions::default();
     scan.acl = !options.no_acl;
     scan.excluded = excluded;
-    let mut entries = cut.entries(roots.clone(), scan);
+    let mut hidden_acls = HiddenAcls::default();
+    let mut entries = cut.entries(roots.clone(), scan.clone());
     while let Some(entry) = entries.next().await {
         let line = match &entry {
             // Readers need a line for each root.
@@ -168,7 +171,11 @@ async fn write_lines(
                 options.ephemerals.then(|| NodeLine::of(entry))
             }
             Ok(entry) => {
-                entry.hidden_acl().inspect(|err| report(Err(err)));
+                match entry.hidden_acl() {
+                    Some(_) if cut.conn().is_some() => hidden_acls.add(&entry.path, &roots),
+                    Some(err) => report(Err(&err)),
+                    None => {}
+                }
                 Some(NodeLine::of(entry))
             }
             // A cut has such errors only for whole subtrees.
@@ -183,6 +190,7 @@ async fn write_lines(
             node_count += 1;
         }
     }
+    hidden_acls.report(cut, scan, report).await?;
     write_line(&mut to, &EndLine { end: node_count }).and_then(|()| to.flush()).map_err(write_error)
 }
 

@@ -5,6 +5,7 @@ use zkcells::ErrorKind::{
     AuthFailed, BadArguments, BadPattern, Config, InvalidAcl, NoAuth, NoCellRoot, NoNode, NotSent,
     TooLarge, Unsupported,
 };
+use zkcells::internal::MIRROR_SUFFIX;
 
 /// Returns a hint for the kind of `err`, unless `err` already names a flag.
 ///
@@ -29,6 +30,9 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         }
         InvalidAcl if mentions("has no ACLs") => "see --no-acl",
         NoAuth if mentions("exclude this node") => "see --exclude",
+        NoAuth if err.path().ends_with(MIRROR_SUFFIX) && mentions("leave out ACLs") => {
+            "if it belongs to a mirror, --exclude both this node and the copy beside it"
+        }
         NoAuth if matches!(err.op(), "backup" | "sync") && mentions("leave out ACLs") => {
             "see --auth, --exclude or --no-acl"
         }
