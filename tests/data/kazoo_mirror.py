@@ -1,9 +1,11 @@
-"""Kazoo writes to the source of `zk sync --follow`, and watches the copy. It is a part of tests/long.d/mirrors."""
+"""Kazoo 2.11.0 and Curator write to the source of `zk sync --follow`, and read the copy. See tests/long.d/mirrors."""
 
+import json
 import os
 import queue
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -28,6 +30,12 @@ def until(values, expected):
     while seen[-1] != expected:
         seen.append(values.get(timeout=TIMEOUT))
     return seen
+
+
+def until_copied(site):
+    states = queue.Queue()
+    site.DataWatch(f"{COPY}.mirror/state", lambda data, stat: states.put(bool(data and json.loads(data)["as_of_ms"])))
+    until(states, True)
 
 
 def half_moves(listings):
@@ -68,15 +76,46 @@ def check_moves(source, site):
     print(f"control: {len(half_moves(seen))} of 10 moves without a transaction were caught")
 
 
+def check_party(site):
+    listings = queue.Queue()
+    site.ChildrenWatch(f"{COPY}/party", lambda names: listings.put(len(names)))
+    party = site.Party(f"{COPY}/party")
+    member, _ = connect("nyc")
+    member.Party(f"{SOURCE}/party", "web1").join()
+    until(listings, 1)
+    assert list(party) == ["web1"]
+    member.stop()
+    until(listings, 0)
+    assert list(party) == []
+    print("Kazoo's Party on the copy has seen a member join, and its session end")
+
+
+def check_service_cache(addresses):
+    names = ("curator-x-discovery", "curator-recipes", "jackson-core", "jackson-databind", "jackson-annotations", "slf4j-nop")
+    jars = ":".join(f"/usr/share/java/{name}.jar" for name in names)
+    servers = [address.removeprefix("zk://") for address in addresses]
+    subprocess.run(["java", "-cp", jars, Path(__file__).with_name("CuratorRegistry.java"), *servers], check=True, timeout=5 * TIMEOUT)
+
+
 def main():
     source, source_address = connect("nyc")
     site, site_address = connect("sjc")
     source.create(f"{SOURCE}/motd", b"old", makepath=True)
     source.create(f"{SOURCE}/moves/0", makepath=True)
-    with subprocess.Popen([sys.argv[1], "sync", "--follow", "--insecure", source_address + SOURCE, site_address + COPY]) as mirror:
+    # Readers would try to create a missing directory.
+    source.ensure_path(f"{SOURCE}/party")
+    source.ensure_path(f"{SOURCE}/services/web")
+    secret = tempfile.NamedTemporaryFile("w")
+    print("mirror:secret", file=secret, flush=True)
+    addresses = [source_address + SOURCE, site_address + COPY]
+    follow = [sys.argv[1], "sync", "--follow", "--ephemerals", f"--target-auth=digest:{secret.name}", *addresses]
+    with secret, subprocess.Popen(follow) as mirror:
         try:
+            until_copied(site)
             check_sets(source, site)
             check_moves(source, site)
+            check_party(site)
+            check_service_cache(addresses)
             assert mirror.poll() is None, "the mirror has exited"
         finally:
             mirror.terminate()
