@@ -254,8 +254,13 @@ impl Trees {
         Ok(options)
     }
 
+    fn source_name(&self) -> String {
+        self.settings.options.source_name.clone().unwrap_or_else(|| self.top().to_string())
+    }
+
     fn new_record(&self, top: &Stat) -> Record {
-        Record::new(SourceId::of(self.top(), top), self.settings.options.selection.clone())
+        let selection = self.settings.options.selection.clone();
+        Record::new(SourceId::of(self.top(), top), self.source_name(), selection)
     }
 
     /// Reads the node `state`, and refuses a copy that was made from another path or with other options.
@@ -271,11 +276,16 @@ impl Trees {
         } else {
             return Ok(Some((record, stat)));
         };
+        Err(self.mismatch(&difference))
+    }
+
+    /// Returns the error of a mirror that was started with other settings than its copy has.
+    fn mismatch(&self, difference: &str) -> Error {
+        let state = &self.paths.state;
         let why = format!(
-            "{difference}; to change that, stop all its mirrors, delete {}, and start them again",
-            self.paths.state
+            "{difference}; to change that, stop all its mirrors, delete {state}, and start them again"
         );
-        Err(self.error(ErrorKind::Config, why))
+        self.error(ErrorKind::Config, why)
     }
 
     /// Returns why this mirror cannot follow the source `top`.
@@ -294,6 +304,13 @@ impl Trees {
             Ok(Some(why)) => self.stopped(&why),
             Err(denial) => denial,
         };
+        // A mistyped cell must neither close the copy, nor wait to overwrite it when the state is deleted.
+        let name = self.source_name();
+        if name != record.source_name {
+            return Err(
+                self.mismatch(&format!("its source is {:?}, and not {name}", record.source_name))
+            );
+        }
         if record.stopped.is_some() { Err(obstacle) } else { Ok(Some(obstacle)) }
     }
 
@@ -456,10 +473,7 @@ impl Claim {
             }
         };
         record.writer = id;
-        if obstacle.is_none() {
-            let name = trees.settings.options.source_name.clone();
-            record.source_name = name.unwrap_or_else(|| trees.top().to_string());
-        }
+        record.source_name = trees.source_name();
         if let Ok(top) = top {
             trees.stop_or_resume(&mut record, top).await?;
         }

@@ -130,7 +130,7 @@ impl fmt::Display for Selection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) source: SourceId,
-    /// Where clients should write instead.
+    /// The source with its cell or its servers. Another name is accepted only if it leads to `source`.
     #[serde(default)]
     pub(super) source_name: String,
     #[serde(flatten)]
@@ -151,10 +151,10 @@ pub(crate) struct Record {
 
 impl Record {
     /// Returns the record of a copy of `source` before its first round.
-    pub(super) fn new(source: SourceId, selection: Selection) -> Self {
+    pub(super) fn new(source: SourceId, source_name: String, selection: Selection) -> Self {
         Record {
-            source_name: source.path.clone(),
             source,
+            source_name,
             selection,
             writer: String::new(),
             position: 0,

@@ -278,3 +278,19 @@ async fn a_source_in_a_copy_is_refused() {
         assert_error(&err, ErrorKind::BadArguments, "the source is in the copy /copy;");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_mistyped_cell_is_refused_for_good_and_closes_nothing() {
+    let sites = Sites::new();
+    drop(sites.mirror().await);
+    sleep(ROUND).await;
+    let typo = "/zk/staging/config";
+    zkcells::tree::ensure_path(&sites.source, typo).await.unwrap();
+    for acl in [Acl::open(), vec![user("bob", Perms::ALL)]] {
+        sites.set_acl(typo, acl);
+        let err = refusal(sites.source_conn(), typo, sites.target_conn(), COPY).await;
+        assert_error(&err, ErrorKind::Config, typo);
+    }
+    assert_eq!(sites.stranger().get("/copy/a").await.unwrap().data, "1");
+    assert_eq!(sites.status().stopped, None);
+}
