@@ -23,6 +23,11 @@ impl CopyAcls {
         acl.iter().all(|entry| entry.perms == Perms::READ || self.own.contains(entry))
     }
 
+    /// Whether `acl` has no entries but the mirror's.
+    pub(super) fn is_closed(&self, acl: &[Acl]) -> bool {
+        is_same(acl, &self.own)
+    }
+
     /// Returns the ACL for the copy of a node with the ACL `source`, or why it cannot be copied.
     pub(super) fn for_copy(&self, source: &[Acl]) -> Result<Vec<Acl>, &'static str> {
         let readers = readers(source);

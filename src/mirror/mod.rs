@@ -27,7 +27,7 @@
 //!
 //! - A new ACL has no event, so it waits for the node's next change or the next comparison of both trees. The pause
 //!   between comparisons is about 30 s, or 20 times as long as they read if that is longer. They read the data of a
-//!   node only if its stat has changed, or after a start or a reconnect.
+//!   node only if its stat has changed, if it or a descendant is skipped, or after a start or a reconnect.
 //! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
 //!   readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is
 //!   ephemeral. Since ZooKeeper 3.8.4 and 3.9.2, it triggers no events, so it may go unnoticed until the next comparison.
@@ -267,6 +267,7 @@ struct History {
     /// Whether both ensembles have ever accepted the credentials.
     has_connected: bool,
     has_held_lock: bool,
+    has_stood_by: bool,
     last_error: Option<ErrorKind>,
 }
 
@@ -279,7 +280,7 @@ impl History {
                 true
             }
             // The next attempt closes the copy of a revoked top node, and a later one may find it readable again.
-            NoAuth => !self.has_held_lock,
+            NoAuth => !self.has_held_lock && !self.has_stood_by,
             // A ticket or a certificate that has worked will probably be renewed.
             AuthFailed => !self.has_connected,
             // A reload of the configuration closes a cell's connection, and opens another.
@@ -297,6 +298,7 @@ impl MirrorTask {
         loop {
             let start = Moment::now();
             let Err(err) = self.attempt(&mut history).await;
+            history.has_stood_by |= matches!(*self.state.borrow(), State::Standby);
             if history.is_permanent(err.kind()) {
                 return err;
             }

@@ -33,7 +33,7 @@ pub(super) struct Plan {
     pub(super) skipped: BTreeMap<ZkPath, String>,
     /// The nodes that were skipped before, and about which this round decides again.
     pub(super) retried: BTreeSet<ZkPath>,
-    /// The nodes whose parents the copy lacks. The next round reads them with their ancestors.
+    /// The nodes whose parents may be missing or closed. The next round reads them with their ancestors.
     pub(super) postponed: Vec<ZkPath>,
     /// The nodes that the copy has after this plan, unless they are skipped. They need not be written.
     pub(super) present: BTreeMap<ZkPath, PlannedNode>,
@@ -173,10 +173,17 @@ impl Planner<'_> {
     ) {
         let source_stat = source.as_ref().map(|(entry, _)| entry.stat);
         let old_stat = old.as_ref().map(|old| old.stat);
+        let acls = &self.claim.acls;
+        let has_parent = path == self.trees.top()
+            || path.parent().is_some_and(|it| plan.present.contains_key(&it));
         let earlier_writes = plan.writes();
         match (source, old) {
             (None, old) => delete(plan, path, copy.clone(), old),
-            (Some(_), None) if path.parent().is_none_or(|it| !plan.present.contains_key(&it)) => {
+            (Some(_), None) if !has_parent => return plan.postponed.push(path.clone()),
+            // It may have been closed with an ancestor that this attempt has not met yet.
+            (Some((_, acl)), Some(old))
+                if !has_parent && acls.is_closed(&old.acl) && !acls.is_closed(&acl) =>
+            {
                 return plan.postponed.push(path.clone());
             }
             (Some((source, acl)), Some(old)) if !old.stat.is_ephemeral() => {

@@ -25,12 +25,14 @@ const MAX_IN_FLIGHT: usize = 1000;
 
 /// Closes the revoked nodes in the source's subtrees `skipped` with their descendants, or deletes them if the mirror has
 /// no credentials. The other nodes of these subtrees keep their readers, but follow a change of the mirror's identities.
+///
+/// Returns the source's paths of the copies that stay public, which must be checked again.
 pub(super) async fn apply(
     trees: &Trees,
     acls: &CopyAcls,
     writer: &mut Writer<'_>,
     skipped: &[ZkPath],
-) -> Result<()> {
+) -> Result<Vec<ZkPath>> {
     let nodes = read_copies(trees, skipped).await?;
     let mut revoked = BTreeSet::new();
     for nodes in nodes.chunks(MAX_IN_FLIGHT) {
@@ -42,8 +44,12 @@ pub(super) async fn apply(
     let mut descendants = Plan::default();
     let mut tops = Plan::default();
     let mut changed = Vec::new();
+    let mut public = Vec::new();
     for Entry { path, acl: old, stat, .. } in nodes.into_iter().rev() {
         let top = with_ancestors(&path).filter(|it| revoked.contains(it)).last();
+        if top.is_none() && is_public(&old) {
+            public.push(path.clone());
+        }
         let plan = if top.as_ref() == Some(&path) { &mut tops } else { &mut descendants };
         if !acls.is_anonymous() {
             let acl = acls.for_skipped(if top.is_some() { &[] } else { &old });
@@ -76,6 +82,13 @@ pub(super) async fn apply(
             writer.apply(&mut plan, |_, record| record.consistent = was_consistent).await?;
             changed.retain(|path| !plan.is_skipped(path));
         }
+        for (path, reason) in plan.skipped {
+            public.push(path.clone());
+            let copy = trees.paths.copy.clone();
+            reports::send(Level::WARN, move || {
+                warn!(target: "zkcells::mirror", %copy, %path, reason, "node keeps its old ACL");
+            });
+        }
     }
     if !changed.is_empty() {
         changed.reverse();
@@ -86,7 +99,8 @@ pub(super) async fn apply(
             warn!(target: "zkcells::mirror", %copy, paths, "{action} nodes that are no longer public at the source");
         });
     }
-    Ok(())
+    let to_source = trees.to_copy.inverse();
+    Ok(public.iter().filter_map(|path| to_source.apply(path)).collect())
 }
 
 /// Returns the stats and ACLs of the copies of the subtrees `roots`, parents first.

@@ -44,6 +44,8 @@ pub(super) struct Rounds<'a> {
     writer: Writer<'a>,
     /// The requests that wait for a round to complete.
     requests: Vec<WaitRequest>,
+    /// The nodes in skipped subtrees whose copies are still public.
+    public_skipped: Vec<ZkPath>,
     /// When the last `sync` was sent, since 1970.
     synced_at: Duration,
 }
@@ -80,6 +82,7 @@ impl<'a> Rounds<'a> {
             tracker,
             writer,
             requests: Vec::new(),
+            public_skipped: Vec::new(),
             synced_at: Duration::ZERO,
         })
     }
@@ -172,9 +175,10 @@ impl<'a> Rounds<'a> {
         let mut skipped = self.note_skipped(&plan);
         if work.newest.is_some() {
             // A comparison does not look into skipped subtrees.
-            skipped = inbox.skipped.lock().iter().cloned().collect();
+            skipped.extend(self.public_skipped.drain(..).filter(|path| inbox.is_skipped(path)));
         }
-        revoke::apply(trees, &claim.acls, &mut self.writer, &skipped).await?;
+        let public = revoke::apply(trees, &claim.acls, &mut self.writer, &skipped).await?;
+        self.public_skipped.extend(public);
         if resumes_subtree(&plan) {
             inbox.need_catch_up();
             return Ok(false);

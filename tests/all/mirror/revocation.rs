@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use tokio::time::sleep;
+use zkcells::conn::plumbing::{Op, Request};
+use zkcells::mirror::Mirror;
 use zkcells::{Acl, Auth, ConnExt as _, ErrorKind, Perms, Version};
 
 use super::{
     COMPARISON, COPY, ROUND, SOURCE, STATE, Sites, WAIT, credentials, follow, now, private,
     refusal, user,
 };
+use crate::support::intercept::{Part, hold};
 
 const COPIES: [&str; 3] = [COPY, "/copy/a", "/copy/a/child"];
 
@@ -108,4 +111,35 @@ async fn a_new_password_reaches_all_nodes_including_closed_ones() {
         acl.retain(|entry| entry.perms != Perms::READ);
         assert_eq!(acl, [user("new", Perms::ALL)], "{path}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_survives_a_denial_of_the_top_node() {
+    let sites = sites();
+    let first = sites.mirror().await;
+    let _standby = sites.mirror().await;
+    sites.set_acl(SOURCE, denied());
+    sleep(COMPARISON).await;
+    drop(first);
+    sites.set_acl(SOURCE, Acl::open());
+    sleep(COMPARISON).await;
+    assert_eq!(readable(&sites), COPIES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_during_a_catch_up_does_not_open_a_closed_descendant() {
+    let sites = sites();
+    let mirror = sites.mirror().await;
+    sites.set_acl("/config/a", denied());
+    sleep(COMPARISON).await;
+    drop(mirror);
+    let is_comparison = |it: &Request| matches!(it.op, Op::Children(_)) && it.path == COPY;
+    let (target, held) = hold(sites.target_conn(), Part::Reply, is_comparison);
+    let _mirror = Mirror::start(sites.source_conn(), SOURCE, target, COPY).unwrap();
+    held.reached("the comparison").await;
+    sites.put("/config/a/child", "new");
+    sleep(7 * ROUND).await;
+    held.release();
+    sleep(COMPARISON).await;
+    assert_eq!(readable(&sites), [COPY]);
 }
