@@ -8,7 +8,9 @@ use std::process::Child;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use zkcells::{Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version};
+use zkcells::{
+    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, tree,
+};
 use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
@@ -353,4 +355,23 @@ async fn a_backup_has_the_copy_and_needs_no_credentials_of_the_mirror() {
     let (code, _, errors) = sites.run("backup --format jsonl -o - /zk/nyc");
     assert_eq!(code, Some(3), "{errors}");
     assert!(errors.contains("/app") && !errors.contains("/config"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_contender_is_not_reported_as_a_stuck_lock() {
+    let sites = Sites::start().await;
+    let name = format!("{}__lock__", "a".repeat(32));
+    sites
+        .global
+        .conn
+        .create(format!("/config/{name}"), "", Mode::EphemeralSequential)
+        .await
+        .unwrap();
+    tree::create_all(&sites.nyc.conn, format!("/stuck/{name}"), "", Mode::PersistentSequential)
+        .await
+        .unwrap();
+    let follower = sites.follow(&format!("{PROTECTED} --ephemerals"));
+    follower.logs("following copy=").await;
+    let (_, report, _) = sites.run("doctor nyc --only lock-without-session");
+    assert!(report.contains("/stuck") && !report.contains("/config"), "{report}");
 }

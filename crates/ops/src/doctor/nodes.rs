@@ -82,6 +82,7 @@ pub(super) struct NodeChecks<'a> {
     suspects: Vec<Suspect>,
     /// The locks in use that may also be semaphores.
     suspect_locks: Vec<ZkPath>,
+    persistent_contenders: Vec<ZkPath>,
     /// The copies of mirrors.
     copies: BTreeSet<ZkPath>,
     unreadable: Option<(u64, Error)>,
@@ -107,6 +108,7 @@ impl<'a> NodeChecks<'a> {
             cliffs: BTreeMap::new(),
             suspects: Vec::new(),
             suspect_locks: Vec::new(),
+            persistent_contenders: Vec::new(),
             copies: BTreeSet::new(),
             unreadable: None,
         }
@@ -148,13 +150,7 @@ impl<'a> NodeChecks<'a> {
         if stat.is_ephemeral() {
             self.count_ephemeral(&path, &stat);
         } else if is_contender {
-            self.add(
-                Finding::new(
-                    Check::LockWithoutSession,
-                    "it is named like a contender, but is persistent",
-                ),
-                &path,
-            );
+            self.persistent_contenders.push(path.clone());
         } else if self.options.wants(Check::Orphan) {
             self.suspects.extend(suspect(&path, self.to_shown.from()));
         }
@@ -178,7 +174,8 @@ impl<'a> NodeChecks<'a> {
             };
             self.ancestors.push(directory);
         }
-        self.suspects.len() + self.suspect_locks.len() >= SUSPECTS_PER_BATCH
+        self.suspects.len() + self.suspect_locks.len() + self.persistent_contenders.len()
+            >= SUSPECTS_PER_BATCH
     }
 
     /// Completes the directories that `path` is not in, and adds it to its parent.
@@ -273,6 +270,7 @@ impl<'a> NodeChecks<'a> {
 
     /// Checks the suspect locks, and reports the suspects that are orphans.
     pub(super) async fn check_suspects(&mut self) {
+        self.check_persistent_contenders().await;
         self.check_locks().await;
         let suspects = std::mem::take(&mut self.suspects);
         let mut exists: HashMap<_, _> = suspects
@@ -300,6 +298,24 @@ impl<'a> NodeChecks<'a> {
             {
                 let evidence = format!("{system}: {} is missing", self.shown(&referent));
                 self.add(Finding::new(Check::Orphan, evidence), &path);
+            }
+        }
+    }
+
+    /// Reports the persistent contenders, except in copies, where all nodes are persistent.
+    async fn check_persistent_contenders(&mut self) {
+        let paths = std::mem::take(&mut self.persistent_contenders);
+        let locks: Vec<_> = paths.chunk_by(|one, other| one.parent() == other.parent()).collect();
+        let firsts = locks.iter().filter_map(|contenders| contenders.first());
+        let lookups: Vec<_> = firsts.map(|path| enclosing_copy(self.conn, path)).collect();
+        let copies = join_all(lookups).await;
+        for (contenders, copy) in locks.into_iter().zip(copies) {
+            if matches!(copy, Ok(Some(_))) {
+                continue;
+            }
+            for path in contenders {
+                let evidence = "it is named like a contender, but is persistent";
+                self.add(Finding::new(Check::LockWithoutSession, evidence), path);
             }
         }
     }
