@@ -8,6 +8,7 @@ use tracing::{Level, warn};
 use super::acl::CopyAcls;
 use super::nodes::{MirrorPaths, OPERATION, Record, SourceId, enclosing_copy, stat_if_visible};
 use super::options::MirrorOptions;
+use crate::cells::Cells;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
@@ -134,6 +135,14 @@ impl Trees {
             Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Err(err)),
             Err(err) => Err(err),
         }
+    }
+
+    async fn read_parent_ctime(&self) -> Result<Option<i64>> {
+        // Above a cell, nodes are virtual.
+        let Some(parent) = self.top().parent().filter(|it| *it != Cells::PREFIX) else {
+            return Ok(None);
+        };
+        Ok(stat_if_visible(&self.source, &parent).await?.map(|stat| stat.ctime))
     }
 
     /// Returns why a mirror with `acls` cannot copy the source's top node, if that is because of its ACL.
@@ -291,8 +300,13 @@ impl Trees {
     /// Returns why this mirror cannot follow the source `top`.
     ///
     /// It still takes a free lock, to record a stop or to close the copy. If neither is needed, this fails instead.
-    async fn find_obstacle(&self, top: Top, owner: &Acl) -> Result<Option<Error>> {
-        let Some((record, _)) = self.read_record().await? else {
+    async fn find_obstacle(
+        &self,
+        record: Option<Record>,
+        top: Top,
+        owner: &Acl,
+    ) -> Result<Option<Error>> {
+        let Some(record) = record else {
             let why = format!(
                 "the source {} is missing; once it exists, it overwrites the copy",
                 self.top()
@@ -425,14 +439,21 @@ impl Claim {
     async fn try_acquire(trees: &Trees, owner: &Acl) -> Result<Claim> {
         let Trees { target, paths, .. } = trees;
         // The source comes first, so that a mirror that cannot reach it leaves the lock to others.
-        let (top, ()) = tokio::try_join!(trees.read_top(), trees.check_no_chain())?;
+        let (mut top, parent_ctime, ()) =
+            tokio::try_join!(trees.read_top(), trees.read_parent_ctime(), trees.check_no_chain())?;
         let czxid = loop {
             match trees.find_copy().await? {
                 Some(czxid) => break czxid,
                 None => trees.create_copy(top.clone()?, owner).await?,
             }
         };
-        let obstacle = trees.find_obstacle(top.clone(), owner).await?;
+        let record = trees.read_record().await?.map(|(record, _)| record);
+        let ctimes = record.as_ref().and_then(|record| record.parent_ctime).zip(parent_ctime);
+        if top.is_err() && ctimes.is_some_and(|(recorded, now)| recorded != now) {
+            // The denial is about another node, so it is no revocation.
+            top = Ok(None);
+        }
+        let obstacle = trees.find_obstacle(record, top.clone(), owner).await?;
 
         let id = random_id();
         let options = CreateOptions { mode: Mode::Ephemeral, ..shared(owner, Perms::READ) };
@@ -474,6 +495,9 @@ impl Claim {
         };
         record.writer = id;
         record.source_name = trees.source_name();
+        if obstacle.is_none() {
+            record.parent_ctime = parent_ctime.or(record.parent_ctime);
+        }
         if let Ok(top) = top {
             trees.stop_or_resume(&mut record, top).await?;
         }

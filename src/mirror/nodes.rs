@@ -133,6 +133,8 @@ pub(crate) struct Record {
     /// The source with its cell or its servers. Another name is accepted only if it leads to `source`.
     #[serde(default)]
     pub(super) source_name: String,
+    /// The `ctime` of the source's parent, which can show another ensemble while the top node is unreadable.
+    pub(super) parent_ctime: Option<i64>,
     #[serde(flatten)]
     pub(crate) selection: Selection,
     /// The random id of the lock holder that wrote this.
@@ -155,6 +157,7 @@ impl Record {
         Record {
             source,
             source_name,
+            parent_ctime: None,
             selection,
             writer: String::new(),
             position: 0,

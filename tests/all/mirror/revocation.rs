@@ -143,3 +143,19 @@ async fn an_event_during_a_catch_up_does_not_open_a_closed_descendant() {
     sleep(COMPARISON).await;
     assert_eq!(readable(&sites), [COPY]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_private_node_of_another_ensemble_is_no_revocation() {
+    let sites = sites();
+    let mirror = Mirror::start(sites.source_conn(), "/config/a", sites.stranger(), COPY).unwrap();
+    sleep(COMPARISON).await;
+    let other = Sites::new();
+    other.source.ensemble().advance(10 * COMPARISON);
+    zkcells::tree::remove_all(&other.source, SOURCE).await.unwrap();
+    zkcells::tree::ensure_path(&other.source, "/config/a").await.unwrap();
+    other.set_acl("/config/a", denied());
+    sites.source.ensemble().restore(&other.source.ensemble().snapshot());
+    sleep(COMPARISON).await;
+    assert_eq!(sites.copy()["/child"], "child");
+    assert!(sites.status().stopped.is_some(), "{mirror:?}");
+}
