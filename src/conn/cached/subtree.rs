@@ -3,7 +3,7 @@
 //! `Subtrees` owns the watches. The cache takes a `Ticket` before each read and stores it with the reply. The
 //! ticket becomes invalid when the path changes or the watch may have missed events.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -58,7 +58,9 @@ struct SubtreeTable {
     /// The entries of all cells, if they share one size limit, as in a gateway.
     shared_entries: Option<Entries>,
     /// The subtrees, by the path of their root, such as `/zk/nyc` or `/`.
-    known: RwLock<HashMap<Box<str>, Arc<WatchedSubtree>>>,
+    ///
+    /// Every read looks up `/`, which is the first key. That is cheaper than hashing it.
+    known: RwLock<BTreeMap<Box<str>, Arc<WatchedSubtree>>>,
 }
 
 /// The nodes under one recursive watch: a cell, or a whole ensemble.
