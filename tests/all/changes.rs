@@ -550,12 +550,9 @@ async fn the_id_of_a_change_is_not_valid_in_another_journal() {
     let fleet = Fleet::start().await;
     fleet.ok("zk set /zk/a/app/config []; ZK_JOURNAL=other zk set /zk/b/app/config []");
     let foreign = "$(ZK_JOURNAL=other zk undo --list | cut -d' ' -f1)";
-    for (words, why) in [
-        (format!("undo {foreign}"), "has no change"),
-        (format!("apply {foreign}"), "has no change"),
-        ("undo '1'".into(), "the whole id"),
-        ("apply '1'".into(), "the whole id"),
-    ] {
+    for (words, why) in
+        [(format!("undo {foreign}"), "has no change"), ("undo '1'".into(), "the whole id")]
+    {
         let (code, _, stderr) = fleet.sh(&format!("zk {words} --yes"));
         assert!(code != Some(0) && stderr.contains(why), "{words}: {stderr}");
     }
@@ -619,49 +616,6 @@ async fn routine_writes_do_not_evict_a_delete() {
         let (_, _, stderr) = fleet.sh("zk touch /zk/b/app; zk undo 1 --yes");
         if !fleet.is_unchanged() || file(2).exists() {
             wrong.push(format!("{routine}: {stderr}"));
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn undoing_an_interrupted_change_keeps_the_writes_of_its_rerun() {
-    let mut wrong = Vec::new();
-    for change in [
-        "restore dir.zst /zk/a/app/new",
-        "set /zk/a/app/config []",
-        "acl add ip:10.0.0.1:r /zk/a/app/config",
-        "multi ops",
-    ] {
-        for (journal, resume) in [
-            ("journal", "true"),
-            ("other", "true"),
-            ("other", "zk apply 1 --dry-run"),
-            ("off", "zk apply 1 --yes"),
-        ] {
-            let fleet = Fleet::start().await;
-            // This leaves the entry of a process that was killed just before it sent its first request.
-            fleet.ok(&format!(
-                r#"zk {change} --save new.plan; mkdir -m 700 journal; grep -v '^."read"' new.plan > journal/1.jsonl
-                echo '{{"event":{{"edits":{{"cell":0,"edits":[0,1],"state":"in_doubt"}}}}}}' >> journal/1.jsonl
-                zk apply 1 --dry-run
-                ZK_JOURNAL={journal} zk {change} --yes; zk backup /zk/a/app -o after.zst"#
-            ));
-            let (code, _, stderr) = fleet.sh(&format!(
-                "zk rm -n /zk/a/app/name; {resume}; zk undo 1 --yes || test $? = 1
-                zk undo 1 --yes --partial || test $? = 3; zk diff after.zst /zk/a/app"
-            ));
-            let is_still_offered = journal == "journal" && stderr.contains("was interrupted");
-            if resume.ends_with("--yes") && !stderr.contains("may need --unconfirmed") {
-                wrong.push(format!("the advice of {change}, {journal}, {resume}: {stderr}"));
-            }
-            if code != Some(0) || !stderr.contains("a later change") || is_still_offered {
-                wrong.push(format!("{change}, {journal}, {resume}: {stderr}"));
-            }
-            let (_, _, stderr) = fleet.sh("zk undo 1 --yes --unconfirmed");
-            if !fleet.is_unchanged() {
-                wrong.push(format!("the control of {change}, {journal}, {resume}: {stderr}"));
-            }
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");

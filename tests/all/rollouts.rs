@@ -167,7 +167,7 @@ fn a_saved_plan_is_applied_only_if_nothing_that_it_has_read_has_changed() {
 }
 
 #[test]
-fn a_canary_is_checked_even_if_it_has_the_change_and_must_keep_it_until_a_resume() {
+fn a_canary_is_checked_even_if_it_has_the_change() {
     let fleet = Fleet::new();
     fleet.ok("zk patch /zk/c/app/config pool=2");
     fleet.fails(
@@ -175,19 +175,7 @@ fn a_canary_is_checked_even_if_it_has_the_change_and_must_keep_it_until_a_resume
         1,
         "the check after c",
     );
-    fleet.ok(&format!("{PATCH} --yes --check 'kill -9 $PPID' || true"));
-    let id = fleet.last();
-    fleet.ok("zk patch /zk/a/app/config pool=1");
-    fleet.fails(&format!("zk apply {id} --yes"), 1, "no longer has this change");
     assert_eq!(fleet.pools(), "112");
-}
-
-#[test]
-fn a_check_that_is_left_to_do_needs_a_confirmation_too() {
-    let fleet = Fleet::new();
-    fleet.ok("zk patch /zk/a/app/config pool=2 --check 'mkdir killed && kill -9 $PPID' || true");
-    fleet.fails("zk apply 1", 1, "add --yes");
-    assert_eq!(fleet.pools(), "211");
 }
 
 #[test]
@@ -299,7 +287,7 @@ fn a_rival_stops_a_rollout_and_keeps_its_writes() {
 }
 
 #[test]
-fn a_killed_rollout_resumes_with_its_check_or_rolls_back() {
+fn a_killed_rollout_is_repeated_or_rolled_back() {
     let fleet = Fleet::new();
     let check =
         "echo $ZK_CELLS >> checked; if [ $ZK_CELLS = b ] && mkdir killed; then kill -9 $PPID; fi";
@@ -309,11 +297,8 @@ fn a_killed_rollout_resumes_with_its_check_or_rolls_back() {
     assert_eq!(fleet.outcomes("zk undo 1").1, ["changed"; 2]);
     assert_eq!(fleet.pools(), "111");
     fleet.ok(&killed);
-    assert_eq!(
-        fleet.outcomes(&format!("zk apply {}", fleet.last())),
-        (0, vec!["changed".to_owned(); 3])
-    );
-    assert_eq!(fleet.ok("cat checked"), "a\nb\nb\nc\n");
+    fleet.fails(&format!("zk apply {} --yes", fleet.last()), 2, "repeat its command");
+    assert_eq!(fleet.outcomes(PATCH), (0, vec!["changed".to_owned()]));
     assert_eq!(fleet.pools(), "222");
 }
 

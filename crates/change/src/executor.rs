@@ -26,10 +26,10 @@ use zkcells::{Conn, Error, ErrorKind, Result};
 
 use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
-use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile, Kind};
+use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile};
 use crate::rollout::{
     Brake, CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
-    Unsupervised, cell_name,
+    cell_name,
 };
 
 /// How many nodes of one cell may be deleted or overwritten without a confirmation.
@@ -162,11 +162,14 @@ impl Assessed {
         if let Some(file) = file.as_ref().filter(|_| self.needs_confirmation) {
             file.sync()?;
         }
-        let mut execution = Execution::resume(change, file);
-        execution.can_be_undone &= !self.is_final;
-        execution.age = age;
-        execution.journal_error = journal_error;
-        Ok(execution)
+        Ok(Execution {
+            id: file.as_ref().map(|file| file.id),
+            can_be_undone: file.is_some() && !change.header.no_undo && !self.is_final,
+            change,
+            journal_error,
+            file: Mutex::new(file),
+            age,
+        })
     }
 }
 
@@ -194,30 +197,12 @@ pub struct Execution {
 }
 
 impl Execution {
-    /// Returns the execution of a `change` that was [loaded](Journal::load) with its `file`.
-    pub fn resume(change: Change, file: Option<JournalFile>) -> Execution {
-        Execution {
-            change,
-            id: file.as_ref().map(|file| file.id),
-            can_be_undone: file.as_ref().is_some_and(|file| file.kind != Kind::Irreversible),
-            journal_error: None,
-            file: Mutex::new(file),
-            age: PlanAge::Unknown,
-        }
-    }
-
-    /// Finds out what became of the writes in flight, and records that. See [`Rollout::compare`](crate::rollout::Rollout::compare).
-    pub async fn compare(&mut self, conn: &dyn Conn) -> Result<()> {
-        let recorder = Recorder { file: &self.file, conn, reads: &[], checker: &Unsupervised };
-        self.change.rollout.compare(conn, &recorder).await
-    }
-
     /// Writes the nodes, and ends the entry in the journal. `checker` gets the events, and decides after each wave
     /// whether to continue.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the journal shows the change as interrupted. It can then be continued or undone.
+    /// If the future is dropped, the journal shows the change as interrupted. It can then be undone.
     pub async fn run(&mut self, conn: &dyn Conn, checker: &dyn Supervisor) -> RolloutReport {
         let Change { header, reads, rollout, .. } = &mut self.change;
         let is_undo = header.undoes.is_some();

@@ -23,7 +23,7 @@ use zkcells_os::files;
 use crate::Fingerprint;
 use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict, key_of};
 
-const FORMAT: u32 = 5;
+const FORMAT: u32 = 6;
 const MAX_FILES: usize = 1000;
 const MAX_BYTES: u64 = 512 << 20;
 /// Changes of the last day may take more, so that a large one can be undone after the next write.
@@ -169,8 +169,6 @@ pub struct Schedule {
     pub command: Option<String>,
     /// How long `command` may take.
     pub timeout: Duration,
-    /// The working directory of `command`, or `None` for the current one.
-    pub directory: Option<PathBuf>,
 }
 
 /// The tree on which a change to one cell was planned.
@@ -376,7 +374,7 @@ impl Journal {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files.map_err(failed)?,
         };
-        // A file has writes and a command that `zk undo` and `zk apply` would carry out.
+        // A file has writes that `zk undo` would carry out.
         if files::others_may_write(&fs::metadata(&self.0).map_err(failed)?) {
             return Err(failed(io::Error::other(
                 "other users may write to this directory; use chmod 700",

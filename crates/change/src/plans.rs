@@ -78,7 +78,7 @@ pub struct Masking {
 }
 
 impl Masking {
-    /// Returns the masking for `plan`, or for a part of it. For errors, see [`Edits`](crate::rollout::Edits).
+    /// Returns the masking for `plan`. For errors, see [`Edits`](crate::rollout::Edits).
     pub fn new(plan: &Plan, cells: &Cells, secrets: Secrets) -> Result<Masking> {
         let mut private_nodes = HashSet::new();
         for cell in plan.cells().iter().filter(|cell| cell.edits.counts().contains_key("acl")) {

@@ -238,7 +238,6 @@ async fn compare_page(
         }
         applied = (0..plan.edits.len()).collect();
     }
-    progress.record_unproven(&applied, supervisor)?;
     progress.keep(receipts, supervisor)?;
     progress.advance(applied, EditState::Applied, supervisor)?;
     conflicts.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))

@@ -204,8 +204,6 @@ pub struct Rollout {
     plan: Plan,
     /// One entry for each cell of `plan`.
     progress: Vec<CellProgress>,
-    /// The number of cells that were written and have passed their check.
-    checked: usize,
     is_rolling_back: bool,
 }
 
@@ -214,7 +212,7 @@ impl Rollout {
     pub fn new(plan: Plan) -> Self {
         let cells = plan.cells().iter().enumerate();
         let progress = cells.map(|(at, cell)| CellProgress::new(at, cell, plan.is_move)).collect();
-        Rollout { plan, progress, checked: 0, is_rolling_back: false }
+        Rollout { plan, progress, is_rolling_back: false }
     }
 
     /// Returns the plan.
@@ -278,28 +276,12 @@ impl Rollout {
         })
     }
 
-    /// Whether it has begun to roll back, so that it cannot be resumed.
+    /// Whether it has begun to roll back.
     pub fn is_rolling_back(&self) -> bool {
         self.is_rolling_back
     }
 
-    /// Returns the cells that have not been written and checked yet.
-    pub fn remaining(&self) -> &[CellPlan] {
-        self.plan.cells().get(self.checked..).unwrap_or_default()
-    }
-
-    /// Returns the edits that are not known to be applied.
-    ///
-    /// # Errors
-    ///
-    /// See [`Edits`].
-    pub fn pending(&self) -> Result<Plan> {
-        let cells = self.plan.cells().iter().zip(&self.progress);
-        let edits = cells.flat_map(|(plan, progress)| plan.edits.iter().zip(&progress.states));
-        edits.filter(|(_, state)| **state != EditState::Applied).map(|(edit, _)| edit).collect()
-    }
-
-    /// Finds out what became of the writes in flight, and compares the whole plan with its nodes.
+    /// Compares the whole plan with its nodes.
     ///
     /// # Errors
     ///
@@ -310,7 +292,7 @@ impl Rollout {
     /// It only reads.
     pub async fn compare(&mut self, conn: &dyn Conn, supervisor: &dyn Supervisor) -> Result<()> {
         let total = self.progress.len();
-        self.each_cell(conn, self.checked..total, Stage::Compare, supervisor).await?;
+        self.each_cell(conn, 0..total, Stage::Compare, supervisor).await?;
         self.each_cell(conn, 0..total, Stage::Verify, supervisor).await
     }
 
@@ -322,11 +304,6 @@ impl Rollout {
                     progress.set_states(edits, *state);
                 }
             }
-            RolloutEvent::Unproven { cell, edits } => {
-                if let Some(progress) = self.progress.get_mut(*cell) {
-                    progress.unproven.extend(edits.iter().copied());
-                }
-            }
             RolloutEvent::Wrote(receipts) => {
                 for receipt in receipts {
                     if let Some(progress) = self.progress_of(receipt.cell()) {
@@ -335,7 +312,6 @@ impl Rollout {
                 }
             }
             RolloutEvent::Named { cell, edit, path } => self.plan.name(*cell, *edit, path),
-            RolloutEvent::Checked(cells) => self.checked = *cells,
             RolloutEvent::RollingBack => self.is_rolling_back = true,
         }
     }
@@ -378,7 +354,7 @@ impl Rollout {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))
     }
 
-    /// Applies the rest of the plan, wave by wave. After the first failure, rolls back all that was applied.
+    /// Applies the plan, wave by wave. After the first failure, rolls back all that was applied.
     ///
     /// All cells are compared with the plan before the first write. So a cell that is down, or a node that has
     /// changed, stops the rollout before it starts.
@@ -388,8 +364,7 @@ impl Rollout {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the cells stay as they are. Another call resumes the rollout, and
-    /// [`roll_back`](Self::roll_back) goes back. Both find out what became of the writes in flight.
+    /// If the future is dropped, the cells stay as they are. Only [`roll_back`](Self::roll_back) may follow.
     pub async fn run(
         &mut self,
         conn: &dyn Conn,
@@ -445,23 +420,19 @@ impl Rollout {
         options: &RolloutOptions,
         supervisor: &dyn Supervisor,
     ) -> Result<()> {
-        if self.is_rolling_back {
-            let err = Error::new(OPERATION, "", ErrorKind::BadArguments);
-            return Err(err.with_detail("it was being rolled back, so it cannot be resumed"));
-        }
         let total = self.progress.len();
         let sizes = if self.plan.is_move { &[1] } else { &options.waves[..] };
-        let waves = waves(sizes, total, self.checked);
+        let waves = waves(sizes, total);
         // A single page is compared just before it is written.
-        let is_paged = self.remaining().iter().any(|cell| cell.edits.is_paged());
-        if self.remaining().len() > 1 || (is_paged && options.age == PlanAge::Unknown) {
+        let is_paged = self.plan.cells().iter().any(|cell| cell.edits.is_paged());
+        if total > 1 || (is_paged && options.age == PlanAge::Unknown) {
             self.compare(conn, supervisor).await?;
         }
         let age = if total == 1 { options.age } else { PlanAge::Unknown };
         let has_deletes = |cell: &CellPlan| cell.edits.counts().contains_key("delete");
         // A move has no deletes if a separate change deletes the originals.
-        let first_deleting = self.remaining().iter().position(has_deletes);
-        let last_copying = first_deleting.map_or(total.saturating_sub(1), |it| self.checked + it);
+        let first_deleting = self.plan.cells().iter().position(has_deletes);
+        let last_copying = first_deleting.unwrap_or(total.saturating_sub(1));
         for (index, wave) in waves.iter().enumerate() {
             if self.plan.is_move && !self.plan.is_atomic() {
                 self.copy(conn, wave.clone(), last_copying, supervisor).await?;
@@ -473,8 +444,6 @@ impl Rollout {
             if !options.waves.is_empty() {
                 self.each_cell(conn, 0..wave.end, Stage::Verify, supervisor).await?;
             }
-            supervisor.record(&RolloutEvent::Checked(wave.end))?;
-            self.checked = wave.end;
         }
         Ok(())
     }
@@ -639,8 +608,8 @@ enum Stage {
     Verify,
 }
 
-/// Divides `total` cells into waves of `sizes`, and returns the parts from the cell `start` on.
-pub fn waves(sizes: &[usize], total: usize, start: usize) -> Vec<Range<usize>> {
+/// Divides `total` cells into waves of `sizes`.
+pub fn waves(sizes: &[usize], total: usize) -> Vec<Range<usize>> {
     let mut waves = Vec::new();
     let mut sizes = sizes.iter().copied();
     let mut size = total;
@@ -648,9 +617,7 @@ pub fn waves(sizes: &[usize], total: usize, start: usize) -> Vec<Range<usize>> {
     while first < total {
         size = sizes.next().unwrap_or(size).max(1);
         let end = first.saturating_add(size).min(total);
-        if end > start {
-            waves.push(first.max(start)..end);
-        }
+        waves.push(first..end);
         first = end;
     }
     waves

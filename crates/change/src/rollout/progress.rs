@@ -44,13 +44,6 @@ pub enum RolloutEvent {
         /// Their state.
         state: EditState,
     },
-    /// A resumed rollout has found the results of unconfirmed edits, and continues without knowing who wrote them.
-    Unproven {
-        /// The position of the cell in the plan.
-        cell: usize,
-        /// The positions of the edits in that cell.
-        edits: Vec<usize>,
-    },
     /// These writes were confirmed, whether they applied an edit or rolled one back.
     Wrote(Vec<Receipt>),
     /// A sequential create has made the node `path`.
@@ -62,8 +55,6 @@ pub enum RolloutEvent {
         /// The path with its number.
         path: String,
     },
-    /// This many cells from the start of the plan were written, and have passed their check.
-    Checked(usize),
     /// The rollout has begun to roll back its writes.
     RollingBack,
 }
@@ -237,19 +228,6 @@ impl CellProgress {
 
     pub(super) fn accept_later(&mut self, receipt: &Receipt) {
         self.later_receipts.extend(receipt.keys());
-    }
-
-    /// Records which of the `found` edits are unproven. Call it before they are recorded as applied.
-    pub(super) fn record_unproven(
-        &self,
-        found: &[usize],
-        supervisor: &dyn Supervisor,
-    ) -> Result<()> {
-        let edits: Vec<_> = found.iter().copied().filter(|it| self.unproven.contains(it)).collect();
-        if edits.is_empty() {
-            return Ok(());
-        }
-        supervisor.record(&RolloutEvent::Unproven { cell: self.cell, edits })
     }
 
     fn has(&self, receipt: Receipt) -> bool {

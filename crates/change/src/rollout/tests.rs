@@ -261,10 +261,10 @@ async fn lost_requests_and_replies_change_no_result() {
 }
 
 #[tokio::test]
-async fn a_rollout_that_is_killed_at_any_write_can_resume_or_roll_back() {
-    let (before, after) = expected().await;
+async fn a_rollout_that_is_killed_at_any_write_can_be_rolled_back() {
+    let (before, _) = expected().await;
     let mut kills = 0;
-    for (failing, resumes) in [(None, true), (None, false), (Some("c"), false)] {
+    for failing in [None, Some("c")] {
         for fault in [Fault::KilledBefore, Fault::KilledAfter] {
             for number in 0..WRITES {
                 let conn = fleet().await;
@@ -277,19 +277,13 @@ async fn a_rollout_that_is_killed_at_any_write_can_resume_or_roll_back() {
                     _ = rollout.run(&faulty, &options, &journal) => continue,
                     () = killed.notified() => kills += 1,
                 }
-                let mut rollout = journal.load(&plan);
-                if resumes {
-                    assert!(rollout.run(&conn, &options, &journal).await.failure.is_none());
-                } else {
-                    let cells = rollout.roll_back(&conn, &journal).await;
-                    assert!(cells.iter().all(|cell| cell.problems.is_empty()), "{cells:?}");
-                }
-                let wanted = if resumes { &after } else { &before };
-                assert_eq!(states(&conn).await, *wanted, "{fault:?} {number}");
+                let cells = journal.load(&plan).roll_back(&conn, &journal).await;
+                assert!(cells.iter().all(|cell| cell.problems.is_empty()), "{cells:?}");
+                assert_eq!(states(&conn).await, before, "{fault:?} {number}");
             }
         }
     }
-    assert!(kills > 60, "{kills}");
+    assert!(kills > 40, "{kills}");
 }
 
 #[tokio::test]
@@ -651,9 +645,8 @@ async fn a_transaction_is_applied_once_and_whole_whatever_is_lost() {
 
 #[test]
 fn the_last_size_of_a_wave_repeats() {
-    assert_eq!(waves(&[1, 3], 8, 0), [0..1, 1..4, 4..7, 7..8]);
-    assert_eq!(waves(&[1, 3], 8, 4), [4..7, 7..8]);
-    assert_eq!(waves(&[], 8, 0).len(), 1);
+    assert_eq!(waves(&[1, 3], 8), [0..1, 1..4, 4..7, 7..8]);
+    assert_eq!(waves(&[], 8).len(), 1);
 }
 
 async fn run(conn: &dyn Conn, edits: impl IntoIterator<Item = Edit>) -> Rollout {

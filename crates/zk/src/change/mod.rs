@@ -132,8 +132,6 @@ impl PlanArgs {
             pause: self.pause,
             command: self.check.clone(),
             timeout: self.check_timeout.unwrap_or(Duration::from_secs(600)),
-            // A saved plan may be applied on another machine.
-            directory: std::env::current_dir().ok().filter(|_| self.save.is_none()),
         }
     }
 }

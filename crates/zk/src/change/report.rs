@@ -36,6 +36,11 @@ pub(crate) fn undo_caveat(rollout: &Rollout) -> &'static str {
     }
 }
 
+/// Returns the end of a message about the partly applied `plan`. A repeated move would find its copies in the way.
+pub(super) fn repeat_advice(plan: &Plan) -> &'static str {
+    if plan.is_move { "" } else { "; to finish, repeat the original command (unless it appends)" }
+}
+
 /// What is shown besides a plan, and what is left out of it.
 #[derive(Default)]
 pub(crate) struct View {
@@ -81,7 +86,7 @@ impl View {
 /// Returns lines about the waves of `plan`, and about what follows each.
 pub(crate) fn describe(schedule: &Schedule, plan: &Plan) -> Vec<String> {
     let cells = plan.cells();
-    let waves = waves(&schedule.waves, cells.len(), 0);
+    let waves = waves(&schedule.waves, cells.len());
     let mut lines = Vec::new();
     for (number, wave) in (1..).zip(&waves).take(MAX_WAVES).filter(|_| waves.len() > 1) {
         let names: Vec<_> =

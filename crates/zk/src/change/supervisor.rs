@@ -11,7 +11,7 @@ use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::{Brake, CellPlan, RolloutReport, Supervisor};
 
 use super::identity::first_paths;
-use super::report::{View, undo_caveat};
+use super::report::{View, repeat_advice, undo_caveat};
 use super::targets::cell_of;
 use crate::child::job::Job;
 use crate::child::signals::BRAKE;
@@ -38,8 +38,7 @@ impl Running<'_> {
         view: &View,
     ) -> (RolloutReport, usize) {
         let progress = Progress::new("writes");
-        progress
-            .add_total(execution.change.rollout.remaining().iter().map(|it| it.edits.len()).sum());
+        progress.add_total(execution.change.rollout.plan().len());
         // Nodes that a recursive delete lists add to the total.
         let count = |progress: &Progress, reply: &Reply| match reply {
             Reply::Done | Reply::Created(..) | Reply::Stat(_) => progress.add(1),
@@ -73,7 +72,10 @@ impl Drop for Running<'_> {
         print_message(match (change.header.undoes.or(rolling_back), id) {
             (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest{caveat}"),
             (None, Some(id)) if *can_be_undone => {
-                format!("interrupted; zk apply {id} continues, and zk undo {id} rolls back{caveat}")
+                format!(
+                    "interrupted; zk undo {id} rolls back{}{caveat}",
+                    repeat_advice(change.rollout.plan())
+                )
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");
@@ -140,9 +142,6 @@ impl Checker {
         let mut shell = command::shell_in_own_group(text);
         // Standard output is for results, which may be JSON.
         shell.env("ZK_CELLS", cells).stdin(Stdio::null()).stdout(std::io::stderr());
-        if let Some(directory) = &self.schedule.directory {
-            shell.current_dir(directory);
-        }
         // After a timeout or a signal, dropping the job kills all its processes.
         let mut job = Job::spawn_without_forwarding(&mut shell)
             .map_err(|err| format!("cannot be run: {err}"))?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::damage::{Cases, Damage};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
-use zkcells_change::journal::{Change, ChangeId, Journal, Listed};
+use zkcells_change::journal::{Change, Journal, Listed};
 use zkcells_change::plans::Masking;
 use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport, is_conflict};
 
@@ -88,7 +88,7 @@ pub(crate) async fn approve(
         report::describe(&header.schedule, rollout.plan()).iter().for_each(print_message);
     }
     let confirm_args = ConfirmArgs { dry_run: is_only_shown, ..args.confirm };
-    confirm(context, rollout.plan(), assessed.change(), &view, confirm_args).await?;
+    confirm(context, assessed.change(), &view, confirm_args).await?;
     if let Some(file) = &args.save {
         save(assessed.change(), file)?;
     }
@@ -149,22 +149,18 @@ fn mention_interrupted_change() {
     let journal = Journal::from_env().ok().flatten();
     if let Some(Listed { id, header, .. }) = journal.and_then(|it| it.last_interrupted()) {
         let title = printable(&header.title);
-        print_message(format!(
-            "change {id} ({title}) was interrupted; see zk apply {id} and zk undo {id}"
-        ));
+        print_message(format!("change {id} ({title}) was interrupted; zk undo {id} rolls it back"));
     }
 }
 
-/// Shows `plan` and asks, according to `args`. Fails unless the user agrees, or there is nothing to agree to.
-///
-/// `plan` is what is left to do of the `whole` change, whose earlier edits may have made nodes private.
-pub(crate) async fn confirm(
+/// Shows the plan of `change` and asks, according to `args`. Fails unless the user agrees, or there is nothing to agree to.
+async fn confirm(
     context: &mut Context,
-    plan: &Plan,
-    whole: &Change,
+    change: &Change,
     view: &View,
     args: ConfirmArgs,
 ) -> Result<(), Stop> {
+    let plan = change.rollout.plan();
     if args.yes && !args.dry_run {
         if plan.is_empty() {
             print_message(format!("done: {}", report::summary(plan, view)));
@@ -173,8 +169,8 @@ pub(crate) async fn confirm(
     }
     let asks = !args.dry_run && !plan.is_empty();
     let secrets = args.shown.secrets();
-    let secrets = if whole.header.drops_acls { secrets.under(&[]) } else { secrets };
-    let masking = Masking::new(whole.rollout.plan(), &context.cells, secrets)?;
+    let secrets = if change.header.drops_acls { secrets.under(&[]) } else { secrets };
+    let masking = Masking::new(plan, &context.cells, secrets)?;
     report::print_plan(context, plan, view, asks && prompt::is_possible(), &masking)?;
     print_message(format!("plan: {}", report::summary(plan, view)));
     if asks {
@@ -190,10 +186,7 @@ fn save(change: &Change, name: &Path) -> Result<(), Stop> {
     let output = NewFile::create(name)?;
     change.write_to(&mut BufWriter::new(&output.file)).map_err(|err| output.error(err))?;
     output.finish()?;
-    // An id would name a change in the journal.
-    let name = name.to_string_lossy();
-    let prefix = if name.parse::<ChangeId>().is_ok() { "./" } else { "" };
-    print_message(format!("saved; zk apply {prefix}{} applies it", shell_quoted(&name)));
+    print_message(format!("saved; zk apply {} applies it", shell_quoted(name.to_string_lossy())));
     Ok(())
 }
 
@@ -271,12 +264,10 @@ pub(crate) async fn write(
             format!("{change}failed after {writes} or more, and may be {extent}")
         }
         id if any(CellOutcome::Changed) && !rollout.is_rolling_back() => {
-            let undo = id
-                .map(|id| format!(", or zk undo {id} to roll it back{caveat}"))
-                .unwrap_or_default();
-            format!(
-                "{change}stopped, and is partly applied; repeat the original command to continue (unless it appends){undo}"
-            )
+            let undo =
+                id.map(|id| format!("; zk undo {id} rolls back{caveat}")).unwrap_or_default();
+            let repeat = report::repeat_advice(rollout.plan());
+            format!("{change}stopped, and is partly applied{undo}{repeat}")
         }
         _ if any(CellOutcome::Changed) => {
             format!("{change}failed, and was rolled back except for the nodes above")

@@ -119,7 +119,7 @@ pub(super) enum Subcommand {
     Patch(set::PatchArgs),
     /// Roll back an earlier change
     Undo(undo::UndoArgs),
-    /// Apply a saved plan, or continue an interrupted change
+    /// Apply a saved plan
     Apply(undo::ApplyArgs),
     /// Copy data between nodes and files
     Cp(cp::CpArgs),

@@ -1,14 +1,12 @@
-//! `zk undo` and `zk apply`: revert a change in the journal, and apply a saved or an interrupted plan.
+//! `zk undo` and `zk apply`: revert a change in the journal, and apply a saved plan.
 
 use std::path::Path;
 
 use zkcells::internal::tree::Recognition;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::Fingerprint;
-use zkcells_change::executor::{Approval, Execution, Proposal};
-use zkcells_change::journal::{
-    Change, ChangeId, Ending, Header, Journal, Kind, Listed, Schedule, Tree,
-};
+use zkcells_change::executor::{Approval, Proposal};
+use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
 use zkcells_change::rollout::{
     Edit, Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
 };
@@ -83,15 +81,14 @@ only a file that you trust.
 Examples:
   zk patch '/zk/*/app/config' pool=20 --save pool.plan
   zk apply pool.plan --dry-run      review it
-  zk apply pool.plan --yes
-  zk apply 17-3fa9c1                continue an interrupted change")]
+  zk apply pool.plan --yes")]
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// Keep the data of a saved plan out of the journal; it cannot be undone then
     #[arg(long)]
     no_undo: bool,
-    /// A file written by --save, or the id of an interrupted change
+    /// A file written by --save
     #[arg(value_name = "PLAN")]
     plan: String,
 }
@@ -414,27 +411,13 @@ fn unfinished(id: ChangeId) -> String {
     format!("the rollback is incomplete; fix the errors above, and run zk undo {id} again")
 }
 
-/// Where a plan comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
-    Saved,
-    Journal,
-}
-
 /// Ties `change` to the trees that `conn` leads to. Fails if they are other trees, or if a node that it has read has changed.
 ///
-/// A saved plan may be applied to a copy of its tree, but an interrupted change must not be continued there.
-async fn check_trees(
-    context: &Context,
-    conn: &dyn Conn,
-    change: &mut Change,
-    origin: Origin,
-) -> Result<(), Error> {
+/// A saved plan may be applied to a copy of its tree.
+async fn check_trees(context: &Context, conn: &dyn Conn, change: &mut Change) -> Result<(), Error> {
     for (cell, found) in identity::find_trees(context, conn, change).await {
         let current = found?;
-        if current.recognition == Recognition::Other
-            || (origin == Origin::Journal && current.may_be_copy)
-        {
+        if current.recognition == Recognition::Other {
             return Err(identity::other_tree(
                 change,
                 &cell,
@@ -455,39 +438,30 @@ async fn check_trees(
 }
 
 /// Returns the error for a plan that does not start because of `err`.
-fn cancelled(context: &Context, err: Error, advice: &str) -> Stop {
+fn cancelled(context: &Context, err: Error) -> Stop {
     if err.kind() == ErrorKind::WrongEnsemble {
         return err.into();
     }
     context.print(err);
-    Error::from(ErrorKind::Cancelled).with_detail(format!("nothing was changed; {advice}")).into()
+    Error::from(ErrorKind::Cancelled).with_detail("nothing was changed; make the plan again").into()
 }
 
 pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), Stop> {
-    if let Ok(id) = args.plan.parse() {
-        if args.no_undo {
-            return Err(Stop::Usage(refusal(
-                "--no-undo is for saved plans; this change is already in the journal",
-            )));
-        }
-        return resume(context, id, args.confirm).await;
-    }
-    if args.plan.parse::<u64>().is_ok() && !Path::new(&args.plan).exists() {
-        return Err(Stop::Usage(refusal(
-            "expected a file, or the whole id of a change, such as 17-3fa9c1; see zk undo --list",
-        )));
+    if args.plan.parse::<ChangeId>().is_ok() && !Path::new(&args.plan).exists() {
+        let why = "expected a file from --save; to finish an interrupted change, repeat its command, or revert it with zk undo";
+        return Err(Stop::Usage(refusal(why)));
     }
     let mut change = Change::open(Path::new(&args.plan))?;
     introduce("plan", &change.header);
     let conn = identity::connect(context, &change);
-    let stale = |err| cancelled(context, err, "make the plan again");
-    check_trees(context, &*conn, &mut change, Origin::Saved).await.map_err(stale)?;
+    let stale = |err| cancelled(context, err);
+    check_trees(context, &*conn, &mut change).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
     quotas::check_plan(context, &change).await?;
     let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, drops_acls, .. } =
         change.header;
     change.header = Header::new(title, kind);
-    change.header.schedule = Schedule { directory: std::env::current_dir().ok(), ..schedule };
+    change.header.schedule = schedule;
     change.header.is_for_quotas = is_for_quotas;
     change.header.drops_acls = drops_acls;
     change.header.no_undo = args.no_undo || no_undo;
@@ -502,80 +476,4 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     proposal.consent.always_asks = true;
     proposal.cell_depth = cell_depth();
     terminal::execute(context, &conn, proposal, View::default(), &plan_args).await.map(drop)
-}
-
-/// Continues the interrupted change `id`.
-async fn resume(context: &mut Context, id: ChangeId, args: ConfirmArgs) -> Result<(), Stop> {
-    let journal = open_journal()?;
-    let listed = select(&journal, Some(id))?;
-    if listed.ending.is_some_and(|ending| ending != Ending::Unfinished) {
-        return Err(refusal(format!(
-            "there is nothing to continue; its state is: {}",
-            state(&listed)
-        ))
-        .into());
-    }
-    if let Some(original) = listed.header.undoes {
-        return Err(refusal(format!("it is an undo; zk undo {original} finishes it")).into());
-    }
-    if listed.header.copied_by.is_some() {
-        let why = format!(
-            "it deletes the originals of a move, and cannot check their copies; zk undo {id} restores them"
-        );
-        return Err(refusal(why).into());
-    }
-    let (mut change, file) = journal.load(id)?;
-    if change.rollout.is_rolling_back() {
-        return Err(refusal(format!("it was being rolled back; zk undo {id} finishes that")).into());
-    }
-    if !matches!(listed.header.kind, Kind::Plan { .. }) || change.rollout.plan().is_empty() {
-        return Err(refusal("it has no plan; run its command again").into());
-    }
-    let schedule = listed.header.schedule;
-    if let Some(command) = &schedule.command {
-        if let Some(directory) = schedule.directory.as_ref().filter(|directory| !directory.is_dir())
-        {
-            let why = format!(
-                "its check runs in {}, which is gone; nothing was changed",
-                directory.display()
-            );
-            return Err(refusal(why).into());
-        }
-        print_message(format!("check: {}", printable(command)));
-    }
-    context.count_success();
-    let caveat = report::undo_caveat(&change.rollout);
-    // Unlike a running rollout, this does not roll back by itself: the user is here to decide.
-    let advice = format!(
-        "repeat the original command to continue (unless it appends), or run zk undo {id} to roll back what has been written{caveat}"
-    );
-    let conn = identity::connect(context, &change);
-    let stale = |err| cancelled(context, err, &advice);
-    check_trees(context, &*conn, &mut change, Origin::Journal).await.map_err(stale)?;
-    let mut execution = Execution::resume(change, Some(file));
-    execution.compare(&*conn).await.map_err(stale)?;
-    let rollout = &execution.change.rollout;
-    let pending = rollout.pending()?;
-    let total = rollout.plan().cells().len();
-    let checked = total - rollout.remaining().len();
-    print_message(format!(
-        "{} of {} written, {checked} checked",
-        total.saturating_sub(pending.cells().len()),
-        counted(total, "cell")
-    ));
-    let view = View {
-        is_for_quotas: execution.change.header.is_for_quotas,
-        is_unattended: args.yes,
-        ..View::default()
-    };
-    if !pending.is_empty() {
-        terminal::confirm(context, &pending, &execution.change, &view, args).await?;
-    } else if !args.yes && !args.dry_run {
-        // A check that fails would roll the change back.
-        prompt::confirm_plan("finish this change?").await?;
-    }
-    if args.dry_run {
-        return Ok(());
-    }
-    terminal::write(context, &conn, execution, &view).await.map(drop)
 }
