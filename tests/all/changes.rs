@@ -228,7 +228,7 @@ async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
         );
         assert!(stdout.is_empty() || serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
         assert!(!fleet.is_unchanged(), "{change}");
-        fleet.ok("zk --config slow.json undo 1 --yes --unconfirmed");
+        fleet.ok("zk --config slow.json undo 1 --yes");
         assert!(fleet.is_unchanged(), "{change}");
     }
 }
@@ -335,7 +335,7 @@ async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     fleet.proxy.until(|counts| counts.swallowed == 1).await;
     child.kill().unwrap();
     child.wait().unwrap();
-    fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes --unconfirmed");
+    fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
     assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
 }
 
@@ -717,7 +717,7 @@ mod real_time {
                 tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
             fleet.proxy.round_trip(Duration::ZERO);
             let (_, _, undone) = fleet.sh("zk --config slow.json undo 1 --yes");
-            if code != Some(wanted) || stderr.contains("--unconfirmed") || !fleet.is_unchanged() {
+            if code != Some(wanted) || !fleet.is_unchanged() {
                 wrong.push(format!("{change}: {code:?}: {stderr}{undone}"));
             }
         }

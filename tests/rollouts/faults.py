@@ -136,11 +136,11 @@ def one_round(clients, number, seconds):
             assert not old, (number, cell, outcome)
     # A change that has written nothing is not in the journal.
     change_id = next((change["change"] for change in journal()), "1-000000")
-    zk("undo", "--unconfirmed", change_id, kill_after=random.uniform(0.01, seconds))
+    zk("undo", change_id, kill_after=random.uniform(0.01, seconds))
     for _ in range(10):
         if all(change["state"].endswith("rolled back") for change in journal() if change["change"] == change_id):
             break
-        zk("undo", "--unconfirmed", change_id)
+        zk("undo", change_id)
     for cell, client in clients.items():
         counts["rival writes"] += len(rivals[cell])
         found = read(client, top)

@@ -28,7 +28,7 @@ use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
 use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile};
 use crate::rollout::{
-    Brake, CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
+    CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     cell_name,
 };
 
@@ -235,10 +235,6 @@ struct Recorder<'a> {
 }
 
 impl Supervisor for Recorder<'_> {
-    fn brake(&self) -> Option<&Brake> {
-        self.checker.brake()
-    }
-
     fn record(&self, event: &RolloutEvent) -> Result<()> {
         self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))?;
         self.checker.record(event)

@@ -534,7 +534,6 @@ impl Journal {
         for later in later.iter().rev() {
             self.adopt_rollback(later, &mut change);
         }
-        change.rollout.disown_unconfirmed_writes();
         let file = JournalFile {
             id,
             kind: change.header.kind,

@@ -13,7 +13,7 @@ use zkcells::internal::tree::{Consistency, Source};
 use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
 
 use super::child::signals::{
-    SECOND_SIGNAL_DELAY, SignalHandler, SignalOwner, Signals, finish_writes, signal_after,
+    SECOND_SIGNAL_DELAY, SignalHandler, SignalOwner, Signals, signal_after,
 };
 use super::child::{signals, supervisor};
 #[cfg(feature = "manuals")]
@@ -169,15 +169,11 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         },
         signal = signal_for_process(&mut signals, &owner) => {
             ignored_until = Instant::now() + SECOND_SIGNAL_DELAY;
-            let second = finish_writes(&mut signals).await;
             task.abort();
             // Lets the subcommand print what its destructors have to report, unless it blocks.
             tokio::select! {
                 _ = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, &mut task) => {}
                 again = signal_after(&mut signals, ignored_until) => return Ok(signals::exit_code(again)),
-            }
-            if let Some(second) = second {
-                return Ok(signals::exit_code(second));
             }
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }

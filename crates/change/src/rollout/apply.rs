@@ -409,11 +409,7 @@ impl CellWriter<'_> {
             if !std::mem::take(&mut is_just_read) && self.skip_changed(&run).await? {
                 continue;
             }
-            let writing = self.write_run(&run, &lengths);
-            let written = match supervisor.brake() {
-                Some(brake) => brake.guard(writing).await,
-                None => writing.await,
-            };
+            let written = self.write_run(&run, &lengths).await;
             let has_advanced = open_edits(page, self.progress).len() < open.len();
             fruitless_rounds = if has_advanced { 0 } else { fruitless_rounds + 1 };
             let Err(err) = written else {
@@ -555,7 +551,6 @@ impl CellWriter<'_> {
                     }
                     applied.push(index);
                     receipts.extend(receipt);
-                    progress.unproven.remove(&index);
                 }
                 Err(err) => {
                     // An edit that was already `Unknown` stays so, because its first copy may have been applied.

@@ -209,16 +209,6 @@ impl Edits {
         counts
     }
 
-    /// Returns the number of the page that has the edit at `position`.
-    pub(super) fn page_number(&self, position: usize) -> usize {
-        let mut end = 0;
-        let has_it = |page: &SpooledPage| {
-            end += page.edits;
-            position < end
-        };
-        self.spooled.iter().position(has_it).unwrap_or(self.spooled.len())
-    }
-
     /// Whether the edits are too many for one page.
     pub fn is_paged(&self) -> bool {
         !self.spooled.is_empty() || self.failure.is_some()

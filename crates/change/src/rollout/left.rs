@@ -12,7 +12,6 @@ pub const MAX_PROBLEMS: usize = 10_000;
 
 pub(super) const CHANGED: &str = "it has been written since";
 pub(super) const CHANGED_ACL: &str = "its ACL has been changed since";
-pub(super) const UNPROVEN: &str = "its write was not confirmed, and a later change may have written it (see zk undo --unconfirmed)";
 const OTHER_ACL: &str = "its old ACL is not restored, and may have protected its old data";
 
 /// Whether the copies of a move may be deleted.

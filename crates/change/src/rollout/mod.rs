@@ -39,9 +39,6 @@
 //!   version.
 //! - A reply is lost, and another client makes exactly the planned write before this process reads the node again.
 //!
-//! A rollout that is loaded from the journal does not roll back unconfirmed writes, because a later change may have made
-//! them. See [`Rollout::claim_unconfirmed_writes`].
-//!
 //! # Atomicity
 //!
 //! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB. A small change is therefore atomic
@@ -50,7 +47,6 @@
 //! always waits for the creates and sets before it.
 
 mod apply;
-mod brake;
 mod edits;
 mod left;
 mod plan;
@@ -70,7 +66,6 @@ use zkcells::internal::tree::TreePin;
 use zkcells::{Conn, Error, ErrorKind, Result};
 
 use self::apply::Part;
-pub use self::brake::Brake;
 pub use self::edits::{Edits, Page};
 pub use self::left::MAX_PROBLEMS;
 use self::left::{Copies, Left};
@@ -114,11 +109,6 @@ pub enum PlanAge {
 
 /// Keeps the journal of a rollout, and decides whether it continues.
 pub trait Supervisor: Send + Sync {
-    /// Returns the brake that can halt the rollout.
-    fn brake(&self) -> Option<&Brake> {
-        None
-    }
-
     /// Stores an event, so that [`Rollout::replay`] can restore the state after a crash.
     ///
     /// # Errors
@@ -327,28 +317,6 @@ impl Rollout {
         }
     }
 
-    /// Keeps a rollback from reverting the writes that have no reply so far.
-    pub(crate) fn disown_unconfirmed_writes(&mut self) {
-        for CellProgress { states, unproven, .. } in &mut self.progress {
-            let unknown = states.iter().enumerate().filter(|(_, it)| **it == EditState::Unknown);
-            unproven.extend(unknown.map(|(index, _)| index));
-        }
-    }
-
-    /// Lets a rollback revert the unconfirmed writes of an earlier process, if their nodes are exactly as planned.
-    ///
-    /// Only the user can know that no later change has made the same writes.
-    pub fn claim_unconfirmed_writes(&mut self) {
-        for progress in &mut self.progress {
-            progress.unproven.clear();
-        }
-    }
-
-    /// Whether it has writes that a later process reverts only after [claiming](Self::claim_unconfirmed_writes) them.
-    pub fn may_need_claim(&self) -> bool {
-        self.plan.cells().iter().zip(&self.progress).any(|(plan, it)| it.may_need_claim(plan))
-    }
-
     /// Whether a write may have been sent, and has no reply.
     fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))
@@ -523,7 +491,6 @@ impl Rollout {
                     let edits = reverse::finished(&plan.edits, progress, &found.left)?;
                     let state = EditState::RolledBack;
                     all.finished.push(RolloutEvent::Edits { cell, edits, state });
-                    all.has_unproven_writes |= found.has_unproven_writes;
                     all.plan.append(found.plan);
                     all.left.extend(found.left.errors);
                     Ok(())

@@ -132,13 +132,8 @@ pub(super) struct CellProgress {
     receipts: HashSet<u64>,
     /// The keys of the receipts of later undos and rollbacks. These may have restored what another client has written.
     later_receipts: HashSet<u64>,
-    /// The positions of the edits that an earlier process has left unconfirmed. Their nodes do not show whether that
-    /// process has written them, or a later change with the same plan.
-    pub(super) unproven: HashSet<usize>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
-    /// See [`CellPlan::is_atomic`].
-    pub(super) is_atomic: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
     pub(super) names: Vec<(usize, String)>,
     pub(super) pin: TreePin,
@@ -169,9 +164,7 @@ impl CellProgress {
             states,
             receipts: HashSet::new(),
             later_receipts: HashSet::new(),
-            unproven: HashSet::new(),
             is_move,
-            is_atomic: plan.is_atomic,
             names: Vec::new(),
             pin: TreePin::default(),
             evidence: Evidence::default(),
@@ -187,25 +180,6 @@ impl CellProgress {
     /// Whether an edit may be in effect.
     pub(super) fn has_sent(&self) -> bool {
         self.states.iter().any(|state| matches!(state, EditState::Unknown | EditState::Applied))
-    }
-
-    /// See [`Rollout::may_need_claim`](super::Rollout::may_need_claim).
-    pub(super) fn may_need_claim(&self, plan: &CellPlan) -> bool {
-        let is_unconfirmed = |index: &usize| match self.state(*index) {
-            EditState::Applied => self.unproven.contains(index),
-            state => state == EditState::Unknown,
-        };
-        let needs_proof = |edit: &Edit| match edit {
-            Edit::Delete(_) => self.is_atomic,
-            _ => edit.is_conditional(),
-        };
-        // Loading all pages of a large plan would delay the exit after a signal.
-        let unconfirmed = (0..self.states.len()).filter(is_unconfirmed);
-        let numbers: HashSet<_> = unconfirmed.map(|index| plan.edits.page_number(index)).collect();
-        numbers.into_iter().any(|number| {
-            let Ok(page) = plan.edits.page(number) else { return true };
-            page.numbered().any(|(index, edit)| is_unconfirmed(&index) && needs_proof(edit))
-        })
     }
 
     /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.

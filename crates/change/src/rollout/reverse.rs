@@ -9,15 +9,15 @@ use zkcells::internal::tree::{Entry, Versions};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
-use super::left::{CHANGED, CHANGED_ACL, Copies, Left, UNPROVEN, stays};
+use super::left::{CHANGED, CHANGED_ACL, Copies, Left, stays};
 use super::plan::{counter_too_high, key_of, unrestorable};
 use super::progress::{
     CellProgress, has_data, is_as_planned, is_half_created, is_placeholder, is_result_of,
     is_stored_acl,
 };
 use super::{
-    Brake, CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page,
-    Plan, PlanAge, RolloutEvent, Supervisor, missing_ancestors,
+    CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
+    PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
 use crate::fields::{drops_comments, merge};
 use crate::openness::{is_open, may_replace};
@@ -30,8 +30,6 @@ pub struct Reversal {
     pub plan: Plan,
     /// The nodes that stay as they are, and why. See [`MAX_PROBLEMS`](super::MAX_PROBLEMS).
     pub left: Vec<Error>,
-    /// Whether some of them stay because their writes were not confirmed.
-    pub has_unproven_writes: bool,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
     /// What the journal of the rollout must record once `plan` is applied.
@@ -43,7 +41,6 @@ pub struct Reversal {
 pub(super) struct CellReversal {
     pub(super) plan: Plan,
     pub(super) left: Left,
-    pub(super) has_unproven_writes: bool,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
     /// Whether some writes of `plan` were skipped.
@@ -302,17 +299,6 @@ impl CellReversal {
             Ok(node) => node,
             Err(err) => return self.left.add(edit, err),
         };
-        let needs_proof = match (edit, &node) {
-            // Restoring a node loses no data, but it must not split a transaction.
-            (Edit::Delete(_), node) => node.is_none() && progress.is_atomic,
-            // An earlier attempt may have restored the old data.
-            (Edit::Set { before, .. }, Some(node)) => node.data != before.data,
-            (_, node) => node.is_some(),
-        };
-        if needs_proof && progress.unproven.contains(&index) {
-            self.has_unproven_writes = true;
-            return self.leave(edit, state, UNPROVEN);
-        }
         let is_unconfirmed_result =
             state == EditState::Unknown && is_result_of(edit, node.as_ref());
         let Some(node) = node else {
@@ -724,10 +710,6 @@ async fn attempt(
 struct OnlyReceipts<'a>(&'a dyn Supervisor);
 
 impl Supervisor for OnlyReceipts<'_> {
-    fn brake(&self) -> Option<&Brake> {
-        self.0.brake()
-    }
-
     fn record(&self, event: &RolloutEvent) -> Result<()> {
         if matches!(event, RolloutEvent::Wrote(_)) {
             // A journal that fails must not keep a failed change in place.

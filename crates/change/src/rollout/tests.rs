@@ -1,6 +1,5 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
@@ -95,7 +94,6 @@ fn outcomes(cells: &[CellReport]) -> Vec<&'static str> {
 struct Journal {
     lines: Mutex<Vec<String>>,
     failing: Option<&'static str>,
-    brake: Brake,
 }
 
 impl Journal {
@@ -113,10 +111,6 @@ impl Journal {
 }
 
 impl Supervisor for Journal {
-    fn brake(&self) -> Option<&Brake> {
-        Some(&self.brake)
-    }
-
     fn record(&self, event: &RolloutEvent) -> Result<()> {
         self.lines.lock().push(serde_json::to_string(event).unwrap());
         Ok(())
@@ -183,62 +177,6 @@ async fn a_failed_check_rolls_back_data_acls_and_counters() {
     let report = Rollout::new(plan(&conn).await).run(&conn, &one_by_one(), &journal).await;
     assert_eq!(outcomes(&report.cells), ["rolled back", "rolled back", "unchanged"]);
     assert_eq!(states(&conn).await, before);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_brake_records_the_writes_in_flight_and_starts_nothing_else() {
-    const ROUND_TRIP: Duration = Duration::from_millis(10);
-    let mut wrong = Vec::new();
-    // The control drops the rollout without the brake.
-    for (uses_brake, is_refused) in [(true, false), (true, true), (false, false)] {
-        let conn = fleet().await;
-        let before = states(&conn).await;
-        let plan = plan(&conn).await;
-        let other = conn.ensemble().connect();
-        let slow = Intercept::new(Arc::new(conn.ensemble().connect())).on(move |request| {
-            if !request.op.is_write() {
-                return None;
-            }
-            let reply = if is_refused {
-                Pending::ready(Err(request.error(ErrorKind::NoAuth)))
-            } else {
-                other.call(request.clone())
-            };
-            Some(Pending::new(async move {
-                tokio::time::sleep(ROUND_TRIP).await;
-                reply.await
-            }))
-        });
-        let journal = Journal::default();
-        let options = RolloutOptions::default();
-        let mut rollout = Rollout::new(plan.clone());
-        let interruption = async {
-            tokio::time::sleep(ROUND_TRIP / 2).await;
-            let sent = states(&conn).await;
-            if uses_brake {
-                journal.brake.engage().await;
-            }
-            (sent, journal.load(&plan))
-        };
-        let mut running = Box::pin(rollout.run(&slow, &options, &journal));
-        let (sent, mut loaded) = tokio::select! {
-            report = &mut running => panic!("{report:?}"),
-            interrupted = interruption => interrupted,
-        };
-        let has_ended = uses_brake && tokio::time::timeout(ROUND_TRIP * 100, running).await.is_ok();
-        if has_ended || states(&conn).await != sent || journal.load(&plan).is_rolling_back() {
-            wrong.push((uses_brake, is_refused, "it has continued"));
-        }
-        if loaded.may_need_claim() == uses_brake {
-            wrong.push((uses_brake, is_refused, "the advice"));
-        }
-        loaded.disown_unconfirmed_writes();
-        loaded.roll_back(&conn, &Unsupervised).await;
-        if (states(&conn).await == before) != uses_brake {
-            wrong.push((uses_brake, is_refused, "the undo"));
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

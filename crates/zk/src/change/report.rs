@@ -27,15 +27,6 @@ const MAX_PRINTED_PROBLEMS: usize = 10;
 /// The most waves that a plan lists.
 const MAX_WAVES: usize = 12;
 
-/// Returns the end of a message that advises `zk undo` for `rollout`. It is empty unless writes are unconfirmed.
-pub(crate) fn undo_caveat(rollout: &Rollout) -> &'static str {
-    if rollout.may_need_claim() {
-        "; some writes got no reply, so the undo may need --unconfirmed"
-    } else {
-        ""
-    }
-}
-
 /// Returns the end of a message about the partly applied `plan`. A repeated move would find its copies in the way.
 pub(super) fn repeat_advice(plan: &Plan) -> &'static str {
     if plan.is_move { "" } else { "; to finish, repeat the original command (unless it appends)" }
@@ -60,8 +51,6 @@ pub(crate) struct View {
     pub(crate) is_for_quotas: bool,
     /// Whether it is the copy of a move whose delete is another change, so that it must not be undone by itself.
     pub(crate) is_first_half: bool,
-    /// In an undo, the [`undo_caveat`] of the change that it reverts.
-    pub(crate) original_caveat: &'static str,
 }
 
 impl View {

@@ -8,13 +8,12 @@ use zkcells::conn::plumbing::Reply;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::executor::Execution;
 use zkcells_change::journal::Schedule;
-use zkcells_change::rollout::{Brake, CellPlan, RolloutReport, Supervisor};
+use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 
 use super::identity::first_paths;
-use super::report::{View, repeat_advice, undo_caveat};
+use super::report::{View, repeat_advice};
 use super::targets::cell_of;
 use crate::child::job::Job;
-use crate::child::signals::BRAKE;
 use crate::sys::command;
 use crate::term::describe::counted;
 use crate::term::observed::{count_children, observed};
@@ -25,7 +24,6 @@ use crate::term::prompt;
 /// A change while it is written. If it is dropped before the end, as after a signal, it prints how to continue.
 pub(super) struct Running<'a> {
     execution: &'a mut Execution,
-    view: &'a View,
     progress: Progress,
     is_finished: bool,
 }
@@ -48,10 +46,8 @@ impl Running<'_> {
         let conn = observed(conn.clone(), progress.clone(), count);
         let schedule = execution.change.header.schedule.clone();
         let asks = !schedule.waves.is_empty() && !view.is_unattended && prompt::is_possible();
-        // Only an undo needs the last replies. Without one, a single run may also delete a whole subtree.
-        let brake = execution.can_be_undone.then_some(&*BRAKE);
-        let checker = Checker { schedule, asks, brake };
-        let mut running = Running { execution, view, progress, is_finished: false };
+        let checker = Checker { schedule, asks };
+        let mut running = Running { execution, progress, is_finished: false };
         let report = running.execution.run(&conn, &checker).await;
         running.is_finished = true;
         (report, running.progress.count())
@@ -65,15 +61,11 @@ impl Drop for Running<'_> {
         }
         let Execution { change, id, can_be_undone, .. } = &*self.execution;
         let rolling_back = id.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
-        let caveat = match change.header.undoes {
-            Some(_) => self.view.original_caveat,
-            None => undo_caveat(&change.rollout),
-        };
         print_message(match (change.header.undoes.or(rolling_back), id) {
-            (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest{caveat}"),
+            (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
             (None, Some(id)) if *can_be_undone => {
                 format!(
-                    "interrupted; zk undo {id} rolls back{}{caveat}",
+                    "interrupted; zk undo {id} rolls back{}",
                     repeat_advice(change.rollout.plan())
                 )
             }
@@ -90,7 +82,6 @@ struct Checker {
     schedule: Schedule,
     /// Whether the user must approve each wave after the first.
     asks: bool,
-    brake: Option<&'static Brake>,
 }
 
 impl Checker {
@@ -166,10 +157,6 @@ fn cell_names(wave: &[CellPlan]) -> Result<String, Error> {
 }
 
 impl Supervisor for Checker {
-    fn brake(&self) -> Option<&Brake> {
-        self.brake
-    }
-
     fn check<'a>(
         &'a self,
         wave: &'a [CellPlan],

@@ -202,7 +202,6 @@ pub(crate) async fn write(
     let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
         execution;
     let is_undo = view.is_undo;
-    let caveat = report::undo_caveat(&rollout);
     let Some(failure) = failure else {
         if !view.is_small || context.out.is_json() {
             report::print_outcomes(context, &rollout, &cells, view, id)?;
@@ -212,7 +211,7 @@ pub(crate) async fn write(
         let hint = id.map(|id| match (can_be_undone, is_undo) {
             (true, _) if view.is_first_half => format!("; this is change {id}"),
             (true, true) => format!("; zk undo {id} reverts this undo"),
-            (true, false) => format!("; zk undo {id} reverts it{caveat}"),
+            (true, false) => format!("; zk undo {id} reverts it"),
             (false, _) => format!("; change {id} cannot be undone"),
         });
         let summary = report::summary(rollout.plan(), view);
@@ -255,17 +254,14 @@ pub(crate) async fn write(
     let is_outcome_unknown = any(CellOutcome::Unknown);
     print_message(match id.filter(|_| can_be_undone && !is_undo) {
         Some(id) if is_outcome_unknown => {
-            format!(
-                "{change}failed, and may be {extent}; run zk undo {id} when all cells respond{caveat}"
-            )
+            format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
         }
         _ if is_outcome_unknown || (is_undo && any(CellOutcome::Changed)) => {
             let writes = counted(writes, "write");
             format!("{change}failed after {writes} or more, and may be {extent}")
         }
         id if any(CellOutcome::Changed) && !rollout.is_rolling_back() => {
-            let undo =
-                id.map(|id| format!("; zk undo {id} rolls back{caveat}")).unwrap_or_default();
+            let undo = id.map(|id| format!("; zk undo {id} rolls back")).unwrap_or_default();
             let repeat = report::repeat_advice(rollout.plan());
             format!("{change}stopped, and is partly applied{undo}{repeat}")
         }

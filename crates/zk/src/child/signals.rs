@@ -3,11 +3,10 @@
 //! By default these signals stop the process. A subcommand such as `zk lock` can claim them through
 //! `SignalOwner` and handle them itself.
 
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::future::select_all;
-use zkcells_change::rollout::Brake;
 
 use crate::sys::signals::{
     COMMAND_SIGNALS, Listener, Origin, STOP_SIGNALS, Signal, die_by_interrupt, is_ignored,
@@ -16,20 +15,6 @@ use crate::sys::signals::{
 
 /// How long a second signal has no effect, because `timeout` and others deliver one signal twice.
 pub(crate) const SECOND_SIGNAL_DELAY: Duration = Duration::from_millis(500);
-
-/// How long the writes in flight may take after a signal.
-const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Halts the changes of this process after a signal.
-pub(crate) static BRAKE: LazyLock<Brake> = LazyLock::new(Brake::default);
-
-/// Halts the running change, and lets it record its writes in flight. Returns a second signal that has ended the wait.
-pub(crate) async fn finish_writes(signals: &mut Signals) -> Option<Signal> {
-    tokio::select! {
-        _ = tokio::time::timeout(LAST_WRITES_TIMEOUT, BRAKE.engage()) => None,
-        second = signal_after(signals, Instant::now() + SECOND_SIGNAL_DELAY) => Some(second),
-    }
-}
 
 /// Waits for a signal, and ignores those that arrive before `start`.
 pub(crate) async fn signal_after(signals: &mut Signals, start: Instant) -> Signal {

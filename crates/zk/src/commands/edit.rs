@@ -83,7 +83,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     let ended = match run_editor(&draft.file, &mut signals).await {
         Ok(None) => tokio::select! {
             saved = draft.save(context, matches, &args) => Ok(saved),
-            signal = interruption(&mut signals) => Err(signal),
+            signal = signals.recv() => Err(signal),
         },
         Ok(Some(signal)) => Err(signal),
         Err(err) => Ok(Err(err.at(&draft.path).into())),
@@ -99,12 +99,6 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         Err(signal) => context.exit_with(signals::exit_code(signal)),
     }
     Ok(())
-}
-
-/// Waits for a signal, and then for the writes in flight.
-async fn interruption(signals: &mut Signals) -> Signal {
-    let first = signals.recv().await;
-    signals::finish_writes(signals).await.unwrap_or(first)
 }
 
 /// Returns the first of `matches` that exists. Fails if the others differ from it, and it has no fields.

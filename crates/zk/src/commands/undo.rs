@@ -53,12 +53,9 @@ pub(crate) struct UndoArgs {
     /// Print the data that this node had before the change, unmasked; change nothing
     #[arg(long, value_name = "PATH", conflicts_with_all = ["list", "dry_run"])]
     show: Option<String>,
-    /// Leave out cells that are down and unconfirmed writes; a later undo can do the rest
+    /// Leave out cells that are down; a later undo can do the rest
     #[arg(long)]
     partial: bool,
-    /// Also revert writes that got no reply; use it only if nobody has repeated the change
-    #[arg(long, conflicts_with = "list")]
-    unconfirmed: bool,
     /// Accept a tree or address that differs from the original one, as after a restore
     #[arg(long, requires = "change")]
     other_tree: bool,
@@ -310,11 +307,7 @@ async fn roll_back(
     let (mut original, mut file) = journal.load(id)?;
     let conn = identity::connect(context, &original);
     let pins = attach(context, &*conn, &mut original, args).await?;
-    let original_caveat = report::undo_caveat(&original.rollout);
-    if args.unconfirmed {
-        original.rollout.claim_unconfirmed_writes();
-    }
-    let Reversal { plan, mut left, unreachable, mut finished, has_unproven_writes, .. } =
+    let Reversal { plan, mut left, unreachable, mut finished, .. } =
         original.rollout.reversal(&*conn).await;
     if let Some(local) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
         return Err(local.clone().into());
@@ -322,13 +315,6 @@ async fn roll_back(
     if !unreachable.is_empty() && !args.partial {
         unreachable.into_iter().for_each(|err| context.print(err));
         let why = "nothing was changed; add --partial to roll back the other cells";
-        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
-    }
-    // Reverting only the rest could damage the result of a rerun.
-    if has_unproven_writes && !args.partial && round == Round::First {
-        report::print_left(context, &left)?;
-        let why = "nothing was changed; if nobody has repeated this change, add --unconfirmed to revert \
-                   its unconfirmed writes too, or else add --partial to keep them";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
@@ -349,7 +335,7 @@ async fn roll_back(
         let mut proposal = Proposal::new(change);
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
-        let view = View { original_caveat, ..View::default() };
+        let view = View::default();
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
         let Some(approved) = approved.await? else { return Ok(Round::None) };
         let plan = approved.assessed.change().rollout.plan();
@@ -382,7 +368,7 @@ async fn roll_back(
             failed => {
                 file.end(Ending::Unfinished);
                 failed?;
-                print_message(unfinished(id) + original_caveat);
+                print_message(unfinished(id));
                 return Ok(Round::None);
             }
         }
@@ -393,7 +379,7 @@ async fn roll_back(
     file.end(ending);
     match ending {
         _ if goes_on => return Ok(Round::Second),
-        Ending::Unfinished => print_message(unfinished(id) + original_caveat),
+        Ending::Unfinished => print_message(unfinished(id)),
         Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
             "not rolled back: {}; {SHOW_HINT}",
             report::counted_problems(&left, 0, "node")
