@@ -274,17 +274,6 @@ async fn a_change_is_not_used_on_another_tree_at_the_same_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undo_reports_a_removed_comment_that_it_cannot_restore() {
-    let fleet = Fleet::start().await;
-    fleet.ok("zk set /zk/a/app/dir '#\na=1\n#\nb=1'; zk set /zk/a/app/dir '#\na=1\nb=1'");
-    fleet.ok("zk patch /zk/a/app/dir b=2");
-    let (code, _, stderr) = fleet.sh("zk undo 2 --yes");
-    assert!(code != Some(0) && stderr.contains("version conflict"), "{stderr}");
-    fleet.ok("zk undo 3 --yes; zk undo 2 --yes");
-    assert_eq!(fleet.ok("zk cat /zk/a/app/dir"), "#\na=1\n#\nb=1");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn undo_knows_its_tree_after_other_undos_and_suspects_another_address() {
     let fleet = Fleet::start().await;
     fleet.ok("zk patch /zk/a/app/config pool=2; zk rm -r --force-top /zk/a/app; zk undo 2 --yes");
@@ -507,8 +496,8 @@ async fn an_undo_does_not_restore_a_secret_after_a_later_undo_has_left_the_new_a
         zk set $source '{"key":"none","a":2,"b":1}'; zk acl set auth::rwa,ip:10.0.0.2:r $source
         export ZK_JOURNAL=journal; zk patch $node key=none; zk sync $source $node --yes
         ZK_JOURNAL=off zk patch $node b=2; zk undo 2 --yes || true
-        zk undo 1 --yes 2>&1 | grep 'ACL has been changed'; zk cat $node"#);
-    assert!(stdout.ends_with(r#"{"key":"none","a":1,"b":2}"#), "{stdout}");
+        zk undo 1 --yes 2>&1 | grep 'left unchanged'; zk cat $node"#);
+    assert!(stdout.ends_with(r#"{"key":"none","a":2,"b":2}"#), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -622,34 +611,46 @@ async fn routine_writes_do_not_evict_a_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undo_refills_only_a_parent_that_was_recreated_empty_and_shows_the_old_data() {
-    const OPEN: &str = "world:anyone:cdrwa";
-    const PRIVATE: &str = "auth::cdrwa";
+async fn undo_restores_the_children_of_a_recreated_parent_and_shows_its_old_data() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("zk set /zk/a/app/dir old; zk rm -r /zk/a/app/dir
+        zk touch -p /zk/a/app/dir/locks; zk undo 2 --yes");
+    assert!(code == Some(3) && stderr.contains("created again"), "{stderr}");
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir /zk/a/app/dir/leaf"), "data");
+    assert_eq!(fleet.ok("zk undo 2 --show /zk/a/app/dir"), "old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_goes_by_the_present_state_of_a_node() {
+    const PROTECT: &str = "acl set auth::cdrwa $old";
     let mut wrong = Vec::new();
-    for (old_acl, recreate, data, is_public) in [
-        (OPEN, "touch -p $node/locks", "old", true),
-        (PRIVATE, "touch -p $node/locks", "old", false),
-        ("auth::drwa", "touch $node", "old", false),
-        ("auth::cdra", "touch $node", "old", false),
-        ("auth::dra", "touch $node", "old", false),
-        ("auth::cdra", "create --acl auth::cdra $node", "old", false),
-        (PRIVATE, "create $node new", "new", true),
-        (OPEN, "create --acl auth::cdrwa $node", "", false),
+    for (change, rival, is_reverted) in [
+        ("set $old new", "zk set $old data", true),
+        ("set $old new", "zk set $old other; zk set $old new", true),
+        ("set $old new", "zk rm $old; zk create $old new", true),
+        ("set $old new", "zk set $old other", false),
+        ("set $old new", "zk rm $old", false),
+        ("set $old new", "zk chmod n-d $old", false),
+        ("patch /zk/a/app/config pool=2", "zk patch -c /zk/a/app/config log=1", false),
+        ("create $new x", "zk rm $new", true),
+        ("create $new x", "zk rm $new; zk create $new x", true),
+        ("create $new x", "zk chmod n-d $new; zk chmod n+d $new", true),
+        ("create $new x", "zk rm $new; zk create --acl auth::cdrwa $new x", false),
+        ("create $new x", "zk touch $new/child", false),
+        ("rm $old", "zk create $old data", true),
+        ("rm $old", "zk create $old other; zk rm $old", true),
+        ("rm $old", "zk touch $old", false),
+        (PROTECT, "zk acl add ip:10.0.0.1:r $old; zk acl remove ip:10.0.0.1 $old", true),
+        (PROTECT, "zk acl add ip:10.0.0.1:cdrwa $old", false),
     ] {
         let fleet = Fleet::start().await;
-        let sh = |script: &str| {
-            fleet.sh(&format!("export ZK_AUTH=digest:ann; node=/zk/a/app/dir; {script}"))
-        };
-        let (code, _, stderr) = sh(&format!(
-            "echo ann:word > ann; export ZK_JOURNAL=off; zk set $node old; zk acl set {old_acl} $node
-            ZK_JOURNAL=journal zk rm -r $node; zk {recreate}; export ZK_JOURNAL=journal; zk undo 1 --yes"
+        let (_, stdout, stderr) = fleet.sh(&format!(
+            "echo ann:word > ann; export ZK_AUTH=digest:ann; old=/zk/a/app/dir/leaf; new=/zk/a/app/new
+            zk {change} > /dev/null; (export ZK_JOURNAL=off; {rival}) > /dev/null; zk backup /zk/a/app -o rival.zst
+            zk undo 1 --yes || {{ echo $?; zk diff rival.zst /zk/a/app; }}"
         ));
-        let found = sh("zk cat $node $node/leaf; zk undo 1 --show $node").1;
-        if code != Some(if data == "old" { 0 } else { 3 })
-            || found != [data, "data", "old"].concat()
-            || (fleet.sh("zk cat /zk/a/app/dir").0 == Some(0)) != is_public
-        {
-            wrong.push(format!("{old_acl}, {recreate}: {found} {stderr}"));
+        if stdout != if is_reverted { "" } else { "3\n" } || fleet.is_unchanged() != is_reverted {
+            wrong.push(format!("{change}; {rival}: {stdout}{stderr}"));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");

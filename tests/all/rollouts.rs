@@ -137,9 +137,6 @@ fn a_slip_does_not_make_undo_revert_an_older_change() {
     fleet.fails("zk undo --yes", 2, "needs the id");
     fleet.ok("zk touch /zk/a/app/x; zk mv --no-undo /zk/a/app/x /zk/a/app/y");
     fleet.fails("zk undo", 1, "cannot be undone");
-    // Another change that has written the same value keeps it.
-    fleet.ok(r#"zk patch /zk/a/app/config pool=3; zk patch /zk/a/app/config pool=2"#);
-    assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(3));
     assert_eq!(fleet.pools(), "211");
 }
 
@@ -552,7 +549,8 @@ async fn the_user_chooses_among_several_deletions_and_gets_only_that_one_back() 
     let (code, stdout, stderr) = fleet.sh(&restore);
     assert!(code == Some(1) && stderr.contains("3 deletions"), "{stderr}");
     let line = stdout.lines().find(|line| line.ends_with("/zk/a/app/config")).expect(&stdout);
-    fleet.ok(&format!("{restore}={}", line.split(' ').next().unwrap()));
+    let zxid = line.split(' ').next().unwrap();
+    fleet.fails(&format!("{restore}={zxid}"), 3, "may be a container");
     assert_eq!(
         fleet.ok("zk ls -R /zk/a/app").replace("/zk/a/app/", ""),
         "config\nconfig/flags\njobs\n"

@@ -681,12 +681,6 @@ fn comments(data: &[u8]) -> impl Iterator<Item = &str> {
     lines.map(str::trim).filter(|line| line.starts_with('#'))
 }
 
-/// Whether `new` lacks one of the comment lines of `old`, or changes their order. [`merge`] cannot revert that.
-pub(crate) fn drops_comments(old: &[u8], new: &[u8]) -> bool {
-    let mut remaining = comments(new);
-    !comments(old).all(|comment| remaining.any(|it| it == comment))
-}
-
 /// Returns the names and values of the fields of a JSON object, or of lines of the form `KEY=VALUE`.
 ///
 /// The fields of nested objects are listed in their place. An array is one value. A repeated name gets a number, as in

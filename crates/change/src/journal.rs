@@ -6,7 +6,7 @@
 //! The journal is a directory with a file `NUMBER.jsonl` for each change. A file is only appended to. Without an ending,
 //! it is in use if it is locked, and otherwise its process was interrupted.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -21,7 +21,7 @@ use zkcells::{Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
-use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict, key_of};
+use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict};
 
 const FORMAT: u32 = 6;
 const MAX_FILES: usize = 1000;
@@ -257,6 +257,14 @@ impl Change {
             cell.edits.write_to(writer)?;
         }
         writer.flush()
+    }
+
+    /// If `event` is the restore of a node that identifies one of the trees, accepts the new node, too.
+    fn follow_restore(&mut self, event: &RolloutEvent) {
+        let RolloutEvent::Restored { path, old_czxid, new_czxid } = event else { return };
+        for tree in self.trees.values_mut() {
+            tree.identity.add_successor(path, *old_czxid, *new_czxid);
+        }
     }
 
     /// Writes the change as the journal stores it.
@@ -504,8 +512,6 @@ impl Journal {
 
     /// Reads and locks the change `id`.
     ///
-    /// If later changes were rolled back, the nodes that they have left count as written by this one.
-    ///
     /// # Errors
     ///
     /// `Io`, `BadData`, and `Contended` if the change is running.
@@ -524,6 +530,7 @@ impl Journal {
             let Some(event) = content.add(line) else { return };
             change = change.take().or_else(|| std::mem::take(&mut content).into_change());
             if let Some(change) = &mut change {
+                change.follow_restore(&event);
                 change.rollout.replay(&event);
             }
         })?;
@@ -532,7 +539,7 @@ impl Journal {
         let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
         for later in later.iter().rev() {
-            self.adopt_rollback(later, &mut change);
+            self.follow_restores(later, &mut change);
         }
         let file = JournalFile {
             id,
@@ -544,29 +551,16 @@ impl Journal {
         Ok((change, file))
     }
 
-    /// Lets the `earlier` change accept the nodes that the change `listed` has restored, as an undo or in its own rollback.
-    fn adopt_rollback(&self, listed: &Listed, earlier: &mut Change) {
-        let mut is_restoring = listed.header.undoes.is_some();
+    /// Lets the `earlier` change recognize its trees by the nodes that `listed` has restored, as an undo or in its rollback.
+    fn follow_restores(&self, listed: &Listed, earlier: &mut Change) {
         let path = self.path(listed.id.number);
-        let may_restore = is_restoring || listed.ending != Some(Ending::Done);
+        let may_restore = listed.header.undoes.is_some() || listed.ending != Some(Ending::Done);
         let Some(file) = File::open(&path).ok().filter(|_| may_restore) else { return };
-        let mut old_czxids = HashMap::new();
-        // Without these receipts, the nodes are only left as they are.
-        let _ = read_lines(&file, &path, |line| match line {
-            Line::Edit(Edit::Delete(node) | Edit::Create(node)) => {
-                old_czxids.insert(key_of(node.path.as_str()), node.stat.czxid);
+        // Without these events, an undo may need `--other-tree`.
+        let _ = read_lines(&file, &path, |line| {
+            if let Line::Event(event) = line {
+                earlier.follow_restore(&event);
             }
-            Line::Event(RolloutEvent::RollingBack) => is_restoring = true,
-            Line::Event(RolloutEvent::Wrote(receipts)) if is_restoring => {
-                earlier.rollout.accept(&receipts);
-                for receipt in receipts {
-                    let Some(old) = old_czxids.get(&key_of(receipt.path())) else { continue };
-                    for tree in earlier.trees.values_mut() {
-                        tree.identity.add_successor(receipt.path(), *old, receipt.czxid());
-                    }
-                }
-            }
-            _ => {}
         });
     }
 }

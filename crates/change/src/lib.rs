@@ -26,4 +26,4 @@ pub mod trees;
 pub use self::fingerprint::{Depth, Fingerprint};
 pub use self::rename::{PlannedRename, as_transaction, plan_rename};
 pub use self::sync::overlap::target_inside;
-pub use self::sync::{PlannedSync, SyncOptions, Visitor, plan_sync};
+pub use self::sync::{PlannedSync, SyncOptions, Visitor, may_be_container, plan_sync};

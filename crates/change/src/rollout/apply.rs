@@ -17,14 +17,14 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::{Entry, TreePin, read_entries};
+use zkcells::internal::tree::{Entry, TreePin, is_shared, read_entries};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
 
 use super::progress::{
     CellProgress, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,
 };
-use super::send::{MAX_CONCURRENT_ACLS, MAX_PIPELINED, is_cell, next_run, send_run};
-use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, Receipt, Supervisor};
+use super::send::{MAX_CONCURRENT_ACLS, MAX_PIPELINED, Written, is_cell, next_run, send_run};
+use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, RolloutEvent, Supervisor};
 
 /// How often a cell is read and written again after lost replies.
 pub(super) const MAX_ROUNDS: usize = 4;
@@ -103,12 +103,16 @@ pub(super) async fn read_acls(conn: &dyn Conn, nodes: &[&mut Entry]) -> Vec<Resu
     stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await
 }
 
-/// Gives `nodes` their ACLs, as far as they can be read.
-pub(super) async fn add_acls(conn: &dyn Conn, nodes: Vec<&mut Entry>) {
+/// Gives `nodes` their ACLs, as far as this client may read them. Fails if the cell is unavailable.
+pub(super) async fn add_acls(conn: &dyn Conn, nodes: Vec<&mut Entry>) -> Result<()> {
     let found = read_acls(conn, &nodes).await;
     for (node, found) in nodes.into_iter().zip(found) {
-        node.acl = found.map(|found| found.acl).unwrap_or_default();
+        node.acl = match found {
+            Err(err) if err.is_unavailable() => return Err(err),
+            found => found.map(|found| found.acl).unwrap_or_default(),
+        };
     }
+    Ok(())
 }
 
 /// What a comparison knows from earlier edits.
@@ -179,9 +183,8 @@ async fn compare_page(
         (is_unknown(*index) && creates_without(edit, Perms::ALL)).then_some(node)
     });
     let protected = protected.collect();
-    add_acls(conn, protected).await;
+    add_acls(conn, protected).await?;
     let mut applied = Vec::new();
-    let mut receipts = Vec::new();
     let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
         let is_unknown = progress.state(index) == EditState::Unknown;
@@ -190,7 +193,6 @@ async fn compare_page(
         // This create makes its node unreadable, so `NoAuth` is all the evidence that there can be.
         if is_unknown && is_hidden && is_one_write && creates_without(edit, Perms::READ) {
             applied.push(index);
-            receipts.push(Receipt::of_data(edit.path(), 0, 0));
             continue;
         }
         // An earlier edit of an undo may make the node readable.
@@ -203,10 +205,8 @@ async fn compare_page(
         let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
         if has_expired || (is_unknown && is_result_of(edit, node)) {
             applied.push(index);
-            if let Some(receipt) = node.and_then(|node| Receipt::of_result(edit, &node.stat)) {
-                // Later edits of this page may need it.
-                progress.accept(&receipt);
-                receipts.push(receipt);
+            if let (Edit::SetAcl { .. }, Some(node)) = (edit, node) {
+                progress.note_own_acl(&node.path, &node.stat);
             }
         } else if is_unknown
             && matches!((edit, node), (Edit::Create(new), Some(node)) if is_half_created(new, node))
@@ -238,7 +238,6 @@ async fn compare_page(
         }
         applied = (0..plan.edits.len()).collect();
     }
-    progress.keep(receipts, supervisor)?;
     progress.advance(applied, EditState::Applied, supervisor)?;
     conflicts.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))
 }
@@ -293,7 +292,7 @@ pub(super) async fn verify(
             // The change may have revoked the READ permission.
             let Ok(node) = node else { continue };
             let was_temporary = matches!(edit, Edit::SetAcl { .. })
-                && node.as_ref().is_some_and(|node| progress.has_acl_receipt(node));
+                && node.as_ref().is_some_and(|node| progress.has_own_acl(node));
             if !was_temporary && !is_in_place(edit, node.as_ref()) {
                 let err = Error::new(OPERATION, edit.path(), ErrorKind::BadVersion);
                 return Err(err.with_detail(
@@ -392,6 +391,8 @@ impl CellWriter<'_> {
         // replaces.
         let mut needs_comparison = unknown_edits(page, self.progress).next().is_some()
             || !(is_just_read || plan.edits.is_paged());
+        let mut tops: Vec<_> =
+            open.iter().filter_map(|(index, edit)| Some((*index, restored_top(edit)?))).collect();
         let mut fruitless_rounds = 0;
         loop {
             if std::mem::take(&mut needs_comparison) {
@@ -399,6 +400,7 @@ impl CellWriter<'_> {
                 compare_page(conn, plan, page, &mut earlier, self.progress, supervisor).await?;
                 is_just_read = true;
             }
+            self.record_restored(&mut tops).await;
             self.check_samples().await?;
             self.skip_forbidden(page)?;
             let open = open_edits(page, self.progress);
@@ -443,6 +445,23 @@ impl CellWriter<'_> {
                 return Err(err);
             }
             needs_comparison = true;
+        }
+    }
+
+    /// Records the new `czxid` of those `tops` that have been created, and removes them from the list.
+    async fn record_restored(&self, tops: &mut Vec<(usize, &Entry)>) {
+        let created: Vec<_> = tops
+            .extract_if(.., |(index, _)| self.progress.state(*index) == EditState::Applied)
+            .collect();
+        let reads = created.iter().map(|(_, old)| Read::Exists(old.path.clone())).collect();
+        for ((_, old), new) in created.into_iter().zip(read_entries(self.conn, reads).await) {
+            // Without this record, a later undo may need `--other-tree`.
+            let Ok(new) = new else { continue };
+            let _ = self.supervisor.record(&RolloutEvent::Restored {
+                path: old.path.to_string(),
+                old_czxid: old.stat.czxid,
+                new_czxid: new.stat.czxid,
+            });
         }
     }
 
@@ -537,20 +556,19 @@ impl CellWriter<'_> {
         let results = send_run(conn, &progress.pin, &edits, lengths).await;
         let mut applied = Vec::new();
         let mut refused = Vec::new();
-        let mut receipts = Vec::new();
         let mut failure = None;
         let mut named = Ok(());
         for ((index, edit), result) in indices.iter().copied().zip(&edits).zip(results) {
             match result {
-                Ok(receipt) => {
-                    if let (Edit::Blind(MultiOp::Create { options, .. }), Some(receipt)) =
-                        (edit, &receipt)
-                        && options.mode.is_sequential()
-                    {
-                        named = named.and(progress.name(index, receipt.path(), supervisor));
+                Ok(written) => {
+                    match written {
+                        Written::Done => {}
+                        Written::Numbered(path) => {
+                            named = named.and(progress.name(index, path.as_str(), supervisor))
+                        }
+                        Written::Acl(stat) => progress.note_own_acl(edit.path(), &stat),
                     }
                     applied.push(index);
-                    receipts.extend(receipt);
                 }
                 Err(err) => {
                     // An edit that was already `Unknown` stays so, because its first copy may have been applied.
@@ -573,13 +591,19 @@ impl CellWriter<'_> {
         // All are noted in memory, even if the journal fails.
         let recorded = [
             named,
-            progress.keep(receipts, supervisor),
             progress.advance(applied, EditState::Applied, supervisor),
             progress.advance(refused, EditState::Pending, supervisor),
         ];
         recorded.into_iter().collect::<Result<()>>()?;
         failure.map_or(Ok(()), Err)
     }
+}
+
+/// Returns the deleted node that `edit` creates again, if it may have been the last node to identify its tree.
+fn restored_top(edit: &Edit) -> Option<&Entry> {
+    let Edit::Create(node) = edit else { return None };
+    let is_top = || node.path.parent().is_some_and(|parent| parent.is_root() || is_shared(&parent));
+    (node.stat.czxid != 0 && is_top()).then_some(node)
 }
 
 /// Whether the node of `edit` shows for good that the edit was applied. Servers delete containers and TTL nodes.

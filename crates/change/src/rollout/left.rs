@@ -40,8 +40,6 @@ pub(super) struct Left {
     paths: HashSet<u64>,
     /// The nodes whose old ACL is not restored.
     with_other_acl: HashSet<u64>,
-    /// The nodes that keep fields which other clients have written.
-    with_other_data: HashSet<u64>,
     /// Why the children of a node cannot be written, by the key of its path and of the name of the edit.
     refusals: HashMap<u64, (ErrorKind, &'static str)>,
     pub(super) copies: Copies,
@@ -54,11 +52,14 @@ impl Left {
 
     /// Notes that `edit`, or its inverse, is not written.
     pub(super) fn add(&mut self, edit: &Edit, why: Error) {
-        self.paths.insert(key_of(edit.path()));
+        let is_new = self.paths.insert(key_of(edit.path()));
         if matches!(edit, Edit::SetAcl { .. }) {
             self.note_other_acl(edit.path());
         }
-        self.add_error(why);
+        // One conflict stops all edits of its node.
+        if is_new || why.kind() != ErrorKind::BadVersion {
+            self.add_error(why);
+        }
     }
 
     /// Notes that the write `inverse` was skipped, and which later writes need not be tried because of that.
@@ -87,13 +88,8 @@ impl Left {
     }
 
     /// Notes that the node `path` may not get its old ACL.
-    pub(super) fn note_other_acl(&mut self, path: &ZkPath) {
+    fn note_other_acl(&mut self, path: &ZkPath) {
         self.with_other_acl.insert(key_of(path));
-    }
-
-    /// Notes that the node `path` keeps data of other clients.
-    pub(super) fn note_other_data(&mut self, path: &ZkPath) {
-        self.with_other_data.insert(key_of(path));
     }
 
     fn add_error(&mut self, why: Error) {
@@ -130,7 +126,6 @@ impl Left {
     pub(super) fn objection(&self, inverse: &Edit) -> Option<Error> {
         let path = inverse.path();
         let has_other_acl = || self.with_other_acl.contains(&key_of(path));
-        let has_new_data = || self.contains(path) || self.with_other_data.contains(&key_of(path));
         let why = match inverse {
             Edit::Delete(_) if self.copies == Copies::Needed => {
                 "an original of the move is missing or cannot be read"
@@ -139,7 +134,7 @@ impl Left {
             Edit::SetAcl { .. } if inverse.is_later_acl() && has_other_acl() => {
                 "an earlier write to it was skipped"
             }
-            Edit::SetAcl { before, acl } if has_new_data() && reveals(acl, &before.acl) => {
+            Edit::SetAcl { before, acl } if self.contains(path) && reveals(acl, &before.acl) => {
                 "its old ACL would reveal its new data"
             }
             _ if self.refusals.is_empty() => return None,

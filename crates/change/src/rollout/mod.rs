@@ -27,17 +27,13 @@
 //! # Who wins a race
 //!
 //! Other clients always win. Before transactions are sent, their nodes are read again, and must have the `czxid` and the
-//! version that the plan saw. Each write is then conditional on that version. A write is rolled back only if this
-//! rollout was the last to write the node, or by field, if others have only changed other fields of its data.
-//! Old data is restored only under the ACL that the node had when its data was replaced.
+//! version that the plan saw. Each write is then conditional on that version. A rollback reverts a node only while it
+//! has the data and the ACL that the plan gave it, whoever has written them. See [`Rollout::roll_back`].
 //!
 //! With waves, the written cells are read again after each check. So a canary that was reverted stops the rollout.
 //!
-//! In two cases, the write of another client cannot be detected:
-//!
-//! - In the round trip between that read and the write, a client deletes the node and creates it again, with the same
-//!   version.
-//! - A reply is lost, and another client makes exactly the planned write before this process reads the node again.
+//! One write of another client cannot be detected: in the round trip between that read and the write, it deletes the node
+//! and creates it again, with the same version.
 //!
 //! # Atomicity
 //!
@@ -63,7 +59,7 @@ use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
 use zkcells::internal::tree::TreePin;
-use zkcells::{Conn, Error, ErrorKind, Result};
+use zkcells::{Acl, Conn, Error, ErrorKind, Result};
 
 use self::apply::Part;
 pub use self::edits::{Edits, Page};
@@ -77,7 +73,7 @@ pub use self::planning::{
     read_with_acl,
 };
 use self::progress::CellProgress;
-pub use self::progress::{EditState, Evidence, Receipt, RolloutEvent};
+pub use self::progress::{EditState, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
 pub(crate) use self::send::{operations, send_ops};
 use crate::openness::{is_open, reveals};
@@ -226,10 +222,10 @@ impl Rollout {
         }
     }
 
-    /// Sets what shows that a node of `cell` may be rolled back.
-    pub fn set_evidence(&mut self, cell: &str, evidence: Evidence) {
+    /// Sets the default ACL of `cell`. Without it, a new node counts as having that ACL only until its ACL is set.
+    pub fn set_default_acl(&mut self, cell: &str, acl: Vec<Acl>) {
         if let Some(progress) = self.progress_of(cell) {
-            progress.evidence = evidence;
+            progress.default_acl = Some(acl);
         }
     }
 
@@ -294,26 +290,8 @@ impl Rollout {
                     progress.set_states(edits, *state);
                 }
             }
-            RolloutEvent::Wrote(receipts) => {
-                for receipt in receipts {
-                    if let Some(progress) = self.progress_of(receipt.cell()) {
-                        progress.accept(receipt);
-                    }
-                }
-            }
             RolloutEvent::Named { cell, edit, path } => self.plan.name(*cell, *edit, path),
-            RolloutEvent::RollingBack => self.is_rolling_back = true,
-        }
-    }
-
-    /// Accepts the writes of a later undo or rollback, which have these `receipts`, in place of its own.
-    ///
-    /// If a later rollout has changed a node and rolled that back, this one can then still be rolled back.
-    pub(crate) fn accept(&mut self, receipts: &[Receipt]) {
-        for receipt in receipts {
-            if let Some(progress) = self.progress_of(receipt.cell()) {
-                progress.accept_later(receipt);
-            }
+            RolloutEvent::Restored { .. } | RolloutEvent::RollingBack => {}
         }
     }
 
@@ -492,6 +470,7 @@ impl Rollout {
                     let state = EditState::RolledBack;
                     all.finished.push(RolloutEvent::Edits { cell, edits, state });
                     all.plan.append(found.plan);
+                    all.emptied.append(found.emptied);
                     all.left.extend(found.left.errors);
                     Ok(())
                 });
@@ -501,7 +480,15 @@ impl Rollout {
         all
     }
 
-    /// Rolls back what was applied. Nodes that other clients have written since are left.
+    /// Rolls back every edit, except those that are known to be unsent or refused.
+    ///
+    /// | the node is now | the rollback |
+    /// |---|---|
+    /// | as before the edit | skips it |
+    /// | as the plan, or an interrupted rollback, left it | reverts it, at the version that it has read |
+    /// | anything else | leaves it, and reports it |
+    ///
+    /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
     /// their versions, except for [known counters](zkcells::internal::tree::Versions::Counters). Ephemeral nodes do not return.

@@ -13,7 +13,7 @@ use super::{Edits, OPERATION};
 const MAX_COUNTER_STEPS: u32 = 1_000_000;
 
 /// The `czxid` of a node that the plan has not read in this state, because an earlier edit creates it or sets its ACL.
-const PREDICTED_CZXID: i64 = -1;
+pub(super) const PREDICTED_CZXID: i64 = -1;
 
 /// One write of a [`Plan`].
 ///

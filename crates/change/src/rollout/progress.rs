@@ -9,7 +9,7 @@ use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 
 use super::left::Left;
-use super::plan::{cell_name, key_of};
+use super::plan::key_of;
 use super::{CellPlan, Edit, Supervisor};
 use crate::fields::merge;
 
@@ -44,8 +44,15 @@ pub enum RolloutEvent {
         /// Their state.
         state: EditState,
     },
-    /// These writes were confirmed, whether they applied an edit or rolled one back.
-    Wrote(Vec<Receipt>),
+    /// A deleted top node was created again. It takes the place of the old node in the identity of its tree.
+    Restored {
+        /// The node.
+        path: String,
+        /// The `czxid` of the deleted node.
+        old_czxid: i64,
+        /// The `czxid` of the new node.
+        new_czxid: i64,
+    },
     /// A sequential create has made the node `path`.
     Named {
         /// The position of the cell in the plan.
@@ -59,68 +66,6 @@ pub enum RolloutEvent {
     RollingBack,
 }
 
-/// Identifies a write by the version that it gave to a node.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Receipt {
-    path: String,
-    /// 0 if the reply to a create had no `Stat`.
-    czxid: i64,
-    version: WrittenVersion,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum WrittenVersion {
-    Data(i32),
-    /// The data version of a new node whose create took several writes.
-    Created(i32),
-    Acl(i32),
-}
-
-impl Receipt {
-    /// Returns the receipt for the write that gave the node with this `czxid` its data `version`.
-    pub(super) fn of_data(path: &ZkPath, czxid: i64, version: i32) -> Self {
-        Receipt { path: path.to_string(), czxid, version: WrittenVersion::Data(version) }
-    }
-
-    fn of_acl(path: &ZkPath, czxid: i64, aversion: i32) -> Self {
-        Receipt { path: path.to_string(), czxid, version: WrittenVersion::Acl(aversion) }
-    }
-
-    /// Returns the receipt of the write `edit`, which has left its node with `stat`. Deletes and sequence counters have none.
-    pub(super) fn of_result(edit: &Edit, stat: &Stat) -> Option<Self> {
-        match edit {
-            Edit::Create(_) if stat.version != 0 => {
-                let version = WrittenVersion::Created(stat.version);
-                Some(Receipt { path: edit.path().to_string(), czxid: stat.czxid, version })
-            }
-            Edit::Create(_) | Edit::Set { .. } | Edit::RaiseVersion(_) => {
-                Some(Receipt::of_data(edit.path(), stat.czxid, stat.version))
-            }
-            Edit::SetAcl { .. } => Some(Receipt::of_acl(edit.path(), stat.czxid, stat.aversion)),
-            _ => None,
-        }
-    }
-
-    /// Returns the keys of the writes that this receipt confirms.
-    fn keys(&self) -> [u64; 2] {
-        let WrittenVersion::Created(version) = self.version else { return [key_of(self); 2] };
-        [0, version].map(|it| key_of(Receipt { version: WrittenVersion::Data(it), ..self.clone() }))
-    }
-
-    pub(crate) fn path(&self) -> &str {
-        &self.path
-    }
-
-    pub(crate) fn czxid(&self) -> i64 {
-        self.czxid
-    }
-
-    pub(super) fn cell(&self) -> &str {
-        cell_name(&self.path)
-    }
-}
-
 /// The progress of a rollout in one cell.
 #[derive(Debug)]
 pub(super) struct CellProgress {
@@ -128,32 +73,19 @@ pub(super) struct CellProgress {
     cell: usize,
     /// One entry for each edit.
     pub(super) states: Vec<EditState>,
-    /// The keys of the receipts of this rollout.
-    receipts: HashSet<u64>,
-    /// The keys of the receipts of later undos and rollbacks. These may have restored what another client has written.
-    later_receipts: HashSet<u64>,
+    /// The [`acl_version_key`] of each ACL that this process has set.
+    own_acls: HashSet<u64>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
     pub(super) names: Vec<(usize, String)>,
     pub(super) pin: TreePin,
-    pub(super) evidence: Evidence,
+    /// The ACL of a node that is created without one, if it is known.
+    pub(super) default_acl: Option<Vec<Acl>>,
     /// Set in an undo or a rollback, which notes and skips an edit that cannot be written. Other rollouts fail then.
     pub(super) left: Option<Left>,
     /// Why the cell must not be read or written.
     pub(super) unreachable: Option<Error>,
-}
-
-/// What shows that a node may be rolled back.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Evidence {
-    /// Its last write has a receipt, or only other fields of its data have changed since.
-    #[default]
-    Receipts,
-    /// It has the data or the ACL that was written. After a restore, receipts match no node.
-    Content,
-    /// Like `Receipts`, but a deleted leaf is refilled like a parent, if a client has since created it without data.
-    ReceiptsOrEmpty,
 }
 
 impl CellProgress {
@@ -162,12 +94,11 @@ impl CellProgress {
         CellProgress {
             cell,
             states,
-            receipts: HashSet::new(),
-            later_receipts: HashSet::new(),
+            own_acls: HashSet::new(),
             is_move,
             names: Vec::new(),
             pin: TreePin::default(),
-            evidence: Evidence::default(),
+            default_acl: None,
             left: None,
             unreachable: None,
         }
@@ -188,25 +119,6 @@ impl CellProgress {
         left.skip(edit, why);
         self.set_states(&[position], EditState::Skipped);
         Ok(())
-    }
-
-    /// Takes over the receipts and the pin of the writes that roll this cell back.
-    pub(super) fn adopt(&mut self, inverse: CellProgress) {
-        self.receipts.extend(inverse.receipts);
-        self.pin = inverse.pin;
-    }
-
-    pub(super) fn accept(&mut self, receipt: &Receipt) {
-        self.receipts.extend(receipt.keys());
-    }
-
-    pub(super) fn accept_later(&mut self, receipt: &Receipt) {
-        self.later_receipts.extend(receipt.keys());
-    }
-
-    fn has(&self, receipt: Receipt) -> bool {
-        let key = key_of(receipt);
-        self.receipts.contains(&key) || self.later_receipts.contains(&key)
     }
 
     pub(super) fn set_states(&mut self, edits: &[usize], state: EditState) {
@@ -242,42 +154,14 @@ impl CellProgress {
         supervisor.record(&RolloutEvent::Named { cell: self.cell, edit, path: path.into() })
     }
 
-    /// Keeps `receipts`, and records them.
-    pub(super) fn keep(
-        &mut self,
-        receipts: Vec<Receipt>,
-        supervisor: &dyn Supervisor,
-    ) -> Result<()> {
-        if receipts.is_empty() {
-            return Ok(());
-        }
-        self.receipts.extend(receipts.iter().flat_map(Receipt::keys));
-        supervisor.record(&RolloutEvent::Wrote(receipts))
+    /// Notes that this rollout has set the ACL of the node `path`, which then had `stat`.
+    pub(super) fn note_own_acl(&mut self, path: &ZkPath, stat: &Stat) {
+        self.own_acls.insert(acl_version_key(path, stat));
     }
 
-    /// Whether the last write to the data of `node` has a receipt, or the evidence needs none.
-    pub(super) fn has_written_data(&self, node: &Entry) -> bool {
-        let has = |czxid| self.has(Receipt::of_data(&node.path, czxid, node.stat.version));
-        self.evidence == Evidence::Content || has(node.stat.czxid) || has(0)
-    }
-
-    /// Whether the last write to the ACL of `node` has a receipt. A create writes the first ACL.
-    pub(super) fn has_acl_receipt(&self, node: &Entry) -> bool {
-        self.has(Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion))
-            || (node.stat.aversion == 0 && self.has_created(node))
-    }
-
-    /// Whether the create of `node` has a receipt.
-    pub(super) fn has_created(&self, node: &Entry) -> bool {
-        [node.stat.czxid, 0]
-            .into_iter()
-            .any(|czxid| self.has(Receipt::of_data(&node.path, czxid, 0)))
-    }
-
-    /// Whether the `Stat` of `node` shows the ACL that it had as `before`, or an ACL that this rollout has written itself.
-    pub(super) fn has_known_acl(&self, before: &Entry, node: &Entry) -> bool {
-        let receipt = Receipt::of_acl(&node.path, node.stat.czxid, node.stat.aversion);
-        before.stat.has_acl_version_of(&node.stat) || self.receipts.contains(&key_of(receipt))
+    /// Whether this rollout has set the present ACL of `node`.
+    pub(super) fn has_own_acl(&self, node: &Entry) -> bool {
+        self.own_acls.contains(&acl_version_key(&node.path, &node.stat))
     }
 
     /// Like [`is_as_planned`], with two more conditions.
@@ -291,10 +175,19 @@ impl CellProgress {
             {
                 false
             }
-            (Edit::Set { before, .. }, Some(node)) if !self.has_known_acl(before, node) => false,
+            (Edit::Set { before, .. }, Some(node))
+                if !before.stat.has_acl_version_of(&node.stat) && !self.has_own_acl(node) =>
+            {
+                false
+            }
             _ => is_as_planned(edit, node),
         }
     }
+}
+
+/// Identifies the ACL that the node `path` has at `stat`.
+fn acl_version_key(path: &ZkPath, stat: &Stat) -> u64 {
+    key_of((path, stat.czxid, stat.aversion))
 }
 
 /// Whether `node` has `data`. Servers write the usage of a quota themselves, so any data counts there.
@@ -304,7 +197,7 @@ pub(super) fn has_data(node: &Entry, data: &[u8]) -> bool {
 
 /// Whether `node` is what remains if the create of the large node `new` stops after the first of its two writes.
 pub(super) fn is_half_created(new: &Entry, node: &Entry) -> bool {
-    is_large(new) && is_placeholder(node)
+    is_large(new) && is_placeholder(node) && node.stat.next_sequence() == 0
 }
 
 /// Whether the create of `new` may take two writes.
@@ -313,7 +206,7 @@ pub(super) fn is_large(new: &Entry) -> bool {
 }
 
 /// Whether `node` was created without data, and has not been set.
-pub(super) fn is_placeholder(node: &Entry) -> bool {
+pub(crate) fn is_placeholder(node: &Entry) -> bool {
     node.data.is_empty() && node.stat.version == 0 && !node.stat.is_ephemeral()
 }
 

@@ -2,25 +2,27 @@
 //!
 //! The writes follow from the present state of the nodes, not from a record of earlier attempts. So an attempt that
 //! was interrupted at any point is finished by the next one.
+//!
+//! The edits are visited from the last to the first. A node may have up to three: a temporary ACL or a create, new data,
+//! and its final ACL. The rollback then sets the temporary ACL again, and replaces it at the end.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use zkcells::internal::null;
 use zkcells::internal::tree::{Entry, Versions};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
 use super::left::{CHANGED, CHANGED_ACL, Copies, Left, stays};
-use super::plan::{counter_too_high, key_of, unrestorable};
+use super::plan::{PREDICTED_CZXID, counter_too_high, key_of, unrestorable};
 use super::progress::{
-    CellProgress, has_data, is_as_planned, is_half_created, is_placeholder, is_result_of,
-    is_stored_acl,
+    CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
 use super::{
-    CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, Evidence, OPERATION, Page, Plan,
-    PlanAge, RolloutEvent, Supervisor, missing_ancestors,
+    CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, OPERATION, Page, Plan, PlanAge,
+    RolloutEvent, Supervisor, missing_ancestors,
 };
-use crate::fields::{drops_comments, merge};
-use crate::openness::{is_open, may_replace};
+use crate::openness::is_open;
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
@@ -30,6 +32,9 @@ pub struct Reversal {
     pub plan: Plan,
     /// The nodes that stay as they are, and why. See [`MAX_PROBLEMS`](super::MAX_PROBLEMS).
     pub left: Vec<Error>,
+    /// The sets that would restore those of `left` that were created again without data. A rollback does not make them,
+    /// because such a node may be a container, which the servers delete with its data.
+    pub emptied: Plan,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
     /// What the journal of the rollout must record once `plan` is applied.
@@ -41,6 +46,7 @@ pub struct Reversal {
 pub(super) struct CellReversal {
     pub(super) plan: Plan,
     pub(super) left: Left,
+    pub(super) emptied: Plan,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
     /// Whether some writes of `plan` were skipped.
@@ -59,8 +65,6 @@ pub(super) struct CellReversal {
     created_children: HashMap<u64, u32>,
     /// The nodes that `plan` creates, as far as later inverses may depend on them.
     restored: HashSet<u64>,
-    /// The version up to which the rollout may have raised each node.
-    raised_versions: HashMap<u64, u32>,
     /// The ancestors of the current page's deleted nodes that are missing, too.
     missing: BTreeSet<ZkPath>,
 }
@@ -130,53 +134,46 @@ pub(super) fn finished(edits: &Edits, progress: &CellProgress, left: &Left) -> R
     Ok(finished)
 }
 
-/// Gives `nodes` the ACLs that the reversal compares, and that an undo of its writes needs.
-///
-/// An ACL is read only if it does not follow from the edit.
-async fn add_present_acls(
+/// Returns the present node of each of `edits`, with the data and the ACL that the reversal compares.
+async fn read_nodes(
     conn: &dyn Conn,
-    edits: &[(usize, &Edit)],
-    nodes: &mut [Result<Option<Entry>>],
+    edits: &[&Edit],
     progress: &CellProgress,
-) {
-    let evidence = progress.evidence;
-    let mut unknown = Vec::new();
-    for ((index, edit), node) in edits.iter().zip(nodes) {
+) -> Result<Vec<Result<Option<Entry>>>> {
+    // Only its data shows whether a deleted node has been restored.
+    let mut nodes = read_with(conn, &progress.pin, edits, Read::Get).await?;
+    let mut without_acl = Vec::new();
+    for (edit, node) in edits.iter().zip(&mut nodes) {
         let Ok(Some(node)) = node else { continue };
-        // A restore resets ACL versions.
-        let has_first_acl = progress.state(*index) == EditState::Applied
-            && node.stat.aversion == 0
-            && evidence != Evidence::Content;
-        let is_literal = |acl: &[Acl]| !acl.is_empty() && acl.iter().all(|it| it.scheme != "auth");
         match edit {
-            Edit::Delete(before) if before.stat.czxid != node.stat.czxid => unknown.push(node),
-            Edit::Create(planned) if has_first_acl && is_literal(&planned.acl) => {
-                node.acl.clone_from(&planned.acl);
-            }
-            Edit::Set { before, .. }
-                if evidence != Evidence::Content
-                    && !before.acl.is_empty()
-                    && before.stat.has_acl_version_of(&node.stat) =>
-            {
-                node.acl.clone_from(&before.acl);
-            }
-            Edit::Create(_) | Edit::Set { .. } => unknown.push(node),
+            Edit::Delete(before) if before.stat.czxid == node.stat.czxid => {}
+            Edit::Create(_) | Edit::Set { .. } | Edit::Delete(_) => without_acl.push(node),
             _ => {}
         }
     }
-    add_acls(conn, unknown).await;
+    add_acls(conn, without_acl).await?;
+    Ok(nodes)
+}
+
+/// Whether `node` has the `acl` that an edit has sent, which gave it the ACL version `aversion`.
+///
+/// At a later version, `auth` stands for only one user, because another client may have added the others.
+fn has_acl(node: &Entry, acl: &[Acl], aversion: i32) -> bool {
+    !acl.is_empty()
+        && is_stored_acl(acl, &node.acl)
+        && (node.acl.len() <= acl.len() || node.stat.aversion == aversion)
 }
 
 fn grants(acl: &[Acl], perms: Perms) -> bool {
     acl.iter().any(|entry| entry.perms.has(perms))
 }
 
-/// Returns the ACL under which the deleted `node` is restored, if its own lets no client create its children, or gives
-/// no client the `needed` permission.
+/// Returns the ACL under which the deleted `node` is restored, if its own lets no client make the writes for that.
 ///
 /// Only administrators gain permissions, which they could give themselves anyway.
-fn temporary_acl(node: &Entry, needed: Perms) -> Option<Vec<Acl>> {
-    let mut added = if grants(&node.acl, needed) { Perms::NONE } else { needed };
+fn temporary_acl(node: &Entry) -> Option<Vec<Acl>> {
+    let lacks_write = is_large(node) && !grants(&node.acl, Perms::WRITE);
+    let mut added = if lacks_write { Perms::WRITE } else { Perms::NONE };
     // A node that has never had a child needs neither children nor a counter restored.
     if !grants(&node.acl, Perms::CREATE) && node.stat.next_sequence() > 0 {
         added = added | Perms::CREATE | Perms::DELETE;
@@ -188,21 +185,19 @@ fn temporary_acl(node: &Entry, needed: Perms) -> Option<Vec<Acl>> {
     (acl != node.acl).then_some(acl)
 }
 
-/// Returns the temporary ACL under which a recreated node gets the data and the children of the deleted `node`.
+/// Returns the ACL that a rollback uses in place of `temporary`, which the rollout has replaced by `last`.
 ///
-/// The data cannot be written under the present ACL instead, because that may reveal it.
-fn refill_acl(node: &Entry) -> Option<Vec<Acl>> {
-    temporary_acl(node, if node.data.is_empty() { Perms::NONE } else { Perms::WRITE })
+/// Only the original command may open a protected node to all clients, so the rollback uses this session's credentials.
+fn without_opening(temporary: &[Acl], last: &[Acl]) -> Vec<Acl> {
+    let opens = |entry: &Acl| *entry == Acl::world(Perms::ALL) && !is_open(last);
+    let entry = |entry: &Acl| if opens(entry) { Acl::creator(Perms::ALL) } else { entry.clone() };
+    temporary.iter().map(entry).collect()
 }
 
-/// Returns the ACL that the inverse of `edit` sets, if `edit` replaces a temporary ACL.
-///
-/// Only the original command may open a protected node to all clients, so the inverse uses this session's credentials.
-fn temporary_acl_of(edit: &Edit) -> Option<Vec<Acl>> {
-    let Edit::SetAcl { before, acl } = edit else { return None };
-    let opens = |entry: &Acl| *entry == Acl::world(Perms::ALL) && !is_open(acl);
-    let entry = |entry: &Acl| if opens(entry) { Acl::creator(Perms::ALL) } else { entry.clone() };
-    edit.is_later_acl().then(|| before.acl.iter().map(entry).collect())
+/// Whether `node` has the temporary ACL of `planned`, from the rollout or a rollback. `last` is to replace that ACL.
+fn has_temporary_acl(node: &Entry, planned: &Entry, last: &[Acl]) -> bool {
+    is_stored_acl(&planned.acl, &node.acl)
+        || is_stored_acl(&without_opening(&planned.acl, last), &node.acl)
 }
 
 impl CellReversal {
@@ -222,13 +217,10 @@ impl CellReversal {
         let edits: Vec<&Edit> = needed.iter().map(|(_, edit)| *edit).collect();
         let deletes = edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
         let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
-        // Only its data shows whether a deleted node has been restored.
-        let nodes = read_with(conn, &progress.pin, &edits, Read::Get);
+        let nodes = read_nodes(conn, &edits, progress);
         let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
-        let mut nodes = nodes?;
         self.missing = missing;
-        add_present_acls(conn, &needed, &mut nodes, progress).await;
-        for ((index, edit), node) in needed.into_iter().zip(nodes) {
+        for ((index, edit), node) in needed.into_iter().zip(nodes?) {
             let state = progress.state(index);
             let is_there = match (edit, node) {
                 // Another client may have deleted an original that the move has left, or that has been restored.
@@ -238,11 +230,14 @@ impl CellReversal {
                     node.ok().flatten().is_some_and(|node| {
                         node.stat.czxid == original.stat.czxid
                             || (state == EditState::RolledBack
-                                && (progress.has_created(&node) || node.data == original.data))
+                                && !node.stat.is_ephemeral()
+                                && node.data == original.data)
                     })
                 }
                 (_, node) => {
-                    self.add(edit, index, node, progress);
+                    self.add(edit, state, node, progress);
+                    self.has_unknown_edit |=
+                        state == EditState::Unknown && self.left.contains(edit.path());
                     !matches!(edit, Edit::Delete(_)) || !self.left.contains(edit.path())
                 }
             };
@@ -253,238 +248,169 @@ impl CellReversal {
         Ok(())
     }
 
-    /// Adds the inverse of the `edit` at `index`, given its `node`.
+    /// Adds the inverse of `edit`, given its present `node`.
     fn add(
         &mut self,
         edit: &Edit,
-        index: usize,
+        state: EditState,
         node: Result<Option<Entry>>,
         progress: &CellProgress,
     ) {
-        let state = progress.state(index);
-        let path = edit.path();
-        if matches!(edit, Edit::SetAcl { .. }) {
-            self.checked_acls.insert(key_of(path));
-        }
-        match edit {
-            _ if !edit.is_conditional() => return self.add_unconditional(edit, state),
-            // The node has a temporary ACL by now, from the inverse of a later edit.
-            Edit::SetAcl { before, .. } if self.last_acls.contains_key(path) => {
-                if let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(path) {
-                    let inverse =
-                        Edit::SetAcl { before: temporary.clone(), acl: before.acl.clone() };
-                    self.restore_acl(edit, inverse);
-                }
-                return;
-            }
-            // This redoes a create with a temporary ACL, which the undo has set again before its delete.
-            Edit::SetAcl { before, acl } if self.restored.contains(&key_of(path)) => {
-                return self.set_acl_last(path, acl.clone(), 0, before.acl.clone());
-            }
-            _ => {}
-        }
-        // A restored node starts the ACL version again, so it may look as if this was never applied.
-        let is_applied_acl = edit.is_later_acl() && state == EditState::Applied;
         let node = match node {
-            Ok(Some(node)) if is_applied_acl => Some(node),
-            // The node shows no effect of the edit, so there is nothing to roll back.
-            Ok(node) if is_as_planned(edit, node.as_ref()) => {
-                self.resume_temporary_acl(edit, node);
-                // In another tree, the `Stat` may match by chance, so the ACL has yet to be compared.
-                if matches!(edit, Edit::SetAcl { .. }) && !self.last_acls.contains_key(path) {
-                    self.checked_acls.remove(&key_of(path));
-                }
-                return;
-            }
             Ok(node) => node,
             Err(err) => return self.left.add(edit, err),
         };
-        let is_unconfirmed_result =
-            state == EditState::Unknown && is_result_of(edit, node.as_ref());
-        let Some(node) = node else {
-            return match edit {
-                Edit::Delete(before) => self.restore(edit, before),
-                _ => self.leave(edit, state, "it has been deleted since"),
-            };
-        };
-        let by_content = progress.evidence == Evidence::Content;
-        // The steps that raise a version have no receipts of their own, so any version up to the target counts.
-        let raised = self.raised_versions.get(&key_of(path));
-        let has_own_version = progress.has_written_data(&node)
-            || raised.is_some_and(|highest| node.stat.version.cast_unsigned() <= *highest);
-        match edit {
-            Edit::Create(new) => {
-                let is_own = is_unconfirmed_result
-                    || (state == EditState::Unknown && is_half_created(new, &node))
-                    || (has_own_version && has_data(&node, &new.data));
-                // Without a planned ACL, the node has got the default ACL of its connection.
-                let has_own_acl = (node.stat.aversion == 0 && (!by_content || new.acl.is_empty()))
-                    || progress.has_acl_receipt(&node)
-                    || self.last_acls.contains_key(path)
-                    || (!new.acl.is_empty() && is_stored_acl(&new.acl, &node.acl));
-                if is_own && has_own_acl {
+        match (edit, node) {
+            (Edit::Create(_), None) => {}
+            (Edit::Create(new), Some(node)) => {
+                let is_unfinished = state == EditState::Unknown && is_half_created(new, &node);
+                if node.stat.is_ephemeral() || !(has_data(&node, &new.data) || is_unfinished) {
+                    self.leave(edit, CHANGED);
+                } else if self.has_created_acl(new, &node, progress) {
                     self.delete(edit, node);
                 } else {
-                    self.leave(edit, state, CHANGED);
+                    self.leave(edit, CHANGED_ACL);
                 }
             }
-            Edit::Set { before, data } => {
-                let is_own = is_unconfirmed_result || (has_own_version && node.data == *data);
-                // An earlier attempt or another client has already restored the old data.
-                if !is_own && node.data == before.data {
-                    return;
-                }
-                let is_same_node = node.stat.czxid == before.stat.czxid || by_content;
-                if !is_own {
-                    self.left.note_other_data(path);
-                }
-                let has_old_acl = self.has_old_acl(before, &node, progress);
-                // A client that has written the same data again wants it to stay.
-                let may_merge = is_same_node && state == EditState::Applied && node.data != *data;
-                // If another client has written the node since, only the fields that this edit has changed are
-                // reverted.
-                let merged = || {
-                    merge(data, &before.data, &node.data)
-                        .filter(|_| may_merge && !drops_comments(&before.data, data))
-                };
-                match if is_own { Some(before.data.clone()) } else { merged().map(Into::into) } {
-                    // No field of this edit is left in the node.
-                    Some(data) if data == node.data && !is_own => {}
-                    Some(_) if !has_old_acl => self.leave(edit, state, CHANGED_ACL),
-                    Some(data) => {
-                        self.push(edit, Edit::Set { before: node, data });
-                    }
-                    None => self.leave(edit, state, CHANGED),
-                }
-            }
-            Edit::SetAcl { before, acl } => {
-                let has_receipt = progress.has_acl_receipt(&node);
-                let is_own = is_unconfirmed_result
-                    || ((has_receipt || by_content) && is_stored_acl(acl, &node.acl));
-                if let Some(temporary) = temporary_acl_of(edit).filter(|_| is_own) {
-                    let aversion = node.stat.aversion.wrapping_add(1);
-                    self.set_acl_last(path, temporary.clone(), aversion, acl.clone());
-                    self.plan.push(Edit::SetAcl { before: node, acl: temporary });
-                } else if is_own {
-                    self.restore_acl(edit, Edit::SetAcl { before: node, acl: before.acl.clone() });
-                } else if edit.is_later_acl() || is_stored_acl(&before.acl, &node.acl) {
-                    self.resume_temporary_acl(edit, Some(node));
-                    // The first step of this ACL reports another client's ACL, but it is reversed after the data.
-                    if edit.is_later_acl() && !self.last_acls.contains_key(path) {
-                        self.left.note_other_acl(path);
-                    }
+            (Edit::Set { before, .. }, Some(node)) if null::is_same(&node.data, &before.data) => {}
+            (Edit::Set { before, data }, Some(node)) => {
+                let is_of_session = node.stat.is_ephemeral() || before.stat.is_ephemeral();
+                if node.data != *data
+                    || (is_of_session && node.stat.ephemeral_owner != before.stat.ephemeral_owner)
+                {
+                    self.leave(edit, CHANGED);
+                } else if !self.has_old_acl(before, &node) {
+                    self.leave(edit, CHANGED_ACL);
                 } else {
-                    self.leave(edit, state, CHANGED_ACL);
+                    self.push(edit, Edit::Set { before: node, data: before.data.clone() });
                 }
             }
-            // It was never deleted.
-            Edit::Delete(before) if node.stat.czxid == before.stat.czxid => {}
-            Edit::Delete(before) if before.stat.is_ephemeral() => {}
-            Edit::Delete(before) => {
-                if let Some(why) = self.resume_restore(before, &node, progress) {
-                    self.leave(edit, state, &format!("it has been created again, with {why}"));
-                }
-                if !node.stat.is_ephemeral() {
-                    self.raise_counters(edit, before, Some(&node));
+            (Edit::SetAcl { before, acl }, Some(node)) => {
+                self.checked_acls.insert(key_of(&node.path));
+                if edit.is_later_acl() {
+                    self.revert_final_acl(edit, before, acl, node);
+                } else {
+                    self.revert_acl(edit, before, acl, node);
                 }
             }
-            _ => {}
+            // This redoes a create with a temporary ACL, which the undo has set again before its delete.
+            (Edit::SetAcl { before, acl }, None)
+                if self.restored.contains(&key_of(&before.path)) =>
+            {
+                self.set_acl_last(&before.path, acl.clone(), 0, before.acl.clone());
+            }
+            // The first edit of the node decides whether it may be missing.
+            (Edit::SetAcl { .. }, None) if edit.is_later_acl() => {}
+            (Edit::Set { .. } | Edit::SetAcl { .. }, None) => {
+                self.leave(edit, "it has been deleted since")
+            }
+            (Edit::Delete(before), None) => self.restore(edit, before),
+            // It was never deleted, or its owner has created it again.
+            (Edit::Delete(before), Some(node))
+                if node.stat.czxid == before.stat.czxid || before.stat.is_ephemeral() => {}
+            (Edit::Delete(before), Some(node)) => self.finish_restore(edit, before, node),
+            _ => self.add_unconditional(edit),
         }
     }
 
-    /// Adds the writes that turn `node` into the deleted node `before`, or returns what prevents that.
-    ///
-    /// An earlier attempt or another client has created `node`.
-    fn resume_restore(
-        &mut self,
-        before: &Entry,
-        node: &Entry,
-        progress: &CellProgress,
-    ) -> Option<&'static str> {
-        // Applications create their missing parents again, without data.
-        let is_parent = before.stat.num_children > 0 || node.stat.num_children > 0;
-        let may_fill = is_half_created(before, node)
-            || (is_placeholder(node)
-                && (is_parent || progress.evidence == Evidence::ReceiptsOrEmpty));
-        let has_old_data = has_data(node, &before.data);
-        let temporary = if node.stat.aversion == 0 {
-            temporary_acl(before, Perms::NONE)
-        } else {
-            refill_acl(before)
-                .filter(|_| may_fill || has_old_data || progress.has_acl_receipt(node))
-        };
-        let is_restorable = unrestorable(before).is_none();
-        let has_temporary_acl =
-            is_restorable && temporary.is_some_and(|acl| is_stored_acl(&acl, &node.acl));
-        if has_temporary_acl {
-            self.set_acl_last(&node.path, node.acl.clone(), node.stat.aversion, before.acl.clone());
+    /// Whether `node` has the ACL that the rollout has given the node `new`.
+    fn has_created_acl(&self, new: &Entry, node: &Entry, progress: &CellProgress) -> bool {
+        match &progress.default_acl {
+            // A later edit has set its final ACL, which has been compared.
+            _ if self.last_acls.contains_key(&node.path) => true,
+            _ if !new.acl.is_empty() => has_acl(node, &new.acl, 0),
+            Some(default) => has_acl(node, default, 0),
+            None => node.stat.aversion == 0,
         }
-        let has_old_acl =
-            has_temporary_acl || before.acl.is_empty() || is_stored_acl(&before.acl, &node.acl);
-        if !may_fill && !has_old_data {
-            return Some("other data");
-        }
-        let lacks_children = node.stat.next_sequence() < before.stat.next_sequence();
-        if has_old_acl && has_old_data && !(may_fill && lacks_children) {
-            return None;
-        }
-        // No client may gain a permission, and an ACL that was set on purpose stays.
-        let may_protect =
-            node.stat.aversion == 0 && is_restorable && may_replace(&node.acl, &before.acl);
-        if may_fill && (has_old_acl || may_protect) {
-            self.refill(before, node)
-        } else {
-            Some("another ACL")
-        }
-    }
-
-    /// Gives the empty `node` the ACL and then the data of the deleted node `before`, or returns what prevents that.
-    fn refill(&mut self, before: &Entry, node: &Entry) -> Option<&'static str> {
-        if unrestorable(before).is_none() {
-            let acl = refill_acl(before).unwrap_or_else(|| before.acl.clone());
-            if !before.data.is_empty() && !grants(&acl, Perms::WRITE) {
-                return Some("no data, and its old ACL lets no client write");
-            }
-            let is_temporary = acl != before.acl;
-            // A later attempt would not recognize a temporary ACL that the node has had since its creation.
-            let is_unrecognized = is_temporary && !self.last_acls.contains_key(&node.path);
-            if is_unrecognized || !is_stored_acl(&acl, &node.acl) {
-                if is_temporary {
-                    let aversion = node.stat.aversion.wrapping_add(1);
-                    self.set_acl_last(&node.path, acl.clone(), aversion, before.acl.clone());
-                }
-                self.plan.push(Edit::SetAcl { before: node.clone(), acl });
-            }
-        }
-        if !before.data.is_empty() {
-            self.plan.push(Edit::Set { before: node.clone(), data: before.data.clone() });
-        }
-        None
     }
 
     /// Whether the data of `before` would be restored to `node` under an ACL that this data has had.
-    fn has_old_acl(&self, before: &Entry, node: &Entry, progress: &CellProgress) -> bool {
+    fn has_old_acl(&self, before: &Entry, node: &Entry) -> bool {
         let key = key_of(&node.path);
         // The inverse of a later edit restores the ACL first. If it cannot, `left` forbids the write of the data.
         if self.checked_acls.contains(&key) {
             return true;
         }
-        let by_content = progress.evidence == Evidence::Content;
-        if !by_content && progress.has_known_acl(before, node) {
-            return true;
+        if before.acl.is_empty() {
+            return before.stat.has_acl_version_of(&node.stat);
         }
-        let has = |acl: &[Acl]| !acl.is_empty() && is_stored_acl(acl, &node.acl);
-        let may_be_own = by_content || progress.has_acl_receipt(node);
-        has(&before.acl)
-            || (may_be_own && self.acls_before_sets.get(&key).is_some_and(|it| has(it)))
+        let is_present = |acl: &Vec<Acl>| has_acl(node, acl, before.stat.aversion.wrapping_add(1));
+        is_present(&before.acl) || self.acls_before_sets.get(&key).is_some_and(is_present)
     }
 
-    fn add_unconditional(&mut self, edit: &Edit, state: EditState) {
-        let why = match edit {
-            Edit::RaiseVersion(node) => {
-                self.raised_versions.insert(key_of(&node.path), node.stat.version.cast_unsigned());
-                None
+    /// Gives `node` the temporary ACL of `before` again, which `edit` has replaced by `acl`.
+    fn revert_final_acl(&mut self, edit: &Edit, before: &Entry, acl: &[Acl], node: Entry) {
+        if has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
+            let temporary = without_opening(&before.acl, acl);
+            let aversion = node.stat.aversion.wrapping_add(1);
+            self.set_acl_last(&node.path, temporary.clone(), aversion, acl.to_vec());
+            self.plan.push(Edit::SetAcl { before: node, acl: temporary });
+        } else if has_temporary_acl(&node, before, acl) {
+            self.set_acl_last(&node.path, node.acl.clone(), node.stat.aversion, acl.to_vec());
+        } else {
+            // It may have its old ACL. The earlier edits of the node find that out.
+            self.checked_acls.remove(&key_of(&node.path));
+        }
+    }
+
+    /// Gives `node` the ACL of `before` again, which `edit` has replaced by `acl`.
+    fn revert_acl(&mut self, edit: &Edit, before: &Entry, acl: &[Acl], mut node: Entry) {
+        let is_temporary = self.predict_acl(&mut node);
+        if is_stored_acl(&before.acl, &node.acl) {
+            self.last_acls.remove(&node.path);
+        } else if !is_temporary && !has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
+            self.leave(edit, CHANGED_ACL);
+        } else if let Some(why) = edit.irreversibility() {
+            self.left.add(edit, why);
+        } else {
+            if is_temporary {
+                node.stat.czxid = PREDICTED_CZXID;
             }
+            if self.push(edit, Edit::SetAcl { before: node, acl: before.acl.clone() }) {
+                self.last_acls.remove(edit.path());
+            }
+        }
+    }
+
+    /// Gives `node` the temporary ACL that it has after the writes so far. Returns whether it has one.
+    fn predict_acl(&self, node: &mut Entry) -> bool {
+        let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(&node.path) else {
+            return false;
+        };
+        node.stat.aversion = temporary.stat.aversion;
+        node.acl.clone_from(&temporary.acl);
+        true
+    }
+
+    /// Finishes the restore of the node `before`, which `delete` has deleted, unless `node` is another client's.
+    fn finish_restore(&mut self, delete: &Edit, before: &Entry, node: Entry) {
+        if node.stat.is_ephemeral() {
+            return self.leave(delete, "it has been created again, as an ephemeral node");
+        }
+        let has_old_data = has_data(&node, &before.data);
+        let is_temporary = unrestorable(before).is_none()
+            && node.stat.aversion == 0
+            && temporary_acl(before).is_some_and(|acl| is_stored_acl(&acl, &node.acl));
+        if is_temporary {
+            self.set_acl_last(&node.path, node.acl.clone(), 0, before.acl.clone());
+        }
+        let has_old_acl = is_temporary || has_acl(&node, &before.acl, 0);
+        let fill = || Edit::Set { before: node.clone(), data: before.data.clone() };
+        if has_old_acl && is_half_created(before, &node) {
+            self.plan.push(fill());
+        } else if !has_old_data {
+            if has_old_acl && is_placeholder(&node) && grants(&before.acl, Perms::WRITE) {
+                self.emptied.push(fill());
+            }
+            self.leave(delete, "it has been created again, with other data");
+        } else if !has_old_acl && !before.acl.is_empty() {
+            self.leave(delete, "it has been created again, with another ACL");
+        }
+        self.raise_counters(delete, before, Some(&node));
+    }
+
+    fn add_unconditional(&mut self, edit: &Edit) {
+        let why = match edit {
             Edit::Blind(MultiOp::Create { path, options, .. }) if options.mode.is_sequential() => {
                 let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
                 Some(err.with_detail(
@@ -494,7 +420,6 @@ impl CellReversal {
             edit => edit.irreversibility(),
         };
         if let Some(why) = why {
-            self.has_unknown_edit |= state == EditState::Unknown;
             self.left.add(edit, why);
         }
     }
@@ -515,16 +440,6 @@ impl CellReversal {
             .insert(path.clone(), Edit::later_acl(path.clone(), temporary, aversion, acl));
     }
 
-    /// Notes the temporary ACL that `edit` replaces, if an earlier attempt has left it on `node`.
-    fn resume_temporary_acl(&mut self, edit: &Edit, node: Option<Entry>) {
-        if let (Edit::SetAcl { before, acl }, Some(node), Some(temporary)) =
-            (edit, node, temporary_acl_of(edit))
-            && [&temporary, &before.acl].iter().any(|acl| is_stored_acl(acl, &node.acl))
-        {
-            self.set_acl_last(&node.path, node.acl.clone(), node.stat.aversion, acl.clone());
-        }
-    }
-
     /// Deletes the `node` that the edit `create` has made.
     fn delete(&mut self, create: &Edit, mut node: Entry) {
         let path = node.path.clone();
@@ -532,27 +447,15 @@ impl CellReversal {
         // If the copies are needed, `push` reports that instead.
         if node.stat.num_children > deleted_children && self.left.copies != Copies::Needed {
             let why = "it has children that other clients have written";
-            return self.leave(create, EditState::Applied, why);
+            return self.leave(create, why);
         }
         // The node will have its temporary ACL when the delete is sent, so the delete must expect that ACL.
-        if let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(&path) {
-            node.stat.aversion = temporary.stat.aversion;
-            node.acl.clone_from(&temporary.acl);
-        }
+        self.predict_acl(&mut node);
         if self.push(create, Edit::Delete(node)) {
             self.last_acls.remove(&path);
             if let Some(parent) = path.parent() {
                 *self.deleted_children.entry(key_of(parent)).or_default() += 1;
             }
-        }
-    }
-
-    /// Adds the `inverse` of the ACL change `edit`, unless the old ACL cannot or must not be restored.
-    fn restore_acl(&mut self, edit: &Edit, inverse: Edit) {
-        if let Some(why) = edit.irreversibility() {
-            self.left.add(edit, why);
-        } else if self.push(edit, inverse) {
-            self.last_acls.remove(edit.path());
         }
     }
 
@@ -571,8 +474,7 @@ impl CellReversal {
         Ok(())
     }
 
-    fn leave(&mut self, edit: &Edit, state: EditState, why: &str) {
-        self.has_unknown_edit |= state == EditState::Unknown;
+    fn leave(&mut self, edit: &Edit, why: &str) {
         self.left.add(edit, stays(edit, why));
     }
 
@@ -590,7 +492,7 @@ impl CellReversal {
             *self.created_children.entry(key_of(parent)).or_default() += 1;
         }
         let mut node = before.clone();
-        if let Some(acl) = temporary_acl(before, Perms::NONE) {
+        if let Some(acl) = temporary_acl(before) {
             self.set_acl_last(&before.path, acl.clone(), 0, before.acl.clone());
             node.acl = acl;
         }
@@ -693,25 +595,25 @@ async fn attempt(
         let mut writing = CellProgress::new(0, inverse, progress.is_move);
         writing.pin = progress.pin.clone();
         writing.left = Some(Left::new(reversal.left.copies));
-        let supervisor = OnlyReceipts(supervisor);
+        let supervisor = OnlyRestores(supervisor);
         let written =
             apply::write(conn, inverse, &mut writing, &supervisor, Part::All(PlanAge::Unknown))
                 .await;
         let skipped = writing.left.take().unwrap_or_default();
         reversal.has_skipped |= !skipped.is_empty();
         reversal.left.merge(skipped);
-        progress.adopt(writing);
+        progress.pin = writing.pin;
         written?;
     }
     Ok(reversal)
 }
 
-/// Records the receipts of a rollback. Its other events are about the inverse plan, which is not in the journal.
-struct OnlyReceipts<'a>(&'a dyn Supervisor);
+/// Records the top nodes that a rollback restores. Its other events are about the inverse plan, which is not in the journal.
+struct OnlyRestores<'a>(&'a dyn Supervisor);
 
-impl Supervisor for OnlyReceipts<'_> {
+impl Supervisor for OnlyRestores<'_> {
     fn record(&self, event: &RolloutEvent) -> Result<()> {
-        if matches!(event, RolloutEvent::Wrote(_)) {
+        if matches!(event, RolloutEvent::Restored { .. }) {
             // A journal that fails must not keep a failed change in place.
             let _ = self.0.record(event);
         }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::tree::{
     Batch, Entry, TreePin, attribute_error, counter_step, get_all, is_shared, parent_options,
@@ -11,11 +11,11 @@ use zkcells::internal::tree::{
 use zkcells::internal::{MAX_REQUEST, if_exists};
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
-    Read, ReadReply, Result, Version, ZkPath,
+    Result, Stat, Version, ZkPath,
 };
 
 use super::progress::{is_half_created, is_stored_acl};
-use super::{Edit, OPERATION, Receipt, read_with_acl};
+use super::{Edit, OPERATION, read_with_acl};
 
 /// How many transactions of one cell are sent without waiting for a reply.
 pub(super) const MAX_PIPELINED: usize = 16;
@@ -31,8 +31,27 @@ const MAX_VERSION_STEP_BYTES: usize = 100_000;
 /// Room for what a chroot or a mount adds to a path.
 const MOUNT_MARGIN: usize = 128;
 
+/// What a rollout needs from the reply to an edit.
+#[derive(Clone)]
+pub(super) enum Written {
+    Done,
+    /// A sequential create has made this node.
+    Numbered(ZkPath),
+    /// The node has a new ACL, and this `Stat`.
+    Acl(Stat),
+}
+
 /// The result of an edit.
-pub(super) type Sent = Result<Option<Receipt>>;
+type Sent = Result<Written>;
+
+fn created(edit: &Edit, path: &ZkPath) -> Written {
+    match edit {
+        Edit::Blind(MultiOp::Create { options, .. }) if options.mode.is_sequential() => {
+            Written::Numbered(path.clone())
+        }
+        _ => Written::Done,
+    }
+}
 
 /// Returns how many of the first `edits` are a group: a transaction, some ACLs, counters or subtrees, or one other edit.
 fn group_length(edits: &[&Edit]) -> usize {
@@ -160,7 +179,7 @@ async fn create_cell_root(
 
 async fn send_group(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Vec<Sent> {
     let results = if group.iter().all(|edit| edit.is_raise()) {
-        raise(conn, pin, group).await
+        raise(conn, pin, group).await.map(|()| vec![Written::Done; group.len()])
     } else if matches!(group, [Edit::SetAcl { .. } | Edit::DeleteAll { .. }, ..])
         || matches!(group, [only] if only.name() != "check")
     {
@@ -172,16 +191,12 @@ async fn send_group(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Vec<Sent
         send_transaction(conn, pin, group).await
     };
     match results {
-        Ok(receipts) => receipts.into_iter().map(Ok).collect(),
+        Ok(written) => written.into_iter().map(Ok).collect(),
         Err(err) => vec![Err(err); group.len()],
     }
 }
 
-async fn send_transaction(
-    conn: &dyn Conn,
-    pin: &TreePin,
-    group: &[&Edit],
-) -> Result<Vec<Option<Receipt>>> {
+async fn send_transaction(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Written>> {
     let mut ops = Vec::new();
     // The position of the last operation of each edit.
     let mut last_ops = Vec::new();
@@ -189,11 +204,7 @@ async fn send_transaction(
         ops.extend(operations(edit));
         last_ops.push(ops.len().saturating_sub(1));
     }
-    let sent = pin.send_batch(conn, ops.clone());
-    // All nodes that one transaction creates have the same `czxid`, which its reply may lack.
-    let created = group.iter().find(|edit| matches!(edit, Edit::Create(_)));
-    let created = created.map(|edit| conn.exists(edit.path()).start());
-    let replies = match sent.await {
+    let replies = match pin.send_batch(conn, ops.clone()).await {
         Ok(Reply::Multi(replies)) if replies.len() == ops.len() => replies,
         Ok(_) => return Err(Error::unexpected_reply(OPERATION, "").after_write()),
         Err(err) => {
@@ -201,38 +212,11 @@ async fn send_transaction(
             return Err(attribute_error(err, &ops, OPERATION).at_index(index));
         }
     };
-    let czxid = match OptionFuture::from(created).await {
-        Some(Ok(Some(stat))) => Some(stat.czxid),
-        Some(Err(err)) if err.kind() != ErrorKind::NoAuth => None,
-        _ => read_czxid(conn, &replies).await,
+    let written = |(edit, last_op): (&&Edit, usize)| match replies.get(last_op) {
+        Some(MultiReply::Created { path, .. }) => created(edit, path),
+        _ => Written::Done,
     };
-    // In a receipt, 0 stands for an unknown `czxid`.
-    let czxid = czxid.unwrap_or(0);
-    let receipt = |(edit, last_op): (&&Edit, usize)| match replies.get(last_op)? {
-        MultiReply::Created { path, stat } => {
-            Some(Receipt::of_data(path, stat.map_or(czxid, |stat| stat.czxid), 0))
-        }
-        MultiReply::Set(stat) => Receipt::of_result(edit, stat),
-        _ => None,
-    };
-    Ok(group.iter().zip(last_ops).map(receipt).collect())
-}
-
-/// Reads the `czxid` of the nodes that have no stat in the `replies` to one transaction. `None` if none is readable.
-async fn read_czxid(conn: &dyn Conn, replies: &[MultiReply]) -> Option<i64> {
-    let mut reads = Vec::new();
-    for reply in replies {
-        if let MultiReply::Created { path, stat: None } = reply {
-            reads.push(Read::Exists(path.clone()));
-        }
-    }
-    let found = conn.read_many(reads).await.ok()?;
-    let czxids = found.into_iter().filter_map(|reply| match reply {
-        Ok(ReadReply::Exists(Some(stat))) => Some(stat.czxid),
-        _ => None,
-    });
-    // A node that another client has replaced has a higher one.
-    czxids.min()
+    Ok(group.iter().zip(last_ops).map(written).collect())
 }
 
 async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
@@ -246,23 +230,23 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
             // Pin the subtree before `sync`, so that `sync` verifies the session that sends the deletes.
             let subtree = TreePin::take(conn, path).await?;
             pin.sync(conn, path).await?;
-            return if_exists(subtree.remove_all(conn, path).await).map(|_| None);
+            return if_exists(subtree.remove_all(conn, path).await).map(|_| Written::Done);
         }
         _ => return Err(Error::new(OPERATION, edit.path(), ErrorKind::BadArguments)),
     };
     match (sent.await, edit) {
-        (Ok(Reply::Created(path, stat)), _) => Ok(Some(Receipt::of_data(&path, stat.czxid, 0))),
-        (Ok(Reply::Stat(stat)), _) => Ok(Receipt::of_result(edit, &stat)),
-        (Ok(_), _) => Ok(None),
+        (Ok(Reply::Created(path, _)), _) => Ok(created(edit, &path)),
+        (Ok(Reply::Stat(stat)), Edit::SetAcl { .. }) => Ok(Written::Acl(stat)),
+        (Ok(_), _) => Ok(Written::Done),
         (Err(err), Edit::Create(node)) if err.kind() == ErrorKind::TooLarge => {
-            create_in_two_writes(conn, pin, edit, node).await
+            create_in_two_writes(conn, pin, node).await
         }
         (Err(err), _) => Err(err),
     }
 }
 
 /// Creates a node whose data may fit into a `set`, but not into a `create`, which also has the ACL. Or finishes that.
-async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node: &Entry) -> Sent {
+async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> Sent {
     let path = node.path.clone();
     let is_own = |existing: Entry| {
         is_half_created(node, &existing)
@@ -275,8 +259,7 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node:
         pin.send_one(conn, create).await?;
     }
     match pin.send_one(conn, set(&path, node.data.clone(), 0)).await {
-        Ok(Reply::Stat(stat)) => Ok(Receipt::of_result(edit, &stat)),
-        Ok(_) => Err(Error::unexpected_reply(OPERATION, path).after_write()),
+        Ok(_) => Ok(Written::Done),
         Err(err) if err.kind() == ErrorKind::TooLarge => {
             // The data does not fit into a `set` either, so the empty node must not stay.
             let delete = MultiOp::Delete { path, version: Version::Exact(0) };
@@ -287,7 +270,7 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, edit: &Edit, node:
 }
 
 /// Raises counters and versions from their present values. Each request waits for the last, so that none is too high.
-async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Option<Receipt>>> {
+async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<()> {
     let paths: Vec<_> = group.iter().map(|edit| edit.path().clone()).collect();
     let send_steps = async |Batch { ops, .. }, has_written: bool| {
         let sent = send_ops(conn, pin, ops.clone()).await;
@@ -295,17 +278,10 @@ async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Op
     };
     let mut has_written = false;
     let mut batch = Batch::default();
-    let mut receipts = Vec::new();
     for (edit, node) in group.iter().zip(get_all(conn, &paths).await) {
-        let mut receipt = None;
         let start = match (edit, node) {
             (Edit::RaiseVersion(wanted), Ok(node)) if wanted.data == node.data => {
-                let version = node.stat.version.cast_unsigned();
-                if version <= wanted.stat.version.cast_unsigned() {
-                    let Entry { path, stat, .. } = &node;
-                    receipt = Some(Receipt::of_data(path, stat.czxid, wanted.stat.version));
-                }
-                version
+                node.stat.version.cast_unsigned()
             }
             // Another client has written it. Starting at the maximum yields no steps, so its data stays.
             (Edit::RaiseVersion(_), Ok(_)) => u32::MAX,
@@ -321,9 +297,8 @@ async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<Vec<Op
             }
             batch.extend(ops);
         }
-        receipts.push(receipt);
     }
-    send_steps(batch, has_written).await.map(|_| receipts)
+    send_steps(batch, has_written).await.map(drop)
 }
 
 /// Sends `ops` as one request. A single operation is sent as it is, because it may be too large for a `multi`.

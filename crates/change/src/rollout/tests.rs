@@ -304,17 +304,6 @@ async fn a_cell_that_fails_midway_is_unknown_until_it_recovers() {
     assert_eq!(states(&conn).await, before);
 }
 
-#[tokio::test]
-async fn a_rival_that_writes_the_same_data_again_is_not_overwritten() {
-    let conn = fleet().await;
-    let mut rollout = Rollout::new(plan(&conn).await);
-    assert!(rollout.run(&conn, &one_by_one(), &Unsupervised).await.failure.is_none());
-    conn.set(path("a", "config"), "new", Version::Any).await.unwrap();
-    let cells = rollout.roll_back(&conn, &Unsupervised).await;
-    assert_eq!(outcomes(&cells), ["changed", "rolled back", "rolled back"]);
-    assert_eq!(conn.get(path("a", "config")).await.unwrap().data, "new");
-}
-
 async fn applied(conn: &dyn Conn, edits: Vec<Edit>) -> Rollout {
     let mut rollout = Rollout::new(edits.into_iter().collect());
     let report = rollout.run(conn, &one_by_one(), &Unsupervised).await;
@@ -325,48 +314,6 @@ async fn applied(conn: &dyn Conn, edits: Vec<Edit>) -> Rollout {
 async fn removed(conn: &dyn Conn, top: &str) -> Rollout {
     let plan = plan_removal(conn, &path("a", top)).await.unwrap();
     applied(conn, plan.edits().map(Result::unwrap).collect()).await
-}
-
-#[tokio::test]
-async fn a_refill_that_is_killed_at_any_write_is_finished_by_the_next_attempt() {
-    let acl = |perms: &str| vec![format!("world:anyone:{perms}").parse::<Acl>().unwrap()];
-    let jobs = path("a", "jobs");
-    let mut wrong = Vec::new();
-    for (data, old, recreated) in [
-        ("old", "cdrwa", "cdrwa"),
-        ("old", "cdra", "cdrwa"),
-        ("old", "cdra", "cdra"),
-        ("old", "drwa", "cdrwa"),
-        ("old", "dra", "cdra"),
-        ("old", "dra", "dra"),
-        ("", "dra", "cdrwa"),
-        ("", "dra", "dra"),
-    ] {
-        for fault in [Fault::KilledBefore, Fault::KilledAfter] {
-            for number in 0.. {
-                let conn = fleet().await;
-                conn.set(&jobs, data, Version::Any).await.unwrap();
-                conn.set_acl(&jobs, acl(old), Version::Any).await.unwrap();
-                let before = state(&conn, "a").await;
-                let mut rollout = removed(&conn, "jobs").await;
-                let options = CreateOptions::default().with_acl(acl(recreated));
-                conn.create(&jobs, "", options).await.unwrap();
-                let (faulty, killed) = faulty(&conn, number, fault);
-                let was_killed = tokio::select! {
-                    _ = rollout.roll_back(&faulty, &Unsupervised) => false,
-                    () = killed.notified() => true,
-                };
-                let cells = rollout.roll_back(&conn, &Unsupervised).await;
-                if outcomes(&cells) != ["rolled back"] || state(&conn, "a").await != before {
-                    wrong.push(format!("{data:?} {old} {recreated} {fault:?} {number}: {cells:?}"));
-                }
-                if !was_killed {
-                    break;
-                }
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 fn create_again(conn: &MemoryConn, path: &ZkPath, data: &str) {
@@ -433,13 +380,22 @@ async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
 }
 
 #[tokio::test]
-async fn a_rivals_equal_node_in_place_of_a_created_one_is_not_deleted() {
-    let conn = fleet().await;
-    let leaf = path("a", "added/leaf");
-    let mut rollout = applied(&conn, plan_put(&conn, &leaf, "").await).await;
-    create_again(&conn, &leaf, "");
-    assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), ["changed"]);
-    assert!(conn.exists(leaf).await.unwrap().is_some());
+async fn a_node_in_place_of_a_created_one_is_deleted_only_if_it_is_equal() {
+    for (data, mode, acl, stays) in [
+        ("data", Mode::Persistent, Acl::open(), false),
+        ("other", Mode::Persistent, Acl::open(), true),
+        ("data", Mode::Ephemeral, Acl::open(), true),
+        ("data", Mode::Persistent, numbered_acl(1), true),
+    ] {
+        let conn = fleet().await;
+        let leaf = path("a", "leaf");
+        let mut rollout = run(&conn, [create(leaf.clone(), Acl::open())]).await;
+        conn.delete(&leaf, Version::Any).await.unwrap();
+        conn.create(&leaf, data, CreateOptions::from(mode).with_acl(acl)).await.unwrap();
+        let cells = rollout.roll_back(&conn, &Unsupervised).await;
+        assert_eq!(cells[0].problems.len(), usize::from(stays), "{data} {mode:?}");
+        assert_eq!(conn.exists(leaf).await.unwrap().is_some(), stays, "{data} {mode:?}");
+    }
 }
 
 #[tokio::test]
@@ -452,7 +408,7 @@ async fn old_data_does_not_return_without_its_old_acl() {
         acl: Acl::open(),
     });
     let mut rollout = applied(&conn, edits).await;
-    conn.set_acl(&secret, Acl::open(), Version::Any).await.unwrap();
+    conn.set_acl(&secret, numbered_acl(1), Version::Any).await.unwrap();
     assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), ["changed"]);
     assert_eq!(conn.get(secret).await.unwrap().data, "public");
 }
@@ -538,9 +494,9 @@ async fn a_canary_that_is_reverted_stops_the_rollout() {
 }
 
 #[tokio::test]
-async fn a_change_to_another_field_neither_stops_a_rollout_nor_strands_its_canary() {
+async fn a_change_to_another_field_does_not_stop_a_rollout_but_keeps_its_node_from_a_rollback() {
     assert_eq!(with_colleague("a", "pool=2\nlog=3", true).await, ["23", "21", "21"]);
-    assert_eq!(with_colleague("a", "pool=2\nlog=3", false).await, ["13", "11", "11"]);
+    assert_eq!(with_colleague("a", "pool=2\nlog=3", false).await, ["23", "11", "11"]);
 }
 
 fn sequential_create() -> Edit {
@@ -649,7 +605,7 @@ async fn a_source_that_is_created_again_does_not_stop_a_move() {
 }
 
 #[tokio::test]
-async fn old_data_does_not_return_under_an_acl_that_a_later_undo_has_restored() {
+async fn old_data_does_not_return_under_the_acl_of_another_client() {
     for has_two_steps in [false, true] {
         let conn = fleet().await;
         let node = path("a", "config");
@@ -657,11 +613,9 @@ async fn old_data_does_not_return_under_an_acl_that_a_later_undo_has_restored() 
         let acl = Edit::SetAcl { before, acl: numbered_acl(1) };
         let data = set(&conn, &node, "public").await;
         let later = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
-        let edits =
-            if has_two_steps { vec![acl.clone(), data, later] } else { vec![data, acl.clone()] };
+        let edits = if has_two_steps { vec![acl, data, later] } else { vec![data, acl] };
         let mut rollout = run(&conn, edits).await;
-        let stat = conn.set_acl(&node, numbered_acl(3), Version::Any).await.unwrap();
-        rollout.accept(&[Receipt::of_result(&acl, &stat).unwrap()]);
+        conn.set_acl(&node, numbered_acl(3), Version::Any).await.unwrap();
         rollout.roll_back(&conn, &Unsupervised).await;
         assert_eq!(conn.get(&node).await.unwrap().data, "public", "{has_two_steps}");
     }
@@ -679,7 +633,7 @@ async fn an_old_acl_does_not_reveal_a_field_that_a_colleague_has_added() {
     let mut rollout = run(&conn, [protect, set(&conn, &node, "a=2\nb=1").await]).await;
     conn.set(&node, "a=2\nb=1\npassword=x", Version::Any).await.unwrap();
     rollout.roll_back(&conn, &Unsupervised).await;
-    assert_eq!(conn.get(&node).await.unwrap().data, "a=1\nb=1\npassword=x");
+    assert_eq!(conn.get(&node).await.unwrap().data, "a=2\nb=1\npassword=x");
     assert_eq!(stranger.get(&node).await.unwrap_err().kind(), ErrorKind::NoAuth);
 }
 
@@ -740,7 +694,7 @@ async fn data_is_neither_written_nor_restored_under_another_acl() {
 }
 
 #[tokio::test]
-async fn data_is_restored_by_content_only_under_the_acl_under_which_it_was_replaced() {
+async fn data_is_restored_only_under_the_acl_under_which_it_was_replaced() {
     for sets_acl_first in [false, true] {
         let conn = fleet().await;
         let node = path("a", "config");
@@ -750,7 +704,6 @@ async fn data_is_restored_by_content_only_under_the_acl_under_which_it_was_repla
             edits.insert(0, Edit::SetAcl { before, acl: numbered_acl(1) });
         }
         let mut rollout = run(&conn, edits).await;
-        rollout.set_evidence("a", Evidence::Content);
         let (own_acl, _) = conn.acl(&node).await.unwrap();
         for (acl, data) in [(numbered_acl(2), "public"), (own_acl, "a")] {
             conn.set_acl(&node, acl, Version::Any).await.unwrap();
@@ -769,7 +722,6 @@ async fn an_unconfirmed_acl_edit_does_not_stand_for_the_acl_of_another_tree() {
     let last = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
     let mut rollout = run(&conn, vec![temporary, set(&conn, &node, "public").await, last]).await;
     rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![2], state: EditState::Unknown });
-    rollout.set_evidence("a", Evidence::Content);
     conn.delete(&node, Version::Any).await.unwrap();
     conn.create(&node, "public", CreateOptions::default().with_acl(numbered_acl(3))).await.unwrap();
     rollout.roll_back(&conn, &Unsupervised).await;

@@ -601,6 +601,14 @@ fn skip_reason(pair: &Pair) -> Skip {
     source.hidden_acl().filter(|_| pair.target.is_none() || pair.acl_differs())
 }
 
+/// Returns the warning for a restore of data into the node `path`, which another client has created again as a parent.
+pub fn may_be_container(path: &ZkPath) -> Error {
+    Error::new(OPERATION, path, ErrorKind::NodeExists).with_detail(
+        "it gets its data back, but another client has created it again, so it may be a container, \
+         which the servers delete with its last child; stop that client, delete the node, and restore again",
+    )
+}
+
 fn conflicting_acl(path: &ZkPath) -> Error {
     Error::new(OPERATION, path, ErrorKind::BadArguments).with_detail(
         "its ACL allows more than the ACL of the source, \

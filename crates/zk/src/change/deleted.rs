@@ -8,14 +8,14 @@ use futures::future::join_all;
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source as _, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
-use zkcells_change::SyncOptions;
 use zkcells_change::journal::applied;
-use zkcells_change::rollout::{Edit, Evidence, Plan};
+use zkcells_change::rollout::{Edit, Plan, Reversal};
+use zkcells_change::{SyncOptions, may_be_container};
 use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, OfflineConn, OfflineOptions, Point};
 
 use super::guards::GuardArgs;
-use super::targets::{cell_of, cell_top};
+use super::targets::cell_top;
 use super::{PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -105,9 +105,7 @@ pub(crate) async fn restore(
     drop(tree);
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // This is the undo of a rollout that has deleted all these nodes.
-    let mut deletes = applied(nodes.into_iter().map(Edit::Delete).collect());
-    // Applications create their missing parents again, without data.
-    deletes.set_evidence(cell_of(top.as_str()), Evidence::ReceiptsOrEmpty);
+    let deletes = applied(nodes.into_iter().map(Edit::Delete).collect());
     let mut planner = Planner::new(conn.clone(), args, text);
     planner.consent.always_asks = true;
     planner.pin(std::slice::from_ref(&top)).await;
@@ -125,6 +123,7 @@ pub(crate) async fn restore(
     let paths = compared_paths(&top, &reversal.plan)?;
     check_history(&*conn, &latest, paths, &to_saved).await?;
     drop(latest);
+    fill_empty_nodes(&mut reversal)?;
     if !reversal.left.is_empty() {
         report::print_left(context, &reversal.left)?;
         print_message(format!("not restored exactly: {}", counted(reversal.left.len(), "node")));
@@ -132,6 +131,21 @@ pub(crate) async fn restore(
     planner.accept(&top, Ok(()));
     planner.plan().append(reversal.plan);
     planner.run(context).await.map(drop)
+}
+
+/// Makes `reversal` restore the data of the nodes that an application has created again as its missing parents.
+fn fill_empty_nodes(reversal: &mut Reversal) -> Result<(), Error> {
+    for edit in reversal.emptied.edits() {
+        let edit = edit?;
+        let is_its_conflict = |err: &&mut Error| {
+            err.path() == edit.path().as_str() && err.kind() == ErrorKind::BadVersion
+        };
+        if let Some(err) = reversal.left.iter_mut().find(is_its_conflict) {
+            *err = may_be_container(edit.path());
+        }
+        reversal.plan.push(edit);
+    }
+    Ok(())
 }
 
 /// Returns `top`, the tops of the first subtrees that `plan` restores, and their ancestors.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::future::{join_all, try_join_all};
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Recognition, TreePin};
-use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Acl, CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::CellPlan;
 use zkcells_change::trees::lasting_identity;
@@ -144,6 +144,8 @@ pub(crate) struct Current {
     pub(crate) may_be_copy: bool,
     /// The stored tree, with its present address.
     pub(crate) tree: Tree,
+    /// The ACL of new nodes, if the configuration has the cell.
+    pub(crate) default_acl: Option<Vec<Acl>>,
 }
 
 /// Compares each tree of `change` with the one that `conn` from [`connect`] leads to.
@@ -171,7 +173,12 @@ async fn find_tree(
     // The pin comes first, so that no write reaches a tree that has taken the place of the compared one.
     let pin = TreePin::take(written, &path).await?;
     let renamed = rename_of(context, tree).and_then(|rename| rename.apply(&path));
-    let address = address_of(context, renamed.as_ref().unwrap_or(&path));
+    let path = renamed.unwrap_or(path);
+    let name =
+        if context.is_single_ensemble { Ok(CellName::local()) } else { Cells::cell_of(&path) };
+    let cell = name.and_then(|name| context.cells.cell(&name)).ok();
+    let default_acl = cell.map(|cell| cell.acl.unwrap_or_else(Acl::open));
+    let address = address_of(context, &path);
     let has_same_address = address.as_ref().is_some_and(|address| is_address_of(tree, address));
     let recognition = match tree.identity.recognize(nodes).await? {
         Recognition::Unknown if has_same_address => Recognition::Same,
@@ -182,7 +189,7 @@ async fn find_tree(
     if let Some(address) = address {
         (tree.servers, tree.server_path) = address;
     }
-    Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree })
+    Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree, default_acl })
 }
 
 /// Returns the error for a `cell` that leads to another tree than `change` was made on.

@@ -8,7 +8,7 @@ use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
 use zkcells_change::rollout::{
-    Edit, Evidence, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
+    Edit, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
 };
 use zkcells_data::inspect::item::Item;
 
@@ -30,10 +30,11 @@ const SHOW_HINT: &str = "--show PATH prints the old data of a node";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Each write prints the id of its change; a create or set of one node does so only on a
-terminal. Deleted nodes are restored with their data, ACLs and sequence counters. Nodes
-that another client has written since stay as they are, and the exit code is then 3; if
-it has only changed other fields, yours are reverted, unless you removed or edited a
-comment. An undo is a change, too, and can be undone.
+terminal. An undo is a change, too, and can be undone.
+
+A node that is as before the change is skipped. A node that is as the change left it is
+reverted, even if another client has made the same write or delete. Any other node stays,
+and the exit code is then 3. Deleted nodes get their data, ACLs and sequence counters back.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in
@@ -219,14 +220,13 @@ async fn attach(
                 continue;
             }
         };
-        match current.recognition {
-            Recognition::Same if !current.may_be_copy || args.other_tree => {}
-            _ if !args.other_tree => {
-                let advice =
-                    "use the same configuration or --server, or accept this tree with --other-tree";
-                return Err(identity::other_tree(change, &cell, advice));
-            }
-            _ => change.rollout.set_evidence(&cell, Evidence::Content),
+        if (current.recognition != Recognition::Same || current.may_be_copy) && !args.other_tree {
+            let advice =
+                "use the same configuration or --server, or accept this tree with --other-tree";
+            return Err(identity::other_tree(change, &cell, advice));
+        }
+        if let Some(acl) = current.default_acl.filter(|_| !change.header.is_for_quotas) {
+            change.rollout.set_default_acl(&cell, acl);
         }
         change.rollout.set_pin(&cell, current.pin.clone());
         change.trees.insert(cell.clone(), current.tree);
