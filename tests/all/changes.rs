@@ -310,7 +310,7 @@ async fn a_copy_of_several_subtrees_is_one_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
+async fn undo_does_not_restore_a_node_that_an_interrupted_sync_has_only_listed() {
     let fleet = Fleet::start().await;
     // The new node is too large to share a transaction with the delete.
     fleet.ok(
@@ -322,7 +322,7 @@ async fn undo_does_not_restore_a_node_that_a_failed_sync_has_only_listed() {
     let mut child = sync.stderr(Stdio::null()).spawn().unwrap();
     until("the first connection", || async { fleet.proxy.opened() > 0 }).await;
     fleet.proxy.until(|counts| counts.swallowed == 1).await;
-    child.kill().unwrap();
+    signal(child.id(), "-TERM");
     child.wait().unwrap();
     fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
     assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
@@ -692,6 +692,56 @@ async fn deleted_nodes_are_not_restored_from_the_files_of_another_ensemble() {
     for target in ["/zk/a/app/config", "/zk/a/app --at 0x10", "/zk/b/app --at 0x10"] {
         let (code, _, stderr) = fleet.sh(&format!("zk restore '{files}' {target} --deleted --yes"));
         assert!(code == Some(1) && stderr.contains("belong to its ensemble"), "{target}: {stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_can_be_undone_after_a_power_loss_has_left_only_its_plan() {
+    let mut wrong = Vec::new();
+    // Only a record has the name of a sequential node.
+    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
+        let fleet = Fleet::start().await;
+        let (code, _, stderr) = fleet.sh(&format!(
+            "zk {change} --yes; zk undo 1 -n | grep -c unconfirmed: | grep -x 0
+            sed -Ei '/^..(event|end)/d' journal/1.jsonl; zk undo 1 -n | grep unconfirmed:; zk undo 1 --yes"
+        ));
+        if code != Some(0) || !fleet.is_unchanged() {
+            wrong.push(format!("{change}: {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_fails_if_a_power_loss_has_cut_the_plan() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) =
+        fleet.sh("zk rm -r /zk/a/app/dir; sed -i '4,$d' journal/1.jsonl; zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("cannot be undone"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_looks_again_for_an_unconfirmed_write_until_it_has_appeared() {
+    let fleet = Fleet::start().await;
+    let write = "ZK_JOURNAL=off zk set /zk/a/app/config []";
+    fleet.ok(&format!(
+        "mkdir -m 700 journal; cp plan journal/1.jsonl; zk undo 1 --yes; {write}; zk undo 1 --yes"
+    ));
+    assert!(fleet.is_unchanged());
+    let (code, _, stderr) = fleet.sh(&format!("{write}; zk undo 1 --yes"));
+    assert!(code == Some(1) && stderr.contains("already been rolled back"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_identical_write_stays_in_a_cell_that_the_change_has_not_reached() {
+    for end in ["false", "true", "kill -TERM $PPID; sleep 600"] {
+        let fleet = Fleet::start().await;
+        let (_, _, stderr) = fleet.sh(&format!(
+            "zk set '/zk/*/app/config' [] --yes --check 'ZK_JOURNAL=off zk set /zk/b/app/config []; {end}' ||
+            zk undo 1 --yes"
+        ));
+        assert!(fleet.is_unchanged(), "{end}: {stderr}");
+        assert_eq!(fleet.ok("zk cat /zk/b/app/config"), "[]", "{end}: {stderr}");
     }
 }
 

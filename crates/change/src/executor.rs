@@ -197,12 +197,11 @@ pub struct Execution {
 }
 
 impl Execution {
-    /// Writes the nodes, and ends the entry in the journal. `checker` gets the events, and decides after each wave
-    /// whether to continue.
+    /// Writes the nodes, and ends the entry in the journal. `checker` decides after each wave whether to continue.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the journal shows the change as interrupted. It can then be undone.
+    /// If the future is dropped, the journal shows the change as interrupted. Call [`interrupt`](Self::interrupt) then.
     pub async fn run(&mut self, conn: &dyn Conn, checker: &dyn Supervisor) -> RolloutReport {
         let Change { header, reads, rollout, .. } = &mut self.change;
         let is_undo = header.undoes.is_some();
@@ -223,6 +222,13 @@ impl Execution {
         }
         report
     }
+
+    /// Records which edits a dropped [`run`](Self::run) has not sent, so that an undo leaves their nodes alone.
+    pub fn interrupt(&mut self) {
+        if let Some(mut file) = self.file.get_mut().take() {
+            self.change.rollout.unwritten().for_each(|event| file.add_event(&event));
+        }
+    }
 }
 
 /// Writes the events of a rollout to the journal.
@@ -235,9 +241,10 @@ struct Recorder<'a> {
 }
 
 impl Supervisor for Recorder<'_> {
-    fn record(&self, event: &RolloutEvent) -> Result<()> {
-        self.file.lock().as_mut().map_or(Ok(()), |file| file.add_event(event))?;
-        self.checker.record(event)
+    fn record(&self, event: &RolloutEvent) {
+        if let Some(file) = &mut *self.file.lock() {
+            file.add_event(event);
+        }
     }
 
     fn check<'a>(

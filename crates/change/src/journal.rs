@@ -289,8 +289,7 @@ impl Change {
         let mut content = Content::default();
         let mut has_begun = false;
         read_lines(&file, path, |line| has_begun |= content.add(line).is_some())?;
-        let is_usable = content.is_whole_plan() && !has_begun;
-        content.into_change().filter(|_| is_usable).ok_or_else(|| damaged(path))
+        content.into_change(EditState::Pending).filter(|_| !has_begun).ok_or_else(|| damaged(path))
     }
 }
 
@@ -311,8 +310,8 @@ fn damaged(path: &Path) -> Error {
 /// The directory of the journal.
 ///
 /// It keeps up to 1,000 changes, 512 MiB or 30 days. Changes from the last day may exceed that size, up to 8 GiB; a
-/// change above 8 GiB is kept only until the next one. The journal survives a crash of the process, but a power loss
-/// can drop its last records.
+/// change above 8 GiB is kept only until the next one. A plan that needs a confirmation is synced to disk before its
+/// first write. A power loss can drop other plans.
 ///
 /// So that routine writes do not evict them, changes that delete have a second budget of that size, and changes that
 /// delete several nodes have a third.
@@ -434,7 +433,7 @@ impl Journal {
             kind,
             path: self.path(number),
             writer: BufWriter::new(file),
-            state: Ok(()),
+            has_failed: false,
         };
         match locked.and_then(|()| change.write_entry(&mut file.writer)) {
             Ok(()) => Ok(file),
@@ -528,15 +527,22 @@ impl Journal {
         let length = read_lines(&file, &path, |line| {
             // The events follow the edits. They are replayed at once, because they are as many.
             let Some(event) = content.add(line) else { return };
-            change = change.take().or_else(|| std::mem::take(&mut content).into_change());
+            change = change
+                .take()
+                .or_else(|| std::mem::take(&mut content).into_change(EditState::Unknown));
             if let Some(change) = &mut change {
                 change.follow_restore(&event);
                 change.rollout.replay(&event);
             }
         })?;
-        // A kill may have cut the last line. Nothing was sent after it.
+        // A kill may have cut the last line.
         file.set_len(length).map_err(failed)?;
-        let mut change = change.or_else(|| content.into_change()).ok_or_else(|| damaged(&path))?;
+        let mut change =
+            change.or_else(|| content.into_change(EditState::Unknown)).ok_or_else(|| {
+                damaged(&path).with_detail(
+                    "a crash has cut its plan, so it cannot be undone; check its nodes",
+                )
+            })?;
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
         for later in later.iter().rev() {
             self.follow_restores(later, &mut change);
@@ -546,7 +552,7 @@ impl Journal {
             kind: change.header.kind,
             path,
             writer: BufWriter::new(file),
-            state: Ok(()),
+            has_failed: false,
         };
         Ok((change, file))
     }
@@ -635,35 +641,25 @@ impl Content {
         matches!(self.kind(), Some(Kind::Plan { edits, .. }) if edits == count)
     }
 
-    fn into_change(self) -> Option<Change> {
+    /// Returns the change, whose edits have `state`, if its plan is whole.
+    fn into_change(self, state: EditState) -> Option<Change> {
         let is_whole = self.is_whole_plan();
-        let header = self.header?;
+        let header = self.header.filter(|_| is_whole)?;
         let mut plan = match header.kind {
-            // The process was killed while it stored the plan.
-            _ if !is_whole => Plan::default(),
             Kind::Plan { is_atomic: true, .. } => Plan::transaction(self.transaction),
             _ => self.plan,
         };
         plan.is_move = matches!(header.kind, Kind::Plan { is_move: true, .. });
         plan.put_first(&header.schedule.first);
-        Some(Change { header, trees: self.trees, reads: self.reads, rollout: Rollout::new(plan) })
+        let rollout = Rollout::with_state(plan, state);
+        Some(Change { header, trees: self.trees, reads: self.reads, rollout })
     }
-}
-
-/// Returns the rollout that has applied all of `plan`.
-pub fn applied(plan: Plan) -> Rollout {
-    let lengths: Vec<_> = plan.cells().iter().map(|cell| cell.edits.len()).collect();
-    let mut rollout = Rollout::new(plan);
-    for (cell, length) in lengths.into_iter().enumerate() {
-        let edits = (0..length).collect();
-        rollout.replay(&RolloutEvent::Edits { cell, edits, state: EditState::Applied });
-    }
-    rollout
 }
 
 /// The locked file of one change.
 ///
-/// Each method hands its line to the system, so that it survives the death of this process, and fails with `Io`.
+/// Each method hands its line to the system, so that it survives the death of this process. Errors are ignored,
+/// because an undo needs only the plan.
 #[derive(Debug)]
 pub struct JournalFile {
     /// The id of the change.
@@ -672,17 +668,16 @@ pub struct JournalFile {
     pub kind: Kind,
     path: PathBuf,
     writer: BufWriter<File>,
-    /// The first failure. It may have cut a line, so a further line would make the whole file unreadable.
-    state: Result<()>,
+    /// Whether a write has failed. It may have cut a line, so a further line would make the whole file unreadable.
+    has_failed: bool,
 }
 
 impl JournalFile {
-    fn add(&mut self, line: Line) -> Result<()> {
-        if self.state.is_ok() {
-            let written = write_line(&mut self.writer, &line).and_then(|()| self.writer.flush());
-            self.state = written.map_err(|err| file_error(&self.path, err));
+    fn add(&mut self, line: Line) {
+        if !self.has_failed {
+            self.has_failed =
+                write_line(&mut self.writer, &line).and_then(|()| self.writer.flush()).is_err();
         }
-        self.state.clone()
     }
 
     /// Waits until the lines so far would survive a power loss.
@@ -691,17 +686,15 @@ impl JournalFile {
     }
 
     /// Adds `event`, unless the file has no edits.
-    pub fn add_event(&mut self, event: &RolloutEvent) -> Result<()> {
-        if self.kind == Kind::Irreversible {
-            return Ok(());
+    pub fn add_event(&mut self, event: &RolloutEvent) {
+        if self.kind != Kind::Irreversible {
+            self.add(Line::Event(event.clone()));
         }
-        self.add(Line::Event(event.clone()))
     }
 
     /// Adds the ending, and unlocks the file.
     pub fn end(mut self, ending: Ending) {
-        // Without its ending, the change is listed as interrupted, and can be rolled back all the same.
-        let _ = self.add(Line::End(ending));
+        self.add(Line::End(ending));
     }
 
     /// Deletes the file of a change that has written nothing. The next change may get its number.
@@ -725,8 +718,8 @@ mod tests {
         let read_only = File::open(&file.path).unwrap();
         let writable = std::mem::replace(file.writer.get_mut(), read_only);
         let edits = (0..100_000).collect();
-        file.add_event(&RolloutEvent::Edits { cell: 0, edits, state: EditState::Unknown })
-            .unwrap_err();
+        file.add_event(&RolloutEvent::Edits { cell: 0, edits, state: EditState::Applied });
+        assert!(file.has_failed);
         *file.writer.get_mut() = writable;
         file.end(Ending::Unfinished);
         journal.load(id).unwrap();

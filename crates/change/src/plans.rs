@@ -21,6 +21,9 @@ const MAX_VALUE_CHARS: usize = 100;
 const CONTEXT_CHARS: usize = 20;
 /// Stands for data whose ACL is private or unknown.
 const PRIVATE_DATA: &str = "*** (it may be private; --show-secrets prints it)";
+/// Marks an edit for which [`Plan::reverts_unconfirmed`] holds.
+pub const UNCONFIRMED: &str =
+    "unconfirmed: another client may have made the write that this reverts";
 /// Values are masked if they, their field or their path have one of these words.
 const SECRET_WORDS: [&str; 5] = ["password", "passwd", "secret", "token", "credential"];
 
@@ -161,7 +164,7 @@ pub fn groups<'a>(
         Length::Full => HashMap::new(),
     };
     let is_atomic = plan.is_atomic();
-    let grouping = Grouping { is_shown, masking, length, subtrees, is_atomic };
+    let grouping = Grouping { is_shown, masking, length, subtrees, is_atomic, plan };
     let mut rounds = VecDeque::new();
     for round in [Round::Deletes, Round::Others] {
         let mut cells = Vec::new();
@@ -223,6 +226,7 @@ struct Grouping<'a> {
     /// The [`deleted_subtrees`] that are listed by their top nodes.
     subtrees: HashMap<u64, usize>,
     is_atomic: bool,
+    plan: &'a Plan,
 }
 
 impl Grouping<'_> {
@@ -255,10 +259,14 @@ impl Grouping<'_> {
                     nodes.push(Vec::new());
                 }
                 let Some(groups) = nodes.get_mut(position) else { continue };
-                let (descendants, lines) = match (edit, self.subtrees.get(&key_of(edit.path()))) {
+                let (descendants, mut lines) = match (edit, self.subtrees.get(&key_of(edit.path())))
+                {
                     (Edit::Delete(_), Some(count)) => (*count, vec![descendants_line(*count)]),
                     _ => (edit.descendants(), lines(edit, self.masking.of(edit), self.length)),
                 };
+                if self.plan.reverts_unconfirmed(edit.path()) {
+                    lines.insert(0, Line::new(UNCONFIRMED.into(), ()));
+                }
                 match groups
                     .iter_mut()
                     .find(|(known, group)| *known == lines && group.cells.last() != Some(cell))

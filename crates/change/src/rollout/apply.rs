@@ -238,7 +238,7 @@ async fn compare_page(
         }
         applied = (0..plan.edits.len()).collect();
     }
-    progress.advance(applied, EditState::Applied, supervisor)?;
+    progress.advance(applied, EditState::Applied, supervisor);
     conflicts.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))
 }
 
@@ -457,7 +457,7 @@ impl CellWriter<'_> {
         for ((_, old), new) in created.into_iter().zip(read_entries(self.conn, reads).await) {
             // Without this record, a later undo may need `--other-tree`.
             let Ok(new) = new else { continue };
-            let _ = self.supervisor.record(&RolloutEvent::Restored {
+            self.supervisor.record(&RolloutEvent::Restored {
                 path: old.path.to_string(),
                 old_czxid: old.stat.czxid,
                 new_czxid: new.stat.czxid,
@@ -496,7 +496,7 @@ impl CellWriter<'_> {
             // An earlier edit may have revoked the READ permission.
             let Ok(node) = node else { continue };
             if node.is_none() && is_ephemeral_delete(edit) {
-                progress.advance(vec![index], EditState::Applied, self.supervisor)?;
+                progress.advance(vec![index], EditState::Applied, self.supervisor);
             } else if !progress.may_apply(edit, node.as_ref()) {
                 progress.skip(index, edit, changed_since_plan(edit, node.as_ref()))?;
             }
@@ -548,24 +548,17 @@ impl CellWriter<'_> {
         let progress = &mut *self.progress;
         let is_new = |index: &usize| progress.state(*index) == EditState::Pending;
         let new: Vec<usize> = indices.iter().copied().filter(is_new).collect();
-        // The journal must have the edits before they are sent, or a crash could leave writes that no undo finds.
-        if let Err(err) = progress.advance(indices.clone(), EditState::Unknown, supervisor) {
-            progress.set_states(&new, EditState::Pending);
-            return Err(err);
-        }
+        progress.set_states(&indices, EditState::Unknown);
         let results = send_run(conn, &progress.pin, &edits, lengths).await;
         let mut applied = Vec::new();
         let mut refused = Vec::new();
         let mut failure = None;
-        let mut named = Ok(());
         for ((index, edit), result) in indices.iter().copied().zip(&edits).zip(results) {
             match result {
                 Ok(written) => {
                     match written {
                         Written::Done => {}
-                        Written::Numbered(path) => {
-                            named = named.and(progress.name(index, path.as_str(), supervisor))
-                        }
+                        Written::Numbered(path) => progress.name(index, path.as_str(), supervisor),
                         Written::Acl(stat) => progress.note_own_acl(edit.path(), &stat),
                     }
                     applied.push(index);
@@ -588,13 +581,9 @@ impl CellWriter<'_> {
             let sample = confirmed.map(|(_, edit)| edit).filter(|edit| is_lasting(edit)).last();
             self.samples.extend(sample.cloned());
         }
-        // All are noted in memory, even if the journal fails.
-        let recorded = [
-            named,
-            progress.advance(applied, EditState::Applied, supervisor),
-            progress.advance(refused, EditState::Pending, supervisor),
-        ];
-        recorded.into_iter().collect::<Result<()>>()?;
+        progress.advance(applied, EditState::Applied, supervisor);
+        // They may be sent again, so they are recorded only at the end.
+        progress.set_states(&refused, EditState::Pending);
         failure.map_or(Ok(()), Err)
     }
 }

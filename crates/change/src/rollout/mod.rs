@@ -105,14 +105,8 @@ pub enum PlanAge {
 
 /// Keeps the journal of a rollout, and decides whether it continues.
 pub trait Supervisor: Send + Sync {
-    /// Stores an event, so that [`Rollout::replay`] can restore the state after a crash.
-    ///
-    /// # Errors
-    ///
-    /// An error stops the rollout before its next write. It does not stop the writes that roll it back.
-    fn record(&self, _event: &RolloutEvent) -> Result<()> {
-        Ok(())
-    }
+    /// Stores an event, so that another process can [replay](Rollout::replay) it. A rollback works without any of them.
+    fn record(&self, _event: &RolloutEvent) {}
 
     /// Is called after each wave has been written, including the last. It gets that wave, the next wave, and the
     /// number of cells in all later waves.
@@ -199,6 +193,15 @@ impl Rollout {
         let cells = plan.cells().iter().enumerate();
         let progress = cells.map(|(at, cell)| CellProgress::new(at, cell, plan.is_move)).collect();
         Rollout { plan, progress, is_rolling_back: false }
+    }
+
+    /// Returns a rollout whose edits all have `state`.
+    pub fn with_state(plan: Plan, state: EditState) -> Self {
+        let mut rollout = Rollout::new(plan);
+        for progress in &mut rollout.progress {
+            progress.states.fill(state);
+        }
+        rollout
     }
 
     /// Returns the plan.
@@ -296,8 +299,13 @@ impl Rollout {
     }
 
     /// Whether a write may have been sent, and has no reply.
-    fn has_unconfirmed_writes(&self) -> bool {
+    pub fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))
+    }
+
+    /// Returns the events that list the unsent and the refused edits. Record them only if no further edit will be sent.
+    pub(crate) fn unwritten(&self) -> impl Iterator<Item = RolloutEvent> {
+        self.progress.iter().filter_map(CellProgress::unwritten)
     }
 
     /// Applies the plan, wave by wave. After the first failure, rolls back all that was applied.
@@ -322,6 +330,7 @@ impl Rollout {
             progress.left = Some(Left::new(copies));
         }
         let failure = self.apply(conn, options, supervisor).await.err();
+        self.unwritten().for_each(|event| supervisor.record(&event));
         // An unconfirmed write may still arrive. A rollback would then leave a part of a transaction, or lose a moved
         // node.
         let must_wait =
@@ -466,7 +475,7 @@ impl Rollout {
             for ((cell, (plan, progress)), found) in wave.into_iter().zip(found) {
                 copies = found.as_ref().map_or(copies.after_failure(), |found| found.left.copies);
                 let added = found.and_then(|found| {
-                    let edits = reverse::finished(&plan.edits, progress, &found.left)?;
+                    let edits = found.finished(&plan.edits, progress)?;
                     let state = EditState::RolledBack;
                     all.finished.push(RolloutEvent::Edits { cell, edits, state });
                     all.plan.append(found.plan);
@@ -503,8 +512,6 @@ impl Rollout {
         supervisor: &dyn Supervisor,
     ) -> Vec<CellReport> {
         self.is_rolling_back = true;
-        // A journal that fails must not keep a failed change in place.
-        let _ = supervisor.record(&RolloutEvent::RollingBack);
         let mut reports = Vec::new();
         let mut copies = self.copies();
         let mut cells: Vec<_> = self.plan.cells().iter().zip(&mut self.progress).collect();

@@ -1,6 +1,6 @@
 //! `Plan`: writes by cell, each with the node that it replaces.
 
-use std::collections::{HashMap, hash_map};
+use std::collections::{HashMap, HashSet, hash_map};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use bytes::Bytes;
@@ -268,6 +268,8 @@ pub struct Plan {
     known: HashMap<(&'static str, ZkPath), u64>,
     /// Whether the children of `/zk` are not cells: in one transaction, or if `/zk` itself is created or deleted.
     is_one_tree: bool,
+    /// In an undo, the keys of the nodes whose original edits no server has confirmed. They are not stored.
+    pub(super) unconfirmed: HashSet<u64>,
 }
 
 impl Plan {
@@ -323,6 +325,16 @@ impl Plan {
         self.cells.iter().filter_map(|cell| cell.edits.counts().get("delete")).sum()
     }
 
+    /// Whether this plan is an undo, and no server has confirmed the edit of `path` that it reverts.
+    pub fn reverts_unconfirmed(&self, path: &ZkPath) -> bool {
+        !self.unconfirmed.is_empty() && self.unconfirmed.contains(&key_of(path))
+    }
+
+    /// Returns the number of nodes for which [`reverts_unconfirmed`](Self::reverts_unconfirmed) holds.
+    pub fn unconfirmed_nodes(&self) -> usize {
+        self.unconfirmed.len()
+    }
+
     /// Whether it only creates or sets one node, after creating any missing parents.
     pub fn is_single_write(&self) -> bool {
         let mut previous: Option<Edit> = None;
@@ -373,6 +385,7 @@ impl Plan {
         if other.is_one_tree {
             self.merge_cells();
         }
+        self.unconfirmed.extend(other.unconfirmed);
         for CellPlan { cell, edits, .. } in other.cells {
             if let Some(own) = self.edits_of(&cell) {
                 own.append(edits);

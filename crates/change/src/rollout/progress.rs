@@ -20,13 +20,12 @@ pub enum EditState {
     /// It was not sent, or the server has refused it.
     Pending,
     /// It may have been sent, and there is no reply.
-    #[serde(rename = "in_doubt")]
     Unknown,
     /// It was applied.
     Applied,
     /// It was applied and rolled back. Later attempts leave its node alone.
     RolledBack,
-    /// It belongs to an undo or a rollback, which continues without it. This state is not recorded.
+    /// It belongs to an undo or a rollback, which continues without it. It is recorded as `Pending`.
     Skipped,
 }
 
@@ -35,7 +34,7 @@ pub enum EditState {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RolloutEvent {
-    /// Some edits have a new state. `Unknown` is recorded before they are sent.
+    /// Some edits have a new state. An edit without a record counts as `Unknown`, because a crash can lose records.
     Edits {
         /// The position of the cell in the plan.
         cell: usize,
@@ -62,7 +61,7 @@ pub enum RolloutEvent {
         /// The path with its number.
         path: String,
     },
-    /// The rollout has begun to roll back its writes.
+    /// An undo has begun, so the ending that the journal has for the rollout no longer holds.
     RollingBack,
 }
 
@@ -135,23 +134,29 @@ impl CellProgress {
         edits: Vec<usize>,
         state: EditState,
         supervisor: &dyn Supervisor,
-    ) -> Result<()> {
-        if edits.is_empty() {
-            return Ok(());
+    ) {
+        if !edits.is_empty() {
+            self.set_states(&edits, state);
+            supervisor.record(&RolloutEvent::Edits { cell: self.cell, edits, state });
         }
-        self.set_states(&edits, state);
-        supervisor.record(&RolloutEvent::Edits { cell: self.cell, edits, state })
+    }
+
+    /// Returns the event that lists the unsent and the refused edits, if there are any.
+    pub(super) fn unwritten(&self) -> Option<RolloutEvent> {
+        let is_unwritten =
+            |index: &usize| matches!(self.state(*index), EditState::Pending | EditState::Skipped);
+        let edits: Vec<_> = (0..self.states.len()).filter(is_unwritten).collect();
+        (!edits.is_empty()).then_some(RolloutEvent::Edits {
+            cell: self.cell,
+            edits,
+            state: EditState::Pending,
+        })
     }
 
     /// Keeps the `path` that the sequential create `edit` has made, and records it.
-    pub(super) fn name(
-        &mut self,
-        edit: usize,
-        path: &str,
-        supervisor: &dyn Supervisor,
-    ) -> Result<()> {
+    pub(super) fn name(&mut self, edit: usize, path: &str, supervisor: &dyn Supervisor) {
         self.names.push((edit, path.into()));
-        supervisor.record(&RolloutEvent::Named { cell: self.cell, edit, path: path.into() })
+        supervisor.record(&RolloutEvent::Named { cell: self.cell, edit, path: path.into() });
     }
 
     /// Notes that this rollout has set the ACL of the node `path`, which then had `stat`.

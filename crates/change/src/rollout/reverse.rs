@@ -117,23 +117,6 @@ fn acls_before_sets(edits: &Edits) -> Result<HashMap<u64, Vec<Acl>>> {
     Ok(before_sets)
 }
 
-/// Returns the positions of the `edits` that need no further attempt, because their nodes are not `left`.
-///
-/// An edit of unknown outcome that was not found may still arrive, so a later attempt looks again.
-pub(super) fn finished(edits: &Edits, progress: &CellProgress, left: &Left) -> Result<Vec<usize>> {
-    let is_applied = |index: &usize| progress.state(*index) == EditState::Applied;
-    if left.is_empty() {
-        return Ok((0..edits.len()).filter(is_applied).collect());
-    }
-    let mut finished = Vec::new();
-    for (index, edit) in edits.iter().enumerate() {
-        if is_applied(&index) && !left.contains(edit?.path()) {
-            finished.push(index);
-        }
-    }
-    Ok(finished)
-}
-
 /// Returns the present node of each of `edits`, with the data and the ACL that the reversal compares.
 async fn read_nodes(
     conn: &dyn Conn,
@@ -201,6 +184,26 @@ fn has_temporary_acl(node: &Entry, planned: &Entry, last: &[Acl]) -> bool {
 }
 
 impl CellReversal {
+    /// Returns the positions of the `edits` that need no further attempt once `plan` is applied.
+    ///
+    /// An unconfirmed edit that has not appeared may still arrive, so a later attempt looks again.
+    pub(super) fn finished(&self, edits: &Edits, progress: &CellProgress) -> Result<Vec<usize>> {
+        let is_applied = |index: &usize| progress.state(*index) == EditState::Applied;
+        if self.left.is_empty() && !progress.states.contains(&EditState::Unknown) {
+            return Ok((0..edits.len()).filter(is_applied).collect());
+        }
+        let mut finished = Vec::new();
+        for (index, edit) in edits.iter().enumerate() {
+            let edit = edit?;
+            let has_appeared = progress.state(index) == EditState::Unknown
+                && self.plan.reverts_unconfirmed(edit.path());
+            if (is_applied(&index) || has_appeared) && !self.left.contains(edit.path()) {
+                finished.push(index);
+            }
+        }
+        Ok(finished)
+    }
+
     /// Reads the nodes of `page`, and adds the inverses of its edits, the last edit first.
     async fn add_page(
         &mut self,
@@ -235,9 +238,14 @@ impl CellReversal {
                     })
                 }
                 (_, node) => {
+                    let inverses = self.plan.len();
                     self.add(edit, state, node, progress);
-                    self.has_unknown_edit |=
-                        state == EditState::Unknown && self.left.contains(edit.path());
+                    if state == EditState::Unknown {
+                        self.has_unknown_edit |= self.left.contains(edit.path());
+                        if self.plan.len() > inverses {
+                            self.plan.unconfirmed.insert(key_of(edit.path()));
+                        }
+                    }
                     !matches!(edit, Edit::Delete(_)) || !self.left.contains(edit.path())
                 }
             };
@@ -555,13 +563,14 @@ pub(super) async fn roll_back(
         }
     };
     let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
-    let CellReversal { plan, left, has_unknown_edit, .. } = match reversal {
+    let reversal = match reversal {
         Ok(reversal) => reversal,
         Err(err) => return (report(CellOutcome::Unknown, vec![err]), copies.after_failure()),
     };
-    // A journal that fails must not keep a failed change in place.
-    let _ = finished(&cell.edits, progress, &left)
-        .and_then(|finished| progress.advance(finished, EditState::RolledBack, supervisor));
+    // If the edits cannot be read, the next attempt looks at all their nodes again.
+    let finished = reversal.finished(&cell.edits, progress).unwrap_or_default();
+    progress.advance(finished, EditState::RolledBack, supervisor);
+    let CellReversal { plan, left, has_unknown_edit, .. } = reversal;
     let outcome = if has_unknown_edit {
         CellOutcome::Unknown
     } else if !left.is_empty() {
@@ -612,11 +621,9 @@ async fn attempt(
 struct OnlyRestores<'a>(&'a dyn Supervisor);
 
 impl Supervisor for OnlyRestores<'_> {
-    fn record(&self, event: &RolloutEvent) -> Result<()> {
+    fn record(&self, event: &RolloutEvent) {
         if matches!(event, RolloutEvent::Restored { .. }) {
-            // A journal that fails must not keep a failed change in place.
-            let _ = self.0.record(event);
+            self.0.record(event);
         }
-        Ok(())
     }
 }

@@ -100,8 +100,10 @@ impl Journal {
     /// Returns the rollout as a new process would load it.
     fn load(&self, plan: &Plan) -> Rollout {
         let stored = plan.edits().map(|edit| serde_json::to_string(&edit.unwrap()).unwrap());
-        let mut rollout =
-            Rollout::new(stored.map(|text| serde_json::from_str(&text).unwrap()).collect());
+        let mut rollout = Rollout::with_state(
+            stored.map(|text| serde_json::from_str(&text).unwrap()).collect(),
+            EditState::Unknown,
+        );
         self.lines
             .lock()
             .iter()
@@ -111,9 +113,8 @@ impl Journal {
 }
 
 impl Supervisor for Journal {
-    fn record(&self, event: &RolloutEvent) -> Result<()> {
+    fn record(&self, event: &RolloutEvent) {
         self.lines.lock().push(serde_json::to_string(event).unwrap());
-        Ok(())
     }
 
     fn check<'a>(

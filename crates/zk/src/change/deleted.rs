@@ -8,8 +8,7 @@ use futures::future::join_all;
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source as _, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
-use zkcells_change::journal::applied;
-use zkcells_change::rollout::{Edit, Plan, Reversal};
+use zkcells_change::rollout::{Edit, EditState, Plan, Reversal, Rollout};
 use zkcells_change::{SyncOptions, may_be_container};
 use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, OfflineConn, OfflineOptions, Point};
@@ -105,7 +104,8 @@ pub(crate) async fn restore(
     drop(tree);
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // This is the undo of a rollout that has deleted all these nodes.
-    let deletes = applied(nodes.into_iter().map(Edit::Delete).collect());
+    let deletes =
+        Rollout::with_state(nodes.into_iter().map(Edit::Delete).collect(), EditState::Applied);
     let mut planner = Planner::new(conn.clone(), args, text);
     planner.consent.always_asks = true;
     planner.pin(std::slice::from_ref(&top)).await;

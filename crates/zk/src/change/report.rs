@@ -127,9 +127,13 @@ pub(super) fn print_plan(
     if (out.is_json() || out.is_null_terminated()) && !is_prompt {
         for edit in plan.edits() {
             let Some(edit) = Some(edit?).filter(|edit| view.shows(edit)) else { continue };
-            let details =
-                || Some(plans::details(&edit, masking.of(&edit))).filter(|lines| !lines.is_empty());
-            out.item(|| item(edit.path(), edit.name()).with("details", details()))?;
+            out.item(|| {
+                let mut lines = plans::details(&edit, masking.of(&edit));
+                lines.extend(
+                    plan.reverts_unconfirmed(edit.path()).then(|| plans::UNCONFIRMED.into()),
+                );
+                item(edit.path(), edit.name()).with("details", (!lines.is_empty()).then_some(lines))
+            })?;
             // With -0, the reader needs each path by itself.
             out.line(display_name(edit.path()))?;
         }

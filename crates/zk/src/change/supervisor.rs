@@ -59,6 +59,7 @@ impl Drop for Running<'_> {
         if self.is_finished {
             return;
         }
+        self.execution.interrupt();
         let Execution { change, id, can_be_undone, .. } = &*self.execution;
         let rolling_back = id.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
         print_message(match (change.header.undoes.or(rolling_back), id) {

@@ -277,9 +277,6 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     if let Some(path) = &args.show {
         return show(context, &journal.load(listed.id)?.0, path);
     }
-    if listed.ending == Some(Ending::RolledBack) {
-        return Err(refusal("it has already been rolled back").into());
-    }
     check_originals(&journal, listed.id)?;
     if roll_back(context, &journal, &listed, &args, Round::First).await? == Round::Second {
         roll_back(context, &journal, &listed, &args, Round::Second).await?;
@@ -305,6 +302,13 @@ async fn roll_back(
 ) -> Result<Round, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
+    // An unconfirmed write may have arrived after the last attempt.
+    if listed.ending == Some(Ending::RolledBack)
+        && !original.rollout.has_unconfirmed_writes()
+        && round == Round::First
+    {
+        return Err(refusal("it has already been rolled back").into());
+    }
     let conn = identity::connect(context, &original);
     let pins = attach(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut left, unreachable, mut finished, .. } =
@@ -328,6 +332,11 @@ async fn roll_back(
     context.count_success();
     let mut run = None;
     if !plan.is_empty() || args.confirm.dry_run {
+        let mut view = View::default();
+        if plan.unconfirmed_nodes() > 0 {
+            view.notes
+                .push(format!("reverts {}", counted(plan.unconfirmed_nodes(), "unconfirmed edit")));
+        }
         let plan_args = PlanArgs::confirming(args.confirm);
         let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
         change.header.no_undo = args.no_undo;
@@ -335,7 +344,6 @@ async fn roll_back(
         let mut proposal = Proposal::new(change);
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
-        let view = View::default();
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
         let Some(approved) = approved.await? else { return Ok(Round::None) };
         let plan = approved.assessed.change().rollout.plan();
@@ -352,8 +360,7 @@ async fn roll_back(
         prompt::confirm_plan("roll this change back?").await?;
     }
     drop(original);
-    // On a full disk, the undo must work all the same. The next attempt goes by the nodes.
-    let _ = file.add_event(&RolloutEvent::RollingBack);
+    file.add_event(&RolloutEvent::RollingBack);
     let has_plan = run.is_some();
     if let Some((execution, view)) = run {
         match terminal::write(context, &conn, execution, &view).await {
@@ -373,8 +380,7 @@ async fn roll_back(
             }
         }
     }
-    // As above.
-    let _ = finished.iter().try_for_each(|event| file.add_event(event));
+    finished.iter().for_each(|event| file.add_event(event));
     let ending = Ending::after_rolling_back(&left);
     file.end(ending);
     match ending {
