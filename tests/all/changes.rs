@@ -120,6 +120,15 @@ impl Fleet {
     }
 }
 
+/// Returns a script that runs `zk words` on a terminal, and `meanwhile` before it confirms. The output is in `out`.
+fn while_asking(words: &str, meanwhile: &str) -> String {
+    format!(
+        "{{ for _ in $(seq 3000); do grep -qs 'apply this plan' out && break; sleep 0.1; done
+          {{ {meanwhile}; }} > /dev/null; echo y
+        }} | python3 -uc 'import pty, sys; pty.spawn(sys.argv[1:])' zk {words} > out"
+    )
+}
+
 /// Checks that each object in the array `json` has the `required` keys, and no others than the `optional` ones.
 fn assert_shape(json: &str, required: &[&str], optional: &[&str]) {
     let items: Vec<serde_json::Map<String, Value>> = serde_json::from_str(json).expect(json);
@@ -518,11 +527,9 @@ async fn earlier_changes_are_undone_after_a_node_was_restored_in_two_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_stays_if_its_original_is_deleted_while_an_undo_asks() {
     let fleet = Fleet::start().await;
-    fleet.ok("zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk create -p /zk/a/app/dir/leaf data
-        { for _ in $(seq 3000); do grep -qs 'apply this plan' out && break; sleep 0.1; done
-          zk rm -r /zk/a/app/dir; echo y
-        } | python3 -uc 'import pty, sys; pty.spawn(sys.argv[1:])' zk undo 1 > out
-        grep 'nothing was changed' out; zk stat /zk/b/app/moved/leaf");
+    fleet.ok("zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk create -p /zk/a/app/dir/leaf data");
+    fleet.ok(&while_asking("undo 1", "zk rm -r /zk/a/app/dir"));
+    fleet.ok("grep 'nothing was changed' out; zk stat /zk/b/app/moved/leaf");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -642,6 +649,9 @@ async fn undo_goes_by_the_present_state_of_a_node() {
         ("rm $old", "zk touch $old", false),
         (PROTECT, "zk acl add ip:10.0.0.1:r $old; zk acl remove ip:10.0.0.1 $old", true),
         (PROTECT, "zk acl add ip:10.0.0.1:cdrwa $old", false),
+        (PROTECT, "zk set $old word; zk set $old data", true),
+        (PROTECT, "zk set $old word", false),
+        (PROTECT, "zk rm $old; zk create --acl auth::cdrwa $old word", false),
     ] {
         let fleet = Fleet::start().await;
         let (_, stdout, stderr) = fleet.sh(&format!(
@@ -743,6 +753,14 @@ async fn an_identical_write_stays_in_a_cell_that_the_change_has_not_reached() {
         assert!(fleet.is_unchanged(), "{end}: {stderr}");
         assert_eq!(fleet.ok("zk cat /zk/b/app/config"), "[]", "{end}: {stderr}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_does_not_publish_a_secret_that_is_stored_while_it_asks() {
+    let fleet = Fleet::start().await;
+    let undo = while_asking("undo 1", "zk set /zk/a/app/dir secret");
+    fleet.ok(&format!("echo ann:word > ann; export ZK_AUTH=digest:ann; zk acl set auth::cdrwa /zk/a/app/dir; {undo}"));
+    fleet.ok("grep 'not.* rolled back' out; ! zk cat /zk/a/app/dir");
 }
 
 mod real_time {

@@ -17,6 +17,11 @@ pub fn is_more_open(copy: &[Acl], source: &[Acl]) -> bool {
     copy.iter().any(|entry| !granted(source, entry).has(entry.perms))
 }
 
+/// Like [`is_more_open`], but ignores `auth` in `new`. It stands for this client, which administers the node anyway.
+pub fn admits_others(new: &[Acl], old: &[Acl]) -> bool {
+    new.iter().any(|entry| entry.scheme != "auth" && !granted(old, entry).has(entry.perms))
+}
+
 /// Whether `copy` lets some client read what `source` hides from it. `ADMIN` leads to `READ`.
 pub fn reveals(copy: &[Acl], source: &[Acl]) -> bool {
     let can_read = |perms: Perms| perms & (Perms::READ | Perms::ADMIN) != Perms::NONE;

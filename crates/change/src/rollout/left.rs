@@ -5,13 +5,14 @@ use std::collections::{HashMap, HashSet};
 use zkcells::{Error, ErrorKind, ZkPath};
 
 use super::{Edit, OPERATION, key_of};
-use crate::openness::reveals;
+use crate::openness::admits_others;
 
 /// How many of the nodes that stay in one cell are named, apart from the first error of each further kind.
 pub const MAX_PROBLEMS: usize = 10_000;
 
 pub(super) const CHANGED: &str = "it has been written since";
 pub(super) const CHANGED_ACL: &str = "its ACL has been changed since";
+pub(super) const NEW_DATA: &str = "its data has changed since, and its old ACL admits more clients";
 const OTHER_ACL: &str = "its old ACL is not restored, and may have protected its old data";
 
 /// Whether the copies of a move may be deleted.
@@ -134,8 +135,10 @@ impl Left {
             Edit::SetAcl { .. } if inverse.is_later_acl() && has_other_acl() => {
                 "an earlier write to it was skipped"
             }
-            Edit::SetAcl { before, acl } if self.contains(path) && reveals(acl, &before.acl) => {
-                "its old ACL would reveal its new data"
+            Edit::SetAcl { before, acl }
+                if self.contains(path) && admits_others(acl, &before.acl) =>
+            {
+                NEW_DATA
             }
             _ if self.refusals.is_empty() => return None,
             _ => {

@@ -66,7 +66,9 @@ pub use self::edits::{Edits, Page};
 pub use self::left::MAX_PROBLEMS;
 use self::left::{Copies, Left};
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
-pub(crate) use self::plan::{acl_key, conflicting_parent, key_of, new_parent};
+pub(crate) use self::plan::{
+    acl_key, after_create, after_set_acl, conflicting_parent, key_of, new_parent,
+};
 pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
     add_acls_to_sets, missing_ancestors, plan_create, plan_removal, plan_removal_of_at_most,

@@ -13,7 +13,7 @@ use super::{Edits, OPERATION};
 const MAX_COUNTER_STEPS: u32 = 1_000_000;
 
 /// The `czxid` of a node that the plan has not read in this state, because an earlier edit creates it or sets its ACL.
-pub(super) const PREDICTED_CZXID: i64 = -1;
+const PREDICTED_CZXID: i64 = -1;
 
 /// One write of a [`Plan`].
 ///
@@ -32,7 +32,8 @@ pub enum Edit {
     },
     /// Replaces the ACL of a node.
     SetAcl {
-        /// The node as the plan saw it, with its ACL. Its data is not needed.
+        /// The node with its ACL, as it is after the earlier edits of the plan. A rollback widens the ACL again only
+        /// while the node has this data or this version.
         before: Entry,
         /// The new ACL.
         acl: Vec<Acl>,
@@ -99,7 +100,8 @@ impl Edit {
             Edit::Create(node) | Edit::Delete(node) | Edit::RaiseVersion(node) => node.data.len(),
             Edit::Set { before, data } => before.data.len() + data.len(),
             Edit::Blind(op) => op.wire_size(),
-            Edit::SetAcl { .. } | Edit::RaiseCounter { .. } | Edit::DeleteAll { .. } => 0,
+            Edit::SetAcl { before, .. } => before.data.len(),
+            Edit::RaiseCounter { .. } | Edit::DeleteAll { .. } => 0,
         };
         data + self.path().as_str().len() + size_of::<Edit>()
     }
@@ -137,15 +139,10 @@ impl Edit {
         matches!(self, Edit::RaiseCounter { .. } | Edit::RaiseVersion(_))
     }
 
-    /// Returns the edit that sets `acl`, after an earlier edit has given the node `earlier_acl` at `aversion`.
-    pub(crate) fn later_acl(
-        path: ZkPath,
-        earlier_acl: Vec<Acl>,
-        aversion: i32,
-        acl: Vec<Acl>,
-    ) -> Edit {
-        let stat = Stat { czxid: PREDICTED_CZXID, aversion, ..Stat::default() };
-        Edit::SetAcl { before: Entry::new(path, Bytes::new(), stat).with_acl(earlier_acl), acl }
+    /// Returns the edit that sets `acl`, after an earlier edit has created the node `before` or has set its ACL.
+    pub(crate) fn later_acl(mut before: Entry, acl: Vec<Acl>) -> Edit {
+        before.stat.czxid = PREDICTED_CZXID;
+        Edit::SetAcl { before, acl }
     }
 
     /// Whether this is a [`later_acl`](Self::later_acl).
@@ -176,6 +173,17 @@ impl Edit {
             _ => None,
         }
     }
+}
+
+/// Returns `node` as it is after its ACL has been set to `acl`.
+pub(crate) fn after_set_acl(mut node: Entry, acl: Vec<Acl>) -> Entry {
+    node.stat.aversion = node.stat.aversion.wrapping_add(1);
+    node.with_acl(acl)
+}
+
+/// Returns the node `path` just after its create with `acl`, without its data.
+pub(crate) fn after_create(path: &ZkPath, acl: &[Acl]) -> Entry {
+    Entry::new(path.clone(), Bytes::new(), Stat::default()).with_acl(acl.to_vec())
 }
 
 /// Returns the empty node `path` as an ancestor of a node with the ACL `child`.

@@ -12,6 +12,7 @@ use super::left::Left;
 use super::plan::key_of;
 use super::{CellPlan, Edit, Supervisor};
 use crate::fields::merge;
+use crate::openness::admits_others;
 
 /// How far one edit has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,24 +170,26 @@ impl CellProgress {
         self.own_acls.contains(&acl_version_key(&node.path, &node.stat))
     }
 
-    /// Like [`is_as_planned`], with two more conditions.
-    ///
-    /// The original of a move must have the sequence counter that its copy got. New data must not be written under an
-    /// unknown ACL.
+    /// Like [`is_as_planned`], with the conditions that keep a write from doing harm.
     pub(super) fn may_apply(&self, edit: &Edit, node: Option<&Entry>) -> bool {
-        match (edit, node) {
-            (Edit::Delete(before), Some(node))
-                if self.is_move && node.stat.next_sequence() > before.stat.next_sequence() =>
-            {
-                false
+        let is_safe = |node: &Entry| match edit {
+            // The copy of a move has the planned sequence counter.
+            Edit::Delete(before) if self.is_move => {
+                node.stat.next_sequence() <= before.stat.next_sequence()
             }
-            (Edit::Set { before, .. }, Some(node))
-                if !before.stat.has_acl_version_of(&node.stat) && !self.has_own_acl(node) =>
-            {
-                false
+            // Data must not be written under an unknown ACL.
+            Edit::Set { before, .. } => {
+                before.stat.has_acl_version_of(&node.stat) || self.has_own_acl(node)
             }
-            _ => is_as_planned(edit, node),
-        }
+            // An undo must not publish newer data. The version is still lower if an earlier edit sets the data.
+            Edit::SetAcl { before, acl }
+                if self.left.is_some() && admits_others(acl, &before.acl) =>
+            {
+                before.stat.version.wrapping_sub(node.stat.version) >= 0
+            }
+            _ => true,
+        };
+        is_as_planned(edit, node) && node.is_none_or(is_safe)
     }
 }
 

@@ -8,13 +8,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use bytes::Bytes;
 use zkcells::internal::null;
-use zkcells::internal::tree::{Entry, Versions};
+use zkcells::internal::tree::{Entry, Versions, get_all};
 use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
-use super::left::{CHANGED, CHANGED_ACL, Copies, Left, stays};
-use super::plan::{PREDICTED_CZXID, counter_too_high, key_of, unrestorable};
+use super::left::{CHANGED, CHANGED_ACL, Copies, Left, NEW_DATA, stays};
+use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
@@ -22,7 +23,7 @@ use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, OPERATION, Page, Plan, PlanAge,
     RolloutEvent, Supervisor, missing_ancestors,
 };
-use crate::openness::is_open;
+use crate::openness::{admits_others, is_open};
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
@@ -60,6 +61,8 @@ pub(super) struct CellReversal {
     checked_acls: HashSet<u64>,
     /// The ACLs that the rollout has set before it replaced the data.
     acls_before_sets: HashMap<u64, Vec<Acl>>,
+    /// The nodes whose old data `plan` restores.
+    with_old_data: HashSet<u64>,
     /// How many children of each node `plan` deletes, and how many it creates.
     deleted_children: HashMap<u64, i32>,
     created_children: HashMap<u64, u32>,
@@ -126,16 +129,38 @@ async fn read_nodes(
     // Only its data shows whether a deleted node has been restored.
     let mut nodes = read_with(conn, &progress.pin, edits, Read::Get).await?;
     let mut without_acl = Vec::new();
+    let mut without_data = Vec::new();
     for (edit, node) in edits.iter().zip(&mut nodes) {
         let Ok(Some(node)) = node else { continue };
         match edit {
             Edit::Delete(before) if before.stat.czxid == node.stat.czxid => {}
             Edit::Create(_) | Edit::Set { .. } | Edit::Delete(_) => without_acl.push(node),
+            Edit::SetAcl { before, .. } if !before.data.is_empty() && has_size_of(node, before) => {
+                without_data.push(node)
+            }
             _ => {}
         }
     }
     add_acls(conn, without_acl).await?;
+    let paths: Vec<_> = without_data.iter().map(|node| node.path.clone()).collect();
+    for (node, found) in without_data.into_iter().zip(get_all(conn, &paths).await) {
+        node.data = match found {
+            Err(err) if err.is_unavailable() => return Err(err),
+            found => found.map(|found| found.data).unwrap_or_default(),
+        };
+    }
     Ok(nodes)
+}
+
+fn has_size_of(node: &Entry, before: &Entry) -> bool {
+    usize::try_from(node.stat.data_length) == Ok(before.data.len())
+}
+
+/// Whether `node`, whose data may be unreadable, is known to have the data that it had as `before`.
+fn has_kept_data(node: &Entry, before: &Entry) -> bool {
+    let has_same_version =
+        node.stat.czxid == before.stat.czxid && node.stat.version == before.stat.version;
+    has_same_version || (has_size_of(node, before) && node.data == before.data)
 }
 
 /// Whether `node` has the `acl` that an edit has sent, which gave it the ACL version `aversion`.
@@ -289,8 +314,8 @@ impl CellReversal {
                     self.leave(edit, CHANGED);
                 } else if !self.has_old_acl(before, &node) {
                     self.leave(edit, CHANGED_ACL);
-                } else {
-                    self.push(edit, Edit::Set { before: node, data: before.data.clone() });
+                } else if self.push(edit, Edit::Set { before: node, data: before.data.clone() }) {
+                    self.with_old_data.insert(key_of(&before.path));
                 }
             }
             (Edit::SetAcl { before, acl }, Some(node)) => {
@@ -305,7 +330,7 @@ impl CellReversal {
             (Edit::SetAcl { before, acl }, None)
                 if self.restored.contains(&key_of(&before.path)) =>
             {
-                self.set_acl_last(&before.path, acl.clone(), 0, before.acl.clone());
+                self.set_acl_last(after_create(&before.path, acl), &before.acl);
             }
             // The first edit of the node decides whether it may be missing.
             (Edit::SetAcl { .. }, None) if edit.is_later_acl() => {}
@@ -350,11 +375,15 @@ impl CellReversal {
     fn revert_final_acl(&mut self, edit: &Edit, before: &Entry, acl: &[Acl], node: Entry) {
         if has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
             let temporary = without_opening(&before.acl, acl);
-            let aversion = node.stat.aversion.wrapping_add(1);
-            self.set_acl_last(&node.path, temporary.clone(), aversion, acl.to_vec());
+            // The temporary ACL of a new node only adds permissions for its administrators.
+            let is_new = before.stat.aversion == 0;
+            if !is_new && admits_others(&temporary, acl) && !has_kept_data(&node, before) {
+                return self.leave(edit, NEW_DATA);
+            }
+            self.set_acl_last(after_set_acl(node.clone(), temporary.clone()), acl);
             self.plan.push(Edit::SetAcl { before: node, acl: temporary });
         } else if has_temporary_acl(&node, before, acl) {
-            self.set_acl_last(&node.path, node.acl.clone(), node.stat.aversion, acl.to_vec());
+            self.set_acl_last(node, acl);
         } else {
             // It may have its old ACL. The earlier edits of the node find that out.
             self.checked_acls.remove(&key_of(&node.path));
@@ -364,17 +393,30 @@ impl CellReversal {
     /// Gives `node` the ACL of `before` again, which `edit` has replaced by `acl`.
     fn revert_acl(&mut self, edit: &Edit, before: &Entry, acl: &[Acl], mut node: Entry) {
         let is_temporary = self.predict_acl(&mut node);
+        let gets_old_data = self.with_old_data.contains(&key_of(&node.path));
         if is_stored_acl(&before.acl, &node.acl) {
             self.last_acls.remove(&node.path);
         } else if !is_temporary && !has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
             self.leave(edit, CHANGED_ACL);
         } else if let Some(why) = edit.irreversibility() {
             self.left.add(edit, why);
+        } else if admits_others(&before.acl, &node.acl)
+            && !gets_old_data
+            && !has_kept_data(&node, before)
+        {
+            self.leave(edit, NEW_DATA);
         } else {
-            if is_temporary {
-                node.stat.czxid = PREDICTED_CZXID;
+            if gets_old_data {
+                node.data = before.data.clone();
+                node.stat.version = node.stat.version.wrapping_add(1);
             }
-            if self.push(edit, Edit::SetAcl { before: node, acl: before.acl.clone() }) {
+            let acl = before.acl.clone();
+            let inverse = if is_temporary {
+                Edit::later_acl(node, acl)
+            } else {
+                Edit::SetAcl { before: node, acl }
+            };
+            if self.push(edit, inverse) {
                 self.last_acls.remove(edit.path());
             }
         }
@@ -400,7 +442,7 @@ impl CellReversal {
             && node.stat.aversion == 0
             && temporary_acl(before).is_some_and(|acl| is_stored_acl(&acl, &node.acl));
         if is_temporary {
-            self.set_acl_last(&node.path, node.acl.clone(), 0, before.acl.clone());
+            self.set_acl_last(after_create(&node.path, &node.acl), &before.acl);
         }
         let has_old_acl = is_temporary || has_acl(&node, &before.acl, 0);
         let fill = || Edit::Set { before: node.clone(), data: before.data.clone() };
@@ -442,10 +484,11 @@ impl CellReversal {
         true
     }
 
-    /// Notes that the node `path` has the ACL `temporary` at `aversion`, and must end with `acl` if it stays.
-    fn set_acl_last(&mut self, path: &ZkPath, temporary: Vec<Acl>, aversion: i32, acl: Vec<Acl>) {
-        self.last_acls
-            .insert(path.clone(), Edit::later_acl(path.clone(), temporary, aversion, acl));
+    /// Notes that `node` has a temporary ACL, and must end with `acl` if it stays.
+    fn set_acl_last(&mut self, mut node: Entry, acl: &[Acl]) {
+        // These edits stay in memory.
+        node.data = Bytes::new();
+        self.last_acls.insert(node.path.clone(), Edit::later_acl(node, acl.to_vec()));
     }
 
     /// Deletes the `node` that the edit `create` has made.
@@ -501,7 +544,7 @@ impl CellReversal {
         }
         let mut node = before.clone();
         if let Some(acl) = temporary_acl(before) {
-            self.set_acl_last(&before.path, acl.clone(), 0, before.acl.clone());
+            self.set_acl_last(after_create(&before.path, &acl), &before.acl);
             node.acl = acl;
         }
         // A leaf matters only to an earlier edit of its ACL.

@@ -26,6 +26,14 @@ async fn plan_put(conn: &dyn Conn, path: &ZkPath, data: impl Into<bytes::Bytes>)
     }
 }
 
+/// Returns the edit that sets `acl`, after an earlier edit has set `earlier` at `aversion`, and the data `new`.
+fn later_acl(path: ZkPath, earlier: Vec<Acl>, aversion: i32, acl: Vec<Acl>) -> Edit {
+    let mut before = after_create(&path, &earlier);
+    before.stat.aversion = aversion;
+    before.data = "new".into();
+    Edit::later_acl(before, acl)
+}
+
 /// Each cell has `config`, and `jobs` with a raised counter and a protected child.
 async fn fleet() -> MemoryConn {
     let conn = MemoryConn::new();
@@ -49,7 +57,8 @@ async fn plan(conn: &dyn Conn) -> Plan {
     for cell in CELLS {
         plan.extend(plan_put(conn, &path(cell, "config"), "new").await);
         plan.extend(plan_put(conn, &path(cell, "added/leaf"), "x").await);
-        let before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
+        let mut before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
+        before.data = "new".into();
         plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(zkcells::vitess::PERM_FILE)] }]);
         plan.append(plan_removal(conn, &path(cell, "jobs")).await.unwrap());
     }
@@ -356,7 +365,7 @@ async fn a_conflict_stops_a_plain_change_to_one_cell_and_rolls_others_back() {
             "waves" => options = one_by_one(),
             "move" => plan.is_move = true,
             "two cells" => plan.push(create(path("b", "new"), Acl::open())),
-            "opened" => plan.push(Edit::later_acl(path("a", "config"), Acl::open(), 0, read_only)),
+            "opened" => plan.push(later_acl(path("a", "config"), Acl::open(), 0, read_only)),
             "hidden last" => {
                 let before = super::read_with_acl(&conn, &path("a", "config")).await.unwrap();
                 plan.push(Edit::SetAcl { before, acl: vec![Acl::world(Perms::WRITE)] });
@@ -613,7 +622,7 @@ async fn old_data_does_not_return_under_the_acl_of_another_client() {
         let before = apply::read_acl(&conn, node.clone()).await.unwrap();
         let acl = Edit::SetAcl { before, acl: numbered_acl(1) };
         let data = set(&conn, &node, "public").await;
-        let later = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
+        let later = later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
         let edits = if has_two_steps { vec![acl, data, later] } else { vec![data, acl] };
         let mut rollout = run(&conn, edits).await;
         conn.set_acl(&node, numbered_acl(3), Version::Any).await.unwrap();
@@ -642,7 +651,7 @@ async fn an_old_acl_does_not_reveal_a_field_that_a_colleague_has_added() {
 async fn an_undo_that_skips_a_create_leaves_the_acl_of_that_node() {
     let conn = fleet().await;
     let node = path("a", "config");
-    let later = Edit::later_acl(node.clone(), numbered_acl(1), 0, numbered_acl(2));
+    let later = later_acl(node.clone(), numbered_acl(1), 0, numbered_acl(2));
     run_as_undo(&conn, [create(node.clone(), numbered_acl(1)), later]).await;
     assert_eq!(conn.acl(&node).await.unwrap().0, Acl::open());
 }
@@ -669,7 +678,7 @@ async fn an_undo_does_not_try_each_sibling_and_descendant_of_a_refused_node() {
 async fn a_node_whose_delete_is_skipped_does_not_keep_its_temporary_acl() {
     let conn = fleet().await;
     let node = path("a", "new");
-    let later = Edit::later_acl(node.clone(), numbered_acl(1), 0, numbered_acl(2));
+    let later = later_acl(node.clone(), numbered_acl(1), 0, numbered_acl(2));
     let mut rollout = run(&conn, [create(node.clone(), numbered_acl(1)), later]).await;
     let other = conn.ensemble().connect();
     let conn = Intercept::new(Arc::new(conn)).on(move |request| {
@@ -720,7 +729,7 @@ async fn an_unconfirmed_acl_edit_does_not_stand_for_the_acl_of_another_tree() {
     let node = path("a", "config");
     let before = apply::read_acl(&conn, node.clone()).await.unwrap();
     let temporary = Edit::SetAcl { before, acl: numbered_acl(1) };
-    let last = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
+    let last = later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
     let mut rollout = run(&conn, vec![temporary, set(&conn, &node, "public").await, last]).await;
     rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![2], state: EditState::Unknown });
     conn.delete(&node, Version::Any).await.unwrap();
@@ -751,7 +760,7 @@ async fn a_rollback_of_two_acls_that_is_killed_at_any_write_is_finished_by_the_n
         let node = path("a", "config");
         let before = apply::read_acl(&conn, node.clone()).await.unwrap();
         let first = Edit::SetAcl { before, acl: numbered_acl(1) };
-        let later = Edit::later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
+        let later = later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
         let mut rollout = run(&conn, [first, set(&conn, &node, "new").await, later]).await;
         let (dying, killed) = faulty(&conn, number, Fault::KilledAfter);
         tokio::select! {

@@ -26,8 +26,8 @@ use zkcells_data::sources::{check_root_identity, root_identity};
 use self::probe::{Access, Needs, Prober};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
-    Edit, MAX_PROBLEMS, Plan, Removal, acl_key, conflicting_parent, missing_ancestors, new_parent,
-    with_acls,
+    Edit, MAX_PROBLEMS, Plan, Removal, acl_key, after_create, after_set_acl, conflicting_parent,
+    missing_ancestors, new_parent, with_acls,
 };
 
 const OPERATION: &str = "sync";
@@ -337,7 +337,10 @@ impl Pass<'_> {
             Some(target) => {
                 let mut skip = None;
                 if acl_differs {
-                    skip = self.set_acl(&mut open, &target, source.acl, needs, may_open).await?;
+                    let new_data = data_differs.then(|| source.data.clone());
+                    skip = self
+                        .set_acl(&mut open, &target, new_data, source.acl, needs, may_open)
+                        .await?;
                 }
                 if data_differs && skip.is_none() {
                     self.phases.writes.push(Edit::Set { before: target, data: source.data });
@@ -482,6 +485,7 @@ impl Pass<'_> {
         &mut self,
         open: &mut OpenNode,
         target: &Entry,
+        new_data: Option<Bytes>,
         acl: Vec<Acl>,
         mut needs: Needs,
         may_open: bool,
@@ -510,17 +514,19 @@ impl Pass<'_> {
         } else {
             None
         };
-        let before =
-            Entry::new(path.clone(), Bytes::new(), target.stat).with_acl(target.acl.clone());
+        let mut written = target.clone();
+        if let Some(data) = new_data {
+            written.data = data;
+            written.stat.version = written.stat.version.wrapping_add(1);
+        }
         let Some(first) = first else {
-            open.last_acl = Some(Edit::SetAcl { before, acl });
+            open.last_acl = Some(Edit::SetAcl { before: written, acl });
             return Ok(None);
         };
         if first != acl {
-            let aversion = before.stat.aversion.wrapping_add(1);
-            open.last_acl = Some(Edit::later_acl(path.clone(), first.clone(), aversion, acl));
+            open.last_acl = Some(Edit::later_acl(after_set_acl(written, first.clone()), acl));
         }
-        self.phases.first_acls.push(Edit::SetAcl { before, acl: first });
+        self.phases.first_acls.push(Edit::SetAcl { before: target.clone(), acl: first });
         Ok(None)
     }
 
@@ -552,7 +558,7 @@ fn grant_temporarily(node: &mut Entry, access: Access) -> Option<Edit> {
     let entry = access.extra_entry()?;
     let acl = node.acl.clone();
     node.acl.push(entry);
-    Some(Edit::later_acl(node.path.clone(), node.acl.clone(), 0, acl))
+    Some(Edit::later_acl(after_create(&node.path, &node.acl), acl))
 }
 
 /// Returns `old` with the permissions to write that only `new` gives, if there are any. The writes may need either.

@@ -8,6 +8,7 @@ use futures::stream::{self, StreamExt as _};
 use zkcells::internal::tree::{self, Entry};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, ZkPath};
 use zkcells_change::Depth;
+use zkcells_change::openness::admits_others;
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
@@ -289,7 +290,12 @@ impl AclUpdate {
                  again; use --no-admin to allow it",
             ));
         }
-        let before = Entry::new(path.clone(), Bytes::new(), stat).with_acl(old);
+        let mut before = Entry::new(path.clone(), Bytes::new(), stat).with_acl(old);
+        let is_stored = !self.plan.no_undo && !self.plan.confirm.dry_run;
+        if is_stored && stat.data_length > 0 && admits_others(&before.acl, &acl) {
+            // If the data cannot be read, an undo compares only its version.
+            before.data = conn.get(path).await.unwrap_or_default().data;
+        }
         Ok(if before.acl == acl { Vec::new() } else { vec![Edit::SetAcl { before, acl }] })
     }
 }
