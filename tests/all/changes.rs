@@ -763,6 +763,13 @@ async fn undo_does_not_publish_a_secret_that_is_stored_while_it_asks() {
     fleet.ok("grep 'not.* rolled back' out; ! zk cat /zk/a/app/dir");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_stops_if_sequence_numbers_were_used_while_it_asked() {
+    let fleet = Fleet::start().await;
+    fleet.ok(&while_asking("rm -r '/zk/*/app/dir'", "zk rm $(zk create -s /zk/a/app/dir/job-)"));
+    fleet.ok("grep 'nothing was changed' out; zk stat /zk/a/app/dir/leaf");
+}
+
 mod real_time {
     use std::time::Duration;
 

@@ -173,10 +173,8 @@ impl CellProgress {
     /// Like [`is_as_planned`], with the conditions that keep a write from doing harm.
     pub(super) fn may_apply(&self, edit: &Edit, node: Option<&Entry>) -> bool {
         let is_safe = |node: &Entry| match edit {
-            // The copy of a move has the planned sequence counter.
-            Edit::Delete(before) if self.is_move => {
-                node.stat.next_sequence() <= before.stat.next_sequence()
-            }
+            // An undo or a move restores the planned sequence counter, so it would repeat newer numbers.
+            Edit::Delete(before) => node.stat.next_sequence() <= before.stat.next_sequence(),
             // Data must not be written under an unknown ACL.
             Edit::Set { before, .. } => {
                 before.stat.has_acl_version_of(&node.stat) || self.has_own_acl(node)
