@@ -153,11 +153,36 @@ impl Pattern {
     /// The cells that the pattern spells out, such as `local` in `/zk/{local,n*}/app`.
     #[doc(hidden)]
     pub fn named_cells(&self) -> &[String] {
-        match self.components.get(1) {
+        self.names_at(1)
+    }
+
+    /// Returns the names that the component at `level` spells out without `*`, `?` or `[…]`.
+    #[doc(hidden)]
+    pub fn names_at(&self, level: usize) -> &[String] {
+        match self.components.get(level) {
             Some(Component::Name(name)) => std::slice::from_ref(name),
             Some(Component::Names(names) | Component::Wild { names, .. }) => names.as_slice(),
             None => &[],
         }
+    }
+
+    /// Returns the paths that continue `top` with spelled-out names, to the end of the pattern.
+    #[doc(hidden)]
+    pub fn named_below(&self, top: ZkPath) -> Vec<ZkPath> {
+        let levels = top.components().count()..self.components.len();
+        let mut paths = vec![top];
+        for names in levels.map(|level| self.names_at(level)) {
+            paths =
+                paths.iter().flat_map(|path| names.iter().map(|name| path.child(name))).collect();
+        }
+        paths
+    }
+
+    /// Returns the number of components up to and including the last one with `*`, `?` or `[…]`.
+    #[doc(hidden)]
+    pub fn wildcard_depth(&self) -> usize {
+        let last = self.components.iter().rposition(|it| matches!(it, Component::Wild { .. }));
+        last.map_or(0, |level| level + 1)
     }
 
     /// Whether it has a wildcard or braces in place of the cell.

@@ -114,6 +114,20 @@ impl Fleet {
         stdout
     }
 
+    /// Checks that each script exits with its code, and prints its message to standard error.
+    fn assert_all(&self, rows: &[(&str, i32, &str)]) {
+        let mut wrong = Vec::new();
+        for (script, expected, message) in rows {
+            let (code, _, stderr) = self.sh(script);
+            if code != Some(*expected) || !stderr.contains(message) {
+                wrong.push(format!(
+                    "{script}: expected {expected} {message:?}, found {code:?} {stderr}"
+                ));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+
     /// Whether the cell `a` has its first nodes, data, ACLs and quotas.
     fn is_unchanged(&self) -> bool {
         self.sh("zk diff before.zst /zk/a/app && ! zk stat /zk/b/app/moved && zk quota get /zk/a | diff quotas -").0 == Some(0)
@@ -768,6 +782,103 @@ async fn a_delete_stops_if_sequence_numbers_were_used_while_it_asked() {
     let fleet = Fleet::start().await;
     fleet.ok(&while_asking("rm -r '/zk/*/app/dir'", "zk rm $(zk create -s /zk/a/app/dir/job-)"));
     fleet.ok("grep 'nothing was changed' out; zk stat /zk/a/app/dir/leaf");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_in_braces_is_handled_or_reported_by_each_subcommand() {
+    let creating = [
+        "touch -p @",
+        "create -p @/new",
+        "set -c @ x",
+        "dns set @ 10.0.0.2",
+        "cp ops @",
+        "cp -r files @",
+        "sync dir:files @",
+        "sync /zk/b/app/dir @",
+        "restore dir.zst @",
+    ];
+    let reporting = [
+        "ls @",
+        "ls -d @",
+        "ls -R @",
+        "cat @",
+        "stat @",
+        "tree @",
+        "du @",
+        "find @",
+        "grep . @",
+        "who @",
+        "shards @",
+        "doctor @",
+        "acl get @",
+        "dns get @",
+        "dns ls @",
+        "quota get @",
+        "backup @ -o new.zst",
+        "zip @ new.zip",
+        "cp @ files/",
+        "set @ [] -y",
+        "patch @ pool=2 -y",
+        "edit @ -y",
+        "touch -c @ -y",
+        "rm @ -y",
+        "rm -r @ -y",
+        "dns rm @ -y",
+        "mv @ /zk/b/app/moved/ -y",
+        "cp -r @ /zk/b/app/moved/ -y",
+        "chmod n-w @ -y",
+        "acl add ip:10.0.0.1:r @ -y",
+        "quota set --nodes 9 @ -y",
+        "quota remove @ -y",
+    ];
+    let mut wrong = Vec::new();
+    for (pattern, missing) in [
+        ("'/zk/{a,c}/app/config'", "/zk/c/app/config"),
+        ("'/zk/{a*,c}/app/config'", "/zk/c/app/config"),
+        ("'/zk/a/app/{config,new}'", "/zk/a/app/new"),
+        ("'/zk/a/app/{con*,new}'", "/zk/a/app/new"),
+    ] {
+        let fleet = Fleet::start().await;
+        // The cell `c` has no `root`, and has never been written.
+        let empty = Server::memory().bind("127.0.0.1:0").await.unwrap();
+        fleet.ok(&format!(r#"sed -i 's/^./{{"c":"{}",/' cells.json"#, empty.address()));
+        for line in reporting {
+            let (code, _, stderr) = fleet.sh(&format!("zk {}", line.replace('@', pattern)));
+            let is_named = stderr.contains(&format!("{missing}: no such node"))
+                || stderr.contains("create /zk/c");
+            if code == Some(0) || !is_named {
+                wrong.push(format!("{line}, {pattern}: {code:?} {stderr}"));
+            }
+        }
+        if !fleet.is_unchanged() {
+            wrong.push(format!("{pattern}: a failed change has written"));
+        }
+        fleet.ok("zk set -c /zk/a/app/config '' --allow-invalid-json");
+        for line in creating {
+            let (_, stdout, stderr) =
+                fleet.sh(&format!("zk {} -n --json", line.replace('@', pattern)));
+            if !stdout.contains(missing) {
+                wrong.push(format!("{line}, {pattern}: {stdout}{stderr}"));
+            }
+        }
+        fleet.ok(&format!(
+            "zk rm -f {pattern} -y; zk sync dir:files {pattern} -y; zk stat {missing}/leaf"
+        ));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_beside_a_wildcard_is_reported_if_it_has_no_match() {
+    Fleet::start().await.assert_all(&[
+        ("zk ls '/zk/*/app/{dir,typo}'", 0, "nothing matches for typo"),
+        ("zk touch '/zk/{a,b}/lim*' -y", 0, "nothing matches for b"),
+        ("zk set '/zk/*/app/{dir,typo}' x -y", 0, "/app/typo: the node is missing in a, b"),
+        ("zk set -c '/zk/*/app/{d*,new}' x -y", 2, "cannot mix"),
+        ("zk quota remove '/zk/a/{app,limited}' -y", 1, "/zk/a/app"),
+        ("zk diff '/zk/{a,b}/app/{dir,typo}'", 3, "/zk/b/app/typo"),
+        ("timeout 60 zk sync --follow --insecure /zk/a/app '/zk/{b,typo}/copy'", 2, "typo is"),
+    ]);
 }
 
 mod real_time {

@@ -143,7 +143,7 @@ pub struct Group {
 }
 
 /// Returns the part of `path` after the name of `cell`.
-pub(crate) fn below_cell<'a>(path: &'a ZkPath, cell: &str) -> &'a str {
+pub fn below_cell<'a>(path: &'a ZkPath, cell: &str) -> &'a str {
     let below = path.as_str().strip_prefix("/zk/").and_then(|rest| rest.strip_prefix(cell));
     below.filter(|_| !cell.is_empty()).unwrap_or(path.as_str())
 }

@@ -1,19 +1,26 @@
 //! Plans changes to the data of nodes, for `zk set`, `patch`, `edit`, `cp`, `unzip` and `dns set`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use zkcells::internal::null;
 use zkcells::internal::tree::Entry;
 use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath};
+use zkcells_change::plans::below_cell;
 use zkcells_change::rollout::Edit;
 
 use super::targets::{Matches, cell_of};
 use super::{Found, JsonArgs, Parents, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::term::describe::counted;
+use crate::term::names::display_name;
 use crate::term::output::print_message;
 
 /// How many bytes of puts are collected before their nodes are read.
 const MAX_UNPLANNED_BYTES: usize = 32 << 20;
+/// How many of the missing matches of a wildcard are named.
+const MAX_MISSING_NODES: usize = 10;
 
 /// Returns the new data for a node.
 pub(crate) type Compute<'a> = &'a (dyn Fn(&Entry) -> Result<Bytes, Error> + Sync);
@@ -26,7 +33,7 @@ pub(crate) async fn update(
     json: JsonArgs,
     compute: Compute<'_>,
 ) -> Result<bool, Stop> {
-    let is_pattern = matches.is_pattern;
+    let named = matches.named.clone();
     let paths = planner.paths_of(matches);
     while planner.is_open() {
         let mut missing = Vec::new();
@@ -36,7 +43,7 @@ pub(crate) async fn update(
                 let edit = (data != before.data).then_some(Edit::Set { before, data });
                 json.check(edit.as_slice()).map(|()| edit)
             }
-            Found::Missing if is_pattern => {
+            Found::Missing if !named.contains(path) => {
                 missing.push(path.clone());
                 Ok(None)
             }
@@ -50,16 +57,26 @@ pub(crate) async fn update(
     Ok(planner.applied().is_some())
 }
 
-/// Names the cells of the matches that are `missing`. Fails if all of the `total` are.
+/// Names the matches that are `missing`. Fails if all of the `total` are.
 fn report_missing(planner: &Planner<'_>, missing: &[ZkPath], total: usize) -> Result<(), Error> {
     if !missing.is_empty() && missing.len() == total && !planner.has_failures() {
         return Err(Error::from(ErrorKind::NoNode).with_detail("nothing matches"));
     }
-    let mut cells: Vec<_> = missing.iter().map(|path| cell_of(path.as_str())).collect();
-    cells.sort_unstable();
-    cells.dedup();
-    if cells.iter().any(|cell| !cell.is_empty()) {
-        print_message(format!("the node is missing in {}", cells.join(", ")));
+    let mut cells_by_node: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for path in missing {
+        let cell = cell_of(path.as_str());
+        cells_by_node.entry(below_cell(path, cell)).or_default().push(cell);
+    }
+    for (node, cells) in cells_by_node.iter().take(MAX_MISSING_NODES) {
+        let place =
+            if cells == &[""] { String::new() } else { format!(" in {}", cells.join(", ")) };
+        print_message(format!("{}: the node is missing{place}", display_name(node)));
+    }
+    if cells_by_node.len() > MAX_MISSING_NODES {
+        print_message(format!(
+            "and {}",
+            counted(cells_by_node.len() - MAX_MISSING_NODES, "more node")
+        ));
     }
     Ok(())
 }
@@ -72,11 +89,13 @@ pub(crate) struct Put {
     pub(crate) acl: Vec<Acl>,
     /// With `acl`: the `czxid` and `aversion` of the existing node, whose ACL is at least as strict.
     pub(crate) checked: Option<(i64, i32)>,
+    /// Whether only a wildcard has led to the node.
+    pub(crate) is_match: bool,
 }
 
 impl Put {
     pub(crate) fn new(path: ZkPath, data: Bytes) -> Self {
-        Put { path, data, acl: Vec::new(), checked: None }
+        Put { path, data, acl: Vec::new(), checked: None, is_match: false }
     }
 
     /// Fails if the data is protected, and `found` is not the node whose ACL was checked.
@@ -99,7 +118,7 @@ impl Put {
 pub(crate) enum IfMissing {
     /// It is created, with its parents.
     Create,
-    Skip,
+    /// It fails, unless only a wildcard has led to it.
     Fail,
 }
 
@@ -207,7 +226,7 @@ impl<'a> Puts<'a> {
                     let options = CreateOptions::default().with_acl(put.acl.clone());
                     Ok(Some(Edit::create(path.clone(), put.data.clone(), options)))
                 }
-                (Found::Missing, IfMissing::Skip) => {
+                (Found::Missing, IfMissing::Fail) if put.is_match => {
                     missing.push(path.clone());
                     Ok(None)
                 }
@@ -223,7 +242,7 @@ impl<'a> Puts<'a> {
     }
 }
 
-/// Writes `data` to all `matches`. A node that the user has named is written even if it has that data.
+/// Writes `data` to all `matches`. A plain path is written even if it has that data.
 pub(crate) async fn put_to_matches(
     context: &mut Context,
     mut planner: Planner<'_>,
@@ -232,13 +251,12 @@ pub(crate) async fn put_to_matches(
     mut rules: PutRules,
 ) -> Result<(), Stop> {
     rules.writes_equal = !matches.is_pattern;
-    if matches.is_pattern && rules.if_missing == IfMissing::Fail {
-        rules.if_missing = IfMissing::Skip;
-    }
+    let named = matches.named.clone();
     let paths = planner.paths_of(matches);
     let mut puts = Puts::new(planner, rules);
     for path in paths {
-        puts.add(Put::new(path, data.clone())).await;
+        let is_match = !named.contains(&path);
+        puts.add(Put { is_match, ..Put::new(path, data.clone()) }).await;
     }
     puts.write(context).await
 }

@@ -1,11 +1,13 @@
 //! Expands the PATH of a write, whose nodes need not exist yet.
 
+use std::collections::HashSet;
+
 use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 
 pub(crate) use zkcells_change::rollout::cell_name as cell_of;
 
 use crate::context::Context;
-use crate::input::target;
+use crate::input::{address, target};
 use crate::term::names::cell_depth;
 
 fn has_wildcard(name: &str) -> bool {
@@ -36,12 +38,15 @@ pub(crate) struct Matches {
     /// The parts of the tree that could not be searched.
     pub(crate) failures: Vec<Error>,
     pub(crate) is_pattern: bool,
+    /// Those of `paths` that the user has spelled out, so that they must not be skipped.
+    pub(crate) named: HashSet<ZkPath>,
 }
 
 impl Matches {
     /// Returns the one node `path`.
     pub(crate) fn of(path: ZkPath) -> Self {
-        Matches { paths: vec![path], failures: Vec::new(), is_pattern: false }
+        let named = HashSet::from([path.clone()]);
+        Matches { paths: vec![path], failures: Vec::new(), is_pattern: false, named }
     }
 }
 
@@ -54,45 +59,59 @@ pub(crate) async fn nodes_of(
 ) -> Result<Matches, Error> {
     match expand(context, conn, text, last).await? {
         Some(matches) => Ok(matches),
-        None => target::literal(text).map(Matches::of),
+        None => target::literal(address::path(text)).map(Matches::of),
     }
 }
 
-/// Expands `text` up to its last wildcard, and appends the rest to each match. Returns `None` for a plain path.
+/// Searches `text` up to its last `*`, `?` or `[…]`, and appends the rest to each match. Returns `None` for a plain path.
 pub(crate) async fn expand(
     context: &Context,
     conn: &dyn Conn,
     text: &str,
     last: LastName,
 ) -> Result<Option<Matches>, Error> {
+    let is_address = address::is_address(text);
+    let text = address::path(text);
     let names: Vec<&str> = target::trimmed(text).split('/').collect();
     let candidates =
         names.len() - usize::from(last == LastName::IsNew && names.len() > cell_depth() + 1);
-    let Some(end) = names.iter().take(candidates).rposition(|name| has_wildcard(name)) else {
+    let (expanded, new) = names.split_at(candidates);
+    if !expanded.iter().any(|name| has_wildcard(name)) {
         return Ok(None);
-    };
-    let (head, rest) = names.split_at(end + 1);
-    let head = head.join("/");
-    let pattern = target::pattern(&head)?;
-    let rest = target::literal(&format!("/{}", rest.join("/")));
-    let rest = rest.map_err(|err| err.at(text.escape_debug().to_string()))?;
-    context.expect_cells(std::slice::from_ref(&pattern));
-    let mut matches = Matches { paths: Vec::new(), failures: Vec::new(), is_pattern: true };
-    if head == "/zk/*" && !context.is_single_ensemble {
-        // This saves a round trip, and includes the cells that have never been written.
-        matches.paths = context.cells.listed().iter().map(Cells::path_of).collect();
-    } else {
-        let found = zkcells::internal::expand(conn, &pattern).await;
-        matches.paths = found.found;
-        matches.failures = found.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
     }
-    if matches.paths.is_empty() && matches.failures.is_empty() {
+    target::literal(&format!("/{}", new.concat()))
+        .map_err(|err| err.at(text.escape_debug().to_string()))?;
+    let pattern = target::pattern(target::trimmed(text))?;
+    context.expect_cells(std::slice::from_ref(&pattern));
+    let mut failures = Vec::new();
+    let tops = match names.split_at(pattern.wildcard_depth() + 1).0 {
+        [_] => vec![ZkPath::root()],
+        // This saves a round trip, and includes the cells that have never been written.
+        [_, "zk", _] if !context.is_single_ensemble && !is_address => {
+            let listed = context.cells.listed().iter().map(ToString::to_string).collect();
+            let list = ZkPath::new(Cells::PREFIX)?;
+            pattern.cells(listed).iter().map(|cell| list.child(cell)).collect()
+        }
+        head => {
+            let head = target::pattern(&head.join("/"))?;
+            if head.named_below(ZkPath::root()).is_empty()
+                && !head.names_at(head.wildcard_depth() - 1).is_empty()
+            {
+                let why = "after a wildcard, braces cannot mix names and wildcards here; use two commands";
+                return Err(Error::new("", text, ErrorKind::BadPattern).with_detail(why));
+            }
+            let mut search = zkcells::internal::expand(conn, &head).await;
+            search.found.extend(target::missing_names(&head, &search.found, &search.failed));
+            failures = search.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
+            search.found
+        }
+    };
+    if tops.is_empty() && failures.is_empty() {
         return Err(nothing_matches(text));
     }
-    for path in &mut matches.paths {
-        *path = rest.components().fold(path.clone(), |path, name| path.child(name));
-    }
-    Ok(Some(matches))
+    let paths = tops.into_iter().flat_map(|top| pattern.named_below(top)).collect();
+    let named = pattern.named_below(ZkPath::root()).into_iter().collect();
+    Ok(Some(Matches { paths, failures, is_pattern: true, named }))
 }
 
 /// Returns the error for a pattern without a node.

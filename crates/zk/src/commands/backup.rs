@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use futures::future::join_all;
 use zkcells::internal::tree::{CellList, Consistency, is_mount};
 use zkcells::wildcard::Pattern;
-use zkcells::{Error, ErrorKind, Failed, ZkPath};
+use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::guards::zxids_text;
+use crate::change::targets::cell_of;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;
@@ -76,11 +77,13 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
     let conn = context.conn.clone();
     let nodes = PathArgs { force: false, paths };
     let mut failed = Vec::new();
-    let on_failed = |context: &mut Context, pattern: &Pattern, Failed { prefix, error, .. }| {
-        let err = error.at(&prefix);
+    let mut missing = Vec::new();
+    let on_failed = |context: &mut Context, pattern: &Pattern, prefix: ZkPath, err: Error| {
         let is_cell = is_mount(&prefix) && !prefix.is_root();
         if is_cell && (err.is_unavailable() || context.is_unusable_cell(&err)) {
             failed.push((pattern.extend_to_wildcard(prefix), err));
+        } else if err.kind() == ErrorKind::NoNode {
+            missing.push(err);
         } else {
             context.report(err);
         }
@@ -93,6 +96,7 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         nodes.paths.iter().filter_map(|text| target::pattern(target::trimmed(text)).ok());
     let patterns: Vec<_> = patterns.filter(|pattern| !pattern.is_literal()).collect();
     if patterns.is_empty() || context.offline.is_some() || context.exit_code() != 0 {
+        missing.into_iter().for_each(|err| context.report(err));
         return Ok(Selection { roots, failed });
     }
     // A cell without a match may have lost its root.
@@ -107,14 +111,17 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         }
     }
     let checks = join_all(unmatched.iter().map(|(cell, _)| list.check_root(&*conn, cell))).await;
-    for ((_, root), checked) in unmatched.into_iter().zip(checks) {
+    for ((cell, root), checked) in unmatched.into_iter().zip(checks) {
         if let Err(err) = checked
             && err.kind() != ErrorKind::NoAuth
         {
+            // One wiped cell must not prevent the backup of the others.
+            missing.retain(|named| cell_of(named.path()) != cell.name());
             roots.push(root.clone());
             failed.push((root, err));
         }
     }
+    missing.into_iter().for_each(|err| context.report(err));
     Ok(Selection { roots, failed })
 }
 

@@ -154,7 +154,8 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     }
     let mut has_matches = false;
     let tops = match node_path(&args.destination).filter(|_| to.path().is_some()) {
-        Some(text) => {
+        Some(_) => {
+            let text = &args.destination;
             let matches =
                 targets::nodes_of(context, &*destination.conn, text, LastName::MayMatch).await?;
             has_matches = matches.is_pattern;

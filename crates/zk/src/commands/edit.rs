@@ -68,14 +68,18 @@ pub(crate) struct EditArgs {
 
 pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
-    let matches = match targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await {
+    let mut matches = match targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await
+    {
         Err(err) if args.force && err.kind() == ErrorKind::NoNode => return Ok(()),
         matches => matches?,
     };
+    if args.force && matches.is_pattern {
+        matches.named.clear();
+    }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
     let node = match &matches.paths[..] {
         [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
-        _ => first_node(&*conn, &matches, &args.path).await,
+        _ => first_node(&*conn, &matches, &args).await,
     };
     let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
@@ -105,14 +109,24 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
 async fn first_node(
     conn: &dyn Conn,
     matches: &Matches,
-    pattern: &str,
+    args: &EditArgs,
 ) -> Result<(ZkPath, Node), Error> {
     let replies = get_all(conn, &matches.paths).await;
+    for (path, reply) in matches.paths.iter().zip(&replies) {
+        // The plan would fail, so the editor is not even opened.
+        if let Err(err) = reply
+            && matches.named.contains(path)
+            && !args.plan.partial
+        {
+            return Err(err.clone());
+        }
+    }
     let errors = replies.iter().filter_map(|reply| reply.as_ref().err());
     let failure =
         errors.chain(&matches.failures).find(|err| err.kind() != ErrorKind::NoNode).cloned();
     let mut nodes = replies.into_iter().flatten();
-    let first = nodes.next().ok_or_else(|| failure.unwrap_or(targets::nothing_matches(pattern)))?;
+    let first =
+        nodes.next().ok_or_else(|| failure.unwrap_or(targets::nothing_matches(&args.path)))?;
     let has_fields = edits_between(&first.data, &first.data).is_some();
     if let Some(other) = nodes.find(|other| !has_fields && other.data != first.data) {
         return Err(differs(&other.path, &first.path));

@@ -296,6 +296,15 @@ impl Targets {
         let in_any_cell = pattern.extend_to_wildcard(Cells::path_of(&CellName::local()));
         match tree {
             Some(tree) if in_any_cell.components().count() == target::depth(path) => {
+                let mut cells = tree.cells().listed();
+                cells.retain(|cell| Some(cell) != source_cell.as_ref());
+                let is_skipped = |name: &&String| cells.iter().all(|cell| cell.as_str() != *name);
+                if let Some(name) = pattern.named_cells().iter().find(is_skipped) {
+                    let why = format!(
+                        "{name} is the source's cell, or \"zk cells\" does not list it; name other cells"
+                    );
+                    return Err(Stop::usage(text, why));
+                }
                 Ok(Targets::Matching { pattern, tree, source_cell })
             }
             _ => Err(usage(

@@ -15,8 +15,8 @@ use crate::input::endpoint::Endpoint;
 /// The arguments of `zk set`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For several cells, zk shows a plan and asks. Cells that lack the node are left out,
-unless -c is given.
+For several cells, zk shows a plan and asks. Cells that * matches are left out if
+they lack the node, unless -c is given.
 
 Examples:
   zk set /zk/nyc/app/mode active

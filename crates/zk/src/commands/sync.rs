@@ -236,8 +236,7 @@ async fn apply(
     flags: &SyncFlags,
 ) -> Result<(), Stop> {
     let conn = target.shared_conn().ok_or_else(|| not_a_node(text))?;
-    let matches =
-        targets::expand(context, &**conn, address::path(text), LastName::MayMatch).await?;
+    let matches = targets::expand(context, &**conn, text, LastName::MayMatch).await?;
     let is_one_tree = matches.is_none() && copy.source.as_directory().is_none();
     let mut planner = Planner::new(conn.clone(), &flags.plan, text);
     planner.consent.always_asks = true;

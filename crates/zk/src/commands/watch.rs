@@ -102,7 +102,7 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         let mut subtrees = HashMap::new();
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
-        let mut unseen = pattern.literal_path();
+        let mut unseen = pattern.named_below(ZkPath::root());
         let view = view::watch(context.conn.clone(), pattern, options)?;
         let each = view.changes().inspect(move |change| warn_if_missing(&mut unseen, change));
         views.push(view);
@@ -122,14 +122,19 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
     }
 }
 
-/// Warns once if the first complete read lacks the node `unseen`, because its path may be mistyped.
-fn warn_if_missing(unseen: &mut Option<ZkPath>, change: &Change) {
-    if matches!(change, Change::Created(..)) {
-        *unseen = None;
-    } else if matches!(change, Change::State(_, State::Live))
-        && let Some(path) = unseen.take()
-    {
-        print_message(format!("watch {}: the node does not exist yet", display_name(&path)));
+/// Warns once about each of the `unseen` nodes that a complete read lacks, because its path may be mistyped.
+fn warn_if_missing(unseen: &mut Vec<ZkPath>, change: &Change) {
+    match change {
+        Change::Created(path, _) => unseen.retain(|named| named != path),
+        Change::State(top, State::Live) => {
+            for path in unseen.extract_if(.., |named| named.is_in(top)) {
+                print_message(format!(
+                    "watch {}: the node does not exist yet",
+                    display_name(&path)
+                ));
+            }
+        }
+        _ => {}
     }
 }
 

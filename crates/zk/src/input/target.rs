@@ -1,4 +1,6 @@
 //! Expands the PATH arguments of `zk`, which may contain wildcards, into one `NodeTarget` per node.
+//!
+//! A path that is spelled out, also in braces, is handled or reported. Only `*`, `?` and `[…]` may match nothing.
 
 use std::collections::HashSet;
 
@@ -9,7 +11,9 @@ use zkcells::{Conn, Error, ErrorKind, Failed, ZkPath};
 
 use super::args::PathArgs;
 use crate::context::{Context, Missing};
+use crate::term::describe::printable;
 use crate::term::names;
+use crate::term::output::print_message;
 
 /// How many patterns are resolved at the same time.
 const MAX_CONCURRENT_PATTERNS: usize = 16;
@@ -88,20 +92,20 @@ pub(crate) fn pattern(text: &str) -> Result<Pattern, Error> {
 
 /// Returns the nodes that `nodes` name or match, in that order.
 ///
-/// Reports bad paths, patterns without a match, and cells that did not respond.
+/// Reports bad paths, patterns without a match, missing names in braces, and cells that did not respond.
 pub(crate) async fn resolve(context: &mut Context, nodes: &PathArgs) -> Vec<NodeTarget> {
     let conn = context.conn.clone();
     let mut reported = HashSet::new();
-    let report = |context: &mut Context, _: &Pattern, failed: Failed| {
+    let report = |context: &mut Context, _: &Pattern, prefix: ZkPath, err: Error| {
         // An unreachable cell fails for every pattern, but is reported only once.
-        if reported.insert(failed.prefix.clone()) {
-            context.report(failed.error.at(&failed.prefix));
+        if reported.insert(prefix) {
+            context.report(err);
         }
     };
     resolve_with(context, &*conn, nodes, report).await
 }
 
-/// Like [`resolve`], but returns the errors of the parts of the tree that could not be searched.
+/// Like [`resolve`], but returns the errors of the missing names in braces, and of what could not be searched.
 pub(crate) async fn resolve_all(
     context: &mut Context,
     nodes: &PathArgs,
@@ -117,21 +121,21 @@ pub(crate) async fn resolve_all_on(
     nodes: &PathArgs,
 ) -> (Vec<NodeTarget>, Vec<Error>) {
     let mut failures: Vec<Error> = Vec::new();
-    let add = |_: &mut Context, _: &Pattern, failed: Failed| {
-        if !failures.iter().any(|known| known.path() == failed.prefix.as_str()) {
-            failures.push(failed.error.at(&failed.prefix));
+    let add = |_: &mut Context, _: &Pattern, prefix: ZkPath, err: Error| {
+        if !failures.iter().any(|known| known.path() == prefix.as_str()) {
+            failures.push(err);
         }
     };
     let targets = resolve_with(context, conn, nodes, add).await;
     (targets, failures)
 }
 
-/// Like [`resolve`], on `conn`, but `on_failed` gets the parts of the tree that could not be searched.
+/// Like [`resolve`], on `conn`, but `on_failed` gets the errors of the missing names in braces, and of what could not be searched.
 pub(crate) async fn resolve_with(
     context: &mut Context,
     conn: &dyn Conn,
     nodes: &PathArgs,
-    mut on_failed: impl FnMut(&mut Context, &Pattern, Failed),
+    mut on_failed: impl FnMut(&mut Context, &Pattern, ZkPath, Error),
 ) -> Vec<NodeTarget> {
     let missing = if nodes.force { Missing::Ignore } else { Missing::Report };
     let mut patterns = Vec::new();
@@ -151,22 +155,56 @@ pub(crate) async fn resolve_with(
         if matches.found.is_empty() && matches.failed.is_empty() && missing == Missing::Report {
             let err = Error::new("", pattern.as_str(), ErrorKind::NoNode);
             context.report_as_typed(err.with_detail(nothing_matches(pattern)));
+        } else if missing == Missing::Report {
+            for path in missing_names(pattern, &matches.found, &matches.failed) {
+                let err = Error::new("", &path, ErrorKind::NoNode);
+                on_failed(context, pattern, path, err);
+            }
         }
         if matches.searched > 0 {
             context.count_success();
         }
-        for failed in matches.failed {
-            on_failed(context, pattern, failed);
+        for Failed { prefix, error, .. } in matches.failed {
+            let err = error.at(&prefix);
+            on_failed(context, pattern, prefix, err);
         }
+        let named: HashSet<_> = pattern.named_below(ZkPath::root()).into_iter().collect();
         targets.extend(matches.found.into_iter().map(|path| {
-            if pattern.is_literal() {
-                NodeTarget { path, is_found: false, missing }
+            if named.contains(&path) {
+                NodeTarget { path, is_found: !pattern.is_literal(), missing }
             } else {
                 NodeTarget::found(path)
             }
         }));
     }
     targets
+}
+
+/// Returns the paths that `pattern` spells out, and that its search has neither `found` nor `failed` to check.
+///
+/// If every path needs a wildcard, it prints the names in braces for which nothing matches.
+pub(crate) fn missing_names(pattern: &Pattern, found: &[ZkPath], failed: &[Failed]) -> Vec<ZkPath> {
+    let mut named = pattern.named_below(ZkPath::root());
+    if named.is_empty() {
+        let seen = found.iter().chain(failed.iter().map(|it| &it.prefix));
+        let seen: HashSet<_> = seen.flat_map(|path| path.components().enumerate()).collect();
+        for level in (0..depth(pattern.as_str())).filter(|_| !found.is_empty()) {
+            let unseen = pattern
+                .names_at(level)
+                .iter()
+                .filter(|name| !seen.contains(&(level, name.as_str())));
+            for name in unseen {
+                print_message(format!(
+                    "{}: nothing matches for {}",
+                    printable(pattern.as_str()),
+                    printable(name)
+                ));
+            }
+        }
+    }
+    let found: HashSet<_> = found.iter().collect();
+    named.retain(|path| !found.contains(path) && !failed.iter().any(|it| path.is_in(&it.prefix)));
+    named
 }
 
 /// Returns the message for a pattern without a match. Brackets and braces may have been meant as plain text.

@@ -151,6 +151,12 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     let extent = if is_recursive { Extent::Subtrees } else { Extent::Matches };
     let mut fleet = Fleet { comparison: Comparison::new(extent, MAX_BYTES), has_children: false };
     for err in failures {
+        if err.kind() == ErrorKind::NoNode {
+            // A missing name is drift, even in the global cell or in all cells.
+            context.count_difference();
+            context.print(err);
+            continue;
+        }
         fleet.comparison.add_unread(err.path())?;
         context.report(err);
     }

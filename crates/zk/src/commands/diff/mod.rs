@@ -43,7 +43,7 @@ Examples:
 With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ between
 cells. If most cells agree on a field, the others are outliers, marked with !. The exit
 code is then 3 for missing nodes and for each difference in data, unless --ignore names
-its field. A node that is missing in the global cell is not drift.
+its field. With *, a node that is missing in the global cell is not drift.
 ACLs and counters are not compared, and -r leaves out ephemeral nodes.
 
 Counters are sequence counters, and the versions that Kafka and ClickHouse use as
