@@ -881,6 +881,26 @@ async fn a_name_beside_a_wildcard_is_reported_if_it_has_no_match() {
     ]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canary_must_have_the_node_and_is_always_checked() {
+    Fleet::start().await.assert_all(&[
+        ("zk patch '/zk/*/app/config' pool=1 -y --first b --check false", 1, "the check after b"),
+        (
+            "zk backup '/zk/*/app' -o all.zst; zk restore all.zst -y --first b --check false",
+            1,
+            "the check after b",
+        ),
+        (
+            "zk rm /zk/b/app/config; zk patch '/zk/*/app/config' pool=2 -y --first b",
+            2,
+            "lacks the node",
+        ),
+        ("zk set '/zk/*/app/config' [] -y --first b", 2, "lacks the node"),
+        ("zk rm -f /zk/a/app/config /zk/b/app/config -y --first b", 2, "lacks the node"),
+        ("zk set -c '/zk/*/app/config' [] -y --first b", 0, "wrote b; 1 cell left"),
+    ]);
+}
+
 mod real_time {
     use std::time::Duration;
 

@@ -440,11 +440,8 @@ impl Plan {
 
     /// Moves the cells `names` to the front, in that order.
     ///
-    /// A cell without edits is added unless the plan is empty, so that a canary is checked even if it has the change.
+    /// A cell without edits is added, so that a canary is checked even if it has the change.
     pub fn put_first(&mut self, names: &[String]) {
-        if self.is_empty() {
-            return;
-        }
         for name in names {
             self.edits_of(name);
         }

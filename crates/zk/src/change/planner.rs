@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, join3};
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::Backoff;
-use zkcells::internal::tree::{Entry, NODES_PER_ROUND_TRIP, TreePin};
-use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
+use zkcells::internal::tree::{Entry, NODES_PER_ROUND_TRIP, TreePin, read_entries};
+use zkcells::internal::{Backoff, if_exists};
+use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Read, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::journal::Change;
-use zkcells_change::rollout::{Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
+use zkcells_change::rollout::{CellPlan, Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
 use zkcells_change::{Depth, Fingerprint};
 
 use super::PlanArgs;
@@ -72,6 +72,8 @@ struct Draft {
     plan: Plan,
     /// The cells that were read, with or without edits.
     cells: Vec<String>,
+    /// The paths that were read, at least in the cells of `--first`.
+    canary_paths: Vec<ZkPath>,
     /// The errors that stop the change, unless it may be partial.
     failures: Vec<Error>,
     reads: Vec<Fingerprint>,
@@ -184,6 +186,9 @@ impl<'a> Planner<'a> {
                 let cell = cell_of(path.as_str());
                 if !self.draft.cells.iter().rev().any(|known| known == cell) {
                     self.draft.cells.push(cell.into());
+                }
+                if self.args.first.iter().any(|name| name == cell) {
+                    self.draft.canary_paths.push(path.clone());
                 }
                 return Some(value);
             }
@@ -333,6 +338,12 @@ impl<'a> Planner<'a> {
         self.while_pinning(paths, std::future::ready(())).await;
     }
 
+    /// Like [`pin`](Self::pin), for the `roots` of one copy to several cells. Each of them may be a canary.
+    pub(super) async fn pin_roots(&mut self, roots: &[ZkPath]) {
+        self.draft.canary_paths.extend_from_slice(roots);
+        self.pin(roots).await;
+    }
+
     /// Pins the cells of `paths` in the same round trip in which `read` begins.
     async fn while_pinning<T>(&mut self, paths: &[ZkPath], read: impl Future<Output = T>) -> T {
         let mut firsts = BTreeMap::new();
@@ -418,14 +429,13 @@ impl<'a> Planner<'a> {
     }
 
     async fn propose(&mut self, context: &Context, draft: Draft) -> Result<(Proposal, View), Stop> {
+        self.check_canaries(&draft).await?;
         let Draft { mut plan, mut cells, reads, mut view, read_nodes, .. } = draft;
-        let schedule = self.args.schedule();
-        let planned: HashSet<String> = plan.cells().iter().map(|plan| plan.cell.clone()).collect();
-        let is_unknown = |name: &&String| !cells.contains(name) && !planned.contains(*name);
-        if let Some(name) = schedule.first.iter().find(is_unknown) {
-            let why = format!("{name} is not among the cells of this change");
-            return Err(Stop::usage("--first", why));
+        let mut schedule = self.args.schedule();
+        if plan.is_empty() && schedule.command.is_none() {
+            schedule.first.clear();
         }
+        let planned: HashSet<String> = plan.cells().iter().map(|plan| plan.cell.clone()).collect();
         drop_local_duplicates(context, &mut plan)?;
         plan.put_counters_last();
         plan.put_first(&schedule.first);
@@ -464,6 +474,39 @@ impl<'a> Planner<'a> {
             proposal.age = PlanAge::JustRead;
         }
         Ok((proposal, view))
+    }
+
+    /// Fails if a cell of `--first` has no edits and none of the nodes, so that its check would prove nothing.
+    async fn check_canaries(&self, draft: &Draft) -> Result<(), Stop> {
+        for name in &self.args.first {
+            let has_edits = |plan: &CellPlan| {
+                plan.cell == *name || (plan.is_atomic && draft.cells.contains(name))
+            };
+            if draft.plan.cells().iter().any(has_edits) {
+                continue;
+            }
+            let paths = draft.canary_paths.iter().filter(|path| cell_of(path.as_str()) == name);
+            let reads: Vec<_> = paths.cloned().map(Read::Exists).collect();
+            if reads.is_empty() {
+                return Err(Stop::usage(
+                    "--first",
+                    format!("{name} is not among the cells of this change"),
+                ));
+            }
+            let nodes = read_entries(&*self.conn, reads).await;
+            let mut has_node = false;
+            for node in nodes {
+                let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
+                has_node |= is_hidden || if_exists(node)?.is_some();
+            }
+            if !has_node {
+                let why = format!(
+                    "{name} lacks the node, so it cannot test this change; begin with another cell"
+                );
+                return Err(Stop::usage("--first", why));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the title of the change in the journal.

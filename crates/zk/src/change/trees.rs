@@ -92,9 +92,9 @@ impl TreeCopy<'_> {
             if Arc::ptr_eq(&conn, &context.conn) && scope.roots.iter().any(is_cell_list) {
                 let cells: Vec<_> =
                     places_of(context, &scope).into_iter().map(|it| it.path).collect();
-                planner.pin(&cells).await;
+                planner.pin_roots(&cells).await;
             } else if scope.roots.len() > 1 {
-                planner.pin(&scope.roots).await;
+                planner.pin_roots(&scope.roots).await;
             }
             progress.add_total(self.source.node_count().max(cut.nodes()));
             reads.push((path.clone(), self.plan_tree(&cut, target, &progress)));
