@@ -901,6 +901,21 @@ async fn a_canary_must_have_the_node_and_is_always_checked() {
     ]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_never_widens_an_acl_and_other_plans_say_that_they_do() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann; zk acl set -R auth::cdrwa,world:anyone:r /zk/a/app/dir
+        zk cp -r /zk/a/app/dir export; zk acl set auth::cdrwa /zk/a/app/dir; zk set /zk/a/app/dir secret");
+    let warning = "widens the ACL of /zk/a/app/dir:";
+    fleet.assert_all(&[
+        ("zk --auth digest:ann sync dir:export /zk/a/app/dir -n", 3, warning),
+        ("zk --auth digest:ann acl add ip:10.0.0.1:r /zk/a/app/dir -n", 0, warning),
+        ("! zk acl set world:anyone:ra /zk/a/app/config -n 2>&1 | grep widens", 0, ""),
+        ("zk --auth digest:ann cp -r export /zk/a/app/dir", 0, ""),
+        ("zk cat /zk/a/app/dir", 1, "permission denied"),
+    ]);
+}
+
 mod real_time {
     use std::time::Duration;
 

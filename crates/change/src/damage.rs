@@ -1,5 +1,6 @@
 //! `Damage`: what a plan would destroy. It depends on the edits alone, not on the command that has made them.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use futures::future::try_join_all;
@@ -9,7 +10,8 @@ use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath,
 };
 
-use crate::rollout::{CellPlan, Edit, Plan};
+use crate::openness::admits_others;
+use crate::rollout::{CellPlan, Edit, Plan, key_of};
 
 /// How many cases of one kind are kept.
 const MAX_EXAMPLES: usize = 5;
@@ -51,6 +53,8 @@ pub struct Damage {
     pub tops: Cases<ZkPath>,
     /// The nodes whose new ACL may not let this client change it again.
     pub lockouts: Cases<ZkPath>,
+    /// The nodes whose new ACL gives another client a permission that it lacked.
+    pub widened: Cases<ZkPath>,
     /// Why edits cannot be rolled back completely.
     pub irreversible: Cases<Error>,
     /// How many of these cannot be rolled back at all. A node whose counter is too high is still restored.
@@ -86,6 +90,7 @@ impl Damage {
             all.nodes += cell.nodes;
             all.tops.merge(cell.tops);
             all.lockouts.merge(cell.lockouts);
+            all.widened.merge(cell.widened);
             all.irreversible.merge(cell.irreversible);
             all.final_edits += cell.final_edits;
         }
@@ -95,6 +100,8 @@ impl Damage {
     async fn of_cell(conn: &dyn Conn, cell: &CellPlan, cell_depth: usize) -> Result<Damage> {
         let mut damage = Damage::default();
         let mut identities = None;
+        // An ACL may be set in two steps.
+        let mut widened = HashSet::new();
         for edit in cell.edits.without_creates() {
             let edit = edit?;
             let path = edit.path();
@@ -112,6 +119,9 @@ impl Damage {
             }
             let Edit::SetAcl { before, acl } = &edit else { continue };
             let is_new = edit.is_later_acl() && before.stat.aversion == 0;
+            if !is_new && admits_others(acl, &before.acl) && widened.insert(key_of(path)) {
+                damage.widened.add(path.clone());
+            }
             if is_new || may_administer(acl, &[]) {
                 continue;
             }

@@ -582,7 +582,8 @@ fn note(problems: &mut Vec<Error>, why: Error) {
 ///
 /// The subtree is skipped if the copy needs that ACL, but it must not replace the existing ACL.
 fn forget_unneeded_acl(pair: &mut Pair) -> Skip {
-    let source = pair.source.as_mut()?;
+    // A directory has only the ACLs that it states.
+    let source = pair.source.as_mut().filter(|source| !source.acl.is_empty())?;
     let is_needed = match &pair.target {
         None => is_more_open(&Acl::open(), &source.acl),
         Some(target) if !is_more_open(&target.acl, &source.acl) => false,

@@ -79,6 +79,12 @@ pub(crate) async fn approve(
     if view.is_small {
         return Ok(Some(Approved { assessed, approval: Approval::None, view }));
     }
+    warn(&assessed.damage.widened, |path| {
+        format!(
+            "this widens the ACL of {}: it admits more clients, or grants more permissions",
+            display_name(path)
+        )
+    });
     let Change { header, rollout, .. } = assessed.change();
     view.is_undo = header.undoes.is_some();
     if !view.is_undo {

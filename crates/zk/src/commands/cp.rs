@@ -249,9 +249,7 @@ async fn plan_tree(
     Order { from, to, .. }: Order,
     args: &CpArgs,
 ) -> Result<(), Stop> {
-    let mut options = args.sync_options();
-    // A directory has only the ACLs that it states.
-    options.only_restrict = from.path().is_some();
+    let options = args.sync_options();
     let tree = match from {
         Endpoint::Node(path) => source.location(context, path),
         Endpoint::File(file) => Location::directory(context, &file)?,
