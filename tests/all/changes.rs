@@ -916,6 +916,17 @@ async fn a_copy_never_widens_an_acl_and_other_plans_say_that_they_do() {
     ]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_a_part_does_not_open_its_private_parent() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann; zk acl set auth::cdrwa /zk/a/app/dir
+        zk backup /zk/a/app -o all.zst; zk rm -r /zk/a/app/dir");
+    fleet.assert_all(&[
+        ("zk restore all.zst --only /zk/a/app/dir/leaf --open-temporarily -y", 1, "missing parent"),
+        ("zk restore all.zst --only /zk/a/app/dir --open-temporarily -y", 0, "2 created"),
+    ]);
+}
+
 mod real_time {
     use std::time::Duration;
 

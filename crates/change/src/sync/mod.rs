@@ -439,9 +439,13 @@ impl Pass<'_> {
             }
             let needs = Needs { children: true, write: false };
             let access = self.prober.access(&top, &parent.acl, needs).await?;
-            let may_open = self.options.open_temporarily || is_open(&parent.acl);
-            if access == Access::OnlyIfOpen && !may_open {
-                return Ok(Some(needs_credentials(&parent.path)));
+            // After an interruption it would stay open, because the next run finds it, and leaves it alone.
+            if access == Access::OnlyIfOpen && !is_open(&parent.acl) {
+                let why = "this missing parent is protected, and would have to be opened to all clients; \
+                           authenticate as any user (--auth), or restore the parent itself";
+                return Ok(Some(
+                    Error::new(OPERATION, parent.path, ErrorKind::NoAuth).with_detail(why),
+                ));
             }
             child_acl.clone_from(&parent.acl);
             let last_acl = grant_temporarily(&mut parent, access);
