@@ -927,6 +927,24 @@ async fn a_restore_of_a_part_does_not_open_its_private_parent() {
     ]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_or_a_target_with_two_readings_is_refused() {
+    let fleet = Fleet::start().await;
+    fleet.ok("mkdir -p conf/flags/deep conf/zknode.cells/a empty; touch conf/flags/deep/x empty/.gitkeep");
+    fleet.assert_all(&[
+        ("zk restore dir.zst /zk/a/app/ -y", 2, "trailing slash"),
+        ("zk sync /zk/b/app/dir /zk/a/app/ -y", 2, "trailing slash"),
+        ("zk sync dir:files '/zk/*/app/' -y", 2, "trailing slash"),
+        ("zk sync dir:files zk://127.0.0.1:1/app/ -y", 2, "trailing slash"),
+        ("zk sync dir:files/ /zk/a/ -n", 3, "plan"),
+        ("zk sync dir:conf/flags /zk/a/app/flags -y", 1, "zknode.cells"),
+        ("zk cp -r conf/flags/deep /zk/a/app/deep", 1, "zknode.cells"),
+        ("zk diff dir:conf/flags /zk/a/app", 1, "zknode.cells"),
+        ("zk sync dir:empty /zk/a/app --prune -y", 1, "--allow-empty"),
+    ]);
+    assert!(fleet.is_unchanged());
+}
+
 mod real_time {
     use std::time::Duration;
 

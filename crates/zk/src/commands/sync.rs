@@ -51,7 +51,8 @@ Examples:
 
 A sync from a directory deletes nothing unless --prune is given.
 Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
-The files in zknode.cells/CELL replace the common ones in that cell.
+The files in zknode.cells/CELL replace the common ones in that cell. A subdirectory of
+such a tree is refused. So is a TARGET that ends with a slash, except for a root.
 
 The source is read as it was at one zxid, without stopping its writers. If it is too
 busy for that, or its servers are older than 3.6, nothing is changed.
@@ -201,6 +202,7 @@ impl SyncFlags {
 }
 
 pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Stop> {
+    check_slash(&args.target)?;
     if args.follows() {
         let excluded = &args.flags.filter.exclude;
         return args.mirrors.run(context, &args.source, &args.target, excluded, &args.sides).await;
@@ -270,6 +272,7 @@ async fn apply(
 }
 
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
+    args.target.as_deref().map_or(Ok(()), check_slash)?;
     if let Some((path, chosen)) = args.target.as_deref().zip(args.deleted) {
         if address::is_address(path) || !file_name(&args.file).is_dir() {
             let why = "it needs a server's data directory and a plain path; for other servers, use --server";
@@ -662,6 +665,17 @@ async fn has_server_nodes(tree: &Location, top: &ZkPath) -> Result<bool, Error> 
         }
     }
     Ok(true)
+}
+
+/// Fails if the target `text` ends with a slash, unless it is a root. In `zk cp`, that slash means "into".
+fn check_slash(text: &str) -> Result<(), Stop> {
+    let path = address::path(text);
+    let root_depth = if path.starts_with("/zk/") { 2 } else { 0 };
+    if path.starts_with('/') && path.ends_with('/') && target::depth(path) > root_depth {
+        let why = "a trailing slash is ambiguous; remove it to replace this node, or add the name of a child";
+        return Err(Stop::usage(path, why));
+    }
+    Ok(())
 }
 
 fn check_target(text: &str) -> Result<(), Stop> {

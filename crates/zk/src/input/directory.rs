@@ -57,12 +57,30 @@ pub(crate) struct Directory {
     max_bytes: usize,
 }
 
+/// Returns the directories above `top`, up to the top of its Git repository.
+fn outer_directories(top: &Path) -> impl Iterator<Item = &Path> {
+    let inner = top.ancestors().take_while(|it| it.is_symlink() || !it.join(".git").exists());
+    inner.filter_map(Path::parent)
+}
+
+/// Fails if `top` is a subdirectory of a tree with files for single cells, which a copy of `top` would overwrite.
+pub(crate) fn check_outer_cells(top: &Path) -> Result<(), Error> {
+    let real = top.canonicalize().map_err(|err| file_error(top, err))?;
+    let mut folders = outer_directories(&real).map(|outer| outer.join(CELLS_DIRECTORY));
+    let Some(folder) = folders.find(|it| real.is_dir() && it.is_dir() && !real.starts_with(it))
+    else {
+        return Ok(());
+    };
+    let why =
+        format!("{} may override its files; use the directory that contains it", folder.display());
+    Err(Error::new("", top.to_string_lossy(), ErrorKind::BadArguments).with_detail(why))
+}
+
 /// Returns the ACL file of the tree that `top` is a part of, and the path of `top/rest` in it.
 ///
-/// The search ends at the top of a Git repository. It fails for the file of another user, as in a shared directory.
+/// It fails for the file of another user, as in a shared directory.
 fn outer_acl_file(top: &Path, rest: &Path) -> Result<Option<(PathBuf, Vec<String>)>, Error> {
-    let inner = top.ancestors().take_while(|it| it.is_symlink() || !it.join(".git").exists());
-    for outer in inner.filter_map(Path::parent) {
+    for outer in outer_directories(top) {
         let file = outer.join(ACL_FILE);
         let Ok(metadata) = file.symlink_metadata() else { continue };
         if !top.metadata().is_ok_and(|top| zkcells_os::files::have_same_owner(&top, &metadata)) {
@@ -299,9 +317,13 @@ impl Directory {
         directory
     }
 
-    /// Whether a node below the top has a file, and is not excluded.
+    /// Whether a node below the top has a file, and is not excluded. Files such as `.gitkeep` do not count.
     pub(crate) fn has_files(&self) -> bool {
-        self.nodes.iter().skip(1).any(|(path, file)| file.is_some() && self.scope.contains(path))
+        let counts = |path: &ZkPath| {
+            self.scope.contains(path)
+                && !path.components().skip(1).any(|name| name.starts_with('.'))
+        };
+        self.nodes.iter().skip(1).any(|(path, file)| file.is_some() && counts(path))
     }
 
     /// Adds the children of the node `path` to `unread`, and returns the file with its data.

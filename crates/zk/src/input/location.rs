@@ -18,7 +18,7 @@ use zkcells_data::offline::{OfflineConn, OfflineOptions};
 use zkcells_os::files;
 
 use super::args::AlwaysRecursive;
-use super::directory::Directory;
+use super::directory::{Directory, check_outer_cells};
 use super::{address, saved, target};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -198,6 +198,7 @@ impl Location {
 
     /// Opens a directory in which each file is a node.
     pub(crate) fn directory(context: &Context, top: &Path) -> Result<Location, Error> {
+        check_outer_cells(top)?;
         let directory = Directory::open(top, context.max_node_size())?;
         directory.check_cells(context)?;
         Ok(Location {
