@@ -945,6 +945,25 @@ async fn a_source_or_a_target_with_two_readings_is_refused() {
     assert!(fleet.is_unchanged());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_knows_where_it_came_from() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk backup /zk/local/app -o local.zst; zk backup '/zk/*/app' -o all.zst; zk rm /zk/a/app/config");
+    fleet.assert_all(&[
+        ("zk diff all.zst", 3, "backup of"),
+        ("zk diff local.zst", 3, "backup of"),
+        ("zk diff all.zst /zk/b/app", 2, "several subtrees"),
+        ("zk backup /zk -o zk.zst; zk diff zk.zst /zk/b/app", 2, "several subtrees"),
+        ("zk diff /zk all.zst", 2, "several subtrees"),
+        (
+            "ZK_CLIENT_LOCAL_CELL=b zk restore local.zst -y; zk stat /zk/a/app/config",
+            0,
+            "1 created",
+        ),
+        ("zk diff all.zst", 0, ""),
+    ]);
+}
+
 mod real_time {
     use std::time::Duration;
 

@@ -302,7 +302,7 @@ fn no_backup_replaces_one_of_its_parts_without_force() {
     for (saved, target, only) in [
         ("/zk", "/zk/nyc/new", "/zk/nyc/new"),
         ("/zk/nyc", "/zk/nyc/kafka", "/zk/nyc/kafka"),
-        ("/zk/local", "/zk/nyc/kafka", "/zk/local/kafka"),
+        ("/zk/local", "/zk/nyc/kafka", "/zk/nyc/kafka"),
         ("/zk/nyc/{kafka,zkcells}", "/zk/nyc/kafka", "/zk/nyc/kafka"),
         ("/zk/nyc/*/hosts", "/zk/nyc/kafka", "/zk/nyc/kafka/hosts and use /zk/nyc/kafka/hosts"),
         ("zk://HOST/", "/zk/nyc/kafka", "/cfg/kafka and use /zk/nyc/kafka"),

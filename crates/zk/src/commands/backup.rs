@@ -16,7 +16,7 @@ use crate::change::targets::cell_of;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;
-use crate::input::location::Location;
+use crate::input::location::{Location, resolve_local};
 use crate::input::new_file::NewFile;
 use crate::input::target;
 use crate::term::output::print_message;
@@ -89,7 +89,11 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         }
     };
     let found = target::resolve_with(context, &*conn, &nodes, on_failed).await;
-    let mut roots: Vec<_> = found.into_iter().map(|it| it.path).collect();
+    // On another host, `local` is another cell.
+    let mut roots: Vec<_> = found.iter().map(|it| resolve_local(context, &it.path)).collect();
+    for (root, _) in &mut failed {
+        *root = resolve_local(context, root);
+    }
     roots.extend(failed.iter().map(|(root, _)| root.clone()));
 
     let patterns =

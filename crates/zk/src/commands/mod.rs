@@ -286,7 +286,9 @@ impl Subcommand {
             Self::Restore(args) if args.data_dir.is_some() => return true,
             Self::Restore(args) => args.target.iter().collect(),
             Self::Sync(args) => vec![&args.source, &args.target],
-            Self::Diff(args) => [&args.source].into_iter().chain(&args.target).collect(),
+            Self::Diff(args) if args.target.is_some() => {
+                [&args.source].into_iter().chain(&args.target).collect()
+            }
             _ => Vec::new(),
         };
         !trees.is_empty() && !trees.iter().any(|text| is_node(text) || *text == "/")

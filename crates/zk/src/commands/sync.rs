@@ -24,7 +24,7 @@ use crate::change::{JsonArgs, PlanArgs, Planner, deleted};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::{
-    Check, FilterArgs, Location, file_name, not_a_node, place_of, places_of,
+    Check, FilterArgs, Location, file_name, not_a_node, place_of, places_of, resolve_local,
 };
 use crate::input::side::{Side, is_pattern, unexpanded};
 use crate::input::{address, target};
@@ -244,7 +244,8 @@ async fn apply(
     planner.consent.always_asks = true;
     planner.consent.accepts_tops = flags.force_top;
     let paths = planner.paths_of(matches.unwrap_or_else(|| Matches::of(target.scope().top())));
-    if context.subcommand() == "restore" && !flags.force_top {
+    let is_from_backup = context.subcommand() == "restore" || copy.source.scope().roots.len() > 1;
+    if is_from_backup && !flags.force_top {
         for path in &paths {
             let place = place_of(context, path).filter(|_| !address::is_address(text));
             let on_servers = place.and_then(|place| place.server_path);
@@ -443,7 +444,7 @@ fn selected_places(source: &Location) -> Vec<Place> {
 }
 
 /// Describes where and when a backup was made, and what was left out on request.
-fn describe_backup(source: &Location) -> Option<String> {
+pub(super) fn describe_backup(source: &Location) -> Option<String> {
     let Origin { time: made, ensembles, .. } = source.origin();
     let millis = made?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();
     let places = selected_places(source);
@@ -466,7 +467,7 @@ fn describe_backup(source: &Location) -> Option<String> {
 }
 
 /// Fails if a saved path now stands for another path on the servers. Other servers are normal after a disaster.
-fn check_saved_paths(context: &Context, source: &Location) -> Result<(), Stop> {
+pub(super) fn check_saved_paths(context: &Context, source: &Location) -> Result<(), Stop> {
     for Place { path, server_path, .. } in selected_places(source) {
         let current = place_of(context, &path).and_then(|place| place.server_path);
         if let (Some(saved), Some(current)) = (server_path, current)
@@ -642,15 +643,6 @@ async fn has_top_level_node(backup: &Location, path: &ZkPath) -> bool {
         Some(Err(err)) => err.kind() != ErrorKind::NoNode,
         None => false,
     }
-}
-
-/// Replaces `local` in `path` with the local cell's name, because a backup and its target may each use either.
-fn resolve_local(context: &Context, path: &ZkPath) -> ZkPath {
-    let resolved = Cells::cell_of(path).ok().and_then(|cell| {
-        let name = context.cells.resolve(&cell).ok()?;
-        Rebase::new(Cells::path_of(&cell), Cells::path_of(&name)).apply(path)
-    });
-    resolved.unwrap_or_else(|| path.clone())
 }
 
 /// Whether `top` has the nodes of ZooKeeper itself. Their zxids may not show that after a rewritten snapshot.

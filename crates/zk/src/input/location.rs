@@ -6,11 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{FutureExt as _, stream};
+use zkcells::internal::Rebase;
 use zkcells::internal::tree::{
     Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
     scan_all,
 };
-use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
+use zkcells::{CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::trees;
 use zkcells_data::archive::Archive;
 use zkcells_data::offline;
@@ -182,7 +183,7 @@ impl Location {
             Check::WhileRead => Archive::open_unchecked(name)?,
         };
         if let Some(path) = subtree {
-            archive = archive.subtree(target::literal(path)?)?;
+            archive = archive.subtree(resolve_local(context, &target::literal(path)?))?;
         }
         Ok(Location {
             scope: archive.scope().clone(),
@@ -346,6 +347,18 @@ pub(crate) fn places_of(context: &Context, scope: &Scope) -> Vec<Place> {
 /// Returns the servers that the connection of `context` uses for `path`.
 pub(crate) fn place_of(context: &Context, path: &ZkPath) -> Option<Place> {
     trees::place_of(&context.cells, if context.is_single_ensemble { 0 } else { 2 }, path)
+}
+
+/// Replaces `local` in `path` with the local cell's name.
+pub(crate) fn resolve_local(context: &Context, path: &ZkPath) -> ZkPath {
+    if context.is_single_ensemble || context.offline.is_some() {
+        return path.clone();
+    }
+    let resolved = Cells::cell_of(path).ok().filter(CellName::is_local).and_then(|cell| {
+        let name = context.cells.resolve(&cell).ok()?;
+        Rebase::new(Cells::path_of(&cell), Cells::path_of(&name)).apply(path)
+    });
+    resolved.unwrap_or_else(|| path.clone())
 }
 
 /// Returns the connect string of `path`. Cells with the same one may share a session.

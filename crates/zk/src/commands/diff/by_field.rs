@@ -127,7 +127,7 @@ async fn secrets_of(conn: &dyn Conn, node: &ComparedNode<'_>, secrets: Secrets) 
 /// Fails if an argument would have no effect with one pattern.
 fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
     let why = if !has_cell_wildcard(&args.source) {
-        "name two trees, or one pattern for several cells, such as '/zk/*/app/config'"
+        "name two trees, one backup, or one pattern for several cells, such as '/zk/*/app/config'"
     } else if args.filter.has_aspects()
         || args.sides.source().is_set()
         || args.sides.target().is_set()

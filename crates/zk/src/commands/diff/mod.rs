@@ -10,16 +10,17 @@ use zkcells::internal::tree::{Aspects, Consistency, Entry, Pair, Source, Version
 use zkcells::{ConnExt as _, ErrorKind, null};
 use zkcells_change::fields::FieldName;
 use zkcells_change::plans::{self, Secrets};
-use zkcells_data::decode;
+use zkcells_data::{decode, offline};
 
+use super::sync::{check_saved_paths, describe_backup};
 use crate::change::targets::has_cell_wildcard;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::SecretArgs;
-use crate::input::location::{FilterArgs, no_versions};
-use crate::input::side::Side;
+use crate::input::location::{FilterArgs, Location, file_name, no_versions, place_of};
+use crate::input::side::{Side, node_path};
 use crate::options::SideOptions;
-use crate::term::describe::{difference_item, difference_kinds};
+use crate::term::describe::{difference_item, difference_kinds, printable};
 use crate::term::names::display_name;
 use crate::term::output::{Colour, Output, print_message};
 use crate::term::progress::Progress;
@@ -32,7 +33,7 @@ Examples:
   zk diff -r '/zk/*/app'                also of all its descendants
   zk diff '/zk/*/app/config' --ignore site,db.host
   zk diff /zk/nyc/app /zk/sjc/app
-  zk diff app.zst /zk/nyc/app           what has changed since the backup
+  zk diff app.zst                       what has changed since the backup
   zk diff dir:conf /zk/nyc/conf         a directory of files, as zk cp -r writes it
   zk diff zk://old:2181/ zk://new:2181/
 
@@ -73,16 +74,31 @@ pub(crate) struct DiffArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Stop> {
-    let Some(target) = &args.target else {
+    let is_backup =
+        node_path(&args.source).is_none() && offline::is_backup(file_name(&args.source));
+    if args.target.is_none() && !is_backup {
         return by_field::run(context, &args).await;
-    };
-    if [&args.source, target].iter().any(|text| text.starts_with("/zk/") && has_cell_wildcard(text))
+    }
+    if args
+        .target
+        .iter()
+        .chain([&args.source])
+        .any(|text| text.starts_with("/zk/") && has_cell_wildcard(text))
     {
         let why = "to compare a tree with many cells, use zk sync SOURCE PATTERN --dry-run";
         return Err(Stop::usage("", why));
     }
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
-    let mut target = Side::open_tree(context, target, &args.sides.target())?;
+    let text = match &args.target {
+        Some(text) => text.clone(),
+        None if !args.ignore.is_empty() => {
+            return Err(Stop::usage("--ignore", "it needs a pattern for several cells"));
+        }
+        None => saved_top(context, &source)?,
+    };
+    let mut target = Side::open_tree(context, &text, &args.sides.target())?;
+    check_several_subtrees(&source, &target)?;
+    check_several_subtrees(&target, &source)?;
     source.select_cell(context, &target.scope().top());
     target.select_cell(context, &source.scope().top());
     let aspects = args.filter.apply(&mut source)?;
@@ -124,6 +140,40 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
             }
             Err(err) => return Err(err.into()),
         }
+    }
+    Ok(())
+}
+
+/// Returns the path from which `backup` was made, as an argument.
+fn saved_top(context: &Context, backup: &Location) -> Result<String, Stop> {
+    if let Some(text) = describe_backup(backup) {
+        print_message(printable(&text));
+    }
+    check_saved_paths(context, backup)?;
+    let top = display_name(backup.scope().top());
+    if backup.origin().places.iter().any(|saved| place_of(context, &saved.path).is_none()) {
+        return Err(Stop::usage(
+            &top,
+            "a saved path is in no known cell; use the same configuration or --server",
+        ));
+    }
+    Ok(top)
+}
+
+/// Fails if `backup` has several subtrees or cells, and `other` is at, above or inside one of them.
+///
+/// Such a backup is compared by full paths, so all its nodes would seem to be missing.
+fn check_several_subtrees(backup: &Location, other: &Location) -> Result<(), Stop> {
+    let roots = &backup.scope().roots;
+    let top = other.scope().top();
+    let has_cells = backup.conn().is_none() && backup.origin().places.len() > 1;
+    if (roots.len() > 1 || has_cells)
+        && top != backup.scope().top()
+        && roots.iter().any(|root| top.is_in(root) || root.is_in(&top))
+    {
+        let why =
+            "the backup has several subtrees; zk diff FILE compares each with where it came from";
+        return Err(Stop::usage(top.as_str(), why));
     }
     Ok(())
 }
