@@ -964,6 +964,21 @@ async fn a_backup_knows_where_it_came_from() {
     ]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_into_a_recreated_parent_warns_that_it_may_be_a_container() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/dir old; zk backup /zk/a/app -o all.zst");
+    fleet.assert_all(&[
+        ("zk set /zk/a/app/dir ''; zk restore all.zst -y", 0, "1 set"),
+        (
+            "zk rm -r /zk/a/app/dir; zk touch -p /zk/a/app/dir/locks; zk restore all.zst --keep -y",
+            3,
+            "may be a container",
+        ),
+    ]);
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir"), "old");
+}
+
 mod real_time {
     use std::time::Duration;
 

@@ -75,6 +75,7 @@ pub use self::planning::{
     read_with_acl,
 };
 use self::progress::CellProgress;
+pub(crate) use self::progress::is_placeholder;
 pub use self::progress::{EditState, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
 pub(crate) use self::send::{operations, send_ops};

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::stream::StreamExt as _;
 use zkcells::internal::tree::{
     Aspects, COUNTER_STEP, Consistency, Entry, Pair, Reserved, ScanOptions, Source, Subtree,
-    compared_scope, pairs,
+    compared_scope, is_shared, pairs,
 };
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
@@ -26,8 +26,8 @@ use zkcells_data::sources::{check_root_identity, root_identity};
 use self::probe::{Access, Needs, Prober};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
-    Edit, MAX_PROBLEMS, Plan, Removal, acl_key, after_create, after_set_acl, conflicting_parent,
-    missing_ancestors, new_parent, with_acls,
+    Edit, MAX_PROBLEMS, Plan, Removal, acl_key, after_create, after_set_acl, cell_name,
+    conflicting_parent, is_placeholder, missing_ancestors, new_parent, with_acls,
 };
 
 const OPERATION: &str = "sync";
@@ -69,7 +69,8 @@ pub struct PlannedSync {
     pub edits: Plan,
     /// Why subtrees are left as they are. If there is one, the plan deletes nothing. See [`MAX_PROBLEMS`].
     pub skipped: Vec<Error>,
-    /// The other ways in which the target will differ: parents of ephemeral nodes stay, and TTLs may be lost.
+    /// The other ways in which the target will differ: parents of ephemeral nodes stay, TTLs may be lost, and a recreated
+    /// parent [may be a container](may_be_container).
     pub inexact: Vec<Error>,
     /// The number of persistent nodes that only the target has, and that stay.
     pub kept: usize,
@@ -318,6 +319,11 @@ impl Pass<'_> {
         let acl_differs = pair.acl_differs();
         let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
         let Pair { path, source: Some(mut source), target, .. } = pair else { return Ok(None) };
+        if data_differs
+            && target.as_ref().is_some_and(|target| self.is_recreated_parent(&source, target))
+        {
+            note(&mut self.result.inexact, may_be_container(&path));
+        }
         source.path = path.clone();
         if target.is_none() || data_differs {
             let version = target.as_ref().map_or(0, |target| target.stat.version);
@@ -356,6 +362,25 @@ impl Pass<'_> {
             self.open.push(open);
         }
         Ok(skip)
+    }
+
+    /// Whether this is a restore of the node `saved`, which a client has since created again as the empty parent `live`.
+    fn is_recreated_parent(&self, saved: &Entry, live: &Entry) -> bool {
+        let is_restore = self.source.conn().is_none() && self.source.has_stats();
+        let cells = [saved, live].map(|node| cell_name(node.path.as_str()));
+        let may_be_same_cell =
+            cells[0] == cells[1] || cells.contains(&"") || cells.contains(&"local");
+        let is_recreated = may_be_same_cell
+            && live.path.name() == saved.path.name()
+            && live.stat.czxid != saved.stat.czxid
+            && live.stat.ctime >= saved.stat.ctime;
+        let is_parent = saved.stat.next_sequence() > 0 || live.stat.next_sequence() > 0;
+        is_restore
+            && is_recreated
+            && is_parent
+            && is_placeholder(live)
+            && !saved.data.is_empty()
+            && !is_shared(&live.path)
     }
 
     /// Returns how many writes the version of the target needs once it has the data of the source.
