@@ -599,3 +599,60 @@ async fn deleted_nodes_are_restored_only_from_the_history_of_their_own_ensemble(
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_subtree_is_restored_as_it_was_before_its_first_deletion_since_a_time() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": { "addrs": server.addrs(), "root": "/" } }).to_string()));
+    let stat = fleet.ok("app=/zk/a/app; zk touch -p $app/early $app/x/old $app/y; zk rm $app/early
+        zk touch $app; zk stat --json $app
+        exec > /dev/null; zk set $app/x/old newer; zk create -s --acl world:anyone:ra $app/x/job- new
+        zk backup $app/x -o x.zst; zk rm -r $app/x; zk set $app/y later; zk rm $app/y
+        zk touch -p $app/x/second; zk rm -r $app/x");
+    let zxid = &serde_json::from_str::<Value>(&stat).unwrap()[0]["stat"]["mzxid"];
+    let restore = format!(
+        "zk restore {} /zk/a/app --yes --deleted --at {zxid}",
+        server.data_dir(1).display()
+    );
+    fleet.fails(&restore, 0, "/zk/a/app/x/second");
+    assert_eq!(
+        fleet.ok("zk diff x.zst /zk/a/app/x; zk ls /zk/a/app; zk cat /zk/a/app/y"),
+        "x\ny\nlater"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_deletion_is_chosen_from_logs_that_may_lack_one() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": { "addrs": server.addrs(), "root": "/" } }).to_string()));
+    let data = server.data_dir(1).display().to_string();
+    // Each start of the server begins a new log.
+    for script in [
+        "zk set -c /zk/a/app/x obsolete; zk rm /zk/a/app/x; zk set -c /zk/a/app/x current"
+            .to_owned(),
+        format!(
+            "cp -r {data} stale; zk rm /zk/a/app/x; ls -t {data}/version-2 | grep -m 1 ^log > second"
+        ),
+    ] {
+        fleet.ok(&script);
+        server.kill(1);
+        server.restart(1);
+        server.until_serving(1).await;
+    }
+    fleet.ok(&format!(
+        "log=version-2/$(cat second); cp -r {data} short; zk touch /zk/a/app; cp -r {data} gap; cp -r {data} damaged
+        rm short/$log gap/$log; printf wrong | dd of=damaged/$log bs=1 seek=40 conv=notrunc"
+    ));
+    for files in ["gap", "damaged", "short", "stale"] {
+        let (code, stdout, stderr) =
+            fleet.sh(&format!("zk restore {files} /zk/a/app/x --deleted --yes"));
+        assert!(code == Some(1) && stderr.contains("may lack a deletion"), "{files}: {stderr}");
+        let zxid = stdout.split(' ').next().unwrap();
+        let plan = fleet.ok(&format!("zk restore {files} /zk/a/app/x --deleted={zxid} -n"));
+        assert!(plan.contains("obsolete"), "{files}: {plan}");
+        let since = format!("zk restore {files} /zk/a/app/x --deleted --at {zxid} -n");
+        fleet.fails(&since, if files == "stale" { 3 } else { 1 }, "may lack");
+    }
+}

@@ -46,31 +46,38 @@ pub struct Deletion {
 impl Deletion {
     /// Returns the last 100,000 deletions at and below `top`, in the order in which they began.
     ///
+    /// It also returns the last gap or damage in the logs, which may hide further deletions.
+    ///
     /// It blocks while it reads all logs of `directory`.
     ///
     /// # Errors
     ///
-    /// `NoNode` if the logs have no such deletion, and the errors of [`History::open`].
+    /// `NoNode` if the logs are whole and have no such deletion, and the errors of [`History::open`].
     pub fn find_all(
         directory: &Path,
         options: &OfflineOptions,
         top: &ZkPath,
-    ) -> Result<Vec<Deletion>, Error> {
+    ) -> Result<(Vec<Deletion>, Option<Error>), Error> {
         let mut search = Search::default();
-        for transaction in History::open(directory, options)? {
+        let mut history = History::open(directory, options)?;
+        let mut gap = None;
+        for transaction in &mut history {
             match transaction {
                 Ok(transaction) => search.add(&transaction, top),
-                // Reading the tree reports the damage if it matters.
-                Err(_) => search.last_zxid = None,
+                Err(err) => {
+                    gap = Some(err);
+                    search.last_zxid = None;
+                }
             }
         }
-        if search.deletions.is_empty() {
+        let gap = search.last_zxid.and_then(|last| history.check_end(last).err()).or(gap);
+        if search.deletions.is_empty() && gap.is_none() {
             return Err(Error::new("", top, ErrorKind::NoNode).with_detail(format!(
                 "the logs in {} show no delete of it or below it; zk log lists what they have",
                 directory.display()
             )));
         }
-        Ok(search.deletions.into_values().collect())
+        Ok((search.deletions.into_values().collect(), gap))
     }
 
     /// Returns the nodes that it has deleted. It blocks while it reads the logs of `directory`.

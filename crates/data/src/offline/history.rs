@@ -10,6 +10,7 @@ use super::commits::{doubtful_after, epoch_of};
 use super::files::NumberedFile;
 use super::input::file_error;
 use super::log::{LoggedOp, Logs, Transaction};
+use super::replay::snapshot_after;
 use super::{OfflineOptions, Point};
 
 /// The transactions in the logs of a data directory, oldest first.
@@ -75,6 +76,18 @@ impl History {
             owners: HashMap::new(),
             owned: HashMap::new(),
         })
+    }
+
+    /// Skips the transactions up to `zxid`, and the gaps before it.
+    pub(super) fn after(mut self, zxid: i64) -> Self {
+        self.logs = Logs::new(&self.files, Some(zxid)).with_snapshots(&self.snapshots);
+        self
+    }
+
+    /// Fails if a snapshot shows that `last`, where the logs end, was not the last transaction.
+    pub(super) fn check_end(&self, last: i64) -> Result<(), Error> {
+        let Some(newer) = snapshot_after(last, &self.snapshots) else { return Ok(()) };
+        Err(file_error(&newer.path, format!("the logs end at {last:#x}, before this snapshot")))
     }
 
     /// Returns the incomplete last records that were ignored so far.

@@ -7,6 +7,7 @@ mod files;
 mod history;
 mod input;
 mod log;
+mod recovery;
 mod replay;
 mod snapshot;
 mod store;
@@ -31,6 +32,7 @@ pub use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};
 pub use self::log::{LoggedOp, Transaction};
+pub use self::recovery::Recovery;
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
 use crate::archive::Archive;
@@ -118,6 +120,8 @@ pub struct OfflineConn(Arc<Saved>);
 struct Saved {
     name: PathBuf,
     tree: Tree,
+    /// The last transaction in `tree`, or 0 unless a data directory was read.
+    zxid: i64,
     sessions: Option<HashSet<i64>>,
     scope: Scope,
     origin: Origin,
@@ -147,6 +151,7 @@ impl OfflineConn {
                 None => Consistency::At(vec![(ZkPath::root(), replayed.zxid)]),
             };
             Saved {
+                zxid: replayed.zxid,
                 warnings: replayed.warnings,
                 sessions: Some(replayed.sessions),
                 ..Saved::new(name, replayed.store, consistency)
@@ -160,6 +165,11 @@ impl OfflineConn {
             Saved::of_backup(name).map_err(|err| err.with_op("read"))?
         };
         Ok(OfflineConn(Arc::new(saved)))
+    }
+
+    /// Returns the last transaction in the tree, or 0 unless a data directory was read.
+    pub fn zxid(&self) -> i64 {
+        self.0.zxid
     }
 
     /// Returns the ids of the open sessions; `None` unless a data directory was read.
@@ -184,6 +194,7 @@ impl Saved {
         Saved {
             name: name.into(),
             tree: store.finish(),
+            zxid: 0,
             sessions: None,
             scope: Scope { roots: vec![root.clone()], excluded: Scope::reserved(&root).into() },
             origin,

@@ -19,7 +19,7 @@ use super::store::{Meta, NodeId, Store, nullable};
 use super::{OfflineOptions, Point};
 
 /// The first transaction of a new standalone server, and of a new ensemble.
-const FIRST_ZXIDS: [i64; 2] = [1, (1 << 32) + 1];
+pub(super) const FIRST_ZXIDS: [i64; 2] = [1, (1 << 32) + 1];
 /// The number of nodes of a new server.
 const INITIAL_NODES: usize = 4;
 
@@ -88,12 +88,9 @@ fn last_zxid_until(
         }
         last = Some(next.zxid);
     }
-    // The logs end without passing `point`. A newer snapshot proves that transactions are missing, unless its name only
-    // marks the start of an epoch and it has no newer node.
-    if let (Some(last), Some(newest)) = (last, snapshots.last())
-        && newest.zxid > last
-        && (!is_epoch_start(newest.zxid)
-            || Snapshot::read(&newest.path).is_ok_and(|snapshot| snapshot.newest_node > last))
+    // The logs end without passing `point`.
+    if let Some(last) = last
+        && let Some(newest) = snapshot_after(last, snapshots)
     {
         let why = format!(
             "the logs end at {last:#x}, before this snapshot, so the tree at that time is unknown; \
@@ -102,6 +99,14 @@ fn last_zxid_until(
         return Err(file_error(&newest.path, why));
     }
     Ok(last)
+}
+
+/// Returns the newest snapshot, if it proves that there were transactions after `last`.
+pub(super) fn snapshot_after(last: i64, snapshots: &[NumberedFile]) -> Option<&NumberedFile> {
+    let newest = snapshots.last().filter(|newest| newest.zxid > last)?;
+    // Its name may only mark the start of an epoch.
+    let has_newer_node = || Snapshot::read(&newest.path).is_ok_and(|it| it.newest_node > last);
+    (!is_epoch_start(newest.zxid) || has_newer_node()).then_some(newest)
 }
 
 impl Directory<'_> {

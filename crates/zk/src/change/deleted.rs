@@ -5,13 +5,13 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use futures::future::join_all;
-use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source as _, depth_first};
+use zkcells::internal::tree::{Entry, ScanOptions, Source as _, depth_first, some_of};
+use zkcells::internal::{Rebase, if_exists};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::rollout::{Edit, EditState, Plan, Reversal, Rollout};
 use zkcells_change::{SyncOptions, may_be_container};
 use zkcells_data::inspect::item::Item;
-use zkcells_data::offline::{Deletion, OfflineConn, OfflineOptions, Point};
+use zkcells_data::offline::{Deletion, History, OfflineConn, OfflineOptions, Point, Recovery};
 
 use super::guards::GuardArgs;
 use super::targets::cell_top;
@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::place_of;
 use crate::input::{saved, target};
-use crate::term::describe::{counted, time};
+use crate::term::describe::{counted, printable, time};
 use crate::term::names::{cell_depth, display_name};
 use crate::term::output::{print_message, table_with_header};
 
@@ -50,58 +50,21 @@ pub(crate) async fn restore(
     }
     let saved_top = place_of(context, &top).and_then(|place| place.server_path);
     let saved_top = saved_top.ok_or_else(|| Error::new("", &top, ErrorKind::UnknownCell))?;
-    let mut options = context.offline_options.clone();
-    let mut wanted = None;
-    if options.at.is_some() && chosen.is_some() {
-        let why = "choose a deletion or a time with --at, not both";
-        return Err(Stop::Usage(
-            Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
-        ));
+    let options = context.offline_options.clone();
+    let is_since = options.at.is_some();
+    if is_since && chosen.is_some() {
+        return Err(Stop::usage("--deleted", "choose a deletion or a time with --at, not both"));
     }
-    if options.at.is_none() {
-        let deletions = Deletion::find_all(directory, &options, &saved_top)?;
-        let Some(deletion) = choose(&deletions, chosen) else {
-            list(context, &deletions, &Rebase::new(saved_top, top.clone()))?;
-            let why = match chosen {
-                Some(zxid) => format!("no deletion begins at {zxid:#x}"),
-                None => format!("the logs show {}", counted(deletions.len(), "deletion")),
-            };
-            let why = format!(
-                "{why}; choose one with --deleted=ZXID, or use --at to restore everything deleted since a given time"
-            );
-            return Err(Error::new("", top, ErrorKind::Cancelled).with_detail(why).into());
-        };
-        describe(deletion, deletions.len(), &top);
-        if !deletion.is_whole {
-            let paths = deletion.paths(directory, &options)?;
-            let with_ancestors = paths
-                .into_iter()
-                .flat_map(|path| std::iter::successors(Some(path), ZkPath::parent));
-            wanted = Some(with_ancestors.collect::<HashSet<_>>());
-        }
-        if deletion.concurrent_writes > 0 {
-            context.count_difference();
-        }
-        options.at = Some(Point::Zxid(deletion.zxid_before));
+    let to_live = Rebase::new(saved_top, top.clone());
+    let mut files = ServerFiles { directory, options, to_live, guards };
+    let mut nodes = if is_since {
+        files.all_deleted(context).await?
+    } else {
+        files.one_deletion(context, chosen).await?
+    };
+    for node in &mut nodes {
+        node.path = files.live_path(&node.path);
     }
-    let tree = saved::open(directory, &options)?;
-    guards.check_consistency(&tree, &SyncOptions::default())?;
-    let to_live = Rebase::new(saved_top.clone(), top.clone());
-    let mut entries = tree.entries(vec![saved_top], ScanOptions::default().including_acls());
-    let mut nodes = Vec::new();
-    while let Some(entry) = entries.next().await {
-        let entry = entry?;
-        let is_wanted = wanted.as_ref().is_none_or(|paths| paths.contains(&entry.path));
-        if let Some(path) =
-            to_live.apply(&entry.path).filter(|_| is_wanted && !entry.stat.is_ephemeral())
-        {
-            nodes.push(
-                Entry::new(path, entry.data, entry.stat).with_acl(entry.acl).with_mode(entry.mode),
-            );
-        }
-    }
-    drop(entries);
-    drop(tree);
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // This is the undo of a rollout that has deleted all these nodes.
     let deletes =
@@ -117,11 +80,23 @@ pub(crate) async fn restore(
         return Err(err.into());
     }
     // The end of the logs includes the deletion itself, but it may be damaged.
-    let to_end = OfflineOptions { at: None, ..options.clone() };
-    let latest = OfflineConn::open(directory, &to_end)
-        .or_else(|_| OfflineConn::open(directory, &options))?;
+    let latest = match OfflineConn::open(directory, &files.to_end()) {
+        Err(gap) if chosen.is_none() => return Err(files.refuse(context, gap)),
+        latest => latest.or_else(|_| OfflineConn::open(directory, &files.options))?,
+    };
     let paths = compared_paths(&top, &reversal.plan)?;
     check_history(&*conn, &latest, paths, &to_saved).await?;
+    if chosen.is_none()
+        && let Some(path) = deleted_later(&reversal.plan, &latest, &to_saved).await?
+    {
+        let why = "it was deleted after these logs end, so they may lack its last data";
+        let err = Error::new("", path, ErrorKind::BadData).with_detail(why);
+        if !is_since {
+            return Err(files.refuse(context, err));
+        }
+        context.print(err);
+        context.count_difference();
+    }
     drop(latest);
     fill_empty_nodes(&mut reversal)?;
     if !reversal.left.is_empty() {
@@ -131,6 +106,129 @@ pub(crate) async fn restore(
     planner.accept(&top, Ok(()));
     planner.plan().append(reversal.plan);
     planner.run(context).await.map(drop)
+}
+
+/// The data directory from which a subtree is restored. Its methods return nodes by their paths on the server.
+struct ServerFiles<'a> {
+    directory: &'a Path,
+    options: OfflineOptions,
+    /// Leads from the subtree on the server to the path that the user has named.
+    to_live: Rebase,
+    guards: GuardArgs,
+}
+
+impl ServerFiles<'_> {
+    fn to_end(&self) -> OfflineOptions {
+        OfflineOptions { at: None, ..self.options.clone() }
+    }
+
+    fn live_path(&self, path: &ZkPath) -> ZkPath {
+        self.to_live.apply(path).unwrap_or_else(|| path.clone())
+    }
+
+    /// Returns the persistent nodes of the subtree at `options.at`, and the zxid of that point.
+    async fn read(&self) -> Result<(Vec<Entry>, i64), Error> {
+        let tree = saved::open(self.directory, &self.options)?;
+        self.guards.check_consistency(&tree, &SyncOptions::default())?;
+        let mut entries = tree
+            .entries(vec![self.to_live.from().clone()], ScanOptions::default().including_acls());
+        let mut nodes = Vec::new();
+        while let Some(entry) = entries.next().await {
+            nodes.extend(if_exists(entry)?.filter(|node| !node.stat.is_ephemeral()));
+        }
+        Ok((nodes, tree.zxid()))
+    }
+
+    /// Returns the subtree with all that was deleted after `options.at`.
+    async fn all_deleted(&mut self, context: &mut Context) -> Result<Vec<Entry>, Stop> {
+        self.options.at = Recovery::start(self.directory, &self.options);
+        let (nodes, zxid) = self.read().await?;
+        let history = History::open(self.directory, &self.to_end())?;
+        let recovery = Recovery::read(history, zxid, self.to_live.from(), nodes)
+            .map_err(|gap| self.refuse(context, gap))?;
+        if !recovery.omitted.is_empty() {
+            let paths: Vec<_> = recovery.omitted.iter().map(|path| self.live_path(path)).collect();
+            print_message(format!(
+                "not included: the later deletions of {}; to get those instead, undo this restore, and use a later --at",
+                printable(&some_of(&paths))
+            ));
+        }
+        let nodes = recovery.into_nodes();
+        if nodes.is_empty() {
+            let why = "it has not existed since then; check the path, or choose an earlier --at";
+            return Err(Error::new("", self.to_live.to(), ErrorKind::NoNode)
+                .with_detail(why)
+                .into());
+        }
+        Ok(nodes)
+    }
+
+    /// Returns the nodes of the deletion that begins at the zxid `chosen`, or of the one that is clearly meant.
+    async fn one_deletion(
+        &mut self,
+        context: &mut Context,
+        chosen: Option<i64>,
+    ) -> Result<Vec<Entry>, Stop> {
+        let top = self.to_live.to();
+        let (deletions, gap) =
+            Deletion::find_all(self.directory, &self.options, self.to_live.from())?;
+        match gap {
+            Some(gap) if chosen.is_none() => return Err(self.refuse(context, gap)),
+            Some(gap) => context.print(gap),
+            None => {}
+        }
+        let Some(deletion) = choose(&deletions, chosen) else {
+            list(context, &deletions, &self.to_live)?;
+            let why = match chosen {
+                Some(zxid) => format!("no deletion begins at {zxid:#x}"),
+                None => format!("the logs show {}", counted(deletions.len(), "deletion")),
+            };
+            let why = format!(
+                "{why}; choose one with --deleted=ZXID, or use --at to restore everything deleted since a given time"
+            );
+            return Err(Error::new("", top, ErrorKind::Cancelled).with_detail(why).into());
+        };
+        describe(deletion, deletions.len(), top);
+        if deletion.concurrent_writes > 0 {
+            context.count_difference();
+        }
+        self.options.at = Some(Point::Zxid(deletion.zxid_before));
+        let (mut nodes, _) = self.read().await?;
+        if !deletion.is_whole {
+            let paths = deletion.paths(self.directory, &self.to_end())?.into_iter();
+            let wanted: HashSet<_> =
+                paths.flat_map(|path| std::iter::successors(Some(path), ZkPath::parent)).collect();
+            nodes.retain(|node| wanted.contains(&node.path));
+        }
+        Ok(nodes)
+    }
+
+    /// Prints the `gap` in the logs and the deletions that they do show. Returns the error that leaves the choice to the user.
+    fn refuse(&self, context: &mut Context, gap: Error) -> Stop {
+        context.print(gap);
+        let found = Deletion::find_all(self.directory, &self.to_end(), self.to_live.from());
+        let (deletions, _) = found.unwrap_or_default();
+        let why = "the logs may lack a deletion; use current files of another member, or choose a listed one with --deleted=ZXID";
+        let refusal = Error::new("", self.to_live.to(), ErrorKind::Cancelled).with_detail(why);
+        list(context, &deletions, &self.to_live).err().unwrap_or(refusal.into())
+    }
+}
+
+/// Returns a node that `plan` creates, although it exists at the end of the logs, in `latest`.
+async fn deleted_later(
+    plan: &Plan,
+    latest: &OfflineConn,
+    to_saved: &Rebase,
+) -> Result<Option<ZkPath>, Error> {
+    for edit in plan.edits() {
+        if let Edit::Create(node) = edit?
+            && let Some(path) = to_saved.apply(&node.path)
+            && latest.exists(path).await?.is_some()
+        {
+            return Ok(Some(node.path));
+        }
+    }
+    Ok(None)
 }
 
 /// Makes `reversal` restore the data of the nodes that an application has created again as its missing parents.
@@ -176,10 +274,7 @@ async fn check_history(
              use a current data directory of this cell, or copy from another tree with --at and --only"
         ))
     };
-    let end = match saved.consistency() {
-        Consistency::At(zxids) => zxids.first().map_or(0, |(_, zxid)| *zxid),
-        _ => 0,
-    };
+    let end = saved.zxid();
     let cell = to_saved.from();
     // A follower may be behind the files. The reads of `paths` report a cell that is down.
     let _ = live.sync(cell).await;

@@ -112,9 +112,10 @@ Examples:
   zk restore /var/lib/zookeeper /zk/nyc/app --deleted
 
 --deleted finds the deletion of PATH or below it in a server's logs, and creates its nodes
-as they were before it began. If there are several, it lists them. Existing nodes stay
-as they are, unless they were created again without data. It can miss that the files
-come from a clone of the ensemble.
+as they were before it began. If there are several, or the logs have a gap, it lists them.
+With --at, each node is restored as it was just before its first deletion after that time.
+Existing nodes stay as they are, unless they were created again without data and with the
+same ACL. It can miss that the files come from a clone of the ensemble.
 
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
