@@ -147,6 +147,7 @@ fn a_saved_plan_is_applied_only_if_nothing_that_it_has_read_has_changed() {
     for (plan, rival) in [
         (PATCH, "zk touch /zk/a/app/config"),
         (PATCH, "zk touch /zk/c/app/config"),
+        ("zk cp /zk/c/app/config /zk/a/app/config", "zk touch /zk/c/app/config"),
         ("zk sync /zk/c/app /zk/a/app", "zk create /zk/a/app/order"),
         ("zk sync /zk/c/app /zk/a/app", "zk create /zk/c/app/new"),
     ] {

@@ -4,15 +4,16 @@
 
 use std::collections::HashSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::if_exists;
 use zkcells::internal::tree::{Consistency, ScanOptions, Source as _, no_acls};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
-use zkcells_change::SyncOptions;
 use zkcells_change::openness::{is_more_open, is_open, reveals};
 use zkcells_change::rollout::read_with_acl;
+use zkcells_change::{Depth, SyncOptions};
 use zkcells_data::archive::{Cut, makes_partial};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
@@ -194,6 +195,10 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             write_directory(context, &cut, to.clone(), &options).await?;
         }
         return Ok(());
+    }
+    if args.plan.save.is_some() && Arc::ptr_eq(&source.conn, &destination.conn) {
+        let paths: Vec<_> = copies.iter().filter_map(|copy| copy.from.path().cloned()).collect();
+        planner.depend_on(&paths, Depth::Node).await;
     }
     let reader = SourceReader::new(context, &source, copies, args.no_acl || to == Endpoint::Stream);
     if to.path().is_none() {
