@@ -979,6 +979,13 @@ async fn a_restore_into_a_recreated_parent_warns_that_it_may_be_a_container() {
     assert_eq!(fleet.ok("zk cat /zk/a/app/dir"), "old");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn all_removed_indices_refer_to_the_original_array() {
+    let left = Fleet::start().await.ok(r#"node=/zk/a/app/config; zk set $node '{"hosts":[0,1,2]}'
+        zk patch $node --remove hosts.0 --remove hosts.1; zk cat $node"#);
+    assert_eq!(left, r#"{"hosts":[2]}"#);
+}
+
 mod real_time {
     use std::time::Duration;
 

@@ -92,7 +92,14 @@ pub(super) async fn run(context: &mut Context, args: SetArgs) -> Result<(), Stop
         .await
 }
 
-pub(super) async fn patch(context: &mut Context, args: PatchArgs) -> Result<(), Stop> {
+pub(super) async fn patch(context: &mut Context, mut args: PatchArgs) -> Result<(), Stop> {
+    // Later elements go first, so that each index refers to the array before the removals.
+    args.remove.sort_by_cached_key(|name| {
+        let indices: Vec<usize> =
+            name.to_string().split(['.', '/']).filter_map(|key| key.parse().ok()).collect();
+        (std::cmp::Reverse(indices), name.to_string())
+    });
+    args.remove.dedup();
     let edits: Vec<_> =
         args.fields.into_iter().chain(args.remove.into_iter().map(FieldEdit::Remove)).collect();
     let names: Vec<_> = edits.iter().map(|edit| edit.name().to_string()).collect();
