@@ -8,6 +8,7 @@ import collections
 import json
 import os
 import random
+import signal
 import socket
 import struct
 import subprocess
@@ -22,24 +23,24 @@ from kazoo.exceptions import NoNodeError
 RUN, ROUNDS, SEED = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
 CELLS = ["nyc", "sjc"]
 NODES = 30
-LOSS = 0.03
+LOSS = 0.01
 counts = collections.Counter()
 
 
-def forward(source, target, loses):
+def forward(source, target, is_reply):
     """Copies frames. A lost frame ends both connections."""
     try:
         frames = source.makefile("rb")
         while len(head := frames.read(4)) == 4:
             # A four-letter word and its reply are no frames.
             if head[:1].isalpha():
-                target.sendall(head + (frames.read() if loses else b""))
-                if loses:
+                target.sendall(head + (frames.read() if is_reply else b""))
+                if is_reply:
                     break
                 continue
             frame = frames.read(struct.unpack(">i", head)[0])
-            if loses and random.random() < LOSS:
-                counts["lost replies"] += 1
+            if random.random() < LOSS:
+                counts["lost replies" if is_reply else "lost requests"] += 1
                 break
             target.sendall(head + frame)
     except OSError:
@@ -52,7 +53,7 @@ def forward(source, target, loses):
 
 
 def lossy(address):
-    """Returns the address of a proxy that loses replies."""
+    """Returns the address of a proxy that loses requests and replies."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def accept():
@@ -67,20 +68,23 @@ def lossy(address):
 
 
 def zk(*words, kill_after=None):
-    """Returns the outcome of each cell; nothing if zk was killed, or has stopped before its first write."""
-    process = subprocess.Popen(["zk", *words, "--yes", "--json"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    """Returns the exit code, and the outcome of each cell unless zk got a signal or stopped before its first write."""
+    process = subprocess.Popen(
+        ["env", "--default-signal", "zk", *words, "--yes", "--json"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    )
     try:
         output, _ = process.communicate(timeout=kill_after or 120)
     except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
+        process.send_signal(random.choice([signal.SIGINT, signal.SIGTERM, signal.SIGKILL]))
+        process.communicate(timeout=120)
         assert kill_after, f"{words} hangs"
-        counts["kills"] += 1
-        return {}
+        counts["signals"] += 1
+        return process.returncode, {}
     rows = [row for row in json.loads(output or "[]") if row["action"] != "keep"]
     # A cell's outcome is the most severe outcome of its edits.
     order = ["unchanged", "rolled back", "changed", "unknown"]
-    return {row["cell"]: row["outcome"] for row in sorted(rows, key=lambda row: order.index(row["outcome"]))}
+    rows.sort(key=lambda row: order.index(row["outcome"]))
+    return process.returncode, {row["cell"]: row["outcome"] for row in rows}
 
 
 def journal():
@@ -119,7 +123,7 @@ def one_round(clients, number, seconds):
     started = time.monotonic()
     timer = threading.Timer(random.uniform(0, 2 * seconds), rival)
     timer.start()
-    report = zk(*words, kill_after=random.choice([None, random.uniform(0.01, seconds)]))
+    code, report = zk(*words, kill_after=random.choice([None, random.uniform(0.01, seconds)]))
     if report:
         seconds = time.monotonic() - started
     timer.join()
@@ -128,6 +132,7 @@ def one_round(clients, number, seconds):
         report.pop("sjc", None)
     for cell, outcome in report.items():
         counts[outcome] += 1
+        assert code != 0 or outcome == "changed", (number, cell, outcome)
         own = {name: data for name, data in read(clients[cell], top).items() if name not in rivals[cell]}
         old = [name for name, data in own.items() if data == first[name]]
         if outcome in ("unchanged", "rolled back"):
@@ -136,11 +141,14 @@ def one_round(clients, number, seconds):
             assert not old, (number, cell, outcome)
     # A change that has written nothing is not in the journal.
     change_id = next((change["change"] for change in journal()), "1-000000")
-    zk("undo", change_id, kill_after=random.uniform(0.01, seconds))
+    code, _ = zk("undo", change_id, kill_after=random.uniform(0.01, seconds))
     for _ in range(10):
-        if all(change["state"].endswith("rolled back") for change in journal() if change["change"] == change_id):
+        # An exit code of 0 is trusted, so a false one fails the checks below.
+        states = [change["state"] for change in journal() if change["change"] == change_id]
+        if code == 0 or all(state.endswith("rolled back") for state in states):
             break
-        zk("undo", change_id)
+        code, _ = zk("undo", change_id)
+    counts[f"undo exits with {code}"] += 1
     for cell, client in clients.items():
         counts["rival writes"] += len(rivals[cell])
         found = read(client, top)
@@ -164,7 +172,7 @@ def main():
     for number in range(ROUNDS):
         seconds = one_round(clients, number, seconds)
     print(dict(counts))
-    assert all(counts[fault] for fault in ("lost replies", "kills", "rival writes")), "too few rounds for all faults"
+    assert all(counts[fault] for fault in ("lost replies", "lost requests", "signals", "rival writes")), "too few rounds for all faults"
 
 
 main()

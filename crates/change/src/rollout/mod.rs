@@ -45,6 +45,8 @@
 mod apply;
 mod edits;
 mod left;
+#[cfg(test)]
+mod model_tests;
 mod plan;
 mod planning;
 mod progress;
