@@ -1,16 +1,14 @@
 //! `Damage`: what a plan would destroy. It depends on the edits alone, not on the command that has made them.
 
 use std::collections::HashSet;
-use std::net::IpAddr;
 
 use futures::future::try_join_all;
-use ipnet::IpNet;
 use zkcells::internal::null;
 use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath,
 };
 
-use crate::openness::admits_others;
+use crate::openness::{admits_others, is_for};
 use crate::rollout::{CellPlan, Edit, Plan, key_of};
 
 /// How many cases of one kind are kept.
@@ -166,17 +164,6 @@ fn may_administer(acl: &[Acl], identities: &[Identity]) -> bool {
             matches!(&*entry.scheme, "world" | "auth")
                 || identities.iter().any(|it| is_for(entry, it))
         })
-}
-
-fn is_for(entry: &Acl, identity: &Identity) -> bool {
-    let is_in_range =
-        || Some(entry.id.parse::<IpNet>().ok()?.contains(&identity.user.parse::<IpAddr>().ok()?));
-    entry.scheme == identity.scheme
-        && match &*entry.scheme {
-            "digest" => entry.id.split(':').next() == Some(&*identity.user),
-            "ip" => entry.id == identity.user || is_in_range() == Some(true),
-            _ => entry.id == identity.user,
-        }
 }
 
 #[cfg(test)]

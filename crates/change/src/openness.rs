@@ -1,6 +1,9 @@
 //! Compares ACLs, so that a copy is never more open than its source.
 
-use zkcells::{Acl, Perms};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use zkcells::{Acl, Identity, Perms};
 
 /// Whether `acl` protects nothing, because every client may replace it.
 pub fn is_open(acl: &[Acl]) -> bool {
@@ -40,6 +43,18 @@ pub(crate) fn may_replace(existing: &[Acl], source: &[Acl]) -> bool {
 fn granted(acl: &[Acl], entry: &Acl) -> Perms {
     let matching = acl.iter().filter(|other| is_world(other) || other.is_same_identity(entry));
     matching.fold(Perms::NONE, |perms, other| perms | other.perms)
+}
+
+/// Whether `entry` applies to a session with `identity`. Passwords are not compared.
+pub(crate) fn is_for(entry: &Acl, identity: &Identity) -> bool {
+    let is_in_range =
+        || Some(entry.id.parse::<IpNet>().ok()?.contains(&identity.user.parse::<IpAddr>().ok()?));
+    entry.scheme == identity.scheme
+        && match &*entry.scheme {
+            "digest" => entry.id.split(':').next() == Some(&*identity.user),
+            "ip" => entry.id == identity.user || is_in_range() == Some(true),
+            _ => entry.id == identity.user,
+        }
 }
 
 fn is_world(entry: &Acl) -> bool {

@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use bytes::Bytes;
 use zkcells::internal::null;
 use zkcells::internal::tree::{Entry, Versions, get_all};
-use zkcells::{Acl, Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
+use zkcells::{
+    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath,
+};
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
 use super::left::{CHANGED, CHANGED_ACL, Copies, Left, NEW_DATA, stays};
@@ -23,7 +25,7 @@ use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, OPERATION, Page, Plan, PlanAge,
     RolloutEvent, Supervisor, missing_ancestors,
 };
-use crate::openness::{admits_others, is_open};
+use crate::openness::{admits_others, is_for, is_open};
 
 /// The result of [`Rollout::reversal`](super::Rollout::reversal).
 #[derive(Clone, Debug, Default)]
@@ -70,6 +72,8 @@ pub(super) struct CellReversal {
     restored: HashSet<u64>,
     /// The ancestors of the current page's deleted nodes that are missing, too.
     missing: BTreeSet<ZkPath>,
+    /// Who this client is, if the plan has temporary ACLs. Servers before 3.7 do not report it.
+    identities: Vec<Identity>,
 }
 
 /// Reads the nodes of the edits that were sent, and returns the writes that roll them back.
@@ -202,12 +206,6 @@ fn without_opening(temporary: &[Acl], last: &[Acl]) -> Vec<Acl> {
     temporary.iter().map(entry).collect()
 }
 
-/// Whether `node` has the temporary ACL of `planned`, from the rollout or a rollback. `last` is to replace that ACL.
-fn has_temporary_acl(node: &Entry, planned: &Entry, last: &[Acl]) -> bool {
-    is_stored_acl(&planned.acl, &node.acl)
-        || is_stored_acl(&without_opening(&planned.acl, last), &node.acl)
-}
-
 impl CellReversal {
     /// Returns the positions of the `edits` that need no further attempt once `plan` is applied.
     ///
@@ -239,6 +237,7 @@ impl CellReversal {
         let checks_originals = self.left.copies == Copies::Redundant;
         let is_needed = |(index, edit): &(usize, &Edit)| match progress.state(*index) {
             EditState::Unknown | EditState::Applied => true,
+            EditState::Pending if edit.is_later_acl() => true,
             _ => checks_originals && matches!(edit, Edit::Delete(_)),
         };
         let needed: Vec<_> = page.numbered().rev().filter(is_needed).collect();
@@ -247,8 +246,12 @@ impl CellReversal {
         let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
         let nodes = read_nodes(conn, &edits, progress);
         let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
+        let nodes = nodes?;
         self.missing = missing;
-        for ((index, edit), node) in needed.into_iter().zip(nodes?) {
+        if let Some(edit) = edits.iter().find(|edit| edit.is_later_acl()) {
+            self.identities = conn.who_am_i(edit.path()).await.unwrap_or_default();
+        }
+        for ((index, edit), node) in needed.into_iter().zip(nodes) {
             let state = progress.state(index);
             let is_there = match (edit, node) {
                 // Another client may have deleted an original that the move has left, or that has been restored.
@@ -261,6 +264,16 @@ impl CellReversal {
                                 && !node.stat.is_ephemeral()
                                 && node.data == original.data)
                     })
+                }
+                // The rollout may have stopped between a temporary ACL and this edit.
+                (Edit::SetAcl { before, acl }, node) if state == EditState::Pending => {
+                    if let Ok(Some(node)) = node
+                        && node.stat.aversion == before.stat.aversion
+                        && is_stored_acl(&before.acl, &node.acl)
+                    {
+                        self.close_temporary_acl(before, acl, node);
+                    }
+                    true
                 }
                 (_, node) => {
                     let inverses = self.plan.len();
@@ -375,23 +388,51 @@ impl CellReversal {
     fn revert_final_acl(&mut self, edit: &Edit, before: &Entry, acl: &[Acl], node: Entry) {
         if has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
             let temporary = without_opening(&before.acl, acl);
-            // The temporary ACL of a new node only adds permissions for its administrators.
+            // The temporary ACL of a new node only adds permissions for this client or its administrators.
             let is_new = before.stat.aversion == 0;
             if !is_new && admits_others(&temporary, acl) && !has_kept_data(&node, before) {
                 return self.leave(edit, NEW_DATA);
             }
             self.set_acl_last(after_set_acl(node.clone(), temporary.clone()), acl);
             self.plan.push(Edit::SetAcl { before: node, acl: temporary });
-        } else if has_temporary_acl(&node, before, acl) {
-            self.set_acl_last(node, acl);
+        } else if self.has_temporary_acl(&node, before, acl) {
+            self.close_temporary_acl(before, acl, node);
         } else {
             // It may have its old ACL. The earlier edits of the node find that out.
             self.checked_acls.remove(&key_of(&node.path));
         }
     }
 
+    /// Whether `node` has the temporary ACL of `planned`, from the rollout or a rollback. `last` is to replace that ACL.
+    fn has_temporary_acl(&self, node: &Entry, planned: &Entry, last: &[Acl]) -> bool {
+        if node.stat.aversion == planned.stat.aversion && is_stored_acl(&planned.acl, &node.acl) {
+            return true;
+        }
+        // `auth` also matches a user whom a colleague has added to the final ACL.
+        let is_own = |entry: &Acl| {
+            planned.acl.contains(entry)
+                || self.identities.is_empty()
+                || self.identities.iter().any(|it| is_for(entry, it))
+        };
+        is_stored_acl(&without_opening(&planned.acl, last), &node.acl)
+            && node.acl.iter().all(is_own)
+    }
+
+    /// Notes that `node` has the temporary ACL of `planned`. If it stays, it gets as much of `last` as its data allows.
+    fn close_temporary_acl(&mut self, planned: &Entry, last: &[Acl], node: Entry) {
+        let mut acl = last.to_vec();
+        if !has_size_of(&node, planned) || node.data != planned.data {
+            acl.retain(|entry| !admits_others(std::slice::from_ref(entry), &node.acl));
+        }
+        if acl.is_empty() {
+            acl.clone_from(&node.acl);
+        }
+        self.set_acl_last(node, &acl);
+    }
+
     /// Gives `node` the ACL of `before` again, which `edit` has replaced by `acl`.
     fn revert_acl(&mut self, edit: &Edit, before: &Entry, acl: &[Acl], mut node: Entry) {
+        let present_aversion = node.stat.aversion;
         let is_temporary = self.predict_acl(&mut node);
         let gets_old_data = self.with_old_data.contains(&key_of(&node.path));
         if is_stored_acl(&before.acl, &node.acl) {
@@ -411,7 +452,7 @@ impl CellReversal {
                 node.stat.version = node.stat.version.wrapping_add(1);
             }
             let acl = before.acl.clone();
-            let inverse = if is_temporary {
+            let inverse = if node.stat.aversion != present_aversion {
                 Edit::later_acl(node, acl)
             } else {
                 Edit::SetAcl { before: node, acl }

@@ -814,3 +814,48 @@ async fn no_write_reaches_the_tree_to_which_the_address_has_switched() {
         }
     }
 }
+
+/// Returns Ann's connection, and a rollout that has created `new` with a temporary ACL and then sealed it.
+async fn sealed_node() -> (MemoryConn, Rollout) {
+    let ann = zkcells::SessionOptions::default().with_auth(zkcells::Auth::digest("ann", "word"));
+    let conn = fleet().await.ensemble().connect_with(ann);
+    let sealed = Acl::digest(Perms::READ | Perms::ADMIN, "ann", "word");
+    let temporary = vec![sealed.clone(), Acl::creator(Perms::ALL)];
+    let node = path("a", "new");
+    let edits =
+        [create(node.clone(), temporary.clone()), later_acl(node, temporary, 0, vec![sealed])];
+    let rollout = run(&conn, edits).await;
+    (conn, rollout)
+}
+
+#[tokio::test]
+async fn a_user_whom_a_colleague_has_added_is_not_taken_for_a_temporary_entry() {
+    for (user, outcome) in [("bob", "changed"), ("ann", "rolled back")] {
+        let (conn, mut rollout) = sealed_node().await;
+        let (mut acl, _) = conn.acl(path("a", "new")).await.unwrap();
+        acl.push(Acl::digest(Perms::ALL, user, "word"));
+        conn.set_acl(path("a", "new"), acl, Version::Any).await.unwrap();
+        assert_eq!(outcomes(&rollout.roll_back(&conn, &Unsupervised).await), [outcome]);
+    }
+}
+
+#[tokio::test]
+async fn a_temporary_acl_is_closed_without_widening_if_its_node_stays() {
+    for state in [EditState::Pending, EditState::Unknown] {
+        let conn = fleet().await;
+        let node = path("a", "config");
+        let kept = Acl::world(Perms::READ | Perms::WRITE | Perms::ADMIN);
+        let with = |ip| vec![kept.clone(), Acl::new(Perms::ALL, "ip", ip)];
+        let first = Edit::SetAcl {
+            before: read_with_acl(&conn, &node).await.unwrap(),
+            acl: with("10.0.0.1"),
+        };
+        run(&conn, [first.clone()]).await;
+        conn.set(&node, "rival", Version::Any).await.unwrap();
+        let last = later_acl(node.clone(), with("10.0.0.1"), 1, with("10.0.0.2"));
+        let mut rollout = Rollout::with_state(Plan::from_iter([first, last]), EditState::Applied);
+        rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![1], state });
+        rollout.roll_back(&conn, &Unsupervised).await;
+        assert_eq!(conn.acl(&node).await.unwrap().0, [kept], "{state:?}");
+    }
+}
