@@ -658,6 +658,7 @@ async fn undo_goes_by_the_present_state_of_a_node() {
         ("create $new x", "zk chmod n-d $new; zk chmod n+d $new", true),
         ("create $new x", "zk rm $new; zk create --acl auth::cdrwa $new x", false),
         ("create $new x", "zk touch $new/child", false),
+        ("create -p $new/brokers/seqid", "zk touch $new/brokers/seqid", false),
         ("rm $old", "zk create $old data", true),
         ("rm $old", "zk create $old other; zk rm $old", true),
         ("rm $old", "zk touch $old", false),
@@ -984,6 +985,13 @@ async fn all_removed_indices_refer_to_the_original_array() {
     let left = Fleet::start().await.ok(r#"node=/zk/a/app/config; zk set $node '{"hosts":[0,1,2]}'
         zk patch $node --remove hosts.0 --remove hosts.1; zk cat $node"#);
     assert_eq!(left, r#"{"hosts":[2]}"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_keeps_the_only_copies_of_a_repeated_move() {
+    let script = r#"echo ann:word > ann; move="zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes"
+        $move; zk undo 2 --yes; zk rm -r /zk/b/app/moved; $move; zk undo 1 --yes"#;
+    Fleet::start().await.assert_all(&[(script, 1, "run zk undo 6 first")]);
 }
 
 mod real_time {

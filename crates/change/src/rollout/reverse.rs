@@ -156,6 +156,12 @@ async fn read_nodes(
     Ok(nodes)
 }
 
+/// Whether one of the two nodes is ephemeral, and the other does not belong to the same session.
+fn has_other_owner(node: &Entry, before: &Entry) -> bool {
+    (node.stat.is_ephemeral() || before.stat.is_ephemeral())
+        && node.stat.ephemeral_owner != before.stat.ephemeral_owner
+}
+
 fn has_size_of(node: &Entry, before: &Entry) -> bool {
     usize::try_from(node.stat.data_length) == Ok(before.data.len())
 }
@@ -308,11 +314,20 @@ impl CellReversal {
         };
         match (edit, node) {
             (Edit::Create(_), None) => {}
-            (Edit::Create(new), Some(node)) => {
+            (Edit::Create(new), Some(mut node)) => {
                 let is_unfinished = state == EditState::Unknown && is_half_created(new, &node);
-                if node.stat.is_ephemeral() || !(has_data(&node, &new.data) || is_unfinished) {
+                let has_counted =
+                    Versions::Counters.include(&node) && node.stat.version > new.stat.version;
+                if node.stat.is_ephemeral()
+                    || has_counted
+                    || !(has_data(&node, &new.data) || is_unfinished)
+                {
                     self.leave(edit, CHANGED);
                 } else if self.has_created_acl(new, &node, progress) {
+                    // A redo needs the password hashes, which the plan has.
+                    if node.hidden_acl().is_some() && new.acl.iter().all(|it| it.scheme != "auth") {
+                        node.acl.clone_from(&new.acl);
+                    }
                     self.delete(edit, node);
                 } else {
                     self.leave(edit, CHANGED_ACL);
@@ -320,10 +335,7 @@ impl CellReversal {
             }
             (Edit::Set { before, .. }, Some(node)) if null::is_same(&node.data, &before.data) => {}
             (Edit::Set { before, data }, Some(node)) => {
-                let is_of_session = node.stat.is_ephemeral() || before.stat.is_ephemeral();
-                if node.data != *data
-                    || (is_of_session && node.stat.ephemeral_owner != before.stat.ephemeral_owner)
-                {
+                if node.data != *data || has_other_owner(&node, before) {
                     self.leave(edit, CHANGED);
                 } else if !self.has_old_acl(before, &node) {
                     self.leave(edit, CHANGED_ACL);
@@ -439,6 +451,8 @@ impl CellReversal {
             self.last_acls.remove(&node.path);
         } else if !is_temporary && !has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
             self.leave(edit, CHANGED_ACL);
+        } else if has_other_owner(&node, before) {
+            self.leave(edit, CHANGED);
         } else if let Some(why) = edit.irreversibility() {
             self.left.add(edit, why);
         } else if admits_others(&before.acl, &node.acl)

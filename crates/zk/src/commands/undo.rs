@@ -164,12 +164,19 @@ fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = 
 
 /// Fails if the change `id` has made the copies of a move, and the delete of the originals or its redo is in place.
 fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
+    // A repeated move has made the same copies.
+    let title = |id| journal.find(id).map(|it| it.header.title);
+    let places = |id| {
+        let (copy, _) = journal.load(id).ok()?;
+        Some(Vec::from_iter(copy.trees.into_values().map(|tree| (tree.servers, tree.server_path))))
+    };
+    let is_same_move = |copy| title(copy) == title(id) || places(copy) == places(id);
     for change in journal.changes()?.take_while(|later| later.id > id) {
         let reverted: Vec<_> = reverted_changes(journal, &change).collect();
         let first = reverted
             .last()
             .map_or(change.header.copied_by, |first| journal.find(*first)?.header.copied_by);
-        if first == Some(id)
+        if first.is_some_and(is_same_move)
             && reverted.len().is_multiple_of(2)
             && change.ending != Some(Ending::RolledBack)
         {
