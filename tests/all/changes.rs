@@ -994,6 +994,14 @@ async fn undo_keeps_the_only_copies_of_a_repeated_move() {
     Fleet::start().await.assert_all(&[(script, 1, "run zk undo 6 first")]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_create_can_be_undone_after_the_default_acl_has_changed() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"sed 's/"root"/"acl":["world:anyone:rwa"],&/' cells.json > acl.json
+        zk --config acl.json touch /zk/a/app/new; zk undo 1 --yes"#);
+    assert!(fleet.is_unchanged());
+}
+
 mod real_time {
     use std::time::Duration;
 

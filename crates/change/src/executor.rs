@@ -150,6 +150,7 @@ impl Assessed {
         let canaries = change.rollout.plan().cells().iter().filter(|cell| cell.edits.is_empty());
         let canaries: Vec<_> = canaries.map(|cell| cell.cell.clone()).collect();
         change.reads.retain(|read| canaries.iter().any(|cell| cell == cell_name(&read.path)));
+        change.use_default_acls();
         let journal = Journal::create();
         let journal_error = journal.as_ref().err().filter(|_| !change.header.no_undo).cloned();
         let file = match journal.and_then(|it| it.map(|it| it.begin(&change)).transpose()) {

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use zkcells::internal::tree::TreeIdentity;
-use zkcells::{Error, ErrorKind, Result};
+use zkcells::{Acl, Error, ErrorKind, Result};
 use zkcells_os::files;
 
 use crate::Fingerprint;
@@ -187,6 +187,8 @@ pub struct Tree {
     pub server_path: String,
     /// Identifies the tree.
     pub identity: TreeIdentity,
+    /// The ACL of the nodes that the change creates without one, if it is known.
+    pub default_acl: Option<Vec<Acl>>,
 }
 
 /// How a change has ended.
@@ -257,6 +259,13 @@ impl Change {
             cell.edits.write_to(writer)?;
         }
         writer.flush()
+    }
+
+    /// Gives the rollout the default ACLs of its trees.
+    pub(crate) fn use_default_acls(&mut self) {
+        for (cell, tree) in &self.trees {
+            self.rollout.set_default_acl(cell, tree.default_acl.clone());
+        }
     }
 
     /// If `event` is the restore of a node that identifies one of the trees, accepts the new node, too.
@@ -543,6 +552,7 @@ impl Journal {
                     "a crash has cut its plan, so it cannot be undone; check its nodes",
                 )
             })?;
+        change.use_default_acls();
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
         for later in later.iter().rev() {
             self.follow_restores(later, &mut change);

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Place, TreeIdentity, TreePin};
-use zkcells::{Address, CellName, Cells, Conn, Result, ZkPath};
+use zkcells::{Acl, Address, CellName, Cells, Conn, Result, ZkPath};
 
 use crate::rollout::{CellPlan, Edit};
 
@@ -20,6 +20,12 @@ pub fn place_of(cells: &Cells, cell_depth: usize, path: &ZkPath) -> Option<Place
         other => (other.to_string(), mounted),
     };
     Some(Place::new(path.clone(), servers, Some(server_path)))
+}
+
+/// Returns the ACL that `path` gets if it is created without one. For `cell_depth`, see [`place_of`].
+pub fn default_acl(cells: &Cells, cell_depth: usize, path: &ZkPath) -> Option<Vec<Acl>> {
+    let name = if cell_depth == 0 { CellName::local() } else { Cells::cell_of(path).ok()? };
+    Some(cells.cell(&name).ok()?.acl.unwrap_or_else(Acl::open))
 }
 
 /// Identifies the tree of `pin`, whose cell is at `top`, by nodes that `plan` does not delete.

@@ -231,9 +231,9 @@ impl Rollout {
     }
 
     /// Sets the default ACL of `cell`. Without it, a new node counts as having that ACL only until its ACL is set.
-    pub fn set_default_acl(&mut self, cell: &str, acl: Vec<Acl>) {
+    pub(crate) fn set_default_acl(&mut self, cell: &str, acl: Option<Vec<Acl>>) {
         if let Some(progress) = self.progress_of(cell) {
-            progress.default_acl = Some(acl);
+            progress.default_acl = acl;
         }
     }
 

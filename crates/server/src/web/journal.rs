@@ -16,7 +16,7 @@ use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal_of_at_most,
     read_with_acl,
 };
-use zkcells_change::trees::{lasting_identity, place_of};
+use zkcells_change::trees::{default_acl, lasting_identity, place_of};
 use zkcells_wire::OpCode;
 
 use super::command::command_line;
@@ -175,6 +175,7 @@ impl Job {
             path: path.to_string(),
             server_path: place.server_path.as_ref().unwrap_or(path).to_string(),
             servers: place.servers,
+            default_acl: default_acl(&self.writer.site.cells(), cell_depth, path),
             identity: lasting_identity(conn, top, &pin, plan.cells().first()).await?,
         };
         let cell = cell_name(path.as_str());

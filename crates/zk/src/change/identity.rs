@@ -6,10 +6,10 @@ use std::sync::Arc;
 use futures::future::{join_all, try_join_all};
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Recognition, TreePin};
-use zkcells::{Acl, CellName, Cells, Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::CellPlan;
-use zkcells_change::trees::lasting_identity;
+use zkcells_change::trees::{default_acl, lasting_identity};
 
 use super::routes::Routes;
 use super::targets::{cell_of, cell_top};
@@ -81,7 +81,15 @@ async fn tree_of(
         None => TreePin::take(conn, &path).await?,
     };
     let identity = lasting_identity(conn, &top, &pin, plan).await?;
-    Ok(Tree { path: path.to_string(), servers, server_path: server_path.to_string(), identity })
+    let is_configured = named_servers.is_none() && plan.is_some();
+    let default_acl = default_acl(&context.cells, depth, &path).filter(|_| is_configured);
+    Ok(Tree {
+        path: path.to_string(),
+        servers,
+        server_path: server_path.to_string(),
+        identity,
+        default_acl,
+    })
 }
 
 /// Returns the connection on which the paths of the stored `change` lead to its nodes.
@@ -144,8 +152,6 @@ pub(crate) struct Current {
     pub(crate) may_be_copy: bool,
     /// The stored tree, with its present address.
     pub(crate) tree: Tree,
-    /// The ACL of new nodes, if the configuration has the cell.
-    pub(crate) default_acl: Option<Vec<Acl>>,
 }
 
 /// Compares each tree of `change` with the one that `conn` from [`connect`] leads to.
@@ -174,10 +180,6 @@ async fn find_tree(
     let pin = TreePin::take(written, &path).await?;
     let renamed = rename_of(context, tree).and_then(|rename| rename.apply(&path));
     let path = renamed.unwrap_or(path);
-    let name =
-        if context.is_single_ensemble { Ok(CellName::local()) } else { Cells::cell_of(&path) };
-    let cell = name.and_then(|name| context.cells.cell(&name)).ok();
-    let default_acl = cell.map(|cell| cell.acl.unwrap_or_else(Acl::open));
     let address = address_of(context, &path);
     let has_same_address = address.as_ref().is_some_and(|address| is_address_of(tree, address));
     let recognition = match tree.identity.recognize(nodes).await? {
@@ -186,10 +188,11 @@ async fn find_tree(
         known => known,
     };
     let mut tree = tree.clone();
+    tree.default_acl = tree.default_acl.and(default_acl(&context.cells, cell_depth(), &path));
     if let Some(address) = address {
         (tree.servers, tree.server_path) = address;
     }
-    Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree, default_acl })
+    Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree })
 }
 
 /// Returns the error for a `cell` that leads to another tree than `change` was made on.

@@ -232,9 +232,6 @@ async fn attach(
                 "use the same configuration or --server, or accept this tree with --other-tree";
             return Err(identity::other_tree(change, &cell, advice));
         }
-        if let Some(acl) = current.default_acl.filter(|_| !change.header.is_for_quotas) {
-            change.rollout.set_default_acl(&cell, acl);
-        }
         change.rollout.set_pin(&cell, current.pin.clone());
         change.trees.insert(cell.clone(), current.tree);
         pins.insert(cell, current.pin);
