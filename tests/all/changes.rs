@@ -728,7 +728,7 @@ async fn each_change_can_be_undone_after_a_power_loss_has_left_only_its_plan() {
         let fleet = Fleet::start().await;
         let (code, _, stderr) = fleet.sh(&format!(
             "zk {change} --yes; zk undo 1 -n | grep -c unconfirmed: | grep -x 0
-            sed -Ei '/^..(event|end)/d' journal/1.jsonl; zk undo 1 -n | grep unconfirmed:; zk undo 1 --yes"
+            sed -Ei '/^..(event|end)/s/.*/damaged/' journal/1.jsonl; zk undo 1 -n | grep unconfirmed:; zk undo 1 --yes"
         ));
         if code != Some(0) || !fleet.is_unchanged() {
             wrong.push(format!("{change}: {stderr}"));

@@ -33,7 +33,7 @@ use crate::rollout::{
 };
 
 /// How many nodes of one cell may be deleted or overwritten without a confirmation.
-const MAX_UNCONFIRMED_NODES: usize = 100;
+const MAX_NODES_WITHOUT_PROMPT: usize = 100;
 
 /// The user's decision about the damage of a change.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,7 +104,7 @@ impl Proposal {
         let needs_confirmation = consent.always_asks
             || damage.tops.count + damage.lockouts.count > 0
             || (damage.irreversible.count > 0 && wants_undo && !consent.accepts_irreversible)
-            || damage.nodes > if spans_cells { 0 } else { MAX_UNCONFIRMED_NODES };
+            || damage.nodes > if spans_cells { 0 } else { MAX_NODES_WITHOUT_PROMPT };
         Ok(Assessed { damage, needs_confirmation, is_final, proposal: self })
     }
 }
@@ -153,15 +153,19 @@ impl Assessed {
         change.use_default_acls();
         let journal = Journal::create();
         let journal_error = journal.as_ref().err().filter(|_| !change.header.no_undo).cloned();
-        let file = match journal.and_then(|it| it.map(|it| it.begin(&change)).transpose()) {
+        let mut file = match journal.and_then(|it| it.map(|it| it.begin(&change)).transpose()) {
             Ok(file) => file,
             // Such a change loses nothing with the journal.
             Err(_) if change.header.no_undo => None,
             Err(_) if journal_error.is_some() && consent.accepts_no_journal => None,
             Err(err) => return Err(with_journal_advice(err)),
         };
-        if let Some(file) = file.as_ref().filter(|_| self.needs_confirmation) {
-            file.sync()?;
+        if self.needs_confirmation
+            && let Some(Err(err)) = file.as_ref().map(JournalFile::sync)
+            && let Some(file) = file.take()
+        {
+            file.discard();
+            return Err(with_journal_advice(err));
         }
         Ok(Execution {
             id: file.as_ref().map(|file| file.id),
@@ -211,7 +215,9 @@ impl Execution {
         let recorder = Recorder { file: &self.file, conn, reads, checker };
         let report = rollout.run(conn, &options, &recorder).await;
         let Some(file) = self.file.get_mut().take() else { return report };
-        if report.cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged) {
+        if report.cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged)
+            && !rollout.has_unconfirmed_writes()
+        {
             self.id = None;
             file.discard();
         } else if report.failure.is_none() {

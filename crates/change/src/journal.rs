@@ -510,11 +510,11 @@ impl Journal {
         let mut recent = self.changes().ok()?.take(10);
         let mut finished = Vec::new();
         recent.find(|it| {
-            if it.ending.is_some() {
+            if it.ending == Some(Ending::Done) {
                 finished.push(it.header.title.clone());
             }
             let is_plan = matches!(it.header.kind, Kind::Plan { .. }) && it.header.undoes.is_none();
-            is_plan && !it.is_running && !finished.contains(&it.header.title)
+            is_plan && it.ending.is_none() && !it.is_running && !finished.contains(&it.header.title)
         })
     }
 
@@ -544,14 +544,14 @@ impl Journal {
                 change.rollout.replay(&event);
             }
         })?;
-        // A kill may have cut the last line.
-        file.set_len(length).map_err(failed)?;
         let mut change =
             change.or_else(|| content.into_change(EditState::Unknown)).ok_or_else(|| {
                 damaged(&path).with_detail(
-                    "a crash has cut its plan, so it cannot be undone; check its nodes",
+                    "a crash has cut its plan, so it cannot be undone; check its nodes, or name an earlier change by its id",
                 )
             })?;
+        // A crash may have cut the last event.
+        file.set_len(length).map_err(failed)?;
         change.use_default_acls();
         let later: Vec<_> = self.changes()?.take_while(|later| later.id > id).collect();
         for later in later.iter().rev() {
@@ -596,6 +596,7 @@ fn read_lines(file: &File, path: &Path, mut add: impl FnMut(Line)) -> Result<u64
     let mut reader = BufReader::new(file);
     let mut line = Vec::new();
     let mut length = 0;
+    let mut has_edits = false;
     loop {
         line.clear();
         let read = (&mut reader).take(MAX_LINE_BYTES).read_until(b'\n', &mut line);
@@ -604,7 +605,15 @@ fn read_lines(file: &File, path: &Path, mut add: impl FnMut(Line)) -> Result<u64
             return Ok(length);
         }
         length += line.len() as u64;
-        add(serde_json::from_slice(&line).map_err(|_| damaged(path))?);
+        match serde_json::from_slice(&line) {
+            Ok(parsed) => {
+                has_edits |= matches!(parsed, Line::Edit(_));
+                add(parsed);
+            }
+            // The header shows if an edit is missing, and an undo can do without an event.
+            Err(_) if has_edits => {}
+            Err(_) => return Err(damaged(path)),
+        }
     }
 }
 
@@ -669,7 +678,7 @@ impl Content {
 /// The locked file of one change.
 ///
 /// Each method hands its line to the system, so that it survives the death of this process. Errors are ignored,
-/// because an undo needs only the plan.
+/// because an undo takes a missing event as a possible write.
 #[derive(Debug)]
 pub struct JournalFile {
     /// The id of the change.
@@ -678,7 +687,7 @@ pub struct JournalFile {
     pub kind: Kind,
     path: PathBuf,
     writer: BufWriter<File>,
-    /// Whether a write has failed. It may have cut a line, so a further line would make the whole file unreadable.
+    /// Whether a write has failed. It may have cut a line, which the next line would continue.
     has_failed: bool,
 }
 

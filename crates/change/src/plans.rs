@@ -160,8 +160,8 @@ pub fn groups<'a>(
     length: Length,
 ) -> Result<impl Iterator<Item = Result<Vec<Group>>>> {
     let subtrees = match length {
-        Length::Short => deleted_subtrees(plan, is_shown)?,
-        Length::Full => HashMap::new(),
+        Length::Short if plan.unconfirmed_nodes() == 0 => deleted_subtrees(plan, is_shown)?,
+        _ => HashMap::new(),
     };
     let is_atomic = plan.is_atomic();
     let grouping = Grouping { is_shown, masking, length, subtrees, is_atomic, plan };

@@ -261,7 +261,7 @@ impl Rollout {
                     (EditState::Pending | EditState::Skipped, _) => CellOutcome::Unchanged,
                     (EditState::RolledBack, _) => CellOutcome::RolledBack,
                     (EditState::Unknown, CellOutcome::Changed) if !is_left => {
-                        CellOutcome::RolledBack
+                        CellOutcome::Unchanged
                     }
                     (_, outcome) => outcome,
                 };

@@ -240,6 +240,11 @@ pub(crate) async fn write(
         }
         return Ok(Executed::Applied(rollout.into_plan(), problems));
     };
+    let is_settled = cells.iter().all(|cell| cell.outcome != CellOutcome::Unknown);
+    if let Some(id) = id.filter(|_| can_be_undone && is_settled && rollout.has_unconfirmed_writes())
+    {
+        print_message(format!("an unconfirmed write may still arrive; zk undo {id} looks again"));
+    }
     if matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]) {
         if !is_conflict(&failure) {
             return Err(failure.into());
