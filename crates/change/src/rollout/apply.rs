@@ -140,7 +140,7 @@ impl Earlier {
     }
 }
 
-/// Finds out which edits of unknown outcome were applied. Fails unless the nodes of all others are as planned.
+/// Fails unless the nodes of all open edits are as planned.
 pub(super) async fn compare(
     conn: &dyn Conn,
     plan: &CellPlan,
@@ -160,7 +160,9 @@ pub(super) async fn compare(
     Ok(())
 }
 
-/// Like `compare`, for one page. An undo or a rollback skips the edits whose nodes have changed, instead of failing.
+/// Like `compare`, for one page. It also finds out which edits of unknown outcome were applied.
+///
+/// An undo or a rollback skips the edits whose nodes have changed, instead of failing.
 async fn compare_page(
     conn: &dyn Conn,
     plan: &CellPlan,

@@ -26,14 +26,14 @@
 //!
 //! # Who wins a race
 //!
-//! Other clients always win. Before transactions are sent, their nodes are read again, and must have the `czxid` and the
+//! Other clients win. Before transactions are sent, their nodes are read again, and must have the `czxid` and the
 //! version that the plan saw. Each write is then conditional on that version. A rollback reverts a node only while it
 //! has the data and the ACL that the plan gave it, whoever has written them. See [`Rollout::roll_back`].
 //!
 //! With waves, the written cells are read again after each check. So a canary that was reverted stops the rollout.
 //!
-//! One write of another client cannot be detected: in the round trip between that read and the write, it deletes the node
-//! and creates it again, with the same version.
+//! In the round trip between that read and the write, only the version that the write names is checked. That misses a
+//! node that is created again with the same version, a new ACL before a set, and new data before a new ACL.
 //!
 //! # Atomicity
 //!

@@ -1,4 +1,4 @@
-//! What a rollout knows about its own writes, and how it recognizes them in a node.
+//! How far the edits of a rollout have come, and how a node compares with an edit.
 
 use std::collections::HashSet;
 

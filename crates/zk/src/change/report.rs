@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use zkcells::{Error, ZkPath};
-use zkcells_change::journal::{ChangeId, Schedule};
+use zkcells_change::journal::{Change, ChangeId, Schedule};
 use zkcells_change::plans::{self, Group, Length, Masking};
 use zkcells_change::rollout::{
     CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, waves,
@@ -27,9 +27,14 @@ const MAX_PRINTED_PROBLEMS: usize = 10;
 /// The most waves that a plan lists.
 const MAX_WAVES: usize = 12;
 
-/// Returns the end of a message about the partly applied `plan`. A repeated move would find its copies in the way.
-pub(super) fn repeat_advice(plan: &Plan) -> &'static str {
-    if plan.is_move { "" } else { "; to finish, repeat the original command (unless it appends)" }
+/// Returns the end of a message about a `change` that is partly applied.
+///
+/// A repeated move would find its copies in the way, and a repeated rollout would not check the cells that it has written.
+pub(super) fn repeat_advice(change: &Change) -> &'static str {
+    if change.rollout.plan().is_move || !change.header.schedule.waves.is_empty() {
+        return "";
+    }
+    "; to finish, repeat the original command (unless it appends)"
 }
 
 /// What is shown besides a plan, and what is left out of it.

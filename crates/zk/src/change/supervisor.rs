@@ -65,10 +65,7 @@ impl Drop for Running<'_> {
         print_message(match (change.header.undoes.or(rolling_back), id) {
             (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
             (None, Some(id)) if *can_be_undone => {
-                format!(
-                    "interrupted; zk undo {id} rolls back{}",
-                    repeat_advice(change.rollout.plan())
-                )
+                format!("interrupted; zk undo {id} rolls back{}", repeat_advice(change))
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");

@@ -205,6 +205,7 @@ pub(crate) async fn write(
 ) -> Result<Executed, Stop> {
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view).await;
+    let repeat = report::repeat_advice(&execution.change);
     let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
         execution;
     let is_undo = view.is_undo;
@@ -273,7 +274,6 @@ pub(crate) async fn write(
         }
         id if any(CellOutcome::Changed) && !rollout.is_rolling_back() => {
             let undo = id.map(|id| format!("; zk undo {id} rolls back")).unwrap_or_default();
-            let repeat = report::repeat_advice(rollout.plan());
             format!("{change}stopped, and is partly applied{undo}{repeat}")
         }
         _ if any(CellOutcome::Changed) => {
