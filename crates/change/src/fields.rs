@@ -555,11 +555,6 @@ pub(crate) fn list_items(value: &str) -> Vec<&str> {
 /// Arrays are replaced whole. Returns `None` if a repeated key changes, if more than 1,000 fields change, if their
 /// names would take more than 16 MiB, or if a top-level key has an unpaired surrogate.
 pub fn edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
-    all_edits_between(old, new).filter(|edits| edits.len() <= MAX_EDITS)
-}
-
-/// Like [`edits_between`], but without the limit on their number, for edits that are not applied.
-fn all_edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
     let mut edits = Vec::new();
     if let Some((old, new)) = line_fields(old).zip(line_fields(new)) {
         for KeyChange { key, new, .. } in changed_keys(&old, &new, str::to_owned)? {
@@ -581,7 +576,7 @@ fn all_edits_between(old: &[u8], new: &[u8]) -> Option<Vec<FieldEdit>> {
             &mut budget,
         )?;
     }
-    Some(edits)
+    (edits.len() <= MAX_EDITS).then_some(edits)
 }
 
 /// The most edits between two texts. [`patch`] scans the text once for each edit.
@@ -648,32 +643,10 @@ fn add_edits(
     Some(())
 }
 
-/// Returns `current` with the changes from `base` to `changed`, field by field, as a merge in Git does.
-///
-/// Returns `None` if a changed field has a third value in `current`, or if [`edits_between`] cannot compare `base`
-/// with both other texts. The limit of 1,000 fields applies only to the changes from `base` to `changed`.
-///
-/// ```
-/// use zkcells_change::fields::merge;
-/// let merged = merge(br#"{"a":1,"b":1}"#, br#"{"a":2,"b":1}"#, br#"{"a":1,"b":3}"#);
-/// assert_eq!(merged.unwrap(), br#"{"a":2,"b":3}"#);
-/// ```
-pub fn merge(base: &[u8], changed: &[u8], current: &[u8]) -> Option<Vec<u8>> {
-    let ours = edits_between(base, changed)?;
-    let theirs = all_edits_between(base, current)?;
-    let mut pending = Vec::new();
-    for edit in ours {
-        let keys = &edit.name().keys;
-        let overlaps = |other: &&FieldEdit| {
-            other.name().keys.starts_with(keys) || keys.starts_with(&other.name().keys)
-        };
-        match theirs.iter().find(overlaps) {
-            None => pending.push(edit),
-            Some(other) if *other == edit => {}
-            Some(_) => return None,
-        }
-    }
-    patch(&ZkPath::root(), current, &pending, MissingFields::ALLOWED).ok()
+/// Whether `current` has all changes from `base` to `changed`, field by field. Its other fields may have changed, too.
+pub(crate) fn includes_changes(base: &[u8], changed: &[u8], current: &[u8]) -> bool {
+    let edits = edits_between(base, changed).zip(edits_between(base, current));
+    edits.is_some_and(|(ours, all)| ours.iter().all(|edit| all.contains(edit)))
 }
 
 fn comments(data: &[u8]) -> impl Iterator<Item = &str> {
@@ -949,29 +922,27 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_changes_only_fields_that_nobody_else_has_changed() {
-        let base = r#"{"db":{"pool":1},"log":1}"#;
-        let changed = r#"{"db":{"pool":2},"log":1}"#;
+    fn a_change_is_included_while_its_own_fields_keep_their_values() {
+        let base = br#"{"db":{"pool":1},"log":1}"#;
+        let changed = br#"{"db":{"pool":2},"log":1}"#;
         for (current, expected) in [
-            (r#"{"db":{"pool":1},"log":2}"#, Some(r#"{"db":{"pool":2},"log":2}"#)),
-            (r#"{"db":{"pool":2}}"#, Some(r#"{"db":{"pool":2}}"#)),
-            (r#"{"db":{"pool":3},"log":1}"#, None),
-            (r#"{"log":1}"#, None),
+            (r#"{"db":{"pool":2}}"#, true),
+            (r#"{"db":{"pool":1},"log":2}"#, false),
+            (r#"{"db":{"pool":3},"log":1}"#, false),
+            (r#"{"log":1}"#, false),
         ] {
-            let merged = merge(base.as_bytes(), changed.as_bytes(), current.as_bytes());
-            assert_eq!(merged.as_deref(), expected.map(str::as_bytes), "{current}");
+            assert_eq!(includes_changes(base, changed, current.as_bytes()), expected, "{current}");
         }
-        assert_eq!(merge(b"a=1\nb=1", b"a=2\nb=1", b"a=1\nb=3").unwrap(), b"a=2\nb=3");
     }
 
     #[test]
-    fn objects_are_merged_unless_a_repeated_key_changes() {
+    fn objects_are_compared_unless_a_repeated_key_changes() {
         for form in ["OBJECT", r#"{"db":OBJECT}"#] {
             let text = |a, b, c| {
                 let object = format!(r#"{{"a":1,"a":{a},"b":{b},"c":{c}}}"#);
                 form.replace("OBJECT", &object).into_bytes()
             };
-            assert_eq!(merge(&text(2, 1, 1), &text(2, 2, 1), &text(2, 1, 3)), Some(text(2, 2, 3)));
+            assert!(includes_changes(&text(2, 1, 1), &text(2, 2, 1), &text(2, 2, 3)));
             assert_eq!(edits_between(&text(2, 1, 1), &text(3, 1, 1)), None);
         }
     }
@@ -979,7 +950,7 @@ mod tests {
     #[test]
     fn a_key_with_an_unpaired_surrogate_is_not_mistaken_for_an_index() {
         let text = br#"{"\ud800":1,"b":1}"#;
-        assert_eq!(merge(br#"{"b":1}"#, text, br#"{"b":2}"#), None);
+        assert_eq!(edits_between(br#"{"b":1}"#, text), None);
         assert_eq!(patched(r#"{"\ud800":1}"#, "0=2").unwrap(), r#"{"\ud800":1,"0":2}"#);
     }
 
@@ -1005,17 +976,12 @@ mod tests {
 
         let lines = |value| (0..1001).map(|key| format!("{key}={value}\n")).collect::<String>();
         assert!(edits_between(lines(1).as_bytes(), lines(2).as_bytes()).is_none());
-        // The limit does not apply to the changes of another client.
-        let [base, changed, current] = [lines(1) + "a=1", lines(1) + "a=2", lines(2) + "a=1"];
-        let merged = merge(base.as_bytes(), changed.as_bytes(), current.as_bytes());
-        assert_eq!(merged, Some((lines(2) + "a=2").into_bytes()));
     }
 
     #[test]
-    fn lines_are_merged_unless_a_repeated_key_changes() {
-        let merged = merge(b"a=1\na=2\nb=1\nc=1", b"a=1\na=2\nb=2\nc=1", b"a=1\na=2\nb=1\nc=3");
-        assert_eq!(merged.unwrap(), b"a=1\na=2\nb=2\nc=3");
-        assert_eq!(merge(b"a=1\na=2\nb=1", b"a=2\nb=1", b"a=1\na=2\nb=3"), None);
+    fn lines_are_compared_unless_a_repeated_key_changes() {
+        assert_eq!(edits_between(b"a=1\na=2\nb=1", b"a=1\na=2\nb=2").unwrap().len(), 1);
+        assert_eq!(edits_between(b"a=1\na=2\nb=1", b"a=2\nb=1"), None);
     }
 
     #[test]

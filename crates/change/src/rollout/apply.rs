@@ -389,10 +389,8 @@ impl CellWriter<'_> {
             && !plan.edits.is_paged()
             && !self.progress.is_move
             && self.next_run(&open, 1) == [open.len()];
-        // A paged plan is compared here only for unknown outcomes. `skip_changed` reads the nodes that each run
-        // replaces.
-        let mut needs_comparison = unknown_edits(page, self.progress).next().is_some()
-            || !(is_just_read || plan.edits.is_paged());
+        // In a paged plan, `skip_changed` reads the nodes that each run replaces.
+        let mut needs_comparison = !(is_just_read || plan.edits.is_paged());
         let mut tops: Vec<_> =
             open.iter().filter_map(|(index, edit)| Some((*index, restored_top(edit)?))).collect();
         let mut fruitless_rounds = 0;
@@ -420,7 +418,7 @@ impl CellWriter<'_> {
                 self.max_edits = self.max_edits.saturating_mul(2);
                 continue;
             };
-            let is_final = matches!(err.kind(), ErrorKind::Io | ErrorKind::WrongEnsemble);
+            let is_final = err.kind() == ErrorKind::WrongEnsemble;
             let is_refused = !is_final && !err.may_have_applied() && !err.is_unavailable();
             let lost: Vec<_> = unknown_edits(page, self.progress).collect();
             // A refused edit of unknown outcome may have been applied by its first copy.

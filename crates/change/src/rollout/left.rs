@@ -55,7 +55,7 @@ impl Left {
     pub(super) fn add(&mut self, edit: &Edit, why: Error) {
         let is_new = self.paths.insert(key_of(edit.path()));
         if matches!(edit, Edit::SetAcl { .. }) {
-            self.note_other_acl(edit.path());
+            self.with_other_acl.insert(key_of(edit.path()));
         }
         // One conflict stops all edits of its node.
         if is_new || why.kind() != ErrorKind::BadVersion {
@@ -72,7 +72,7 @@ impl Left {
             self.miss_original();
         }
         if matches!(inverse, Edit::Create(_)) {
-            self.note_other_acl(path);
+            self.with_other_acl.insert(key_of(path));
             if why.kind() != ErrorKind::NodeExists {
                 let refusal = (ErrorKind::NoNode, "its parent is not restored");
                 self.refusals.insert(key_of((path, inverse.name())), refusal);
@@ -86,11 +86,6 @@ impl Left {
             self.refusals.insert(key_of((&parent, inverse.name())), refusal);
         }
         self.add(inverse, why.at(path));
-    }
-
-    /// Notes that the node `path` may not get its old ACL.
-    fn note_other_acl(&mut self, path: &ZkPath) {
-        self.with_other_acl.insert(key_of(path));
     }
 
     fn add_error(&mut self, why: Error) {

@@ -11,7 +11,7 @@ use zkcells_wire::quota::STATS_NODE;
 use super::left::Left;
 use super::plan::key_of;
 use super::{CellPlan, Edit, Supervisor};
-use crate::fields::merge;
+use crate::fields::includes_changes;
 use crate::openness::admits_others;
 
 /// How far one edit has come.
@@ -282,8 +282,7 @@ pub(super) fn is_in_place(edit: &Edit, node: Option<&Entry>) -> bool {
         (Edit::Create(new), None) => new.mode.is_some(),
         (Edit::Create(new), Some(node)) => new.data.is_empty() || has_data(node, &new.data),
         (Edit::Set { before, data }, Some(node)) => {
-            node.data == *data
-                || merge(&before.data, data, &node.data).is_some_and(|it| it == node.data)
+            node.data == *data || includes_changes(&before.data, data, &node.data)
         }
         (Edit::SetAcl { acl, .. }, Some(node)) => is_stored_acl(acl, &node.acl),
         (Edit::Set { .. } | Edit::SetAcl { .. }, None) => false,

@@ -367,7 +367,18 @@ impl CellReversal {
             (Edit::Delete(before), Some(node))
                 if node.stat.czxid == before.stat.czxid || before.stat.is_ephemeral() => {}
             (Edit::Delete(before), Some(node)) => self.finish_restore(edit, before, node),
-            _ => self.add_unconditional(edit),
+            (Edit::Blind(MultiOp::Create { path, options, .. }), _)
+                if options.mode.is_sequential() =>
+            {
+                let why = "the sequence number of the new node is unknown, so it is not deleted";
+                let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
+                self.left.add(edit, err.with_detail(why));
+            }
+            _ => {
+                if let Some(why) = edit.irreversibility() {
+                    self.left.add(edit, why);
+                }
+            }
         }
     }
 
@@ -512,21 +523,6 @@ impl CellReversal {
             self.leave(delete, "it has been created again, with another ACL");
         }
         self.raise_counters(delete, before, Some(&node));
-    }
-
-    fn add_unconditional(&mut self, edit: &Edit) {
-        let why = match edit {
-            Edit::Blind(MultiOp::Create { path, options, .. }) if options.mode.is_sequential() => {
-                let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
-                Some(err.with_detail(
-                    "the sequence number of the new node is unknown, so it is not deleted",
-                ))
-            }
-            edit => edit.irreversibility(),
-        };
-        if let Some(why) = why {
-            self.left.add(edit, why);
-        }
     }
 
     /// Adds the `inverse` of `edit`, unless what has stayed so far forbids that. Returns whether it was added.
