@@ -348,8 +348,11 @@ impl Reads {
     }
 
     /// Whether `line` may have another request in flight.
-    fn has_slot(&self, calls: &Calls, line: Line) -> bool {
+    fn has_slot(&self, calls: &Calls, line: Line, now: Moment) -> bool {
         let requests = |line: Line| calls.load(line).requests + self.size_requests[line as usize];
+        if line == Line::Scan && self.round_trip.is_probing(now) {
+            return requests(line) == 0;
+        }
         let limit = if self.round_trip.is_near() { MAX_NEAR_REQUESTS } else { MAX_IN_FLIGHT };
         requests(line) < MIN_LINE_REQUESTS
             || Line::BULK.into_iter().map(requests).sum::<usize>() < limit
@@ -399,7 +402,8 @@ impl Reads {
         first: u64,
         now: Moment,
     ) -> Option<NextRequest> {
-        if !self.has_slot(calls, line) || (line == Line::Scan && self.is_link_full(calls, now)) {
+        if !self.has_slot(calls, line, now) || (line == Line::Scan && self.is_link_full(calls, now))
+        {
             return None;
         }
         let merged = self.merged_bulk(calls, line, first, now)?;
@@ -503,7 +507,7 @@ impl Reads {
         now: Moment,
     ) -> Option<(u64, Arc<Request>)> {
         let first = first_before(calls, line, single)?;
-        if self.round_trip.is_near() || calls.is_cautious(now) || !self.has_slot(calls, line) {
+        if self.round_trip.is_near() || calls.is_cautious(now) || !self.has_slot(calls, line, now) {
             return None;
         }
         let is_unsized = |job: &Job| {
@@ -1036,6 +1040,20 @@ mod tests {
         #[test]
         fn random_calls_keep_their_order_and_limits_and_all_complete(seed: u64, exceptions: bool) {
             simulate(seed, exceptions);
+        }
+    }
+
+    #[test]
+    fn a_scan_drains_its_requests_only_if_the_server_may_be_near() {
+        for (distance, expected) in [(Duration::from_millis(5), 1), (FAR, 10)] {
+            let mut rig = Rig::new(distance);
+            let later = rig.now.plus(10 * FAR + Duration::from_secs(1));
+            rig.reads.round_trip.replied(usize::MAX / 2, rig.now, later);
+            rig.push(bulk(GET), 10);
+            assert_eq!(rig.send().len(), expected, "{distance:?}");
+            assert!(!rig.reads.round_trip.is_probing(later.plus(Duration::from_secs(60))));
+            rig.reads.round_trip.replied(0, later, later.plus(distance));
+            assert_eq!(rig.send().len(), 10 - expected, "{distance:?}");
         }
     }
 }

@@ -10,12 +10,21 @@ const NEAR: Duration = Duration::from_millis(3);
 const SLOW: Duration = Duration::from_millis(30);
 /// A server is no longer near when all replies have been slow for this long.
 const MAX_SLOW_TIME: Duration = Duration::from_millis(250);
+/// The time before the first probe. It doubles after each probe that does not find the server near.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_PROBE_DOUBLINGS: u32 = 5;
 
 /// A server is distant until a reply shows otherwise.
 #[derive(Default)]
 pub(super) struct RoundTrip {
     latest: Duration,
     is_near: bool,
+    fastest: Option<Duration>,
+    /// When the latest probe began or ended.
+    probe_time: Option<Moment>,
+    /// When the running probe ends at the latest, because failed reads are not measured.
+    probe_deadline: Option<Moment>,
+    probe_doublings: u32,
     /// When the first of the latest slow requests was sent.
     slow_since: Option<Moment>,
     /// `bytes_per_second` at the latest reply, and the time of that reply.
@@ -32,6 +41,34 @@ impl RoundTrip {
         } else if now.duration_since(*self.slow_since.get_or_insert(sent)) > MAX_SLOW_TIME {
             self.is_near = false;
         }
+        self.update_probe(sent, now);
+    }
+
+    /// A scan keeps so many requests in flight to a distant server that no reply is fast. So a server that was slow for
+    /// a moment would stay distant, unless the scan lets them drain. That is a probe, like ProbeRTT in BBR.
+    fn update_probe(&mut self, sent: Moment, now: Moment) {
+        let fastest = self.fastest.unwrap_or(self.latest).min(self.latest);
+        self.fastest = Some(fastest);
+        let since = *self.probe_time.get_or_insert(now);
+        let is_due = now.duration_since(since) > PROBE_INTERVAL * (1 << self.probe_doublings);
+        if self.is_near || (self.probe_deadline.is_some() && sent >= since) {
+            self.probe_doublings =
+                if self.is_near { 0 } else { MAX_PROBE_DOUBLINGS.min(self.probe_doublings + 1) };
+            self.probe_deadline = None;
+            self.probe_time = Some(now);
+        } else if self.probe_deadline.is_none()
+            && is_due
+            && fastest < SLOW
+            && self.latest > 4 * fastest
+        {
+            self.probe_deadline = Some(now.plus(2 * self.latest));
+            self.probe_time = Some(now);
+        }
+    }
+
+    /// Whether a scan must have only one request in flight.
+    pub(super) fn is_probing(&self, now: Moment) -> bool {
+        self.probe_deadline.is_some_and(|deadline| now < deadline)
     }
 
     /// The sum of the bytes of all replies, which decays with a time constant of one second.
