@@ -107,12 +107,14 @@ pub(super) async fn read_acls(conn: &dyn Conn, nodes: &[&mut Entry]) -> Vec<Resu
 pub(super) async fn add_acls(conn: &dyn Conn, nodes: Vec<&mut Entry>) -> Result<()> {
     let found = read_acls(conn, &nodes).await;
     for (node, found) in nodes.into_iter().zip(found) {
-        node.acl = match found {
-            Err(err) if err.is_unavailable() => return Err(err),
-            found => found.map(|found| found.acl).unwrap_or_default(),
-        };
+        node.acl = or_empty(found.map(|found| found.acl))?;
     }
     Ok(())
+}
+
+/// Returns an empty value if the servers have refused `read`. Fails only if the cell is unavailable.
+pub(super) fn or_empty<T: Default>(read: Result<T>) -> Result<T> {
+    read.or_else(|err| if err.is_unavailable() { Err(err) } else { Ok(T::default()) })
 }
 
 /// What a comparison knows from earlier edits.

@@ -15,7 +15,7 @@ use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath,
 };
 
-use super::apply::{self, MAX_ROUNDS, Part, add_acls, read_with};
+use super::apply::{self, MAX_ROUNDS, Part, add_acls, or_empty, read_with};
 use super::left::{CHANGED, CHANGED_ACL, Copies, Left, NEW_DATA, stays};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::progress::{
@@ -148,10 +148,7 @@ async fn read_nodes(
     add_acls(conn, without_acl).await?;
     let paths: Vec<_> = without_data.iter().map(|node| node.path.clone()).collect();
     for (node, found) in without_data.into_iter().zip(get_all(conn, &paths).await) {
-        node.data = match found {
-            Err(err) if err.is_unavailable() => return Err(err),
-            found => found.map(|found| found.data).unwrap_or_default(),
-        };
+        node.data = or_empty(found.map(|found| found.data))?;
     }
     Ok(nodes)
 }
@@ -255,7 +252,7 @@ impl CellReversal {
         let nodes = nodes?;
         self.missing = missing;
         if let Some(edit) = edits.iter().find(|edit| edit.is_later_acl()) {
-            self.identities = conn.who_am_i(edit.path()).await.unwrap_or_default();
+            self.identities = or_empty(conn.who_am_i(edit.path()).await)?;
         }
         for ((index, edit), node) in needed.into_iter().zip(nodes) {
             let state = progress.state(index);
@@ -295,6 +292,14 @@ impl CellReversal {
             };
             if !is_there {
                 self.left.miss_original();
+            }
+        }
+        // An ACL that only looks temporary belongs to another client, if the rollout has not set it.
+        for (index, edit) in page.numbered() {
+            let sets_first_acl =
+                matches!(edit, Edit::Create(_) | Edit::SetAcl { .. }) && !edit.is_later_acl();
+            if sets_first_acl && progress.state(index) == EditState::Pending {
+                self.last_acls.remove(edit.path());
             }
         }
         Ok(())
@@ -446,6 +451,9 @@ impl CellReversal {
         let mut acl = last.to_vec();
         if !has_size_of(&node, planned) || node.data != planned.data {
             acl.retain(|entry| !admits_others(std::slice::from_ref(entry), &node.acl));
+        }
+        if acl.len() < last.len() && !grants(&acl, Perms::ADMIN) {
+            acl.extend(node.acl.iter().filter(|entry| entry.perms.has(Perms::ADMIN)).cloned());
         }
         if acl.is_empty() {
             acl.clone_from(&node.acl);

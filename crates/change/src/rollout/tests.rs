@@ -859,3 +859,33 @@ async fn a_temporary_acl_is_closed_without_widening_if_its_node_stays() {
         assert_eq!(conn.acl(&node).await.unwrap().0, [kept], "{state:?}");
     }
 }
+
+#[tokio::test]
+async fn closing_a_temporary_acl_keeps_an_administrator_and_spares_unwritten_nodes() {
+    for first_state in [EditState::Applied, EditState::Pending] {
+        let conn = fleet().await;
+        let node = path("a", "config");
+        let reader = Acl::world(Perms::READ);
+        let temporary = vec![reader.clone(), Acl::world(Perms::ADMIN), Acl::world(Perms::WRITE)];
+        let first = Edit::SetAcl {
+            before: read_with_acl(&conn, &node).await.unwrap(),
+            acl: temporary.clone(),
+        };
+        run(&conn, [first.clone()]).await;
+        conn.set(&node, "rival", Version::Any).await.unwrap();
+        let last = later_acl(
+            node.clone(),
+            temporary.clone(),
+            1,
+            vec![reader, Acl::new(Perms::ALL, "ip", "10.0.0.1")],
+        );
+        let plan = Plan::from_iter([create(path("a", "other"), Acl::open()), first, last]);
+        let mut rollout = Rollout::with_state(plan, EditState::Applied);
+        for (edit, state) in [(1, first_state), (2, EditState::Pending)] {
+            rollout.replay(&RolloutEvent::Edits { cell: 0, edits: vec![edit], state });
+        }
+        rollout.roll_back(&conn, &Unsupervised).await;
+        let kept = if first_state == EditState::Applied { 2 } else { 3 };
+        assert_eq!(conn.acl(&node).await.unwrap().0, temporary[..kept], "{first_state:?}");
+    }
+}
