@@ -505,11 +505,10 @@ impl Journal {
         Some(Listed { id: ChangeId { number, tag: header.tag }, header, ending, is_running })
     }
 
-    /// Returns the newest of the last few plans that was interrupted, and is neither an undo nor run again since.
-    pub fn last_interrupted(&self) -> Option<Listed> {
-        let mut recent = self.changes().ok()?.take(10);
+    /// Returns those of the last few plans that were interrupted, and are neither undos nor run again since.
+    pub fn interrupted(&self) -> impl Iterator<Item = Listed> {
         let mut finished = Vec::new();
-        recent.find(|it| {
+        self.changes().into_iter().flatten().take(10).filter(move |it| {
             if it.ending == Some(Ending::Done) {
                 finished.push(it.header.title.clone());
             }

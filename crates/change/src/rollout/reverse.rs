@@ -526,7 +526,12 @@ impl CellReversal {
             if has_old_acl && is_placeholder(&node) && grants(&before.acl, Perms::WRITE) {
                 self.emptied.push(fill());
             }
-            self.leave(delete, "it has been created again, with other data");
+            let how = if is_placeholder(&node) {
+                "perhaps as a container that would lose its data"
+            } else {
+                "with other data"
+            };
+            self.leave(delete, &format!("it has been created again, {how}"));
         } else if !has_old_acl && !before.acl.is_empty() {
             self.leave(delete, "it has been created again, with another ACL");
         }

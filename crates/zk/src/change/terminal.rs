@@ -88,7 +88,7 @@ pub(crate) async fn approve(
     let Change { header, rollout, .. } = assessed.change();
     view.is_undo = header.undoes.is_some();
     if !view.is_undo {
-        mention_interrupted_change();
+        mention_interrupted_changes();
     }
     if !args.confirm.yes || is_only_shown {
         report::describe(&header.schedule, rollout.plan()).iter().for_each(print_message);
@@ -151,9 +151,9 @@ fn warn<T>(cases: &Cases<T>, line: fn(&T) -> String) {
     }
 }
 
-fn mention_interrupted_change() {
+fn mention_interrupted_changes() {
     let journal = Journal::from_env().ok().flatten();
-    if let Some(Listed { id, header, .. }) = journal.and_then(|it| it.last_interrupted()) {
+    for Listed { id, header, .. } in journal.iter().flat_map(Journal::interrupted) {
         let title = printable(&header.title);
         print_message(format!("change {id} ({title}) was interrupted; zk undo {id} rolls it back"));
     }
