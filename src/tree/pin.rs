@@ -36,7 +36,7 @@ impl Anchor {
     fn of(path: &ZkPath, stat: &Stat) -> Option<Anchor> {
         let Stat { czxid, ctime, pzxid, .. } = *stat;
         let anchor = Anchor { path: path.to_string(), czxid, ctime: Some(ctime), pzxid };
-        (czxid != 0 || ctime != 0).then_some(anchor)
+        (czxid != 0).then_some(anchor)
     }
 
     fn matches(&self, stat: &Stat) -> bool {
