@@ -16,9 +16,12 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use zkcells::conn::plumbing::{Op, Request};
 use zkcells::internal::if_exists;
 use zkcells::internal::tree::{Entry, TreePin, is_shared, read_entries};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Read, Result, ZkPath};
+use zkcells::{
+    Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Read, Result, Stat, Version, ZkPath,
+};
 
 use super::progress::{
     CellProgress, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,
@@ -554,9 +557,13 @@ impl CellWriter<'_> {
         let results = send_run(conn, &progress.pin, &edits, lengths).await;
         let mut applied = Vec::new();
         let mut refused = Vec::new();
+        let mut published = Vec::new();
         let mut failure = None;
         for ((index, edit), result) in indices.iter().copied().zip(&edits).zip(results) {
             match result {
+                Ok(Written::Acl(stat)) if progress.publishes_newer_data(edit, &stat) => {
+                    published.push((index, *edit, stat));
+                }
                 Ok(written) => {
                     match written {
                         Written::Done => {}
@@ -586,7 +593,30 @@ impl CellWriter<'_> {
         progress.advance(applied, EditState::Applied, supervisor);
         // They may be sent again, so they are recorded only at the end.
         progress.set_states(&refused, EditState::Pending);
+        self.narrow_again(published).await?;
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Reverts and skips the edits that have `published` newer data, as the stats in their replies show.
+    ///
+    /// ZooKeeper cannot make a new ACL conditional on the data version.
+    async fn narrow_again(&mut self, published: Vec<(usize, &Edit, Stat)>) -> Result<()> {
+        let mut writes = Vec::new();
+        for (index, edit, stat) in published {
+            let Edit::SetAcl { before, .. } = edit else { continue };
+            let op = Op::SetAcl { acl: before.acl.clone(), version: Version::Exact(stat.aversion) };
+            let write = self.progress.pin.send(self.conn, Request::new(op, before.path.clone()));
+            writes.push((index, edit, write));
+        }
+        for (index, edit, write) in writes {
+            let extent = if write.await.is_ok() { "for a moment" } else { "and may still do so" };
+            let why = format!(
+                "its data changed as its old ACL was restored, which admitted more clients {extent}"
+            );
+            let err = Error::new(OPERATION, edit.path(), ErrorKind::BadVersion);
+            self.progress.skip(index, edit, err.with_detail(why).after_write())?;
+        }
+        Ok(())
     }
 }
 

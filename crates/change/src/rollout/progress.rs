@@ -170,6 +170,14 @@ impl CellProgress {
         self.own_acls.contains(&acl_version_key(&node.path, &node.stat))
     }
 
+    /// Whether `edit` belongs to an undo, and widens the ACL of a node whose `stat` shows newer data than planned.
+    pub(super) fn publishes_newer_data(&self, edit: &Edit, stat: &Stat) -> bool {
+        let Edit::SetAcl { before, acl } = edit else { return false };
+        // The version is still lower if an earlier edit sets the data.
+        let is_newer = before.stat.version.wrapping_sub(stat.version) < 0;
+        self.left.is_some() && is_newer && admits_others(acl, &before.acl)
+    }
+
     /// Like [`is_as_planned`], with the conditions that keep a write from doing harm.
     pub(super) fn may_apply(&self, edit: &Edit, node: Option<&Entry>) -> bool {
         let is_safe = |node: &Entry| match edit {
@@ -179,13 +187,7 @@ impl CellProgress {
             Edit::Set { before, .. } => {
                 before.stat.has_acl_version_of(&node.stat) || self.has_own_acl(node)
             }
-            // An undo must not publish newer data. The version is still lower if an earlier edit sets the data.
-            Edit::SetAcl { before, acl }
-                if self.left.is_some() && admits_others(acl, &before.acl) =>
-            {
-                before.stat.version.wrapping_sub(node.stat.version) >= 0
-            }
-            _ => true,
+            _ => !self.publishes_newer_data(edit, &node.stat),
         };
         is_as_planned(edit, node) && node.is_none_or(is_safe)
     }

@@ -652,6 +652,7 @@ pub(super) async fn roll_back(
         .iter()
         .any(|state| matches!(state, EditState::Applied | EditState::RolledBack));
     let mut round = 0;
+    let mut exposures = Vec::new();
     let reversal = loop {
         round += 1;
         match attempt(conn, cell, progress, supervisor, copies).await {
@@ -660,6 +661,8 @@ pub(super) async fn roll_back(
                     && needs_second_round(&done.plan, &done.left.errors, done.has_skipped) =>
             {
                 was_changed = true;
+                // The next round cannot see that an ACL was widened over newer data.
+                exposures.extend(done.left.errors.into_iter().filter(Error::may_have_applied));
             }
             // A timeout is not retried, because the deadline has passed.
             Err(err)
@@ -677,10 +680,11 @@ pub(super) async fn roll_back(
     // If the edits cannot be read, the next attempt looks at all their nodes again.
     let finished = reversal.finished(&cell.edits, progress).unwrap_or_default();
     progress.advance(finished, EditState::RolledBack, supervisor);
-    let CellReversal { plan, left, has_unknown_edit, .. } = reversal;
+    let CellReversal { plan, mut left, has_unknown_edit, .. } = reversal;
+    left.errors.extend(exposures);
     let outcome = if has_unknown_edit {
         CellOutcome::Unknown
-    } else if !left.is_empty() {
+    } else if !left.errors.is_empty() {
         CellOutcome::Changed
     } else if was_changed || !plan.is_empty() {
         CellOutcome::RolledBack

@@ -889,3 +889,24 @@ async fn closing_a_temporary_acl_keeps_an_administrator_and_spares_unwritten_nod
         assert_eq!(conn.acl(&node).await.unwrap().0, temporary[..kept], "{first_state:?}");
     }
 }
+
+#[tokio::test]
+async fn an_acl_is_narrowed_again_if_new_data_arrives_just_before_it_is_widened() {
+    let conn = fleet().await;
+    let node = path("a", "config");
+    let acl = vec![Acl::world(Perms::WRITE | Perms::ADMIN)];
+    let before = read_with_acl(&conn, &node).await.unwrap();
+    let mut rollout = applied(&conn, vec![Edit::SetAcl { before, acl: acl.clone() }]).await;
+    let mut rival = Some(conn.clone());
+    let raced = Intercept::new(Arc::new(conn.clone())).on(move |request| {
+        let rival = rival.take_if(|_| request.op.is_write())?;
+        rival.set(&request.path, "secret", Version::Any).until_stalled().unwrap().unwrap();
+        None
+    });
+    let cells = rollout.roll_back(&raced, &Unsupervised).await;
+    assert!(
+        cells[0].problems.iter().any(|err| err.to_string().contains("for a moment")),
+        "{cells:?}"
+    );
+    assert_eq!(conn.acl(&node).await.unwrap().0, acl);
+}
