@@ -582,23 +582,6 @@ async fn nodes_can_be_read_by_http() {
     );
     let (_, text) = http(&address, &post, "}]").await;
     assert!(text.contains("unknown cell"), "{text}");
-    let watch = get(&format!("/v1/watch?pattern=/zk/nyc{root}/*"));
-    let watching = http(&address, &watch, "event: deleted");
-    let changing = async {
-        // The stream has begun when the server has the request; a later change is seen in any case.
-        loop {
-            let path = format!("{root}/c");
-            direct.create(&path, "", Mode::Persistent).await.unwrap();
-            // A view does not report a node that is gone when it is read.
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            direct.delete(&path, Version::Any).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::select! {
-        (_, text) = watching => assert!(text.contains("event: created"), "{text}"),
-        () = changing => {}
-    }
     let (_, text) = http(&address, &get("/metrics"), "own_metric 1").await;
     assert!(text.contains("\nnum_alive_connections 0\n"), "{text}");
 }

@@ -126,12 +126,6 @@ async fn changes_do_not_name_the_children_of_private_nodes() {
 }
 
 #[tokio::test]
-async fn watch_does_not_name_the_children_of_private_nodes() {
-    let events = events_beside_a_private_node("/v1/watch?pattern=/zk/*/*/*").await;
-    assert!(!events.contains("secret") && events.contains("event: deleted"), "{events}");
-}
-
-#[tokio::test]
 async fn changes_arrive_from_a_cell_that_no_client_has_read() {
     let site = Site::new(|options| options).await;
     let mut events = site.get("/v1/changes?path=/zk").await;
@@ -143,10 +137,8 @@ async fn changes_arrive_from_a_cell_that_no_client_has_read() {
 #[tokio::test]
 async fn streams_tell_nginx_not_to_buffer() {
     let site = Site::new(|options| options).await;
-    for target in ["/v1/changes?path=/zk/nyc", "/v1/watch?pattern=/zk/nyc/*"] {
-        let mut response = site.get(target).await;
-        assert!(response.until("\r\n\r\n").await.contains("x-accel-buffering: no"), "{target}");
-    }
+    let mut response = site.get("/v1/changes?path=/zk/nyc").await;
+    assert!(response.until("\r\n\r\n").await.contains("x-accel-buffering: no"));
 }
 
 #[tokio::test]

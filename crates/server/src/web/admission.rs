@@ -179,8 +179,7 @@ mod tests {
     async fn only_probes_need_no_login() {
         let rig = Rig::with_all_logins();
         for target in
-            "/ /page.js /metrics /v1/cells /v1/zk /v1/zk/nyc /v1/who/nyc /v1/changes /v1/top \
-                       /v1/watch /none"
+            "/ /page.js /metrics /v1/cells /v1/zk /v1/zk/nyc /v1/who/nyc /v1/changes /v1/top /none"
                 .split(' ')
         {
             assert_eq!(rig.status(&format!("GET {target}"), &[]).await, 401, "{target}");

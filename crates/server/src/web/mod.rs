@@ -54,7 +54,7 @@ use crate::top::{TopOrder, TopReport};
 /// The maximum number of paths in one request, of results in one cell, and of nodes that `/v1/who` searches.
 const MAX_PATHS: usize = 1000;
 
-/// The maximum number of concurrent change streams. A stream may keep its nodes in memory.
+/// The maximum number of concurrent change streams.
 const MAX_STREAMS: usize = 100;
 
 /// The maximum number of concurrent searches.
@@ -150,7 +150,6 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
         .route("/v1/search", get(searches::search))
         .route("/v1/usage", get(searches::usage))
         .route("/v1/changes", get(streams::changes))
-        .route("/v1/watch", get(streams::watch))
         .route("/v1/top", get(busiest))
         .route("/v1/traffic", get(traffic::busiest))
         .route("/metrics", get(monitoring::metrics_unless_moved))

@@ -1,6 +1,4 @@
-//! The gateway's two streams of server-sent events.
-//!
-//! `GET /v1/watch` sends matching nodes with their data. `GET /v1/changes` sends only changed paths.
+//! `GET /v1/changes`: a stream of server-sent events that name the changed paths.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -20,15 +18,14 @@ use serde_json::json;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::time::{sleep, timeout};
-use zkcells::view::{Change, ViewOptions};
-use zkcells::{CellName, Cells, Conn, ErrorKind, ZkPath, view, wildcard};
+use zkcells::{CellName, Cells, ZkPath, wildcard};
 
 use super::admission::HttpUser;
 use super::extract::{Params, Source};
 use super::listable::Unlistable;
 use super::slots::Slot;
 use super::sources::{HttpClient, HttpSource};
-use super::{AppState, MAX_PATHS, Reply, cells, data, describe, error_reply, failure};
+use super::{AppState, Reply, cells, error_reply, failure};
 
 /// Changed paths are sent together if they come within this time.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
@@ -41,11 +38,6 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest time between two `status` events.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(Deserialize)]
-pub(super) struct PatternQuery {
-    pattern: String,
-}
 
 /// The query parameters of `GET /v1/changes`.
 #[derive(Deserialize)]
@@ -61,58 +53,6 @@ pub(super) fn respond(events: impl Stream<Item = Event> + Send + 'static) -> Res
     let events = Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default());
     // By default, nginx holds a response back until its buffer is full.
     ([("x-accel-buffering", "no")], events).into_response()
-}
-
-/// Removes the nodes below unreadable nodes from the changes of a view.
-struct PublicChanges {
-    conn: Arc<dyn Conn>,
-    pattern: wildcard::Pattern,
-    /// The nodes that the client has. Their ancestors are not checked again.
-    sent: BTreeSet<ZkPath>,
-}
-
-impl PublicChanges {
-    /// The ancestor of `path` that the pattern names without a wildcard, given the cell.
-    fn known_ancestor(&self, path: &ZkPath) -> ZkPath {
-        let cell = path.components().take(2).fold(ZkPath::root(), |above, name| above.child(name));
-        self.pattern.extend_to_wildcard(cell)
-    }
-
-    /// Returns the `changes` that the client may see; `None` if a cell fails during the check.
-    async fn filter(&mut self, changes: Vec<Change>) -> Option<Vec<Change>> {
-        let has_node =
-            |change: &&Change| matches!(change, Change::Created(..) | Change::Updated(..));
-        let new = changes.iter().filter(has_node).map(Change::path);
-        let forgets = |change: &Change| matches!(change, Change::Deleted(_) | Change::Reset(_));
-        let may_be_forgotten = changes.iter().any(forgets);
-        let new = new.filter(|path| may_be_forgotten || !self.sent.contains(*path));
-        let new: Vec<_> = new.map(|path| (self.known_ancestor(path), path.clone())).collect();
-        let unlistable = Unlistable::among(&*self.conn, &new).await;
-        let mut public = Vec::new();
-        for change in changes {
-            match change {
-                Change::Created(path, node) | Change::Updated(path, node)
-                    if !self.sent.contains(&path) =>
-                {
-                    match unlistable.above(&self.known_ancestor(&path), &path) {
-                        None => {
-                            self.sent.insert(path.clone());
-                            public.push(Change::Created(path, node));
-                        }
-                        Some((_, ErrorKind::NoAuth | ErrorKind::NoNode)) => {}
-                        Some(_) => return None,
-                    }
-                }
-                Change::Deleted(path) => public.extend(self.sent.take(&path).map(Change::Deleted)),
-                Change::Reset(root) => {
-                    self.sent.retain(|path| !path.is_in(&root));
-                    public.push(Change::Reset(root));
-                }
-                change => public.push(change),
-            }
-        }
-        Some(public)
-    }
 }
 
 /// Returns the names of the cells in which `pattern` can match. `/zk` stands for all cells.
@@ -136,53 +76,6 @@ pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec
         return Err(failure(StatusCode::NOT_FOUND, format!("there is no cell {name}")));
     }
     Ok(cells)
-}
-
-/// Sends the nodes that match a pattern, and then each change, as server-sent events.
-///
-/// The stream ends if a cell fails while a new node is checked. A new stream starts with all nodes.
-pub(super) async fn watch(
-    State(app): State<AppState>,
-    client: HttpClient,
-    Source(source): Source,
-    Params(PatternQuery { pattern }): Params<PatternQuery>,
-) -> Reply<Response> {
-    let slot = app.streams.reserve(client)?;
-    let conn = source.uncached.clone();
-    let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
-    let view = view::watch(conn.clone(), pattern.clone(), ViewOptions::default());
-    let batches = view.map_err(|err| error_reply(&err))?.changes().ready_chunks(MAX_PATHS);
-    let public = PublicChanges { conn, pattern, sent: BTreeSet::new() };
-    let batches = stream::unfold((batches, public), |(mut batches, mut public)| async move {
-        let changes = public.filter(batches.next().await?).await?;
-        Some((stream::iter(changes), (batches, public)))
-    });
-    let events = batches.flatten().map(move |change| {
-        // The closure holds the slot and the source until the client closes the stream.
-        let _ = (&slot, Arc::strong_count(&source));
-        let path = change.path().as_str();
-        let (event, body) = match &change {
-            Change::Created(_, node) | Change::Updated(_, node) => {
-                let (key, text) = data(&node.data);
-                let name =
-                    if matches!(change, Change::Created(..)) { "created" } else { "updated" };
-                (name, json!({ "path": path, key: text, "stat": node.stat }))
-            }
-            Change::Deleted(_) => ("deleted", json!({ "path": path })),
-            Change::State(_, state) => {
-                let mut body = json!({ "path": path, "state": state.name() });
-                if let Some(err) = state.failure() {
-                    // The failed node may be below a node whose children the client may not list.
-                    body["error"] = describe(&err.clone().at(path)).into();
-                }
-                ("state", body)
-            }
-            // `Reset`. It makes the client read again, which is right for any other change, too.
-            _ => ("reset", json!({ "path": path })),
-        };
-        Event::default().event(event).data(body.to_string())
-    });
-    Ok(respond(events))
 }
 
 /// Streams lists of the changed paths at, above and below `path`. A `pattern` stands for the path before its first
