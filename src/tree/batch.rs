@@ -1,6 +1,6 @@
 //! Packs many writes into `multi` requests, for bulk operations such as `create_many` and `remove_all`.
 //!
-//! A `Batch` is one `multi`. A `Wave` is a set of batches that can be sent concurrently. `write_in_batches` sends the
+//! A `Batch` is one `multi`. A `Wave` is a set of batches that can be sent concurrently. `write_pinned` sends the
 //! waves and skips writes that other clients have already done.
 
 use std::cmp::Reverse;
@@ -116,11 +116,11 @@ fn add(wave: &mut Wave, op: MultiOp) {
 /// An operation that was not needed, and the reason.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Skipped {
+pub(super) struct Skipped {
     /// The path of the operation.
-    pub path: ZkPath,
+    pub(super) path: ZkPath,
     /// The error that it got, or would have got.
-    pub kind: ErrorKind,
+    pub(super) kind: ErrorKind,
 }
 
 /// The first `NotReplicated` of a bulk write. The source has that write, so the work goes on, and reports it last.
@@ -159,17 +159,6 @@ fn is_skippable(op: &MultiOp, kind: ErrorKind) -> bool {
 ///
 /// Returns the operations that were skipped: nodes that exist already, are gone already, or cannot
 /// be deleted because they have children.
-pub async fn write_in_batches(
-    conn: &dyn Conn,
-    ops: Vec<MultiOp>,
-    operation: &'static str,
-) -> Result<Vec<Skipped>> {
-    let unconfirmed = Unconfirmed::default();
-    let skipped = write_pinned(conn, &TreePin::default(), &unconfirmed, ops, operation).await?;
-    unconfirmed.report(operation).map(|()| skipped)
-}
-
-/// Like [`write_in_batches`], for the tree of `pin`.
 pub(super) async fn write_pinned(
     conn: &dyn Conn,
     pin: &TreePin,

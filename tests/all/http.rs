@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryEnsemble, Mode, Perms, Version, tree,
 };
-use zkcells_server::{Gateway, GatewayBuilder, Server};
+use zkcells_server::{CellsOption, Gateway, GatewayBuilder, Server};
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::keeper::Keeper;
@@ -27,8 +27,8 @@ impl Site {
         let server = server.bind("127.0.0.1:0").await.unwrap();
         let config = json!({"nyc": {"addrs": server.address(), "root": "/"}});
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let mut gateway = options(Gateway::builder(cells)).bind("127.0.0.1:0").await.unwrap();
-        let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
+        let gateway = options(Gateway::builder(cells)).bind_only_http("127.0.0.1:0").await.unwrap();
+        let http = gateway.address();
         let admin = server.ensemble().connect_as_superuser();
         Site { http, admin, _servers: (server, gateway) }
     }
@@ -153,8 +153,10 @@ async fn only_health_checks_are_served_under_a_foreign_host_name() {
 
 #[tokio::test]
 async fn an_allowed_host_name_can_read_and_write() {
-    let site =
-        Site::new(|options| options.with_http_writes().with_allowed_host("zk.example")).await;
+    let site = Site::new(|options| {
+        options.with_http_writes(CellsOption::Default).with_allowed_host("zk.example")
+    })
+    .await;
     assert_eq!(status(site.http, "PUT /v1/zk/nyc/a", "Host: other.example").await, 403);
     for request in ["PUT /v1/zk/nyc/a", "GET /v1/zk/nyc/a"] {
         assert_eq!(status(site.http, request, "Host: zk.example").await, 200, "{request}");
@@ -241,7 +243,7 @@ async fn get_refuses_a_reply_of_unbounded_size() {
 
 #[tokio::test]
 async fn writes_with_a_czxid_spare_a_node_that_was_created_again() {
-    let site = Site::new(GatewayBuilder::with_http_writes).await;
+    let site = Site::new(|options| options.with_http_writes(CellsOption::Default)).await;
     let (_, old) = site.admin.create("/a", "", Mode::Persistent).await.unwrap();
     site.admin.delete("/a", Version::Any).await.unwrap();
     let (_, new) = site.admin.create("/a", "", Mode::Persistent).await.unwrap();
@@ -308,4 +310,11 @@ async fn the_web_ui_has_one_session_for_70_cells_on_one_ensemble() {
         assert_eq!(status(ui.address(), &request, "Host: localhost").await, 200, "{request}");
     }
     assert_eq!(proxy.sessions().len(), 1, "{:?}", proxy.sessions());
+}
+
+#[tokio::test]
+async fn a_gateway_cannot_be_given_http_writes() {
+    let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let options = Gateway::builder(cells).with_http_writes(CellsOption::Default);
+    assert_eq!(options.bind("127.0.0.1:0").await.unwrap_err().kind(), zkcells::ErrorKind::Config);
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use zkcells::recipes::Lock;
 use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, tree};
-use zkcells_server::{Gateway, Server};
+use zkcells_server::{CellsOption, Gateway, Server};
 
 use crate::support::raw::ALICE;
 use crate::support::{soon, until};
@@ -46,9 +46,9 @@ impl Fleet {
         let cell = |server: &Server| json!({ "addrs": server.connect_string(), "root": "/" });
         let config = json!({ "nyc": cell(&nyc), "sjc": cell(&sjc) });
         let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-        let mut gateway =
-            Gateway::builder(cells).with_http_writes().bind("127.0.0.1:0").await.unwrap();
-        let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap();
+        let options = Gateway::builder(cells).with_http_writes(CellsOption::Default);
+        let gateway = options.bind_only_http("127.0.0.1:0").await.unwrap();
+        let http = gateway.address();
         let admin = nyc.ensemble().connect_as_superuser();
         let fleet = Fleet { http, nyc, admin, _sjc: sjc, _gateway: gateway };
         until("readiness", || async { fleet.get("/readyz").await.status == 200 }).await;

@@ -270,7 +270,7 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
     direct.create("/names", "", Mode::Persistent).await.unwrap();
     let bad_entry = json!({"entries": [{"ipv4": DATA}]}).to_string();
     direct.create("/names/web", bad_entry, Mode::Persistent).await.unwrap();
-    let options = "--log-format json --http 127.0.0.1:0 --write --http-token-file tokens \
+    let options = "--log-format json --http 127.0.0.1:0 --http-token-file tokens \
                    --http-password-file passwords --auth digest:digest --dns 127.0.0.1:0 \
                    --dns-zone zk=/zk/nyc/names --audit-log audit --slow-request 0s";
     let mut gateway = Served::start(&site, "trace", options);
@@ -292,11 +292,11 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
 
     let basic = |login| format!("Basic {}", STANDARD.encode(login));
     for (request, authorization, expected) in [
-        ("PUT /v1/zk/nyc/b", format!("Bearer {TOKEN}"), 200),
-        ("GET /v1/zk/nyc/b", basic(HTTP_PASSWORD), 200),
-        ("GET /v1/zk/nyc/b", basic(WRONG_PASSWORD), 401),
-        ("GET /v1/zk/nyc/b", format!("Bearer {WRONG_PASSWORD}"), 401),
-        ("GET /v1/zk/nyc/b", TOKEN.into(), 401),
+        ("GET /v1/zk/nyc/a", format!("Bearer {TOKEN}"), 200),
+        ("GET /v1/zk/nyc/a", basic(HTTP_PASSWORD), 200),
+        ("GET /v1/zk/nyc/a", basic(WRONG_PASSWORD), 401),
+        ("GET /v1/zk/nyc/a", format!("Bearer {WRONG_PASSWORD}"), 401),
+        ("GET /v1/zk/nyc/a", TOKEN.into(), 401),
     ] {
         assert_eq!(status(&http, request, &authorization).await, expected, "{authorization}");
     }

@@ -2,7 +2,7 @@
 "use strict";
 const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
-const { cleanups, forgetful, freePort, freeze, gateway, inspect, open, put, signal, sleep, slowed } = require("./support.cjs");
+const { cleanups, forgetful, freePort, freeze, gateway, inspect, open, put, signal, sleep, slowed, writableUi } = require("./support.cjs");
 
 /** Waits until the page lists `cell` in `state`, and returns how long that took in milliseconds. */
 const until = async (page, cell, state) => {
@@ -38,7 +38,7 @@ module.exports = {
 
   async a_node_is_never_shown_under_the_path_of_another(browser) {
     ["nyc", "sjc"].forEach((cell) => put(`/zk/${cell}/same/node`, `data of ${cell}`));
-    const page = await open(browser, `${(await gateway(["--write"])).url}#/zk/nyc/same/node`);
+    const page = await open(browser, `${(await writableUi()).url}#/zk/nyc/same/node`);
     await page.shows("data of nyc");
     const thaw = freeze("sjc");
     await page.enter("/zk/sjc/same/node");

@@ -41,6 +41,15 @@ const gateway = async (options = [], cells = {}) => {
   return Object.assign(child, { config: file, address: output.match(/listening on (.*)/)[1], url: `http://${output.match(/http on (.*)/)[1]}/` });
 };
 
+/** Starts `zk ui --write`. */
+const writableUi = async (...options) => {
+  const child = background("zk", "ui", "--write", "--http", "127.0.0.1:0", ...options);
+  child.log = "";
+  child.stderr.on("data", (text) => (child.log += text));
+  const [line] = await once(child.stdout, "data");
+  return Object.assign(child, { url: line.toString().match(/http\S+/)[0] });
+};
+
 const signal = (cell, number, name) => process.kill(Number(readFileSync(`${run}/${cell}/${number}/pid`, "utf8")), name);
 
 /** Freezes servers until the returned function is called, or the test ends. */
@@ -139,5 +148,5 @@ const inspect = async (page, name) => {
 
 module.exports = {
   background, bytes, cleanups, config, countingSamples, forgetful, freePort, freeze, gateway, inspect, open, pageErrors, put, run,
-  signal, sized, sleep, slowed, zk,
+  signal, sized, sleep, slowed, writableUi, zk,
 };

@@ -4,7 +4,7 @@ const assert = require("node:assert/strict");
 const { once } = require("node:events");
 const { existsSync, readFileSync, writeFileSync } = require("node:fs");
 const { gzipSync } = require("node:zlib");
-const { background, bytes, config, countingSamples, freePort, gateway, inspect, open, put, run, sleep, zk } = require("./support.cjs");
+const { background, bytes, config, countingSamples, freePort, gateway, inspect, open, put, run, sleep, writableUi, zk } = require("./support.cjs");
 
 const queueUp = async (path) => {
   const child = background("zk", "lock", path, "--", "sleep", "600");
@@ -283,7 +283,7 @@ module.exports = {
     const hash = require("node:crypto").createHash("sha1").update(`alice:${password}`).digest("base64");
     zk("acl", "set", "--yes", `digest:alice:${hash}:rwcda`, path);
     process.env.RUST_LOG = "debug";
-    const served = await gateway(["--write", "--audit-log", `${run}/audit.log`]).finally(() => delete process.env.RUST_LOG);
+    const served = await writableUi("--audit-log", `${run}/audit.log`).finally(() => delete process.env.RUST_LOG);
     const page = await open(browser, `${served.url}#${path}`);
     await page.shows("Try Authenticate");
     await page.press("Authenticate");
@@ -320,7 +320,7 @@ module.exports = {
   },
 
   async changes_and_writes_pass_a_default_nginx_below_a_sub_path(browser) {
-    const [{ url }, port] = [await gateway(["--write", "--allow-host", "zk.example"]), await freePort()];
+    const [{ url }, port] = [await writableUi("--allow-host", "zk.example"), await freePort()];
     const folders = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map((name) => `${name}_temp_path nginx-temp;`).join(" ");
     writeFileSync(`${run}/nginx.conf`, `daemon off; master_process off; pid nginx.pid; events {} http { access_log off; ${folders}
       server { listen 127.0.0.1:${port}; location /tools/zk/ { proxy_pass ${url}; proxy_set_header Host $host; } } }`);

@@ -2,12 +2,11 @@
 "use strict";
 const assert = require("node:assert/strict");
 const { execSync } = require("node:child_process");
-const { once } = require("node:events");
-const { background, bytes, gateway, inspect, open, put, zk } = require("./support.cjs");
+const { bytes, gateway, inspect, open, put, writableUi, zk } = require("./support.cjs");
 
 const editor = async (browser, path, data) => {
   put(path, data);
-  const page = await open(browser, `${(await gateway(["--write"])).url}#${path}`);
+  const page = await open(browser, `${(await writableUi()).url}#${path}`);
   await page.press("Edit");
   const [area, dialog] = [page.getByRole("textbox", { name: "Data" }), page.getByRole("dialog")];
   const replace = async (part, text) => area.fill((await area.inputValue()).replace(part, text));
@@ -44,8 +43,7 @@ module.exports = {
   async zk_ui_shows_the_command_that_undoes_a_write(browser) {
     const path = "/zk/nyc/undone";
     put(path, "old");
-    const [line] = await once(background("zk", "ui", "--write", "--http", "127.0.0.1:0").stdout, "data");
-    const page = await open(browser, `${line.toString().match(/http\S+/)[0]}#${path}`);
+    const page = await open(browser, `${(await writableUi()).url}#${path}`);
     await page.press("Edit");
     await page.getByRole("textbox", { name: "Data" }).fill("mine");
     await page.press("Review changes");
@@ -160,20 +158,20 @@ module.exports = {
 
   async a_delete_shows_its_node_count_and_deletes_no_more(browser) {
     zk("touch", "-p", "/zk/nyc/doomed/a/b", "/zk/nyc/doomed/c");
-    const page = await open(browser, `${(await gateway(["--write"])).url}#/zk/nyc/doomed`);
+    const page = await open(browser, `${(await writableUi()).url}#/zk/nyc/doomed`);
     await page.press("New child");
     await page.keyboard.type("made\n");
     await page.locator("h1", { hasText: "made" }).waitFor();
     await page.goBack();
     await page.shows("3 children");
     await page.press("Delete");
-    await page.getByText("This deletes 5 nodes. It cannot be undone.").waitFor();
+    await page.getByText("This deletes 5 nodes.").waitFor();
     await page.getByLabel("Type doomed to confirm").pressSequentially("doomed");
     await page.getByLabel("delete it anyway").check();
     await inspect(page, "delete");
     zk("touch", "/zk/nyc/doomed/late");
     await page.press("Delete 5 nodes");
-    await page.getByText("it has 6 nodes now").waitFor();
+    await page.getByText("it has more than 5 nodes now").waitFor();
     zk("rm", "/zk/nyc/doomed/late");
     await page.press("Delete 5 nodes");
     await page.locator("h1", { hasText: /nyc$/ }).waitFor();

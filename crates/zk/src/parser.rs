@@ -274,12 +274,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_writers_needs_a_login() {
-        for server in ["gateway --http 127.0.0.1:80", "ui"] {
-            let line = format!("{server} --write --writers ann");
-            assert!(check(line.split(' ')).unwrap_err().contains("needs a login"), "{line}");
-            assert_eq!(check(format!("{line} --http-password-file a").split(' ')), Ok(()));
-        }
+    fn only_the_web_ui_writes_and_a_list_of_writers_needs_a_login() {
+        assert!(check("gateway --http 127.0.0.1:80 --write".split(' ')).is_err());
+        let line = "ui --write --writers ann";
+        assert!(check(line.split(' ')).unwrap_err().contains("needs a login"));
+        assert_eq!(check(format!("{line} --http-password-file a").split(' ')), Ok(()));
     }
 
     #[test]

@@ -72,14 +72,18 @@ async fn exchange(port: &str, request: impl AsRef<[u8]>) -> String {
 async fn the_audit_log_has_the_proxied_address_on_all_ports() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("audit");
-    let (running, _) = start(behind_balancer().with_http_writes().with_audit_log(&file)).await;
+    let (running, _) = start(behind_balancer().with_audit_log(&file)).await;
     let mut reader = RawClient::connect(&balancer(&running.read_port, v1("192.0.2.1")).await).await;
     reader.call(create("/zk/nyc/rejected")).await.unwrap_err();
     let mut cell = RawClient::connect(&balancer(&running.cell_port, v2()).await).await;
     cell.call(create("/cell")).await.unwrap();
     let put = "PUT /v1/zk/nyc/http HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
-    exchange(&running.http, v1("192.0.2.3") + put).await;
     running.gateway.shutdown().await;
+    let ui = behind_balancer()
+        .with_http_writes(zkcells_server::CellsOption::Default)
+        .with_audit_log(&file);
+    let ui = ui.bind_only_http("127.0.0.1:0").await.unwrap();
+    exchange(&ui.address().to_string(), v1("192.0.2.3") + put).await;
 
     let lines = || std::fs::read_to_string(&file).unwrap();
     until("the last line", || async { lines().contains("/http") }).await;

@@ -16,7 +16,7 @@ use crate::support::raw::{ALICE, delete};
 async fn audited(address: &str) -> (Running, TempDir) {
     let dir = TempDir::new().unwrap();
     let options = gateway_to(whole(address)).with_audit_log(dir.path().join("audit"));
-    (Running::start(options.with_http_writes()).await, dir)
+    (Running::start(options).await, dir)
 }
 
 fn lines_of(file: &Path) -> Vec<Value> {
@@ -78,19 +78,15 @@ async fn the_audit_log_has_each_write_with_its_session_and_no_data() {
 }
 
 #[tokio::test]
-async fn the_audit_log_has_writes_without_a_reply_and_writes_over_http() {
+async fn the_audit_log_has_writes_without_a_reply() {
     let (_server, proxy, _direct) = cell().await;
     let (running, dir) = audited(&proxy.addr()).await;
-    let mut http = TcpStream::connect(&running.http).await.unwrap();
-    let put = "PUT /v1/zk/nyc/h HTTP/1.0\r\nHost: localhost\r\nContent-Length: 6\r\n\r\ncanary";
-    http.write_all(put.as_bytes()).await.unwrap();
-    soon("a reply", http.read_to_end(&mut Vec::new())).await.unwrap();
     let mut client = RawClient::connect(&running.cell_port).await;
     proxy.swallow_reply(zkcells::fault::OpKind::Write);
     client.send(&[set("/a", "2")]).await;
     assert_eq!(client.reply().await, None);
     let lines: Vec<_> = audit_log(running, &dir).await.iter().map(summary).collect();
-    assert_eq!(lines, ["create /zk/nyc/h Ok", "setData /zk/nyc/a OutcomeUnknown"]);
+    assert_eq!(lines, ["setData /zk/nyc/a OutcomeUnknown"]);
 }
 
 #[tokio::test]

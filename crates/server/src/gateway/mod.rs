@@ -37,7 +37,7 @@ use tokio::net::{ToSocketAddrs, lookup_host};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
-use zkcells::{CellName, Cells, Error, Moment};
+use zkcells::{CellName, Cells, Error, ErrorKind, Moment};
 
 pub use self::options::GatewayBuilder;
 use self::ports::open_ports::{OpenPorts, PortNumbers};
@@ -216,11 +216,6 @@ impl Gateway {
     /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](zkcells::CachedConn), and
     /// have its [limits](zkcells::CachedConn#limits).
     ///
-    /// With [`with_http_writes`](GatewayBuilder::with_http_writes), `PUT /v1/zk/nyc/path` creates a node
-    /// with the body as its data, or sets the data with `?version=3`, and `DELETE` deletes a node. With
-    /// `&czxid=7`, both first check that the node was not deleted and created again. That check and the write
-    /// are two requests, because ZooKeeper cannot combine them.
-    ///
     /// `metrics` returns the metrics of this process for `/metrics`, in Prometheus format.
     ///
     /// # Errors
@@ -304,7 +299,7 @@ impl Gateway {
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in
     /// flight, or after 5 s. It can resume its session at another gateway. Writes that use the
-    /// [journal](GatewayBuilder::with_http_journal) get 22 s to finish.
+    /// [journal](GatewayBuilder::with_http_writes) get 22 s to finish.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -370,8 +365,12 @@ impl GatewayBuilder {
     /// # Errors
     ///
     /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login or
-    /// certificate, or `AddressInUse` or `Io` if the address cannot be used.
+    /// certificate and for [HTTP writes](Self::with_http_writes), or `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
+        if self.web.writes.is_some() {
+            let why = "a gateway rejects writes over HTTP; use bind_only_http";
+            return Err(Error::from(ErrorKind::Config).with_detail(why));
+        }
         let addresses: Vec<_> = lookup_host(address).await.map_err(listen_error)?.collect();
         let is_free_port = addresses.iter().any(|address| address.port() == 0);
         let numbers = if is_free_port { PortNumbers::Free } else { PortNumbers::Configured };

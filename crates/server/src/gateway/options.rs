@@ -187,18 +187,12 @@ impl GatewayBuilder {
         self
     }
 
-    /// Allows writes through [HTTP](super::Gateway::bind_http) and the web UI.
+    /// Allows writes through the web UI of [`bind_only_http`](Self::bind_only_http). They are stored in the journal of
+    /// `zk undo`, and the commands that the web UI shows get the option `cells`.
     ///
     /// Every user of the port may then write the nodes that unauthenticated clients may write.
-    pub fn with_http_writes(mut self) -> Self {
-        self.web.allows_writes = true;
-        self
-    }
-
-    /// Stores [writes through HTTP](Self::with_http_writes) in the journal of `zk undo`. The commands that the web UI
-    /// shows get the option `cells`.
-    pub fn with_http_journal(mut self, cells: CellsOption) -> Self {
-        self.web.journal = Some(cells);
+    pub fn with_http_writes(mut self, cells: CellsOption) -> Self {
+        self.web.writes = Some(cells);
         self
     }
 

@@ -25,7 +25,7 @@ pub(super) struct HttpUser {
 impl HttpUser {
     pub(super) fn may_write(&self, site: &Site) -> bool {
         let writers = &site.options.writers;
-        site.options.allows_writes
+        site.options.writes.is_some()
             && (writers.is_empty() || self.name.as_ref().is_some_and(|name| writers.contains(name)))
     }
 }
@@ -39,7 +39,7 @@ pub(super) async fn require_writer(
     if request.extensions().get::<HttpUser>().is_some_and(|user| user.may_write(&site)) {
         return next.run(request).await;
     }
-    let error = "this login is read-only; the gateway's --writers lists the logins that may write";
+    let error = "this login is read-only; --writers lists the logins that may write";
     failure(StatusCode::FORBIDDEN, error).into_response()
 }
 
@@ -124,7 +124,10 @@ mod tests {
             write(&dir.join("tokens"), "# Robots\r\nci:t0ken\r\n\r\nnameless\r\n");
             write(&dir.join("passwords"), "ann:pass:word\nbob:other\n");
             let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-            let options = configure(Gateway::builder(cells).with_http_writes(), &dir);
+            let options = configure(
+                Gateway::builder(cells).with_http_writes(crate::CellsOption::Default),
+                &dir,
+            );
             Rig { site: options.start_site().unwrap(), dir }
         }
 

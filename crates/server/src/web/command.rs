@@ -111,7 +111,7 @@ fn quoted(word: &str) -> String {
 
 /// Returns the shell command that runs `zk` with `arguments` on the cells of `site`.
 pub(super) fn command_line(site: &Site, arguments: &[String]) -> String {
-    let mut words = match &site.options.journal {
+    let mut words = match &site.options.writes {
         Some(CellsOption::Config(file)) => vec!["--config".into(), quoted(file)],
         Some(CellsOption::Server(servers)) => vec!["--server".into(), quoted(servers)],
         Some(CellsOption::Default) | None => Vec::new(),
@@ -124,7 +124,7 @@ pub(super) async fn for_all_cells(
     State(app): State<AppState>,
     Json(edit): Json<TextEdit>,
 ) -> Reply<Json<Value>> {
-    if let Some(CellsOption::Server(_)) = app.site.options.journal {
+    if let Some(CellsOption::Server(_)) = app.site.options.writes {
         return Err(failure(StatusCode::BAD_REQUEST, "with --server, there is only one cell"));
     }
     let path = ZkPath::new(&edit.path).map_err(|err| error_reply(&err))?;

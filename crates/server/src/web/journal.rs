@@ -54,7 +54,7 @@ pub(super) async fn write(
     // The journal gets the paths that `zk undo` uses: without a cell after `--server`, and never with `local`.
     let named = Cells::cell_of(path)?;
     let cell = Cells::path_of(&site.cells().cell(&named).map_err(|err| err.at(path))?.name);
-    let is_single = matches!(site.options.journal, Some(CellsOption::Server(_)));
+    let is_single = matches!(site.options.writes, Some(CellsOption::Server(_)));
     let top = if is_single { ZkPath::root() } else { cell.clone() };
     let job = Job {
         path: path.components().skip(2).fold(top.clone(), |path, name| path.child(name)),

@@ -117,7 +117,7 @@ pub(crate) async fn serve(listener: TcpListener, site: Arc<Site>, routes: Router
 
 /// Returns the routes of the HTTP port.
 pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
-    let writes = if site.options.allows_writes {
+    let writes = if site.options.writes.is_some() {
         Router::new()
             .route("/v1/zk/{*path}", put(writes::put).delete(writes::delete))
             .route("/v1/command", post(command::for_all_cells))

@@ -39,9 +39,8 @@ pub enum CellsOption {
 /// Who may use the HTTP port, and for what.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WebOptions {
-    pub(crate) allows_writes: bool,
-    /// Is set if writes go through the journal.
-    pub(crate) journal: Option<CellsOption>,
+    /// Is set if writes are allowed. The commands that the web UI shows get this option.
+    pub(crate) writes: Option<CellsOption>,
     /// The logins that may write; empty for all.
     pub(crate) writers: Vec<String>,
     /// Whether `GET /v1/traffic` is off.
@@ -127,7 +126,7 @@ impl Site {
 
     /// Whether `zk undo` can revert writes.
     pub(super) fn has_journal(&self) -> bool {
-        self.options.journal.is_some() && !matches!(Journal::from_env(), Ok(None))
+        self.options.writes.is_some() && !matches!(Journal::from_env(), Ok(None))
     }
 
     /// Waits for the writes that use the journal, and refuses further ones.
@@ -148,11 +147,7 @@ impl Site {
     /// Returns the connection of requests with `auth`, or `None` if too many others are in use.
     pub(super) fn source(&self, auth: Option<Auth>, client: HttpClient) -> Option<Arc<HttpSource>> {
         let Resources { cache, cached_bytes, .. } = &self.resources;
-        let settings = SessionSettings {
-            auth,
-            null_data: self.options.allows_writes && self.options.journal.is_some(),
-            tunnel: self.options.allows_writes,
-        };
+        let settings = SessionSettings { auth, allows_writes: self.options.writes.is_some() };
         // The lock is held, so that a new connection cannot miss a reload.
         let cells = self.cells.lock();
         self.sources.get_or_open(settings, client, cells.clone(), (cache, cached_bytes))

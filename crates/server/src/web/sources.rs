@@ -36,18 +36,17 @@ struct UserDialer {
 #[derive(Clone, Debug)]
 pub(super) struct SessionSettings {
     pub(super) auth: Option<Auth>,
-    /// Whether null data is kept, so that an undo can restore it. That costs a local port for each session.
-    pub(super) null_data: bool,
-    /// Whether sessions always use a tunnel, so that members of all versions apply their writes.
-    pub(super) tunnel: bool,
+    pub(super) allows_writes: bool,
 }
 
 impl Dialer for UserDialer {
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
         let mut cell = cell.clone();
         cell.auth = self.settings.auth.iter().cloned().collect();
-        cell.null_data |= self.settings.null_data;
-        cell.tunnel |= self.settings.tunnel;
+        // An undo must be able to restore null data. That costs a local port for each session.
+        cell.null_data |= self.settings.allows_writes;
+        // With a tunnel, members of all versions apply the writes.
+        cell.tunnel |= self.settings.allows_writes;
         self.inner.dial(&cell)
     }
 }

@@ -1,19 +1,15 @@
-//! `Writer`: the conditions of a write over HTTP, its lines in the audit log, and deletes without a journal.
+//! `Writer`: the conditions of a write over HTTP, and its lines in the audit log.
 
 use std::sync::Arc;
 
 use serde::Deserialize;
-use zkcells::internal::tree::write_in_batches;
-use zkcells::{Cells, ConnExt as _, Error, ErrorKind, MultiOp, Stat, Version, ZkPath, tree};
+use zkcells::{Cells, Error, ErrorKind, Stat, Version, ZkPath};
 use zkcells_wire::OpCode;
 
 use super::admission::HttpUser;
 use super::site::Site;
 use super::sources::HttpSource;
 use crate::gateway::observe::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
-
-/// How many nodes of a subtree are deleted, and audited, in one step.
-const NODES_PER_DELETE: usize = 500;
 
 /// The query parameters that specify which `Stat` the node must have. A misspelled one must not drop its condition.
 #[derive(Deserialize)]
@@ -51,13 +47,6 @@ impl Expected {
         Err(Error::new("delete", top, ErrorKind::BadArguments).with_detail(why))
     }
 
-    /// Fails if the subtree `top` has too many `nodes`.
-    fn check_count(&self, top: &ZkPath, nodes: usize) -> Result<(), Error> {
-        let Some(max_nodes) = self.nodes.filter(|max| nodes > *max) else { return Ok(()) };
-        let why = format!("it has {nodes} nodes now, not {max_nodes}; nothing was deleted");
-        Err(Error::new("delete", top, ErrorKind::NotEmpty).with_detail(why))
-    }
-
     /// Fails if `stat` has another `czxid` or another version.
     pub(super) fn check_stat(&self, path: &ZkPath, stat: &Stat) -> Result<(), Error> {
         let err = Error::new("check", path, ErrorKind::BadVersion);
@@ -69,28 +58,9 @@ impl Expected {
             _ => Ok(()),
         }
     }
-
-    /// Fails if the node at `path` was created again: its version then restarts at 0.
-    ///
-    /// ZooKeeper cannot make a write depend on `czxid`, so one round trip remains unguarded.
-    pub(super) async fn check_czxid(
-        &self,
-        source: &HttpSource,
-        path: &ZkPath,
-    ) -> Result<(), Error> {
-        if self.czxid.is_none() {
-            return Ok(());
-        }
-        let conn = &source.uncached;
-        conn.sync(path).await?;
-        match conn.exists(path).await? {
-            Some(stat) => self.check_stat(path, &stat),
-            None => Err(Error::new("check", path, ErrorKind::NoNode)),
-        }
-    }
 }
 
-/// Logs a write when it is dropped. A handler is dropped halfway if its client disconnects.
+/// Logs a write when it is dropped, so that a write which a shutdown interrupts is logged, too.
 struct AuditGuard {
     auditor: Option<Box<Auditor>>,
     op: OpCode,
@@ -153,39 +123,6 @@ impl Writer {
             }
         };
         written
-    }
-
-    /// Deletes the descendants of `top` that exist now, unless they are more than expected. Returns their number.
-    pub(super) async fn delete_below(
-        &self,
-        top: &ZkPath,
-        expected: &Expected,
-    ) -> Result<usize, Error> {
-        let conn = &self.source.conn;
-        let uncached = &*self.source.uncached;
-        uncached.sync(top).await?;
-        let missing = || Error::new("delete", top, ErrorKind::NoNode);
-        expected.check_stat(top, &uncached.exists(top).await?.ok_or_else(missing)?)?;
-        let paths = tree::walk(uncached, top).await?;
-        expected.check_count(top, paths.len() + 1)?;
-        let mut deleted = 0;
-        for paths in paths.rchunks(NODES_PER_DELETE) {
-            let delete =
-                |path: &ZkPath| MultiOp::Delete { path: path.clone(), version: Version::Any };
-            let write = async {
-                let skipped =
-                    write_in_batches(conn, paths.iter().map(delete).collect(), "delete").await?;
-                match skipped.iter().find(|it| it.kind == ErrorKind::NotEmpty) {
-                    Some(it) => Err(Error::new("delete", &it.path, ErrorKind::NotEmpty)),
-                    None => Ok(paths.len() - skipped.len()),
-                }
-            };
-            let partial = |err: Error| {
-                err.with_detail("other nodes of the subtree may have been deleted").after_write()
-            };
-            deleted += self.audited((OpCode::Delete, paths), write).await.map_err(partial)?;
-        }
-        Ok(deleted)
     }
 }
 

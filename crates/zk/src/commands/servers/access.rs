@@ -50,16 +50,10 @@ impl ExposureArgs {
     }
 }
 
-/// Who may read and write over HTTP.
+/// Who may use the HTTP port.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Access over HTTP")]
 pub(super) struct LoginArgs {
-    /// Allow writes, for everyone who can use --http
-    #[arg(long)]
-    write: bool,
-    /// With --write: let only these logins write; all others are read-only
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "write")]
-    writers: Vec<String>,
     /// Require a bearer token. FILE has lines such as TOKEN or NAME:TOKEN
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
@@ -75,10 +69,8 @@ pub(super) struct LoginArgs {
 }
 
 impl LoginArgs {
-    /// Returns `options` with the logins and the writers.
+    /// Returns `options` with the logins.
     pub(super) fn apply(&self, options: GatewayBuilder) -> GatewayBuilder {
-        let options = if self.write { options.with_http_writes() } else { options };
-        let options = self.writers.iter().fold(options, GatewayBuilder::with_http_writer);
         let options =
             self.http_token_file.iter().fold(options, GatewayBuilder::with_http_token_file);
         let options =
@@ -89,14 +81,18 @@ impl LoginArgs {
         }
     }
 
+    pub(super) fn has_login(&self) -> bool {
+        self.has_secrets() || self.http_user_header.is_some()
+    }
+
     fn has_secrets(&self) -> bool {
         self.http_token_file.is_some() || self.http_password_file.is_some()
     }
 
     /// Rejects these options, for a server without HTTP.
     pub(super) fn check_unused(&self) -> Result<(), String> {
-        if self.write || self.has_secrets() || self.http_user_header.is_some() {
-            return Err("--write and the login options apply only to --http; add --http".into());
+        if self.has_login() {
+            return Err("the login options apply only to --http; add --http".into());
         }
         Ok(())
     }
@@ -108,14 +104,10 @@ impl LoginArgs {
         http: SocketAddr,
         tls: &ListenTlsArgs,
     ) -> Result<(), String> {
-        let has_login = self.has_secrets() || self.http_user_header.is_some();
-        if !self.writers.is_empty() && !has_login {
-            return Err("--writers needs a login, such as --http-password-file".into());
-        }
         if !exposure.is_exposed(http.ip()) {
             return Ok(());
         }
-        if !has_login {
+        if !self.has_login() {
             return Err(format!(
                 "--http {http} serves other machines without a login; add --http-password-file, \
                  --http-token-file or --http-user-header, or --insecure on a trusted network"

@@ -17,7 +17,7 @@ use crate::sys::command::open_in_browser;
 #[command(after_help = "\
 The web UI shows the health of all cells, their nodes as they change, and who holds which lock.
 It is read-only without --write. It sees what an anonymous client may see, until you authenticate
-in the browser. For a shared deployment with metrics, but without undo, use \"zk gateway --http\".
+in the browser. For a shared, read-only deployment with metrics, use \"zk gateway --http\".
 
 Examples:
   zk ui                          all configured cells
@@ -27,6 +27,12 @@ pub(crate) struct UiArgs {
     /// Serve HTTP at this address; the port 0 picks a free one
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8080")]
     http: SocketAddr,
+    /// Allow writes, for everyone who can use --http
+    #[arg(long)]
+    write: bool,
+    /// With --write: let only these logins write; all others are read-only
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "write")]
+    writers: Vec<String>,
     /// Do not open a browser. Without a terminal, none is opened anyway
     #[arg(long)]
     no_open: bool,
@@ -47,6 +53,9 @@ pub(crate) struct UiArgs {
 impl UiArgs {
     /// Rejects a port that other machines can reach unprotected.
     pub(super) fn validate(&self) -> Result<(), String> {
+        if !self.writers.is_empty() && !self.login.has_login() {
+            return Err("--writers needs a login, such as --http-password-file".into());
+        }
         self.login.check(&self.exposure, self.http, &self.listen_tls)
     }
 }
@@ -72,8 +81,9 @@ pub(super) async fn run(
 ) -> Result<u8, Error> {
     let tls = args.listen_tls.tls();
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let options =
-        args.login.apply(Gateway::builder(cells).without_top().with_http_journal(cells_option));
+    let options = args.login.apply(Gateway::builder(cells).without_top());
+    let options = if args.write { options.with_http_writes(cells_option) } else { options };
+    let options = args.writers.iter().fold(options, GatewayBuilder::with_http_writer);
     let options = if args.no_top { options } else { options.with_http_traffic() };
     let options = root.into_iter().fold(options, GatewayBuilder::with_root);
     let options = tls.into_iter().fold(options, GatewayBuilder::with_tls);
