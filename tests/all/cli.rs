@@ -58,7 +58,7 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    access acl barrier cat cells completion configuration cp dead_cell doctor existing json lock logs ls names offline rm search serve set shards
+    access acl barrier cat cells completion configuration cp dead_cell doctor existing json lock logs ls names offline refusals rm search serve set shards
     stat touch usage wait watch who
 }
 
