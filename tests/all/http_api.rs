@@ -447,3 +447,18 @@ async fn a_cell_that_is_down_is_reported_and_delays_no_other() {
     fleet.nyc.heal().await.unwrap();
     events.until(is("up", json!(["nyc", "sjc"]))).await;
 }
+
+#[tokio::test]
+async fn drift_is_complete_only_if_everything_was_read() {
+    let fleet = Fleet::new().await;
+    let drift =
+        async |top| fleet.get(&format!("/v1/drift?descendants=true&pattern=/zk/*/{top}")).await;
+    fleet.create_private().await;
+    for (top, is_complete) in [("old", true), ("app", false)] {
+        assert_eq!(drift(top).await.events("drift").await.pop().unwrap()["complete"], is_complete);
+    }
+    for member in 1..=3 {
+        fleet.nyc.stop_member(member).await.unwrap();
+    }
+    drift("old").await.until(|name, data| name == "drift" && data["complete"] == false).await;
+}

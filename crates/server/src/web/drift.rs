@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use zkcells::internal::tree::{ScanOptions, scan_all};
+use zkcells::wildcard::Pattern;
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{FieldName, FieldValues, WHOLE_DATA, fields_of, is_json};
@@ -28,7 +29,8 @@ use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use super::extract::{Params, Source};
 use super::searches::{CellSearch, events_of_cells, respond_in_slot};
 use super::sources::HttpClient;
-use super::{AppState, MAX_PATHS, Reply, failure, sha256};
+use super::streams::cells_of;
+use super::{AppState, MAX_PATHS, Reply, error_reply, failure, sha256};
 
 /// The most bytes of paths and distinct data in one comparison.
 const MAX_BYTES: usize = 32 << 20;
@@ -66,7 +68,17 @@ struct Collected {
     comparison: Comparison,
     /// The cells that were read to the end.
     cells: Vec<String>,
+    /// How many cells the pattern covers.
+    cell_count: usize,
+    has_unreadable: bool,
     ignored: Vec<FieldName>,
+}
+
+impl Collected {
+    fn add_unreadable(&mut self, path: &str) -> Result<(), Error> {
+        self.has_unreadable = true;
+        self.comparison.add_unread(path)
+    }
 }
 
 pub(super) async fn compare(
@@ -80,7 +92,11 @@ pub(super) async fn compare(
     let slot = app.searches.reserve(client)?;
     let extent = if query.descendants { Extent::Subtrees } else { Extent::Matches };
     let comparison = Comparison::new(extent, MAX_BYTES);
-    let collected = Arc::new(Mutex::new(Collected { comparison, cells: Vec::new(), ignored }));
+    let pattern = Pattern::new(&query.pattern).map_err(|err| error_reply(&err))?;
+    let cell_count = cells_of(&app, &pattern)?.len();
+    let collected =
+        Collected { comparison, cells: Vec::new(), cell_count, has_unreadable: false, ignored };
+    let collected = Arc::new(Mutex::new(collected));
     let (progress, progressed) = watch::channel(());
     let shared = collected.clone();
     let scans = events_of_cells(&app, source, &query.pattern, move |search| {
@@ -135,7 +151,7 @@ async fn read_cell(
         if err.kind() != ErrorKind::NoAuth {
             return Err(err);
         }
-        collected.lock().comparison.add_unread(err.path())?;
+        collected.lock().add_unreadable(err.path())?;
     }
     let options = match extent {
         Extent::Matches => ScanOptions::default().with_max_depth(0),
@@ -148,7 +164,7 @@ async fn read_cell(
             Ok(node) => collected.lock().comparison.add(node)?,
             Err(err) if err.kind() == ErrorKind::NoNode => {}
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                collected.lock().comparison.add_unread(err.path())?;
+                collected.lock().add_unreadable(err.path())?;
             }
             Err(err) => return Err(err.clone()),
         }
@@ -171,7 +187,8 @@ async fn event(collected: Arc<Mutex<Collected>>) -> Option<Event> {
 }
 
 /// Returns the data of a `drift` event. Nodes with drift come first, so that the limits spare them.
-fn report(Collected { mut comparison, mut cells, ignored }: Collected) -> Value {
+fn report(collected: Collected) -> Value {
+    let Collected { mut comparison, mut cells, cell_count, has_unreadable, ignored } = collected;
     cells.sort();
     comparison.retain_cells(&cells);
     let mut drifted = Listing::default();
@@ -181,13 +198,14 @@ fn report(Collected { mut comparison, mut cells, ignored }: Collected) -> Value 
         let listing = if fields.is_empty() { &mut others } else { &mut drifted };
         listing.add(node.below, &fields);
     }
-    let is_complete = !drifted.is_cut;
+    let is_complete = cells.len() == cell_count && !has_unreadable && !drifted.is_cut;
     drifted.nodes.append(&mut others.nodes);
     json!({
         "cells": cells,
         "paths": comparison.path_count(),
         "drifted": drifted.count,
         "complete": is_complete,
+        "truncated": drifted.is_cut,
         "nodes": drifted.nodes,
     })
 }

@@ -96,9 +96,9 @@ const describe = ({ path, name, value }) => {
 };
 
 /** Returns the badge for a path or cell without drift. It is green only if `isCertain`. */
-const noDrift = ({ cells, paths, complete }, isCertain) => {
+const noDrift = ({ cells, paths, truncated }, isCertain) => {
   if (paths === 0 || cells.length < 2) return badge("nothing to compare", "");
-  return complete ? badge("no drift", isCertain ? "up" : "") : badge("none listed", "");
+  return truncated ? badge("none listed", "") : badge("no drift", isCertain ? "up" : "");
 };
 
 const cellTable = (result, drifts, top) => {
@@ -146,7 +146,7 @@ const pathTable = (result, hasDescendants) => {
 
 /** Shows a result of `loadDrift`. The names of cells link to their node `top`. */
 export const driftReport = (result, top, hasDescendants) => {
-  const { cells, paths, drifted, complete, nodes, errors } = result;
+  const { cells, paths, drifted, truncated, nodes, errors } = result;
   const drifts = nodes.flatMap(({ path, fields }) => fields.map((field) => ({ path, field })));
   drifts.sort((one, other) => hasMajority(other.field) - hasMajority(one.field));
   const rows = drifts.flatMap(({ path, field }) => fieldRows(path, field).map((row, index) => ({ cells: [index === 0 ? pathLink(path) : "", ...row] })));
@@ -154,7 +154,7 @@ export const driftReport = (result, top, hasDescendants) => {
   return [
     make("p", { className: "summary" }, `${counted(paths, "path")} compared in ${counted(cells.length, "cell")}, ${drifted} with drift.`),
     [...messages].slice(0, MAX_ERRORS).map(warning),
-    !complete && warning("Only the first differences are shown; be more specific."),
+    truncated && warning("Only the first differences are shown; be more specific."),
     drifts.some(({ field }) => field.name === "(hash)") && faint("Binary and large nodes are compared by their hashes. zk diff compares their fields."),
     hasDescendants && faint("Ephemeral nodes are not compared."),
     cells.includes("global") && faint("A node that is missing in global is not drift, because that cell normally has different nodes."),
