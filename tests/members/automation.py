@@ -8,7 +8,7 @@ import sys
 import urllib.request
 
 from servers import ALL_WORDS, REPOSITORY, WORK, Ensemble, certificate, free_port, until
-from support import Load, background, main, restarter, test
+from support import Load, background, main, restarter, test, zk
 
 
 def script(name, text):
@@ -46,10 +46,11 @@ def the_playbook_of_the_guide_runs_twice_under_load():
         done = play()
         assert done.returncode == 0, done.stdout + done.stderr
     assert restarted == [1, 2, 3] * 2, restarted
-    # A run that fails after its reservation touches no other member, and does not block its repetition.
+    # A run that fails after its reservation touches no other member, and can be repeated after a release.
     script("bin/python3", "exit 1")
     assert play().returncode != 0 and len(restarted) == 6
     (WORK / "bin/python3").unlink()
+    zk(ensemble.address, "member", "release", 1)
     assert play().returncode == 0 and len(restarted) == 9
     load.check()
     assert load.kazoo.client_id[0] == load.session

@@ -121,8 +121,9 @@ def two_operators_are_never_both_approved():
         codes = [(process.wait(), number) for number, process in running]
         assert sorted(code for code, _ in codes) == [0, 5, 5, 5], codes
         zk(ensemble.address, "member", "release", min(codes)[1])
-    for holder, code in ("ann", 0), ("ann", 0), ("bob", 5):
-        zk(ensemble.address, "member", "can-stop", 129, "--holder", holder, code=code)
+    # Two runs of one playbook ask for the same member.
+    for code in 0, 5:
+        zk(ensemble.address, "member", "can-stop", 129, code=code)
 
 
 @test

@@ -51,8 +51,6 @@ pub(crate) fn directory_acl(config: &CellConfig) -> Vec<Acl> {
 #[serde(default)]
 pub(crate) struct ReservationData {
     pub(crate) member: u64,
-    /// The name with which the same operator can ask again.
-    pub(crate) holder: Option<String>,
     /// The process that has asked, such as `host (pid 7)`.
     pub(crate) process: String,
     pub(crate) run: Run,
@@ -75,20 +73,9 @@ pub(crate) struct Run {
 }
 
 impl ReservationData {
-    pub(crate) fn new(member: u64, holder: Option<String>) -> Self {
+    pub(crate) fn new(member: u64) -> Self {
         let Owner { hostname, pid, .. } = Owner::here("");
-        ReservationData {
-            member,
-            holder,
-            process: format!("{hostname} (pid {pid})"),
-            run: Run::default(),
-        }
-    }
-
-    /// Whether it is for `member`, and has the name `holder`. Claims without a name belong to nobody.
-    pub(crate) fn is_held_by(&self, member: u64, holder: Option<&str>) -> bool {
-        let has_name = holder.is_some_and(|name| !name.is_empty());
-        self.member == member && has_name && self.holder.as_deref() == holder
+        ReservationData { member, process: format!("{hostname} (pid {pid})"), run: Run::default() }
     }
 
     fn to_json(&self) -> Vec<u8> {
@@ -113,18 +100,12 @@ pub(crate) struct Reservation {
 
 impl fmt::Display for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReservationData { member, holder, process, .. } = &self.claim;
-        let holder =
-            holder.as_deref().map(|name| format!("{} on ", printable(name))).unwrap_or_default();
+        let ReservationData { member, process, .. } = &self.claim;
         let process = printable(process);
         if self.is_granted {
-            write!(
-                f,
-                "member {member} has been reserved for {}, by {holder}{process}",
-                rough(self.age)
-            )
+            write!(f, "member {member} has been reserved for {}, by {process}", rough(self.age))
         } else {
-            write!(f, "member {member} is being checked by {holder}{process}")
+            write!(f, "member {member} is being checked by {process}")
         }
     }
 }
@@ -152,8 +133,6 @@ pub(crate) async fn list(conn: &dyn Conn) -> Result<Vec<Reservation>, Error> {
 }
 
 /// Stores `claim` for the session of `conn`, and returns its node. The inner error is the reservation in the way.
-///
-/// A granted reservation with the same member and holder is no obstacle, and stays.
 pub(crate) async fn begin(
     conn: &dyn Conn,
     top_acl: &[Acl],
@@ -161,9 +140,6 @@ pub(crate) async fn begin(
 ) -> Result<Result<ZkPath, Box<Reservation>>, Error> {
     const ATTEMPTS: usize = 10;
     let directory = ZkPath::new(DIRECTORY)?;
-    let is_own = |it: &Reservation| {
-        it.is_granted && it.claim.is_held_by(claim.member, claim.holder.as_deref())
-    };
     for _ in 0..ATTEMPTS {
         conn.sync("/").await?;
         let Some(stat) = conn.exists(&directory).await? else {
@@ -174,7 +150,7 @@ pub(crate) async fn begin(
                 _ => continue,
             }
         };
-        if let Some(other) = list(conn).await?.into_iter().find(|it| !is_own(it)) {
+        if let Some(other) = list(conn).await?.into_iter().next() {
             return Ok(Err(Box::new(other)));
         }
         let path = directory.child(&format!("check-{:032x}", fastrand::u128(..)));
@@ -188,8 +164,6 @@ pub(crate) async fn begin(
 }
 
 /// Turns the node `check` into a reservation that outlives the session. Fails if `check` is gone.
-///
-/// It replaces the earlier reservations of the same holder.
 pub(crate) async fn grant(
     conn: &dyn Conn,
     check: &ZkPath,
@@ -197,10 +171,7 @@ pub(crate) async fn grant(
 ) -> Result<(), Error> {
     let directory = ZkPath::new(DIRECTORY)?;
     // An operator who lists the directory meanwhile may see neither node. The new version then stops it.
-    let mut steps = Multi::new().delete(check, Version::Any).set(&directory, "", Version::Any);
-    for earlier in list(conn).await?.iter().filter(|it| it.is_granted) {
-        steps = steps.delete(&earlier.path, Version::Any);
-    }
+    let steps = Multi::new().delete(check, Version::Any).set(&directory, "", Version::Any);
     let path = directory.child(&format!("stop-{:032x}", fastrand::u128(..)));
     conn.multi(steps.create(path, claim.to_json(), Mode::Persistent)).await.map(drop)
 }
@@ -226,14 +197,7 @@ mod tests {
     use super::*;
 
     async fn try_begin(conn: &dyn Conn, member: u64) -> Option<ZkPath> {
-        begin(conn, &Acl::open(), &ReservationData::new(member, None)).await.unwrap().ok()
-    }
-
-    #[test]
-    fn only_a_name_lets_an_operator_reuse_a_reservation() {
-        let is_reused = [None, Some(""), Some("job")]
-            .map(|name| ReservationData::new(1, name.map(String::from)).is_held_by(1, name));
-        assert_eq!(is_reused, [false, false, true]);
+        begin(conn, &Acl::open(), &ReservationData::new(member)).await.unwrap().ok()
     }
 
     #[tokio::test]
@@ -251,7 +215,7 @@ mod tests {
         try_begin(&killed, 1).await.unwrap();
         killed.close().await.unwrap();
         let check = try_begin(&granted, 2).await.unwrap();
-        grant(&granted, &check, &ReservationData::new(2, None)).await.unwrap();
+        grant(&granted, &check, &ReservationData::new(2)).await.unwrap();
         granted.close().await.unwrap();
         assert_eq!(try_begin(&later, 2).await, None);
     }
@@ -264,10 +228,7 @@ mod tests {
         let mut is_granted = false;
         let second = Spy::meddling(ensemble.connect(), move |request, _| {
             if matches!(request.op, Op::Get(_)) && !std::mem::replace(&mut is_granted, true) {
-                grant(&first, &check, &ReservationData::new(1, None))
-                    .until_stalled()
-                    .unwrap()
-                    .unwrap();
+                grant(&first, &check, &ReservationData::new(1)).until_stalled().unwrap().unwrap();
             }
             None
         });

@@ -137,7 +137,7 @@ async fn try_to_reserve(
     let first = Proof::start_with_metrics(target, options).await?;
     let (id, _) = first.find(name)?;
     check_spare(&first, id, options)?;
-    let mut claim = ReservationData::new(id, options.holder.clone());
+    let mut claim = ReservationData::new(id);
     let (session, check) = exclude_others(&first, target, &claim).await?;
     let granted = async {
         // Only a proof from within the reservation counts: another operator may have finished just before.

@@ -77,8 +77,6 @@ pub struct GateOptions {
     pub allows_degraded: bool,
     /// Whether the gates refuse if a check that is not skipped cannot be made. Default: no.
     pub is_strict: bool,
-    /// A name that no other operator uses. With it, a repeated request is not blocked by its own reservation.
-    pub holder: Option<String>,
     /// Gets the progress of long steps, and advice that cannot wait for the result. Default: ignores them.
     pub on_message: fn(&str),
 }
@@ -89,7 +87,6 @@ impl Default for GateOptions {
             checks: CheckOptions::default(),
             allows_degraded: false,
             is_strict: false,
-            holder: None,
             on_message: |_| {},
         }
     }

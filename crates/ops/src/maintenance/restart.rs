@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::gate::{Permit, can_stop, check_spare, in_the_way, other_voters, release, wait_for};
 use super::proof::{GateOptions, MemberError, Proof};
 use crate::model::{Check, MemberStatus, Role, Target};
-use crate::reservation::ReservationData;
 
 /// A restart of members, one at a time: unhealthy members first, then observers and followers, and the leader last.
 ///
@@ -64,9 +63,7 @@ impl<'a> RollingRestart<'a> {
         remaining.dedup();
         if let Some(first) = remaining.first().and_then(|it| it.id) {
             check_spare(&proof, first, options)?;
-            let is_own =
-                |claim: &ReservationData| claim.is_held_by(first, options.holder.as_deref());
-            if let Some(other) = proof.reservations().iter().find(|it| !is_own(&it.claim)) {
+            if let Some(other) = proof.reservations().first() {
                 return Err(in_the_way(other));
             }
         }

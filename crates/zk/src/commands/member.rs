@@ -102,9 +102,6 @@ pub(crate) struct GateArgs {
     /// Refuse if anything cannot be checked, unless --skip names that check
     #[arg(long)]
     strict: bool,
-    /// A name that only this run uses. With it, a repeated can-stop is not refused by its own reservation
-    #[arg(long, value_name = "NAME")]
-    holder: Option<String>,
     /// Leave out these checks of zk doctor, such as next-election; their findings are ignored, too
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
     skip: Vec<Check>,
@@ -148,7 +145,6 @@ impl GateArgs {
         options.checks.skipped = self.skip.clone();
         options.allows_degraded = self.allow_degraded;
         options.is_strict = self.strict;
-        options.holder = self.holder.clone();
         options.on_message = |text| print_message(text);
         Ok((self.ensemble.target(context)?, options))
     }
