@@ -75,12 +75,8 @@ fn searches_find_the_nodes_that_meet_their_conditions() {
 }
 
 #[test]
-fn only_nodes_whose_counterpart_is_missing_are_orphans() {
-    check(
-        "orphans",
-        "",
-        &[(ONE, "/c/replicas/live/is_active", ""), (ONE, "/l/lock-0000000002", "")],
-    );
+fn the_doctor_finds_a_persistent_contender() {
+    check("persistent-contender", "", &[(ONE, "/l/lock-0000000002", "")]);
 }
 
 #[test]

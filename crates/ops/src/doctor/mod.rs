@@ -4,7 +4,6 @@ mod cliffs;
 mod files;
 mod mirrors;
 mod nodes;
-mod orphans;
 mod quotas;
 mod startup;
 #[cfg(test)]

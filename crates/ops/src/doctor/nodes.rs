@@ -8,20 +8,19 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use zkcells::internal::recipes::{NodeKind, mixed_names_warning};
-use zkcells::internal::tree::{BatchReader, Entry, Window};
+use zkcells::internal::tree::Entry;
 use zkcells::internal::{Rebase, enclosing_copy, wall_clock};
 use zkcells::mirror::Status;
-use zkcells::{Conn, Error, Read, ReadReply, Stat, ZkPath};
+use zkcells::{Conn, Error, Stat, ZkPath};
 use zkcells_data::inspect::recipes::{RIVAL_SEMAPHORE, is_contender, rival_semaphore};
 
 use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
 use super::mirrors;
-use super::orphans::{Suspect, suspect};
 use crate::model::text::{counted, share};
 use crate::model::{Check, CheckOptions, Finding, Report, Severity};
 
 /// The checks that need every node.
-pub(super) const NEED_NODES: [Check; 10] = [
+pub(super) const NEED_NODES: [Check; 9] = [
     Check::SequenceNearEnd,
     Check::VersionNearEnd,
     Check::ListingNearLimit,
@@ -30,7 +29,6 @@ pub(super) const NEED_NODES: [Check; 10] = [
     Check::EphemeralWithoutSession,
     Check::MixedLockNames,
     Check::LockWithoutSession,
-    Check::Orphan,
     Check::Mirror,
 ];
 
@@ -42,7 +40,7 @@ const LENGTH_BYTES: u64 = 4;
 const MAX_CONTENDERS: usize = 100_000;
 /// The most copies of mirrors whose status is read.
 const MAX_COPIES: usize = 1000;
-/// How many suspects are collected before their markers and referents are read.
+/// How many suspects are collected before they are checked.
 const SUSPECTS_PER_BATCH: usize = 500;
 /// The time over which the growth of a session's ephemeral nodes is measured, by their creation times.
 const RECENT: Duration = Duration::from_secs(600);
@@ -79,7 +77,6 @@ pub(super) struct NodeChecks<'a> {
     recent_since: i64,
     ancestors: Vec<Directory>,
     cliffs: BTreeMap<Check, Vec<Cliff>>,
-    suspects: Vec<Suspect>,
     /// The locks in use that may also be semaphores.
     suspect_locks: Vec<ZkPath>,
     persistent_contenders: Vec<ZkPath>,
@@ -106,7 +103,6 @@ impl<'a> NodeChecks<'a> {
             recent_since: wall_clock().saturating_sub(RECENT).as_millis() as i64,
             ancestors: Vec::new(),
             cliffs: BTreeMap::new(),
-            suspects: Vec::new(),
             suspect_locks: Vec::new(),
             persistent_contenders: Vec::new(),
             copies: BTreeSet::new(),
@@ -151,8 +147,6 @@ impl<'a> NodeChecks<'a> {
             self.count_ephemeral(&path, &stat);
         } else if is_contender {
             self.persistent_contenders.push(path.clone());
-        } else if self.options.wants(Check::Orphan) {
-            self.suspects.extend(suspect(&path, self.to_shown.from()));
         }
         if let Some(copy) = mirrors::copy_of(&path).filter(|_| self.options.wants(Check::Mirror)) {
             if self.copies.len() < MAX_COPIES {
@@ -174,8 +168,7 @@ impl<'a> NodeChecks<'a> {
             };
             self.ancestors.push(directory);
         }
-        self.suspects.len() + self.suspect_locks.len() + self.persistent_contenders.len()
-            >= SUSPECTS_PER_BATCH
+        self.suspect_locks.len() + self.persistent_contenders.len() >= SUSPECTS_PER_BATCH
     }
 
     /// Completes the directories that `path` is not in, and adds it to its parent.
@@ -268,38 +261,10 @@ impl<'a> NodeChecks<'a> {
         }
     }
 
-    /// Checks the suspect locks, and reports the suspects that are orphans.
+    /// Checks the contenders and the locks that need further reads.
     pub(super) async fn check_suspects(&mut self) {
         self.check_persistent_contenders().await;
         self.check_locks().await;
-        let suspects = std::mem::take(&mut self.suspects);
-        let mut exists: HashMap<_, _> = suspects
-            .iter()
-            .flat_map(|it| [&it.marker, &it.referent])
-            .map(|path| (path.clone(), None))
-            .collect();
-        let reads = exists.keys().cloned().map(Read::Exists).collect();
-        let mut reader = BatchReader::new(self.conn, reads, Window::BULK);
-        while let Some(batch) = reader.next().await {
-            for (path, reply) in batch.into_replies() {
-                match reply {
-                    Ok(ReadReply::Exists(stat)) => drop(exists.insert(path, Some(stat.is_some()))),
-                    Ok(_) => {}
-                    Err(err) => {
-                        let reason = format!("{}: {}", self.shown(&path), err.kind());
-                        self.report.checks.leave(&[Check::Orphan], &reason);
-                    }
-                }
-            }
-        }
-        for Suspect { system, path, marker, referent } in suspects {
-            if exists.get(&marker) == Some(&Some(true))
-                && exists.get(&referent) == Some(&Some(false))
-            {
-                let evidence = format!("{system}: {} is missing", self.shown(&referent));
-                self.add(Finding::new(Check::Orphan, evidence), &path);
-            }
-        }
     }
 
     /// Reports the persistent contenders, except in copies, where all nodes are persistent.

@@ -138,8 +138,6 @@ checks! {
         "\"zk who\" lists the contenders";
     LockWithoutSession, "lock-without-session", Warning, "A contender of a lock is not ephemeral.",
         "it blocks the lock until it is deleted";
-    Orphan, "orphan", Notice, "Kafka, Pulsar, ClickHouse, Helix or Flink has left a node behind.",
-        "check the node before you delete it: a restarting process looks like a dead one";
     Mirror, "mirror", Warning, "The copy of a mirror is stale or incomplete.",
         "its clients read old data; check that \"zk sync --follow\" runs, and read its log";
     LocalSessions, "local-sessions", Warning, "Local sessions are enabled.",

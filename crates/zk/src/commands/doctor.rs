@@ -40,7 +40,6 @@ Examples:
   zk doctor                                  all cells
   zk doctor nyc --admin-port 8080
   zk doctor --offline zoo.cfg                the files of this server
-  zk doctor /zk/nyc/kafka --only orphan      nodes that Kafka has left behind
   zk doctor --gateway                        before a gateway starts on this machine")]
 pub(crate) struct DoctorArgs {
     /// The cells to check, or subtrees that limit the node checks [default: all cells]
