@@ -514,7 +514,7 @@ fn leaders_of_other_systems_are_shown_with_data_or_session() {
     make("batman/leader", "pg-1", Mode::Ephemeral);
     for path in ["batman", "batman/leader"] {
         let (_, output, _) = zk.run(&["who", &zk.path(path)]);
-        assert!(output.starts_with("leader: held by pg-1 since "), "{output}");
+        assert!(output.contains(" by pg-1 since "), "{output}");
         let (_, json, _) = zk.run(&["--json", "who", &zk.path(path)]);
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(

@@ -280,7 +280,6 @@ async fn zk_who_shows_the_members() {
     let conn = connect(&nyc(), PATIENT).await;
     let root = format!("/zk/nyc/{}", fresh_root());
     let group = |name: &str| Group::new(conn.clone(), format!("{root}/{name}"));
-    // Elsewhere, this name is the leader of HBase.
     let _master = group("a").join("master", "10.0.0.7:80").await.unwrap();
     let _party = group("b").with_layout(Layout::Kazoo).join("web-8", "").await.unwrap();
     let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));

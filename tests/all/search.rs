@@ -80,35 +80,15 @@ fn the_doctor_finds_a_persistent_contender() {
 }
 
 #[test]
-fn leaders_of_other_systems_are_named() {
+fn ephemeral_nodes_of_other_systems_are_listed_without_decoding() {
     let nodes = [
-        (ONE, "/patroni/leader", "pg-1"),
-        (ONE, "/patroni/members/pg-1", r#"{"conn_url":"postgres://pg-1","state":"running"}"#),
-        (TWO, "/patroni/members/pg-2", r#"{"conn_url":"postgres://pg-2","state":"running"}"#),
         (TWO, "/kafka/controller", r#"{"version":2,"brokerid":2}"#),
         (ONE, "/kafka/brokers/ids/1", r#"{"host":"kafka-1","port":9092}"#),
         (TWO, "/kafka/brokers/ids/2", r#"{"host":"kafka-2","port":9092}"#),
         (ONE, "/hbase/master", ""),
-        (ONE, "/hadoop-ha/main/ActiveStandbyElectorLock", ""),
-        (ONE, "/pinot/CONTROLLER/LEADER", r#"{"id":"pinot-1_9000","simpleFields":{}}"#),
-        (ONE, "/solr/overseer_elect/leader", r#"{"id":"7-solr-1:8983_solr-n_0000000000"}"#),
-        (ONE, "/solr/collections/books/leaders/shard1/leader", r#"{"node_name":"solr-1"}"#),
-        (TWO, "/solr/collections/books/leaders/shard2/leader", r#"{"node_name":"solr-2"}"#),
-        (TWO, "/mesos/json.info_0000000004", r#"{"hostname":"mesos-2","pid":"master@mesos-2"}"#),
-        (ONE, "/mesos/json.info_0000000005", r#"{"hostname":"mesos-1","pid":"master@mesos-1"}"#),
-        (None, "/clickhouse/new/leader_election/leader_election-0", "all (multiple leaders Ok)"),
-        (ONE, "/clickhouse/new/replicas/r1/is_active", ""),
-        (TWO, "/clickhouse/new/replicas/r2/is_active", ""),
-        (TWO, "/clickhouse/old/leader_election/leader_election-0000000001", "r2"),
-        (ONE, "/clickhouse/old/leader_election/leader_election-0000000002", "r1"),
-        (ONE, "/clickhouse/old/replicas/r1/is_active", ""),
-        (ONE, "/taskflow/job0000000001.lock", r#"{"owner":"conductor-1"}"#),
         (ONE, "/flink/default/leader/latch/_c_b-latch-0000000001", ""),
         (TWO, "/flink/default/leader/latch/_c_a-latch-0000000002", ""),
         (ONE, "/flink/default/leader/rest_server/connection_info", ""),
-        (TWO, "/zuul/nodepool/election/a__lock__0000000001", ""),
-        (ONE, "/zuul/components/scheduler/a0000000001", r#"{"hostname":"zuul-1"}"#),
-        (TWO, "/zuul/components/scheduler/b0000000002", r#"{"hostname":"zuul-2"}"#),
         (ONE, "/spark/leader_election/_c_a-latch-0000000001", ""),
     ];
     check("leaders", SAMPLES, &nodes);
@@ -131,8 +111,6 @@ fn who_searches_subtrees_and_does_not_guess() {
         (ONE, "/live_nodes/solr-1:8983_solr", ""),
         (None, "/vault/core/_lock", "2f0c7a52"),
         (ONE, "/vault/core/_lock/_c_2f0c-lock-0000000001", ""),
-        (ONE, "/hive/db/LOCK-SHARED-0000000003", "q2:1798000000000:IMPLICIT:select 1:::1"),
-        (None, "/hive/db/t/LOCK-EXCLUSIVE-0000000000", "q1:1:EXPLICIT:lock table t:10.0.0.7"),
         (None, "/salt", "1"),
         (None, "/salt/2f0c7a52", "minion-1"),
     ];

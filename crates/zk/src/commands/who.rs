@@ -27,16 +27,15 @@ const MAX_CONCURRENT_READS: usize = 128;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 PATH may be a lock, semaphore, election or barrier, also from another library:
-  locks        Vitess, Curator, Kazoo, zksync, Hive
-  elections    the first four, Spark, Flink, Zuul and Tooz
+  locks        Vitess, Curator, Kazoo, zksync
+  elections    the same, Spark, Flink, Zuul and Tooz
   groups       this library's and Kazoo's Party; Curator's show as ephemeral nodes
   semaphores   Curator, Kazoo
-  leaders      Kafka, HBase, Solr and its shards, Mesos, Patroni, HDFS, YARN, Helix,
-               ClickHouse tables, TaskFlow jobs
 
-The whole subtree is searched, and each lock, election, barrier and leader is listed.
-If PATH itself is none of the above, other ephemeral nodes are listed too, such as
-Kafka brokers. The leases of Salt, which are persistent nodes, are not recognized.
+The whole subtree is searched, and each lock, election and barrier is listed. If
+PATH itself is none of the above, other ephemeral nodes are listed too, such as
+Kafka's controller and brokers; zk cat decodes their data. Locks that are persistent
+nodes, as in Salt and Hive, are not recognized.
 Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Holders come first, then waiters in queue order. Columns: state, host, process,
@@ -140,17 +139,10 @@ impl Show for ContenderList {
         let rows: Vec<_> = self.contenders.iter().map(|contender| row(self, contender)).collect();
         let header = ["STATE", "HOST", "PID", "SINCE", "TOKEN", "LIBRARY", "NODE"];
         table_with_header(out, &header, &rows)?;
-        for one in self.contenders.iter().filter(|one| one.data.is_empty()) {
-            let session = session(&one.stat);
-            match self.process(one) {
-                Some(process) => out.line(format_args!("session {session} is {process}"))?,
-                None if one.holds && self.is_election => {
-                    out.line(
-                        "the leader is not recorded here; ask the candidates which one is the leader",
-                    )?;
-                }
-                None => {}
-            }
+        if self.is_election && self.contenders.iter().any(|one| one.holds && one.data.is_empty()) {
+            out.line(
+                "the leader is not recorded here; ask the candidates which one is the leader",
+            )?;
         }
         if let Some(warning) = &self.warning {
             out.flush()?;
@@ -324,16 +316,11 @@ impl Show for Foreign {
             Foreign::Unknown(text) => return out.line(text),
         };
         for Holder { path, node, who } in self.nodes() {
-            let below = path.as_str().strip_prefix(top.as_str()).filter(|rest| !rest.is_empty());
-            let name = display_name(below.unwrap_or(path.name()).trim_start_matches('/'));
+            let name = display_name(path.name());
             let since = since(&node.stat);
             let session = session(&node.stat);
             let owner = owner_text(Owner::parse(&node.data).as_ref(), &[]);
             out.line(match owner.as_ref().or(who.as_ref()) {
-                who if !node.stat.is_ephemeral() => {
-                    let who = who.map_or("an unknown client", String::as_str);
-                    format!("{name}: {relation} {who} since {since}, no session")
-                }
                 Some(who) => {
                     format!("{name}: {relation} {who} since {since}, in session {session}")
                 }

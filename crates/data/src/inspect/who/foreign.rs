@@ -6,11 +6,8 @@ use zkcells::internal::tree::{read_batch, stats};
 use zkcells::recipes::Owner;
 use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
 
-use super::{Holder, systems};
+use super::Holder;
 use crate::inspect::item::Item;
-
-/// The node in which HDFS and YARN keep their last leader.
-const LAST_LEADER: &str = "ActiveBreadCrumb";
 
 /// The child of a lock in which `zk lock --once-per` keeps the last run. It sorts after the names of Vitess's
 /// contenders, which treat every child as one.
@@ -19,8 +16,8 @@ pub const LAST_RUN: &str = "once-per";
 /// The findings at a path that has no known recipe.
 #[derive(Debug)]
 pub enum Foreign {
-    /// The nodes of the leaders or lock holders of a known system, or the path itself if it is ephemeral.
-    Held(Vec<Holder>),
+    /// The path itself is an ephemeral node.
+    Held(Holder),
     /// Ephemeral children whose purpose is unknown, such as Kafka's brokers.
     Members(Vec<Holder>),
     /// The members of a group: one that this crate has created, or a party of Kazoo.
@@ -51,8 +48,8 @@ impl Foreign {
             // A free queue lock stores its last holder.
             let is_blank =
                 node.data.is_empty() || NodeKind::of_data(&node.data) == Some(NodeKind::LastHolder);
-            return Ok(if node.stat.is_ephemeral() || systems::is_hive_lock(path) {
-                Foreign::Held(vec![Holder::new(path.clone(), node)])
+            return Ok(if node.stat.is_ephemeral() {
+                Foreign::Held(Holder::new(path.clone(), node))
             } else if is_blank {
                 Foreign::Free("no holders and no queue".into())
             } else {
@@ -60,15 +57,6 @@ impl Foreign {
                     "no known lock, election or barrier; the node has data, see zk cat",
                 )
             });
-        }
-        let leaders = systems::leaders(conn, path, names).await?;
-        if !leaders.is_empty() {
-            return Ok(Foreign::Held(leaders));
-        }
-        if names.iter().any(|name| name == LAST_LEADER) {
-            let path = path.child(LAST_LEADER);
-            let last = systems::describe(&path, &conn.get(&path).await?.data);
-            return Ok(Foreign::Free(format!("no leader; the last one was {last}")));
         }
         let members = ephemeral_children(conn, path, names).await?;
         if members.is_empty() {
@@ -83,7 +71,8 @@ impl Foreign {
     /// The ephemeral nodes that were found.
     pub fn nodes(&self) -> &[Holder] {
         match self {
-            Foreign::Held(nodes) | Foreign::Members(nodes) | Foreign::Group(nodes) => nodes,
+            Foreign::Held(node) => std::slice::from_ref(node),
+            Foreign::Members(nodes) | Foreign::Group(nodes) => nodes,
             Foreign::Free(_) | Foreign::Unknown(_) => &[],
         }
     }
@@ -121,14 +110,7 @@ async fn ephemeral_children(
         |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
     let paths =
         paths.into_iter().zip(stats).filter_map(|(path, stat)| is_ephemeral(stat).then_some(path));
-    read_members(conn, paths.collect()).await
-}
-
-/// Reads the ephemeral nodes among `paths`.
-pub(super) async fn read_members(
-    conn: &dyn Conn,
-    paths: Vec<ZkPath>,
-) -> Result<Vec<Holder>, Error> {
+    let paths: Vec<_> = paths.collect();
     let replies = read_batch(conn, paths.iter().cloned().map(Read::Get).collect()).await?;
     check_replies(&replies)?;
     let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {

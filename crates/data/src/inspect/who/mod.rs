@@ -3,12 +3,10 @@
 //! `zk who` and the gateway's `/v1/who` both format a `WhoReport`, which has a `Finding` for each path in use.
 
 mod foreign;
+mod holder;
 mod items;
 mod subtree;
-mod systems;
 mod work_queue;
-
-use std::collections::HashMap;
 
 use crate::inspect::recipes::{
     RIVAL_SEMAPHORE, contenders_if_lock, rival_semaphore, unseen_contenders,
@@ -19,9 +17,9 @@ use zkcells::recipes::{Contender, Layout, ShardContender};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 pub use self::foreign::{Foreign, LAST_RUN};
+pub use self::holder::Holder;
 pub use self::items::{barrier_item, semaphore_item, state_of};
 pub use self::subtree::WhoReport;
-pub use self::systems::Holder;
 pub use self::work_queue::WorkQueue;
 use super::item::Item;
 
@@ -55,8 +53,6 @@ pub struct ContenderList {
     pub contenders: Vec<Contender>,
     /// Set if some contenders cannot see each other, so that `holds` may be wrong.
     pub warning: Option<String>,
-    /// Descriptions of processes by session id, for contenders whose nodes have no data (Flink, Zuul).
-    processes: HashMap<i64, String>,
     /// A semaphore that uses the same path, until a report lists it separately.
     rival: Option<SemaphoreState>,
 }
@@ -69,21 +65,12 @@ impl ContenderList {
         });
         let contenders = with_unknown_leaders(conn, contenders).await;
         let warning = unseen_contenders(&contenders);
-        let processes = match contenders.iter().find(|one| one.data.is_empty()) {
-            Some(unnamed) => systems::processes(conn, &unnamed.path).await,
-            None => HashMap::new(),
-        };
-        ContenderList { is_election, contenders, warning, processes, rival: None }
+        ContenderList { is_election, contenders, warning, rival: None }
     }
 
     /// Whether the contenders are the children of `dir`.
     fn is_in(&self, dir: &ZkPath) -> bool {
         self.contenders.last().is_some_and(|one| one.path.parent().as_ref() == Some(dir))
-    }
-
-    /// Describes the process of `contender` by another node of its session.
-    pub fn process(&self, contender: &Contender) -> Option<&String> {
-        self.processes.get(&contender.stat.ephemeral_owner)
     }
 
     /// Describes `contender` of the recipe at `path`.
@@ -95,7 +82,6 @@ impl ContenderList {
             .with("mode", contender.mode.to_string())
             .with("names", contender.layout.map_or("unknown", Layout::name))
             .with_owner_or_data(contender.owner.as_ref(), &contender.data)
-            .with("who", self.process(contender))
             .with("token", contender.holds.then(|| contender.token.to_string()))
             .with_origin(&contender.stat)
             .with("warning", &self.warning)

@@ -12,8 +12,7 @@ use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
 };
 
-use super::foreign::read_members;
-use super::{Finding, Foreign, WorkQueue, find, find_with, systems};
+use super::{Finding, Foreign, WorkQueue, find, find_with};
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -57,7 +56,7 @@ impl WhoReport {
 
     /// Returns the report for the first `max_nodes` nodes of the subtree `top`.
     ///
-    /// If `top` itself is a recipe or has a known leader, only recipes and leaders are added from below.
+    /// If `top` itself is a recipe, only recipes are added from below.
     /// `on_nodes` gets the number of nodes in each round of the search.
     ///
     /// # Errors
@@ -71,7 +70,7 @@ impl WhoReport {
     ) -> Result<WhoReport, Error> {
         let (first, search) =
             tokio::join!(find(conn, top), Search::run(conn, top, max_nodes, on_nodes));
-        let Search { mut paths, systems, mut failed, .. } = search;
+        let Search { mut paths, mut failed, .. } = search;
         let first = match first {
             Err(err) if affects_one_subtree(&err, top) => {
                 // The search has usually reported it already.
@@ -97,9 +96,7 @@ impl WhoReport {
         let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
         while let Some((path, found)) = reads.next().await {
             match found {
-                Ok(known @ Finding::Other(Foreign::Group(_) | Foreign::Held(_))) => {
-                    places.push((path, known))
-                }
+                Ok(known @ Finding::Other(Foreign::Group(_))) => places.push((path, known)),
                 Ok(Finding::Other(other)) if !wants_all || other.nodes().is_empty() => {}
                 Ok(found) => places.push((path, found)),
                 // Released since the scan.
@@ -116,14 +113,6 @@ impl WhoReport {
         let mutexes: BTreeSet<ZkPath> = mutexes.collect();
         places.retain(|(path, _)| !mutexes.contains(path));
         let mut report = WhoReport { places, failed };
-        let undecided = report.add_leaders(conn, systems.keys().cloned().collect()).await;
-        let mut candidates = BTreeSet::new();
-        for (root, nodes) in systems {
-            if wants_all || undecided.contains(&root) {
-                candidates.extend(nodes);
-            }
-        }
-        report.add_members(conn, candidates).await;
         let mut reported = BTreeSet::new();
         report.failed.retain(|err| {
             err.kind() != ErrorKind::NoAuth || reported.insert(err.path().to_owned())
@@ -134,62 +123,6 @@ impl WhoReport {
             places.retain(|(_, found)| !matches!(found, Finding::Other(Foreign::Unknown(_))));
         }
         Ok(report)
-    }
-
-    /// Adds the leaders of the systems at `roots` that the report does not have yet.
-    ///
-    /// Returns the roots whose leaders could not be read.
-    async fn add_leaders(&mut self, conn: &dyn Conn, roots: BTreeSet<ZkPath>) -> BTreeSet<ZkPath> {
-        let mut undecided = roots.clone();
-        let mut known = BTreeSet::new();
-        for (_, found) in &self.places {
-            if let Finding::Other(Foreign::Held(holders)) = found {
-                known.extend(holders.iter().map(|holder| holder.path.clone()));
-            }
-        }
-        let reads = roots.into_iter().map(|root| async move {
-            let names = conn.children(&root).await?.names;
-            let leaders = systems::leaders(conn, &root, &names).await?;
-            Ok::<_, Error>((root, leaders))
-        });
-        let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
-        while let Some(found) = reads.next().await {
-            match found {
-                Ok((root, mut leaders)) => {
-                    undecided.remove(&root);
-                    leaders.retain(|leader| known.insert(leader.path.clone()));
-                    if !leaders.is_empty() {
-                        self.places.push((root, Finding::Other(Foreign::Held(leaders))));
-                    }
-                }
-                Err(err) if err.kind() == ErrorKind::NoNode => {}
-                Err(err) => self.failed.push(err),
-            }
-        }
-        undecided
-    }
-
-    /// Adds the ephemeral `nodes` that the report does not have yet, each at its parent.
-    async fn add_members(&mut self, conn: &dyn Conn, mut nodes: BTreeSet<ZkPath>) {
-        for (_, found) in &self.places {
-            if let Finding::Other(other) = found {
-                for listed in other.nodes() {
-                    nodes.remove(&listed.path);
-                }
-            }
-        }
-        let members = match read_members(conn, Vec::from_iter(nodes)).await {
-            Ok(members) => members,
-            Err(err) => return self.failed.push(err),
-        };
-        let mut by_parent = BTreeMap::<_, Vec<_>>::new();
-        for member in members {
-            let parent = member.path.parent().unwrap_or_else(ZkPath::root);
-            by_parent.entry(parent).or_default().push(member);
-        }
-        for (parent, members) in by_parent {
-            self.places.push((parent, Finding::Other(Foreign::Members(members))));
-        }
     }
 }
 
@@ -217,8 +150,6 @@ struct Search {
     unread: Vec<ZkPath>,
     /// The closed barriers, the work queues, and the nodes whose children are ephemeral or named like contenders.
     paths: BTreeSet<ZkPath>,
-    /// The roots of the known systems whose leaders are below their children, with the nodes that may lead.
-    systems: BTreeMap<ZkPath, Vec<ZkPath>>,
     failed: Vec<Error>,
     /// The cells that are unreachable. Paths outside of cells have `None`.
     down: BTreeSet<Option<CellName>>,
@@ -246,10 +177,6 @@ impl Search {
             on_nodes(count);
         }
         search.paths.retain(|path| path.is_in(top));
-        for (root, nodes) in std::mem::take(&mut search.systems) {
-            let root = if root.is_in(top) { root } else { top.clone() };
-            search.systems.entry(root).or_default().extend(nodes);
-        }
         search
     }
 
@@ -308,17 +235,10 @@ impl Search {
         }
     }
 
-    /// Notes the recipe or the system in which the node `path` takes part, if any.
+    /// Notes the recipe in which the node `path` takes part, if any.
     fn note(&mut self, path: &ZkPath, stat: &Stat) {
-        if is_contender(path) {
+        if is_contender(path) || stat.is_ephemeral() {
             self.paths.extend(recipe_of(path));
-        } else if stat.is_ephemeral() || systems::is_hive_lock(path) {
-            // A direct child may also be a member of a group or a barrier, so its parent is inspected as usual.
-            match systems::root_of_leader(path).filter(|root| Some(root) != path.parent().as_ref())
-            {
-                Some(root) => self.systems.entry(root).or_default().push(path.clone()),
-                None => self.paths.extend(recipe_of(path)),
-            }
         }
     }
 
@@ -364,7 +284,7 @@ mod tests {
     use std::sync::Arc;
 
     use zkcells::conn::plumbing::Op;
-    use zkcells::{Acl, Intercept, MemoryConn, Mode, Pending, Perms, Version, tree};
+    use zkcells::{Acl, ConnExt as _, Intercept, MemoryConn, Mode, Pending, Perms, Version, tree};
 
     use super::*;
 
@@ -406,18 +326,6 @@ mod tests {
         WhoReport::below(conn, &ZkPath::new(top).unwrap(), usize::MAX, |_| {}).await.unwrap()
     }
 
-    /// Returns the nodes that a search of `top` shows as held.
-    async fn held(conn: &dyn Conn, top: &str) -> Vec<String> {
-        let mut held = Vec::new();
-        for (_, found) in search(conn, top).await.places {
-            if let Finding::Other(Foreign::Held(holders)) = found {
-                held.extend(holders.iter().map(|holder| holder.path.to_string()));
-            }
-        }
-        held.sort();
-        held
-    }
-
     #[tokio::test]
     async fn nodes_are_read_in_batches() {
         let conn = MemoryConn::new();
@@ -428,33 +336,6 @@ mod tests {
         assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
         let requests = spy.take().len();
         assert!(requests < 50, "{requests}");
-    }
-
-    /// The nodes of Helix 2.0.1, Kafka 3.9.1, Solr 10 and ClickHouse 18.16, which share one root.
-    #[tokio::test]
-    async fn each_leader_is_found_once_from_each_of_its_ancestors() {
-        let leaders = [
-            "/a/CONTROLLER/LEADER",
-            "/a/collections/books/leaders/shard1/leader",
-            "/a/controller",
-            "/a/overseer_elect/leader",
-            "/a/table/leader_election/leader_election-0000000001",
-        ];
-        let others = [
-            "/a/brokers/ids/1",
-            "/a/table/leader_election/leader_election-0000000002",
-            "/a/table/replicas/r1/is_active",
-        ];
-        let conn = MemoryConn::new();
-        for path in leaders.iter().chain(&others) {
-            tree::create_all(&conn, *path, "", Mode::Ephemeral).await.unwrap();
-        }
-        for leader in leaders {
-            for top in std::iter::successors(ZkPath::new(leader).ok(), ZkPath::parent) {
-                let below = leaders.into_iter().filter(|it| ZkPath::new(it).unwrap().is_in(&top));
-                assert_eq!(held(&conn, top.as_str()).await, Vec::from_iter(below), "{top}");
-            }
-        }
     }
 
     /// Returns the ephemeral nodes of other systems in `report`.
@@ -496,28 +377,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replicas_and_waiters_are_listed_beside_their_leader() {
-        let nodes = [
-            "/w/t/leader_election/leader_election-0000000001",
-            "/w/t/leader_election/leader_election-0000000002",
-            "/w/t/replicas/r1/is_active",
-        ];
+    async fn no_name_hides_other_ephemeral_nodes() {
+        let nodes = ["/w/master", "/w/worker", "/w/t/leader", "/w/t/members/a"];
         let conn = MemoryConn::new();
         for path in nodes {
             tree::create_all(&conn, path, "", Mode::Ephemeral).await.unwrap();
         }
         assert_eq!(listed(&search(&conn, "/w").await), nodes);
-        assert_eq!(held(&conn, "/w").await, [nodes[0]]);
-    }
-
-    #[tokio::test]
-    async fn the_persistent_locks_of_hive_are_found() {
-        let locks = ["/hive/db/LOCK-SHARED-0000000001", "/hive/db/t/LOCK-EXCLUSIVE-0000000000"];
-        let conn = MemoryConn::new();
-        tree::create_many(&conn, locks.map(|path| (path, "x")), Mode::Persistent).await.unwrap();
-        assert_eq!(held(&conn, "/").await, locks);
-        assert_eq!(held(&conn, "/hive/db").await, locks);
-        assert_eq!(held(&conn, locks[1]).await, [locks[1]]);
     }
 
     #[tokio::test]
