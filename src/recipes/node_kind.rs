@@ -4,6 +4,8 @@ use super::barrier::parse_barrier_owner;
 use super::common::permits::curator_lease_number;
 use super::common::unknown::may_be_unknown_contender;
 use super::common::{ContenderName, GrantRecord, Json as _, Layout};
+use super::double_barrier::READY;
+use super::double_barrier::round::MemberData;
 use super::group::{GROUP_MARKER, layout_of};
 use super::shard_lock::is_shard_group;
 
@@ -31,6 +33,8 @@ pub enum NodeKind {
     ClosedBarrier,
     /// A [`QueueLock`](super::QueueLock), whose data names its last holder.
     LastHolder,
+    /// A party of a [`DoubleBarrier`](super::DoubleBarrier).
+    BarrierParty,
 }
 
 impl NodeKind {
@@ -57,12 +61,22 @@ impl NodeKind {
         if parse_barrier_owner(data).is_some() {
             return Some(NodeKind::ClosedBarrier);
         }
+        if MemberData::from_json(data).is_some() {
+            return Some(NodeKind::BarrierParty);
+        }
         GrantRecord::from_json(data).map(|_| NodeKind::LastHolder)
     }
 
     /// Whether a semaphore in some layout has children with this `name`.
     pub fn may_belong_to_semaphore(name: &str) -> bool {
         [Layout::Native, Layout::Curator, Layout::Kazoo].iter().any(|layout| layout.has_child(name))
+    }
+
+    /// Whether a child with this `name` can show that its parent is a recipe.
+    pub fn is_name_in_recipe(name: &str) -> bool {
+        name == READY
+            || NodeKind::of_name(name).is_some()
+            || NodeKind::may_belong_to_semaphore(name)
     }
 
     /// Whether an ephemeral node with this `name` blocks a lock, although its name alone shows no contender.

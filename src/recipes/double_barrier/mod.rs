@@ -40,7 +40,7 @@
 
 mod enter;
 mod exit;
-mod round;
+pub(super) mod round;
 mod snapshot;
 
 pub use exit::Inside;
@@ -55,7 +55,7 @@ use crate::model::{Acl, ErrorKind, IntoPath, Result, ZkPath};
 use crate::recipes::common::{Wait, WaitLimit};
 
 /// The child that exists during a round.
-const READY: &str = "ready";
+pub(super) const READY: &str = "ready";
 /// The operation name in error messages.
 const OP: &str = "enter";
 

@@ -14,7 +14,7 @@ use crate::recipes::common::{
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct MemberData {
+pub(crate) struct MemberData {
     #[serde(flatten)]
     pub(super) owner: Owner,
     pub(super) parties: usize,

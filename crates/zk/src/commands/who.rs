@@ -35,7 +35,8 @@ PATH may be a lock, semaphore, election or barrier, also from another library:
 The whole subtree is searched, and each lock, election and barrier is listed. If
 PATH itself is none of the above, other ephemeral nodes are listed too, such as
 Kafka's controller and brokers; zk cat decodes their data. Locks that are persistent
-nodes, as in Salt and Hive, are not recognized.
+nodes, as in Salt and Hive, are not recognized. A closed barrier of Kazoo or Curator
+is an empty node, so it looks like a free lock.
 Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Holders come first, then waiters in queue order. Columns: state, host, process,

@@ -58,14 +58,19 @@ impl Foreign {
                 )
             });
         }
-        let members = ephemeral_children(conn, path, names).await?;
+        ephemeral_children(conn, path, names).await.map(Foreign::of_members)
+    }
+
+    /// Describes a directory that is no recipe, given its ephemeral children.
+    pub(super) fn of_members(mut members: Vec<Holder>) -> Self {
         if members.is_empty() {
-            return Ok(Foreign::Unknown(
+            return Foreign::Unknown(
                 "no known lock, election or barrier found; some tools hold locks with persistent \
                  nodes, see zk ls",
-            ));
+            );
         }
-        Ok(Foreign::Members(members))
+        members.sort_by(|one, other| one.path.cmp(&other.path));
+        Foreign::Members(members)
     }
 
     /// The ephemeral nodes that were found.

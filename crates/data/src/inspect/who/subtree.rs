@@ -7,12 +7,10 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::internal::recipes::NodeKind;
-use zkcells::internal::tree::{ScanOptions, read_batch, scan, stats};
-use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath,
-};
+use zkcells::internal::tree::{BatchReader, ScanOptions, Window, read_batch, scan, stats};
+use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Node, Read, ReadReply, Stat, ZkPath};
 
-use super::{Finding, Foreign, WorkQueue, find, find_with};
+use super::{CANDIDATE_DIRS, Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_with};
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -20,8 +18,12 @@ const MAX_CONCURRENT_READS: usize = 64;
 const NODES_PER_ROUND: usize = 1024;
 /// A longer list of children gets its own request, which bounds the size of replies.
 const MAX_BATCHED_CHILDREN: i32 = 256;
-/// The data of a closed barrier is no longer than this.
-const MAX_BARRIER_BYTES: i32 = 1024;
+/// How many nodes of a round are sampled for their size.
+const SAMPLES_PER_ROUND: usize = 8;
+/// The data of a larger node is not worth reading. A closed barrier is much smaller.
+const MAX_DATA_BYTES: i32 = 4096;
+/// Bounds the data in memory, in case the sample has missed large nodes.
+const DATA_WINDOW: Window = Window { reads: 128, batches: 4 };
 
 /// The participants at and below a path.
 #[derive(Debug, Default)]
@@ -68,9 +70,12 @@ impl WhoReport {
         max_nodes: usize,
         on_nodes: impl FnMut(usize) + Send,
     ) -> Result<WhoReport, Error> {
-        let (first, search) =
-            tokio::join!(find(conn, top), Search::run(conn, top, max_nodes, on_nodes));
-        let Search { mut paths, mut failed, .. } = search;
+        let mut search = Search::run(conn, top, max_nodes, on_nodes).await;
+        let first = match search.take_plain_top(top) {
+            Some(members) => Ok(Finding::Other(Foreign::of_members(members))),
+            None => find(conn, top).await,
+        };
+        let Search { mut paths, members, mut failed, .. } = search;
         let first = match first {
             Err(err) if affects_one_subtree(&err, top) => {
                 // The search has usually reported it already.
@@ -89,6 +94,11 @@ impl WhoReport {
         }
         let wants_all = matches!(first, Finding::Other(Foreign::Members(_) | Foreign::Unknown(_)));
         let mut places = vec![(top.clone(), first)];
+        for (dir, members) in members {
+            if wants_all && dir != *top && dir.is_in(top) && !paths.contains(&dir) {
+                places.push((dir, Finding::Other(Foreign::of_members(members))));
+            }
+        }
         let reads = paths.into_iter().map(|path| async move {
             let found = find_with(conn, &path, &[]).await;
             (path, found)
@@ -144,12 +154,30 @@ fn add_rival_semaphores(places: &mut Vec<(ZkPath, Finding)>) {
     places.extend(rivals);
 }
 
-/// A walk that finds the paths in use. Each round reads the stats of many nodes, and then their children.
+/// Returns those of `paths` that have much data. Errors are left to the next read.
+async fn large_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeMap<ZkPath, Stat> {
+    let replies = paths.iter().zip(stats(conn, paths).await);
+    let large = replies.filter_map(|(path, reply)| match reply {
+        Ok(ReadReply::Exists(Some(stat))) if stat.data_length > MAX_DATA_BYTES => {
+            Some((path.clone(), stat))
+        }
+        _ => None,
+    });
+    large.collect()
+}
+
+/// A walk that finds the paths in use. Each round reads many nodes, and then their children.
 #[derive(Default)]
 struct Search {
     unread: Vec<ZkPath>,
-    /// The closed barriers, the work queues, and the nodes whose children are ephemeral or named like contenders.
+    /// Whether the top has children, and none in which `find` would look for an election or a last run.
+    has_plain_top: bool,
+    /// The closed barriers, the work queues, and the possible recipes that are in use. Each must be inspected.
     paths: BTreeSet<ZkPath>,
+    /// The directories whose data, or whose names, could belong to a recipe.
+    possible_recipes: BTreeSet<ZkPath>,
+    /// The ephemeral children of the other directories, which need no further requests.
+    members: BTreeMap<ZkPath, Vec<Holder>>,
     failed: Vec<Error>,
     /// The cells that are unreachable. Paths outside of cells have `None`.
     down: BTreeSet<Option<CellName>>,
@@ -173,6 +201,12 @@ impl Search {
             let count = search.unread.len().min(NODES_PER_ROUND).min(budget);
             let round = search.unread.split_off(search.unread.len() - count);
             search.read_round(conn, round).await;
+            if budget == max_nodes {
+                let is_special =
+                    |it: &ZkPath| it.name() == LAST_RUN || CANDIDATE_DIRS.contains(&it.name());
+                search.has_plain_top =
+                    !search.unread.is_empty() && !search.unread.iter().any(is_special);
+            }
             budget -= count;
             on_nodes(count);
         }
@@ -180,46 +214,79 @@ impl Search {
         search
     }
 
+    /// Returns the ephemeral children of `top`, if the search has shown that it is a directory and no recipe.
+    fn take_plain_top(&mut self, top: &ZkPath) -> Option<Vec<Holder>> {
+        let is_plain = self.has_plain_top
+            && self.failed.is_empty()
+            && !self.paths.contains(top)
+            && !self.possible_recipes.contains(top);
+        is_plain.then(|| self.members.remove(top).unwrap_or_default())
+    }
+
+    /// Reads and notes the nodes of `round`. Returns those that must be listed, with their stats.
+    async fn read_nodes(
+        &mut self,
+        conn: &dyn Conn,
+        mut round: Vec<ZkPath>,
+    ) -> BTreeMap<ZkPath, Stat> {
+        let step = round.len().div_ceil(SAMPLES_PER_ROUND).max(1);
+        let sample: Vec<_> = round.iter().step_by(step).cloned().collect();
+        // Even a large leaf is listed, because older servers show the stat of an unreadable node.
+        let mut unlisted = large_nodes(conn, &sample).await;
+        if step > 1 && !unlisted.is_empty() {
+            unlisted = large_nodes(conn, &round).await;
+        }
+        round.retain(|path| !unlisted.contains_key(path));
+        for (path, stat) in &unlisted {
+            if is_contender(path) || stat.is_ephemeral() {
+                self.paths.extend(recipe_of(path));
+            }
+        }
+        let mut reader =
+            BatchReader::new(conn, round.into_iter().map(Read::Get).collect(), DATA_WINDOW);
+        while let Some(batch) = reader.next().await {
+            for (path, reply) in batch.into_replies() {
+                match reply {
+                    Ok(ReadReply::Node(node)) => {
+                        if node.stat.num_children > 0 {
+                            unlisted.insert(path.clone(), node.stat);
+                        }
+                        self.note(path, node);
+                    }
+                    Ok(_) => {}
+                    Err(err) => self.fail(&path, err.at(&path)),
+                }
+            }
+        }
+        unlisted
+    }
+
     async fn read_round(&mut self, conn: &dyn Conn, round: Vec<ZkPath>) {
         let mut batch = Vec::new();
         let mut requests = Vec::new();
-        let stats = stats(conn, &round).await;
-        for (path, reply) in round.into_iter().zip(stats) {
-            let stat = match reply {
-                Ok(ReadReply::Exists(Some(stat))) => stat,
-                Ok(_) => continue,
-                Err(err) => {
-                    self.fail(&path, err.at(&path));
-                    continue;
-                }
-            };
-            let may_be_barrier =
-                !is_contender(&path) && (1..=MAX_BARRIER_BYTES).contains(&stat.data_length);
-            if may_be_barrier {
-                batch.push(Read::Get(path.clone()));
-            } else {
-                self.note(&path, &stat);
+        for (path, stat) in self.read_nodes(conn, round).await {
+            if stat.num_children > 0 && stat.data_length > MAX_DATA_BYTES {
+                self.possible_recipes.insert(path.clone());
             }
-            // Even a leaf gets one read, because older servers show the stat of an unreadable node.
             if stat.num_children > MAX_BATCHED_CHILDREN {
                 requests.push(vec![Read::Children(path)]);
-            } else if stat.num_children > 0 || !may_be_barrier {
+            } else {
                 batch.push(Read::Children(path));
             }
         }
         requests.push(batch);
         let mut parents = Vec::new();
         for (path, reply) in self.read(conn, requests).await {
-            match reply {
-                ReadReply::Node(node)
-                    if NodeKind::of_data(&node.data) == Some(NodeKind::ClosedBarrier) =>
-                {
-                    self.paths.insert(path);
-                }
-                ReadReply::Node(node) => self.note(&path, &node.stat),
-                ReadReply::Children(names) if !names.is_empty() => parents.push((path, names)),
-                _ => {}
+            let ReadReply::Children(names) = reply else { continue };
+            if names
+                .iter()
+                .map(String::as_str)
+                .chain([path.name()])
+                .any(NodeKind::is_name_in_recipe)
+            {
+                self.possible_recipes.insert(path.clone());
             }
+            parents.push((path, names));
         }
         for parents in parents.chunks(MAX_CONCURRENT_READS) {
             let queues = parents.iter().map(|(path, names)| WorkQueue::find(conn, path, names));
@@ -235,10 +302,26 @@ impl Search {
         }
     }
 
-    /// Notes the recipe in which the node `path` takes part, if any.
-    fn note(&mut self, path: &ZkPath, stat: &Stat) {
-        if is_contender(path) || stat.is_ephemeral() {
-            self.paths.extend(recipe_of(path));
+    /// Notes the recipe in which the node `path` may take part, or keeps it as a plain ephemeral node.
+    fn note(&mut self, path: ZkPath, node: Node) {
+        // The recipes of this crate store JSON objects, and Kazoo's semaphore stores a number.
+        let is_number = !node.data.is_empty() && node.data.iter().all(u8::is_ascii_digit);
+        if node.stat.num_children > 0 && (node.data.starts_with(b"{") || is_number) {
+            self.possible_recipes.insert(path.clone());
+        }
+        let is_small = node.stat.data_length <= MAX_DATA_BYTES;
+        let kind = if is_small { NodeKind::of_data(&node.data) } else { None };
+        let Some(parent) = path.parent() else { return };
+        if is_contender(&path) || kind == Some(NodeKind::BarrierParty) {
+            self.paths.extend(recipe_of(&path));
+        } else if kind == Some(NodeKind::ClosedBarrier) {
+            self.paths.insert(path);
+        } else if node.stat.is_ephemeral() {
+            if kind.is_some() || self.possible_recipes.contains(&parent) {
+                self.paths.extend(recipe_of(&path));
+            } else {
+                self.members.entry(parent).or_default().push(Holder::new(path, node));
+            }
         }
     }
 
@@ -334,6 +417,20 @@ mod tests {
         conn.create("/a/7/987/lock-", "", Mode::EphemeralSequential).await.unwrap();
         let spy = zkcells_testkit::Spy::new(conn);
         assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
+        let requests = spy.take().len();
+        assert!(requests < 60, "{requests}");
+    }
+
+    #[tokio::test]
+    async fn directories_of_plain_ephemeral_nodes_need_no_requests_of_their_own() {
+        let conn = MemoryConn::new();
+        for number in 0..100 {
+            tree::create_all(&conn, format!("/a/{number}/host"), "x", Mode::Ephemeral)
+                .await
+                .unwrap();
+        }
+        let spy = zkcells_testkit::Spy::new(conn);
+        assert_eq!(listed(&search(&spy, "/a").await).len(), 100);
         let requests = spy.take().len();
         assert!(requests < 50, "{requests}");
     }
