@@ -18,7 +18,6 @@ use super::observe::metrics::{ReplyCounts, Traffic};
 use super::observe::rate_limit::RateLimit;
 use super::observe::top::Top;
 use super::options::GatewayBuilder;
-use super::password::Passwords;
 use super::upstream::cell::{GatewaySettings, Upstream};
 use super::upstream::running_cell::RunningCell;
 use super::upstream::slots::ClientSlots;
@@ -41,7 +40,6 @@ pub(super) struct Core {
     /// The connections that have sent a handshake.
     /// Ordered, so that a seed of the simulation always notifies them in the same order.
     pub(super) clients: Mutex<BTreeMap<i64, Arc<Peer>>>,
-    pub(super) passwords: Passwords,
     /// The open cell ports, in the order in which they were opened.
     pub(super) cell_ports: Mutex<Vec<CellPort>>,
     /// The bytes of large replies that all connections hold.
@@ -111,7 +109,6 @@ impl Core {
         let core = Core {
             cells: Mutex::new((cells.clone(), BTreeMap::new())),
             clients: Mutex::default(),
-            passwords: Passwords::new(),
             cell_ports: Mutex::default(),
             excess_bytes: Arc::default(),
             received: AtomicU64::new(0),
@@ -241,7 +238,7 @@ impl Core {
             if upstream.is_healthy(now) {
                 return Health::Serving;
             }
-            if upstream.shared.has_stale_cache(now) || upstream.is_read_only() {
+            if upstream.shared.stale_until(now).is_some() || upstream.is_read_only() {
                 health = Health::ReadOnly;
             }
         }

@@ -357,10 +357,10 @@ impl SharedLink {
         *self.status.lock()
     }
 
-    /// Whether the cell is down, and its cache may still be read.
-    pub(crate) fn has_stale_cache(&self, now: Moment) -> bool {
+    /// Returns until when the cache may be read, if the cell is down and that time is after `now`.
+    pub(crate) fn stale_until(&self, now: Moment) -> Option<Moment> {
         let SharedLinkStatus { phase, since, .. } = self.status();
-        phase == Phase::Stale && now < since.plus(self.options.max_stale())
+        Some(since.plus(self.options.max_stale())).filter(|end| phase == Phase::Stale && now < *end)
     }
 
     /// Returns the cell's newest zxid that the link has seen.
@@ -407,7 +407,7 @@ impl SharedLink {
         }
         let status = self.status();
         let is_up = status.phase == Phase::Up;
-        if !(is_up || (terms.accepts_stale && self.has_stale_cache(terms.now))) {
+        if !(is_up || (terms.accepts_stale && self.stale_until(terms.now).is_some())) {
             return ReadOutcome::NotSent(NotSent::Down);
         }
         let node = (&*read.path, read.part);

@@ -558,23 +558,44 @@ mod outages {
     }
 
     #[test]
-    fn a_stale_cache_is_only_for_read_only_mode_and_a_session_that_was_never_elsewhere() {
+    fn a_client_in_read_only_mode_keeps_its_stale_reads_after_a_miss_and_at_another_gateway() {
         scenario(async |fleet| {
-            let mut plain = Raw::connect(fleet, 0).await;
-            plain.call(watch("/zk/sjc/a")).await.unwrap();
-            begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 10).await;
-            sleep(SECOND).await;
-            assert_eq!(
-                Raw::connect(fleet, 0).await.call(get("/zk/sjc/a")).await,
-                Err(ErrorCode::CONNECTION_LOSS)
-            );
             let lenient = ConnectRequest { read_only: Some(true), ..new_session() };
-            let mut session = lenient;
-            for (gateway, may_read) in [(0, true), (0, true), (1, false), (0, false)] {
-                let mut client = Raw::handshake(fleet, gateway, &session).await;
-                assert_eq!(client.call(get("/zk/sjc/a")).await.is_ok(), may_read);
-                session = client.session;
+            let mut client = Raw::handshake(fleet, 0, &lenient).await;
+            client.call(watch("/zk/sjc/a")).await.unwrap();
+            let mut plain = Raw::connect(fleet, 1).await;
+            plain.call(watch("/zk/sjc/a")).await.unwrap();
+            begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 20).await;
+            sleep(SECOND).await;
+            let lost = Err(ErrorCode::CONNECTION_LOSS);
+            for next_gateway in [1, 0] {
+                for _ in 0..10 {
+                    let start = Instant::now();
+                    assert_eq!(client.call(get("/zk/sjc/b")).await, lost);
+                    assert_eq!(data(client.call(watch("/zk/sjc/a")).await), "0");
+                    assert!(start.elapsed() < SECOND * 2);
+                    sleep(T / 4).await;
+                }
+                client =
+                    client.resume_watching(fleet, next_gateway, vec!["/zk/sjc/b".into()]).await;
             }
+            assert_eq!(Raw::connect(fleet, 0).await.call(get("/zk/sjc/a")).await, lost);
+        });
+    }
+
+    #[test]
+    fn a_watcher_is_disconnected_when_its_stale_reads_end() {
+        scenario(async |fleet| {
+            let lenient = ConnectRequest { read_only: Some(true), ..new_session() };
+            let mut client = Raw::handshake(fleet, 0, &lenient).await;
+            client.call(watch("/zk/sjc/a")).await.unwrap();
+            let max_stale = fleet.gateway(0).core.options.cache.max_stale();
+            let start = Instant::now();
+            begin(fleet, Fault::LoseQuorum { cell: SJC }, max_stale * 3).await;
+            while client.time_to_disconnect().await.is_none() {
+                assert!(start.elapsed() < max_stale + T);
+            }
+            assert!(start.elapsed() > max_stale - T);
         });
     }
 

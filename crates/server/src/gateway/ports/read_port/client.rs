@@ -78,9 +78,9 @@ impl Client {
         matches!(self.read_only, ReadOnly::Allowed | ReadOnly::Announced)
     }
 
-    /// Whether the client may read the cache of a cell that is down.
-    pub(super) fn accepts_stale(&self) -> bool {
-        self.allows_read_only() && self.password.is_marked() && !self.has_synced_all
+    /// Returns until when the client may read the cache of `upstream`, if that cell is down and it may do so `now`.
+    pub(super) fn stale_until(&self, upstream: &Upstream, now: Moment) -> Option<Moment> {
+        self.allows_read_only().then(|| upstream.shared.stale_until(now))?
     }
 
     /// Whether a port in this state is right for the client.
@@ -108,13 +108,6 @@ impl Client {
     /// Returns when the client's patience with `upstream` ends, if that is down or goes down `now`.
     pub(super) fn give_up_at(&self, upstream: &Upstream, now: Moment) -> Moment {
         upstream.shared.status().down_since().unwrap_or(now).plus(self.patience())
-    }
-
-    /// Notes that the client reads from servers, which may be ahead of the caches.
-    pub(super) fn leave_caches(&mut self) {
-        if self.allows_read_only() {
-            self.core.passwords.revoke_mark(&mut self.password);
-        }
     }
 
     pub(super) fn log_refusal(&self, reason: impl Into<String>) {

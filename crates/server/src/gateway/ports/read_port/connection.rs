@@ -18,6 +18,7 @@ use super::client::Client;
 use super::machine::Machine;
 use super::{Command, Dial, Input, Stop};
 use crate::gateway::cache::peer::Peer;
+use crate::gateway::password::Password;
 use crate::gateway::ports::ends::{Arrival, ClientEnd, ExcessShare, LinkEnd};
 use crate::gateway::ports::meter::Meter;
 use crate::gateway::state::Core;
@@ -53,8 +54,8 @@ pub(crate) async fn serve(
     request: ConnectRequest,
 ) {
     let password = match request.session_id {
-        0 => core.passwords.issue(),
-        session => core.passwords.check(session, request.passwd.0.as_deref().unwrap_or_default()),
+        0 => Password::issue(),
+        session => Password::check(session, request.passwd.0.as_deref().unwrap_or_default()),
     };
     let Some(password) = password else {
         if !is_gateway_session(request.session_id) {

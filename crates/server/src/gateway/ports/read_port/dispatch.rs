@@ -54,6 +54,9 @@ const MAX_UNWATCHED_CELLS: usize = 4096;
 /// The pause after a server has throttled the `sync` that comes before the first use of a cell.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a request waits for a change of servers, if it holds up reads that a stale cache could serve.
+const STALE_PATIENCE: Duration = Duration::from_secs(1);
+
 const TOO_MANY_WATCHES: &str =
     "it watches too many paths; raise --max-watches, unless the paths take 32 MiB";
 
@@ -156,8 +159,7 @@ impl Dispatcher {
             route.harm = Harm::WatchesLost;
         }
         let may_read_stale = need == Need::SharedLink
-            && cx.client.accepts_stale()
-            && route.upstream().shared.has_stale_cache(cx.clock.now);
+            && cx.client.stale_until(route.upstream(), cx.clock.now).is_some();
         let has_lost_watches = route.harm == Harm::WatchesLost && !may_read_stale;
         // A new dedicated session catches up by itself, but only the shared link can check the position of a client.
         let must_catch_up = !route.is_entered
@@ -222,15 +224,25 @@ impl Dispatcher {
     }
 
     /// Rule 7: fails the first step, because its cell is unavailable, and makes the client reconnect.
+    ///
+    /// A client that gets stale reads stays until they end.
     pub(super) fn fail(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         let Some(step) = self.queue.first() else { return Ok(Next::Wait) };
         cx.client.core.unsent.fetch_add(1, Ordering::Relaxed);
+        let stale_time = match target(cx, step) {
+            Target::Cell(index) if need(cx, index, step) == Need::SharedLink => {
+                let end = cx.client.stale_until(cx.routes[index].upstream(), cx.clock.now);
+                end.map(|end| end.duration_since(cx.clock.now))
+            }
+            _ => None,
+        };
         if let Work::Watches(index, ..) | Work::Watch(index, ..) = step.work {
             let waited = cx.clock.now.duration_since(step.arrived);
             self.queue.pop();
             cx.routes[index].harm = Harm::WatchesLost;
             // The client has just been notified, and has most likely come from another gateway.
-            cx.clock.leave_within((cx.client.timeout * 2 / 3).saturating_sub(waited));
+            let grace = (cx.client.timeout * 2 / 3).saturating_sub(waited);
+            cx.clock.leave_within(stale_time.unwrap_or(grace));
             return Ok(Next::Continue);
         }
         if let Target::Cell(index) = target(cx, step) {
@@ -241,7 +253,10 @@ impl Dispatcher {
                 route.upstream().name()
             ));
         }
-        cx.on_connection_loss()?;
+        match stale_time {
+            Some(time) => cx.clock.leave_within(time),
+            None => cx.on_connection_loss()?,
+        }
         if let Work::Part(index, _) = step.work {
             self.queue.pop();
             self.spread.add(index, Err(ErrorCode::CONNECTION_LOSS), 0)?;
@@ -487,7 +502,7 @@ impl Dispatcher {
         let terms = ReadTerms {
             now: cx.clock.now,
             synced: route.synced,
-            accepts_stale: cx.client.accepts_stale(),
+            accepts_stale: cx.client.allows_read_only(),
         };
         let shared = &route.upstream().shared;
         let watch = read.watch;
@@ -499,10 +514,14 @@ impl Dispatcher {
                 }
             }
             ReadOutcome::StaleHit(found) => {
+                // If the client has seen newer data, its position would hide the events of the watches that it sets now.
+                if route.standing(&cx.client, cx.client.position) == Standing::Ahead {
+                    cx.client.position = ClientPosition::default();
+                    cx.client.position.advance(route.tag, found.zxid);
+                }
                 // Rule 7: no link backs this watch, so the client is disconnected unless the cell recovers in time.
                 if watch != WantedWatch::NoWatch {
-                    let deadline = cx.clock.now.plus(cx.client.timeout * 2 / 3);
-                    cx.routes[self.current].watch_deadline.get_or_insert(deadline);
+                    cx.routes[self.current].watch_deadline = shared.stale_until(cx.clock.now);
                 }
                 self.finish_read(cx, found);
             }
@@ -528,9 +547,13 @@ impl Dispatcher {
 
     fn on_not_sent(&mut self, cx: &mut Context, why: &NotSent) -> Result<Next, Stop> {
         if matches!(why, NotSent::Down) && self.queue.in_flight == InFlight::Nothing {
-            let down_since = cx.routes[self.current].upstream().shared.status().down_since();
+            let upstream = cx.routes[self.current].upstream();
+            let reads_stale = cx.client.stale_until(upstream, cx.clock.now).is_some();
+            let down_since = upstream.shared.status().down_since();
             let since = *self.queue.first_outage.get_or_insert(down_since.unwrap_or(cx.clock.now));
-            if self.has_given_up(cx, self.current, since) {
+            if (reads_stale && cx.clock.has_reached(since.plus(STALE_PATIENCE)))
+                || self.has_given_up(cx, self.current, since)
+            {
                 return self.fail(cx);
             }
         }

@@ -163,7 +163,7 @@ fn greeting(client: &Client) -> BytesMut {
         ReadOnly::Unknown => None,
         mode => Some(mode == ReadOnly::Announced),
     };
-    let passwd = Hidden::from(&client.password.bytes()[..]);
+    let passwd = Hidden::from(client.password.bytes());
     let greeting = ConnectResponse { protocol_version: 0, timeout, session_id, passwd, read_only };
     let mut frame = BytesMut::new();
     raw::put_frame(&mut frame, |to| to.put_slice(&greeting.encode()));
@@ -285,7 +285,9 @@ impl Machine {
             Mail::LinkDown(index) => {
                 self.dispatcher.on_link_down(index);
                 let route = &mut cx.routes[index];
-                route.watch_deadline = Some(cx.client.give_up_at(route.upstream(), cx.clock.now));
+                let give_up_at = cx.client.give_up_at(route.upstream(), cx.clock.now);
+                let stale_until = cx.client.stale_until(route.upstream(), cx.clock.now);
+                route.watch_deadline = stale_until.max(Some(give_up_at));
             }
             Mail::LinkUp(index, tag) => {
                 let route = &mut cx.routes[index];

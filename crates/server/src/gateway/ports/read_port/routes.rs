@@ -163,7 +163,7 @@ impl Route {
     }
 
     /// Moves the client from the shared link to the session of `greeting`, with its credentials and its watches.
-    pub(super) fn install(&mut self, client: &mut Client, greeting: &ConnectResponse, now: Moment) {
+    pub(super) fn install(&mut self, client: &Client, greeting: &ConnectResponse, now: Moment) {
         let upstream = self.upstream().clone();
         let (watches, zxid) = upstream.shared.detach(self.key);
         let id = greeting.session_id;
@@ -176,7 +176,6 @@ impl Route {
         let timeout = Duration::from_millis(greeting.timeout.unsigned_abs().into());
         self.session = Some(Box::new(DedicatedSession::new(stage, catch_up, timeout, now)));
         self.is_entered = true;
-        client.leave_caches();
         *client.peer.kind.lock() = SessionKind::Dedicated;
         for auth in &client.credentials {
             self.send(auth.clone(), Purpose::Credentials, now);
