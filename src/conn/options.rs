@@ -32,6 +32,7 @@ pub struct SessionOptions {
     pub(crate) merges_reads: bool,
     pub(crate) max_read_bytes: Option<usize>,
     /// Whether each handshake allows read-only mode. Only then does a gateway serve the cache of a cell that is down.
+    /// If that server replies `ConnectionLoss`, the call fails without a retry.
     pub(crate) accepts_stale_reads: bool,
 }
 

@@ -445,6 +445,25 @@ async fn cells_are_read_through_their_read_server() {
     assert_eq!(conn.get(&path).await.unwrap().data, "3");
 }
 
+#[tokio::test]
+async fn a_miss_at_the_read_server_fails_alone_while_the_cell_is_down() {
+    let (gateway, cell, _direct, root) = rig().await;
+    let config = json!({
+        "nyc": { "addrs": cell.addr(), "root": "/" },
+        "nyc:_zkocc": gateway.address().to_string(),
+    });
+    let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
+    let path = format!("/zk/nyc{root}");
+    let watcher = client(&gateway).await;
+    let _cached = watcher.get_watch(&path).await.unwrap();
+    cell.down();
+    for _ in 0..2 {
+        let miss = conn.get(format!("{path}/a")).within(Duration::from_secs(3)).await;
+        assert!(miss.unwrap_err().is_unavailable());
+        until("a stale read", || async { conn.get(&path).await.is_ok() }).await;
+    }
+}
+
 /// Returns a configuration that reads `nyc` through `gateway`.
 fn read_through(gateway: &Gateway) -> zkcells::CellsBuilder {
     let config = json!({

@@ -27,7 +27,7 @@ use pool::{CellRoute, ConnCache};
 /// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk gateway`), reads go there. The
 /// first request of any other kind opens a session with the cell, which then serves all later requests. They can overtake
 /// pending reads, so await a read before a write that it must not show. A read server does not keep a cell available:
-/// while the cell is down, reads can be stale, and all fail once one has missed the gateway's cache.
+/// while the cell is down, reads can be stale, and a read that misses the gateway's cache fails.
 /// A read by which this library decides what to write, as in `retry_change`, counts as a write.
 ///
 /// The root of a cell must exist, and a create of `/zk/<cell>` itself makes it. On an empty ensemble,

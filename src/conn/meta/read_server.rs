@@ -26,7 +26,7 @@ const READ_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection that reads through a read server until a request needs a session with the ensemble.
 ///
 /// After each switch between read server and ensemble, every read follows a sync of its own until one of these has
-/// succeeded. So a read never returns older data than an earlier read.
+/// succeeded. So a read never returns older data than an earlier read, except in an outage of the cell.
 #[doc(alias = "ZkoccConn")]
 #[derive(Clone)]
 pub(super) struct ReadServer(Arc<ReadRouter>);
@@ -60,6 +60,10 @@ pub(super) struct ReadState {
 }
 
 impl ReadState {
+    /// The state of one read that tries the ensemble. Its sync counts for no other read.
+    const TRIAL: ReadState =
+        ReadState { target: Target::Cell, fallback_end: None, epoch: u64::MAX, needs_sync: true };
+
     /// Sends all further requests to the ensemble, because the read server may not show their writes.
     pub(super) fn bypass(&mut self) {
         self.switch(Target::Cell, None);
@@ -98,12 +102,11 @@ impl ReadState {
         *self
     }
 
-    /// Sends reads to the ensemble for [`FALLBACK_DURATION`], unless they go there already. Returns the new state.
-    fn fall_back(&mut self) -> ReadState {
+    /// Sends reads to the ensemble for [`FALLBACK_DURATION`], unless they go there already.
+    fn fall_back(&mut self) {
         if self.target == Target::Server {
             self.switch(Target::Cell, Some(Moment::after(FALLBACK_DURATION)));
         }
-        *self
     }
 
     /// Notes the reply to a read that was sent in the state `sent`, after its sync if it needed one.
@@ -215,12 +218,22 @@ impl Conn for ReadServer {
         Pending::new(async move {
             let reply = reply.await;
             let is_miss = fits_missing_root(&reply);
+            if reply.is_ok() && !is_miss && !shows_outage(&reply) {
+                router.has_root.store(true, Ordering::Relaxed);
+            }
             let lacks_cell = is_miss && !router.serves_cell(&request).await;
             if !lacks_cell && !shows_outage(&reply) {
                 return reply;
             }
-            let state = router.state.lock().fall_back();
-            router.read(request, state).await
+            // If the ensemble is down, too, other reads must stay with the read server, which may have their nodes.
+            let direct = router.read(request, ReadState::TRIAL).await;
+            if !shows_outage(&direct) {
+                router.state.lock().fall_back();
+                return direct;
+            }
+            // No sync can succeed now, so later reads go without one, and may be stale.
+            router.state.lock().replied(state);
+            if reply.is_ok() && !lacks_cell { reply } else { direct }
         })
     }
 
@@ -322,6 +335,7 @@ mod tests {
             for read in [conn.get("/").start(), conn.get("/").start()] {
                 assert_eq!(read.await.unwrap().data, expected, "{on_server}");
             }
+            conn.get("/").await.unwrap();
             assert!(!conn.0.state.lock().needs_sync);
         }
     }
@@ -342,5 +356,13 @@ mod tests {
         assert!(!conn.0.state.lock().needs_sync);
         late.await.unwrap();
         assert!(conn.0.state.lock().needs_sync);
+    }
+
+    #[tokio::test]
+    async fn stale_reads_resume_once_neither_side_has_completed_a_sync() {
+        let conn = failing("sync", "sync").await;
+        conn.0.state.lock().require_sync();
+        conn.get("/").await.unwrap_err();
+        assert_eq!(conn.get("/").await.unwrap().data, "server");
     }
 }

@@ -93,6 +93,16 @@ impl Driver {
             Err(err) if err.kind() == ErrorKind::OutcomeUnknown => {
                 self.on_undecodable(seq, job, err)
             }
+            // A read server lacks this node while its cell is down. Other reads can still succeed.
+            Err(err)
+                if err.kind() == ErrorKind::ConnectionLoss
+                    && self.options.accepts_stale_reads
+                    && self.link.client().is_some() =>
+            {
+                self.reads.completed(&job, None);
+                let err = job.request.error(err.kind());
+                job.respond(Err(err));
+            }
             Err(err) => {
                 if err.kind() == ErrorKind::ConnectionLoss {
                     self.link.mark_failing();
