@@ -392,7 +392,7 @@ impl CellReversal {
         match &progress.default_acl {
             // A later edit has set its final ACL, which has been compared.
             _ if self.last_acls.contains_key(&node.path) => true,
-            _ if !new.acl.is_empty() => has_acl(node, &new.acl, 0),
+            _ if !new.acl.is_empty() => self.has_first_acl(node, &new.acl, 0),
             Some(default) => has_acl(node, default, 0),
             None => node.stat.aversion == 0,
         }
@@ -408,7 +408,8 @@ impl CellReversal {
         if before.acl.is_empty() {
             return before.stat.has_acl_version_of(&node.stat);
         }
-        let is_present = |acl: &Vec<Acl>| has_acl(node, acl, before.stat.aversion.wrapping_add(1));
+        let is_present =
+            |acl: &Vec<Acl>| self.has_first_acl(node, acl, before.stat.aversion.wrapping_add(1));
         is_present(&before.acl) || self.acls_before_sets.get(&key).is_some_and(is_present)
     }
 
@@ -436,14 +437,25 @@ impl CellReversal {
         if node.stat.aversion == planned.stat.aversion && is_stored_acl(&planned.acl, &node.acl) {
             return true;
         }
-        // `auth` also matches a user whom a colleague has added to the final ACL.
-        let is_own = |entry: &Acl| {
-            planned.acl.contains(entry)
-                || self.identities.is_empty()
-                || self.identities.iter().any(|it| is_for(entry, it))
-        };
-        is_stored_acl(&without_opening(&planned.acl, last), &node.acl)
-            && node.acl.iter().all(is_own)
+        let temporary = without_opening(&planned.acl, last);
+        is_stored_acl(&temporary, &node.acl) && !self.has_other_user(node, &temporary)
+    }
+
+    /// Whether `node` has another user than this client in place of the `auth` in `acl`.
+    ///
+    /// A colleague may have added that user to a final ACL, which then looks like the temporary one.
+    fn has_other_user(&self, node: &Entry, acl: &[Acl]) -> bool {
+        let is_own =
+            |entry: &Acl| acl.contains(entry) || self.identities.iter().any(|it| is_for(entry, it));
+        acl.iter().any(|entry| entry.scheme == "auth")
+            && !self.identities.is_empty()
+            && !node.acl.iter().all(is_own)
+    }
+
+    /// Like [`has_acl`], for an `acl` that may have been temporary.
+    fn has_first_acl(&self, node: &Entry, acl: &[Acl], aversion: i32) -> bool {
+        has_acl(node, acl, aversion)
+            && (node.stat.aversion == aversion || !self.has_other_user(node, acl))
     }
 
     /// Notes that `node` has the temporary ACL of `planned`. If it stays, it gets as much of `last` as its data allows.
@@ -468,7 +480,9 @@ impl CellReversal {
         let gets_old_data = self.with_old_data.contains(&key_of(&node.path));
         if is_stored_acl(&before.acl, &node.acl) {
             self.last_acls.remove(&node.path);
-        } else if !is_temporary && !has_acl(&node, acl, before.stat.aversion.wrapping_add(1)) {
+        } else if !is_temporary
+            && !self.has_first_acl(&node, acl, before.stat.aversion.wrapping_add(1))
+        {
             self.leave(edit, CHANGED_ACL);
         } else if has_other_owner(&node, before) {
             self.leave(edit, CHANGED);
