@@ -310,6 +310,14 @@ impl CellsBuilder {
         self.explicit_file().or(variable.map(PathBuf::from))
     }
 
+    /// Whether a configuration file is named, or one of the default files exists.
+    #[doc(hidden)]
+    pub fn has_file(&self) -> bool {
+        self.named_file().is_some()
+            || self.environment.default_file.exists()
+            || self.environment.user_file().is_some_and(|file| file.exists())
+    }
+
     /// Returns the file that is named, or else the user's own.
     ///
     /// # Errors

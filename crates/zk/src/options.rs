@@ -12,6 +12,9 @@ use super::input::saved::OfflineArgs;
 use super::term::log::LogArgs;
 use super::term::names::NameStyle;
 
+/// The variable in which `zk test-server` and `zk gateway` repeat the `$ZK_SERVER` that they give their command.
+pub(crate) const OWN_SERVER_VARIABLE: &str = "ZK_OWN_SERVER";
+
 /// The options that all subcommands accept.
 #[derive(Debug, clap::Parser)]
 #[command(next_help_heading = "Global options")]
@@ -109,10 +112,20 @@ impl CommonOptions {
         self.path_servers.clone().or(self.server.clone()).or_else(from_env)
     }
 
+    /// Whether only `$ZK_SERVER` keeps configured cells from being used, so that `/zk/CELL` has two meanings.
+    fn hides_cells(&self) -> bool {
+        let is_explicit =
+            self.server.is_some() || self.path_servers.is_some() || self.files.offline.is_some();
+        let Some(server) = self.only_server().filter(|_| !is_explicit) else { return false };
+        let is_own = server.split('/').next() == std::env::var(OWN_SERVER_VARIABLE).ok().as_deref();
+        !is_own && (self.global_addrs.is_some() || Cells::builder().has_file())
+    }
+
     pub(super) fn name_style(&self) -> NameStyle {
         NameStyle {
             literal: self.literal,
             is_single_ensemble: self.only_server().is_some(),
+            hides_cells: self.hides_cells(),
             servers: self.path_servers.clone(),
         }
     }

@@ -152,6 +152,10 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         return Err(conflict(&format!("{name} is not supported on {system}; run it in WSL")));
     }
     args.check_offline().map_err(conflict)?;
+    let style = args.options.name_style();
+    for path in address::node_arguments(&matches) {
+        style.check_meaning(path).map_err(|why| conflict(&why))?;
+    }
     #[cfg(feature = "servers")]
     if let Subcommand::Server(server) = &args.subcommand {
         server.validate().map_err(|why| conflict(&why))?;

@@ -14,6 +14,7 @@ use crate::exit::Stop;
 use crate::input::endpoint::Endpoint;
 use crate::input::new_node::{Data, NewNode};
 use crate::input::target;
+use crate::term::names;
 use crate::term::names::display_name;
 use crate::term::output::with_causes;
 
@@ -189,6 +190,7 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
             }
             stop => stop,
         })?;
+        names::style().check_meaning(op.path().as_str()).map_err(bad)?;
         size += op.wire_size();
         if size > max_bytes {
             return Err(too_large().into());

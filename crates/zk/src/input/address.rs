@@ -11,6 +11,9 @@ use zkcells::{Error, ErrorKind, Hosts};
 /// The ids of the PATH arguments of all subcommands.
 const PATH_IDS: [&str; 2] = ["path", "paths"];
 
+/// The ids of the other arguments that can name nodes.
+const NODE_IDS: [&str; 6] = ["source", "sources", "target", "destination", "places", "curator"];
+
 pub(crate) fn is_address(text: &str) -> bool {
     parts(text).is_some()
 }
@@ -70,6 +73,15 @@ pub(crate) fn accept_in_paths(command: Command) -> Command {
         }
         arg.value_parser(|text: &str| Ok::<_, Infallible>(path(text).to_string()))
     })
+}
+
+/// Returns all arguments in `matches` that can name nodes, as they were typed.
+pub(crate) fn node_arguments(matches: &ArgMatches) -> Vec<&str> {
+    if let Some((_, subcommand)) = matches.subcommand() {
+        return node_arguments(subcommand);
+    }
+    let typed = PATH_IDS.iter().chain(&NODE_IDS).filter_map(|id| matches.try_get_raw(id).ok()?);
+    typed.flatten().filter_map(|text| text.to_str()).collect()
 }
 
 /// Returns the servers of the PATH arguments in `matches`, if they are addresses.

@@ -18,6 +18,22 @@ pub(crate) struct NameStyle {
     pub(crate) is_single_ensemble: bool,
     /// The servers of `zk://` paths. Printed paths need them to lead to the same nodes.
     pub(crate) servers: Option<String>,
+    /// Whether `$ZK_SERVER` hides configured cells.
+    pub(crate) hides_cells: bool,
+}
+
+impl NameStyle {
+    /// Fails if `path` would be another node without `$ZK_SERVER`.
+    pub(crate) fn check_meaning(&self, path: &str) -> Result<(), String> {
+        if !self.hides_cells || !(path == "/zk" || path.starts_with("/zk/")) {
+            return Ok(());
+        }
+        Err(format!(
+            "{} is ambiguous, because ZK_SERVER is set and cells are configured; unset ZK_SERVER, \
+             or choose with --server or --config",
+            path.escape_debug()
+        ))
+    }
 }
 
 /// Sets the style for the whole process. Only the first call counts.
@@ -25,8 +41,13 @@ pub(crate) fn set(style: NameStyle) {
     STYLE.get_or_init(|| style);
 }
 
-fn style() -> &'static NameStyle {
-    STYLE.get().unwrap_or(&NameStyle { literal: false, is_single_ensemble: false, servers: None })
+pub(crate) fn style() -> &'static NameStyle {
+    STYLE.get().unwrap_or(&NameStyle {
+        literal: false,
+        is_single_ensemble: false,
+        servers: None,
+        hides_cells: false,
+    })
 }
 
 /// Whether names are plain text, on the command line and in the output.

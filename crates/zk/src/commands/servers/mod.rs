@@ -26,6 +26,7 @@ use zkcells_server::Limits;
 use self::access::ExposureArgs;
 use crate::child::supervisor::report_spawn_error;
 use crate::exit::FAILED;
+use crate::options::OWN_SERVER_VARIABLE;
 use crate::sys::command::{exec, resolve};
 use crate::sys::signals::{Listener, Signal};
 use crate::term::output::with_causes;
@@ -159,13 +160,15 @@ fn exec_with_server(program: &OsString, args: &ServerCommand) -> io::Result<u8> 
     command.args(args.command().iter().skip(1));
     let mut lines = server.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
     let has_control = matches!(args, ServerCommand::TestServer(args) if args.control.is_some());
-    for (name, is_wanted) in [("ZK_SERVER", true), ("ZK_CONTROL", has_control)] {
+    let server_names = ["ZK_SERVER", OWN_SERVER_VARIABLE];
+    for (names, is_wanted) in [(&server_names[..], true), (&["ZK_CONTROL"], has_control)] {
         if is_wanted {
             let Some(line) = lines.next().transpose()? else {
                 // The server has printed why.
                 return Ok(FAILED);
             };
-            command.env(name, line.rsplit(' ').next().unwrap_or_default());
+            let address = line.rsplit(' ').next().unwrap_or_default();
+            command.envs(names.iter().map(|name| (name, address)));
         }
     }
     Ok(report_spawn_error(program, exec(&mut command)))
