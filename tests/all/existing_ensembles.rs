@@ -234,13 +234,13 @@ async fn the_same_nodes_get_a_second_cell_only_after_the_first_is_removed() {
     let server = server.bind("127.0.0.1:0").await.unwrap();
     let work = Workdir::new("{}");
     for (line, expected, message) in [
-        ("cells add nyc @/app", 0, "added"),
-        ("cells add twin @/app", 1, "the cell nyc has these nodes"),
+        ("cells add nyc @/app --root /", 0, "added"),
+        ("cells add twin @/app --root /", 1, "the cell nyc has these nodes"),
         ("cells add twin @ --root /app", 1, "the cell nyc has these nodes"),
         ("cells add all @", 0, "added"),
         ("cells rm nyc", 0, "removed"),
         ("cells remove nyc", 1, "unknown cell"),
-        ("cells add twin @/app", 0, "added"),
+        ("cells add twin @/app --root /", 0, "added"),
         ("stat /zk/all/app", 0, ""),
     ] {
         let line = line.replace('@', &server.connect_string());

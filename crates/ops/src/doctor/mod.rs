@@ -325,6 +325,19 @@ impl<'a> Exam<'a> {
             }
             return Ok(());
         }
+        let name = &target.config.name;
+        if target.config.mount().to().is_root()
+            && !target.top.is_root()
+            && let Ok(Some(_)) = conn.exists(root.child("zk").child(name.as_str())).await
+        {
+            let evidence = format!(
+                "its root is /, but it also has /zk/{name}, where clients without that root keep their nodes and locks"
+            );
+            let finding =
+                Finding::new(Check::Configuration, evidence).with_severity(Severity::Warning);
+            self.report
+                .add(finding.with_advice("give the cell the same root on all hosts"), options);
+        }
         let to_shown = Rebase::new(root, target.top.clone());
         let roots: Vec<_> =
             target.subtrees.iter().filter_map(|path| to_shown.inverse().apply(path)).collect();

@@ -23,7 +23,7 @@ use crate::term::output::print_message;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 An ensemble is added as it is: /zk/NAME/x is its node /x. If it has a node /zk/NAME, it
-stores full paths, as in Vitess; for a new cell, choose that with --root /zk/NAME.
+stores full paths, as in Vitess; an empty ensemble needs --root /zk/NAME or --root /.
 A missing root is created if it is /zk/NAME, or if the ensemble is empty.
 
 The entry goes into the file of --config or $ZK_CLIENT_CONFIG, or else into
@@ -145,6 +145,10 @@ async fn find_root(
     name: &CellName,
     top_level: &TopLevel,
 ) -> Result<ZkPath, Error> {
+    // The caller reports a missing chroot.
+    if matches!(top_level, TopLevel::NoChroot) {
+        return Ok(ZkPath::root());
+    }
     let top = Cells::path_of(name);
     if exists(conn, &top).await? {
         return Ok(top);
@@ -159,7 +163,12 @@ async fn find_root(
         );
         return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why));
     }
-    Ok(ZkPath::root())
+    // Another host may choose otherwise, and would then lock other nodes.
+    let why = format!(
+        "its servers are empty, so choose what all its clients use: --root {top} stores whole paths, \
+         as an entry without a root does, and --root / stores {top}/a as /a"
+    );
+    Err(Error::new("", name.as_str(), ErrorKind::Config).with_detail(why))
 }
 
 /// Runs `edit`, while a lock file keeps other runs from editing `file`.
