@@ -25,7 +25,9 @@ impl TopLevel {
         match reply {
             Ok(children) => Ok(TopLevel::Names(children.names)),
             Err(err) if err.kind() == ErrorKind::NoAuth => Ok(TopLevel::Denied),
-            Err(err) if err.kind() == ErrorKind::NoNode => Ok(TopLevel::NoChroot),
+            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => {
+                Ok(TopLevel::NoChroot)
+            }
             Err(err) => Err(err),
         }
     }

@@ -30,8 +30,7 @@ pub(crate) enum RootKind {
     Cell(CellLookup),
     /// Its ancestors belong to the inner connection, so they are not created with it.
     Mount,
-    /// As in other ZooKeeper clients, its nodes are just missing. Their errors get an explanation. A recursive watch
-    /// fails, or a view would look empty and live.
+    /// Its ancestors are created with it.
     Chroot,
 }
 
@@ -77,7 +76,6 @@ impl Root {
         let op = request.op.name();
         let path = request.path.clone();
         let is_write = request.op.is_write();
-        let is_chroot = matches!(self.kind, RootKind::Chroot);
         let mut exists = request.subrequest(Op::Exists(LeaveWatch::No), self.path.clone());
         // Other tasks wait for this probe, so it must not queue behind a scan.
         exists.scheduling = Scheduling::Single;
@@ -88,26 +86,22 @@ impl Root {
                 send(conn, Request { provenance: Some(provenance.clone()), ..exists.clone() });
             self.set_probe(async move { shows_node(found.await).unwrap_or(false) }, provenance)
         };
-        // An explanation is not worth a request on each healthy connection.
-        let probe = (!is_chroot).then(|| self.current_probe().unwrap_or_else(send_probe));
-        if reply.peek().is_some_and(|reply| !fits_missing_root(reply)) {
+        let probe = self.current_probe().unwrap_or_else(send_probe);
+        if reply.peek().is_some_and(|reply| !self.needs_check(reply)) {
             return reply;
         }
         let root = self.clone();
         let conn = conn.clone();
         Pending::new(async move {
             let reply = reply.await;
-            if !fits_missing_root(&reply) || (is_chroot && !depends_on_chroot(&reply)) {
+            if !root.needs_check(&reply) {
                 // An unfinished probe would keep its connection in use.
-                if let Some(probe) = probe.filter(|probe| probe.found.peek().is_none()) {
+                if probe.found.peek().is_none() {
                     probe.found.clone().now_or_never();
                 }
                 return reply;
             }
-            let was_seen = match probe {
-                Some(probe) => probe.found.clone().await,
-                None => false,
-            };
+            let was_seen = probe.found.clone().await;
             // This cannot be decided at the call, because a read may be resent in a later session.
             if root.is_seen() && !is_lookup {
                 return reply;
@@ -132,7 +126,7 @@ impl Root {
                 }
                 Ok(false) => root.without_root(reply, Error::new(op, path, ErrorKind::NoCellRoot)),
                 // Calls before `close` get their replies.
-                Err(err) if is_chroot || err.kind() == ErrorKind::Closed => reply,
+                Err(err) if err.kind() == ErrorKind::Closed => reply,
                 // The lookup's error would hide an earlier attempt of this write.
                 Err(_) if reply.as_ref().is_err_and(Error::may_have_applied) => reply,
                 // The errors of reads do not imply that the write was not applied.
@@ -145,6 +139,12 @@ impl Root {
                 Err(err) => Err(err.with_op(op).at(path)),
             }
         })
+    }
+
+    /// Whether `reply` may be due to a missing root. A cell explains its missing chroot better than its connection does.
+    fn needs_check(&self, reply: &Result<Reply>) -> bool {
+        let lacks_chroot = reply.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoCellRoot);
+        fits_missing_root(reply) || (lacks_chroot && matches!(self.kind, RootKind::Cell(_)))
     }
 
     /// Whether the current session has seen the root.
@@ -239,21 +239,17 @@ impl Root {
     /// Returns the result of a call that has got `reply` because the root is missing. `err` names the call.
     fn without_root(&self, reply: Result<Reply>, err: Error) -> Result<Reply> {
         let path = &self.path;
-        let explain = |err: Error| {
-            err.with_detail(format!("the chroot {path} is not on its servers; check the address"))
-        };
-        match (&self.kind, reply) {
+        let why = match self.kind {
             // The ensemble is empty, so the cell really has no nodes.
-            (RootKind::Cell(_), reply) => reply,
-            (RootKind::Mount, _) => Err(err.with_detail(format!(
-                "the mounted node {path} is missing; check that path, or create it first"
-            ))),
-            (RootKind::Chroot, Ok(Reply::Many(found))) => {
-                Ok(Reply::Many(found.into_iter().map(|one| one.map_err(explain)).collect()))
+            RootKind::Cell(_) => return reply,
+            RootKind::Mount => {
+                format!("the mounted node {path} is missing; check that path, or create it first")
             }
-            (RootKind::Chroot, Ok(Reply::Tree(_))) => Err(explain(err)),
-            (RootKind::Chroot, reply) => reply.map_err(explain),
-        }
+            RootKind::Chroot => {
+                format!("the chroot {path} is not on its servers; check the address")
+            }
+        };
+        Err(err.with_detail(why))
     }
 }
 
@@ -291,14 +287,5 @@ pub(crate) fn fits_missing_root(reply: &Result<Reply>) -> bool {
         }),
         Ok(_) => false,
         Err(err) => err.kind() == ErrorKind::NoNode,
-    }
-}
-
-/// Whether a missing chroot would change the result for `reply`.
-fn depends_on_chroot(reply: &Result<Reply>) -> bool {
-    match reply {
-        Ok(Reply::Tree(_)) => true,
-        Ok(Reply::Many(replies)) => replies.iter().any(|reply| reply.is_err()),
-        reply => reply.is_err(),
     }
 }

@@ -59,7 +59,7 @@ pub enum ErrorKind {
     /// The path names no cell, or a cell that is not in the configuration.
     #[error("unknown cell")]
     UnknownCell,
-    /// The root of a cell or a mount is missing, and this call may not create it. Correct the configuration, or
+    /// A chroot, or the root of a cell or a mount, is missing, and this call may not create it. Correct the configuration, or
     /// create that node, such as `/zk/<cell>`. The request was not applied.
     #[error("the cell's root is missing")]
     NoCellRoot,

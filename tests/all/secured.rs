@@ -350,7 +350,9 @@ async fn command_uses_one_ensemble_without_a_file() {
     {
         let output = run(&[&["--server", &missing], subcommand].concat());
         let text = String::from_utf8(output.stderr).unwrap();
-        let why = format!("no such node: the chroot {name}/none is not on its servers; check");
+        let why = format!(
+            "the cell's root is missing: the chroot {name}/none is not on its servers; check"
+        );
         assert_eq!((text.matches(&why).count(), text.lines().count()), (1, 1), "{text}");
     }
     let tls = format!("localhost:{}{name}", server.address.port());

@@ -44,12 +44,17 @@ fn look_up(ensemble: &dyn Conn, config: Arc<CellConfig>, exists: Request) -> Pen
     let zk = ensemble.call(zk);
     let found = ensemble.call(exists);
     Pending::new(async move {
-        if shows_node(found.await)? {
-            return Ok(true);
+        match shows_node(found.await) {
+            Ok(false) => {}
+            // The chroot is missing.
+            Err(err) if err.kind() == ErrorKind::NoCellRoot => {}
+            found => return found,
         }
         let zk = match zk.await {
             Ok(Reply::Exists(stat, _)) => stat,
-            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
+            Err(err) if !matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::NoCellRoot) => {
+                return Err(err);
+            }
             _ => None,
         };
         let top_level = TopLevel::of(listed.await)?.without_empty_zk(zk);

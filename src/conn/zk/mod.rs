@@ -56,8 +56,8 @@ use shared_session::CellMembership;
 /// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases. Its
 /// [last part](crate::promises#details-of-zkconn) covers the choice of a server, lost replies and ClickHouse Keeper.
 ///
-/// As in other ZooKeeper clients, all nodes below a missing chroot are just missing, so a barrier is open and a group is
-/// empty. Views fail. To make all such calls fail, use a cell or a [`MountedConn`](crate::MountedConn) instead.
+/// Below a missing chroot, calls fail with `NoCellRoot`. Other ZooKeeper clients report missing nodes there, so that a
+/// barrier looks open.
 ///
 /// On Windows, its sockets lack `TCP_NODELAY`, so two concurrent requests may take two round trips.
 ///

@@ -12,9 +12,9 @@ pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
 ///
 /// Connections always allow a create of the root itself, so a recipe must read its path first.
 pub(crate) async fn check_root(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
-    // A missing chroot may be a typo. The error of this read names it.
-    if path.is_root() && conn.exists(path).await?.is_none() {
-        conn.get(path).await?;
+    // This read fails for a missing chroot, which may be a typo.
+    if path.is_root() {
+        conn.exists(path).await?;
     }
     // For the missing root of a cell, this read fails unless the ensemble is empty.
     Ok(path.is_root() || (is_shared(path) && conn.exists(path).await?.is_some()))

@@ -249,7 +249,8 @@ async fn a_missing_chroot_is_neither_watched_nor_created_by_a_lock() {
             .unwrap();
         let nodes = view::watch(conn.clone(), "/hosts/*", ViewOptions::default()).unwrap();
         let is_ready = soon("the view", nodes.ready()).await.is_ok();
+        let is_open = zkcells::recipes::Barrier::new(conn.clone(), "/frozen").wait().await.is_ok();
         let is_locked = call("Lock", conn, "/", Vec::new()).await.is_ok();
-        assert_eq!([is_ready, is_locked], [exists; 2], "{chroot}");
+        assert_eq!([is_ready, is_open, is_locked], [exists; 3], "{chroot}");
     }
 }

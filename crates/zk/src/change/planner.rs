@@ -594,7 +594,7 @@ fn found_at(
     read: Result<Node, Error>,
     acl: Option<(Vec<Acl>, Stat)>,
 ) -> Result<Found, Error> {
-    let is_cell = path.components().count() == 2;
+    let is_cell = path.is_root() || path.components().count() == cell_depth();
     match read {
         Ok(node) => {
             let acl = acl.filter(|(_, stat)| stat.has_acl_version_of(&node.stat));

@@ -36,6 +36,7 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         NoAuth if matches!(err.op(), "backup" | "sync") && mentions("leave out ACLs") => {
             "see --auth, --exclude or --no-acl"
         }
+        NoCellRoot if detail.ends_with("check the address") => "zk touch / creates the chroot",
         NoCellRoot => "use zk touch, or zk cells add for a new cell",
         NoNode if mentions("nothing matches") && detail.contains(['[', '{']) => "see --literal",
         NotSent if mentions("allow_read_only") => "see --allow-read-only",

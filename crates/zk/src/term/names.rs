@@ -109,7 +109,7 @@ pub(crate) fn shell_quoted(word: impl AsRef<str>) -> String {
 
 /// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.
 pub(crate) fn with_parent_hint(err: Error, path: &ZkPath) -> Error {
-    // The error of a missing chroot has a better detail.
+    // Any other detail names a better cause.
     let is_parent = err.detail().is_none_or(|why| why.starts_with("its parent "));
     match path.parent() {
         Some(parent) if err.kind() == ErrorKind::NoNode && is_parent => err.with_detail(format!(

@@ -135,6 +135,7 @@ fn cell_at(configuration: &CellsBuilder, hosts: &Hosts, root: &ZkPath) -> Option
 async fn exists(conn: &dyn Conn, path: &ZkPath) -> Result<bool, Error> {
     match conn.exists(path).await {
         Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
+        Err(err) if err.kind() == ErrorKind::NoCellRoot => Ok(false),
         found => Ok(found?.is_some()),
     }
 }
