@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use zkcells::recipes::{Grant, Guard, Released};
 use zkcells::{Conn, Error, ErrorKind, Loss, Moment, ZkPath};
 use zkcells_data::inspect::item::session;
+use zkcells_data::inspect::recipes::contenders_if_lock;
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
 
@@ -94,6 +95,27 @@ pub(crate) async fn run_and_report(
         context.exit_with(LOST);
     }
     Ok(released)
+}
+
+/// Fails if `dir` has contenders, which belong to the `other` recipe at `path`.
+///
+/// A lock and an election queue in different directories. If both check after they have queued, at most one passes.
+pub(crate) async fn check_unshared(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    dir: &ZkPath,
+    other: &str,
+) -> Result<(), Error> {
+    match contenders_if_lock(conn, dir).await {
+        Ok(found) if !found.is_empty() => {
+            let why = format!(
+                "{other} uses this path, and both commands would run at once; choose another path"
+            );
+            Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
+        }
+        Err(err) if err.kind() != ErrorKind::NoAuth => Err(err),
+        _ => Ok(()),
+    }
 }
 
 /// A command to run under a grant.

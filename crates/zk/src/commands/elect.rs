@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use zkcells::recipes::{Election, Layout};
+use serde_json::{Map, Value};
+use zkcells::recipes::{Election, Layout, Released};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Version, ZkPath};
 
 use crate::child::directories::DirectoryConn;
 use crate::child::guarded;
@@ -10,6 +12,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::{RunArgs, lock_names, with_timeout};
 use crate::input::target;
+use crate::term::output::print_message;
 
 /// The arguments of `zk elect`.
 #[derive(Debug, clap::Args)]
@@ -21,8 +24,12 @@ The command runs once, with the same environment, signals and exit codes as unde
 `zk lock`. If leadership is lost, the command is terminated and the exit code is
 4. To rejoin the election, have a service manager restart zk.
 
-PATH/leader describes the leader as JSON, including the --info text. With --names
-other than vitess there is no such node: the children of PATH are the candidates.
+PATH/leader describes the last leader as JSON. Its --info text is removed at a clean
+exit, but stays after a crash. Only `zk who` shows whether a leader is alive.
+
+`zk lock` and `zk elect` refuse a path that the other one is using.
+
+With --names other than vitess, the children of PATH are the candidates.
 zk refuses to lead if it finds candidates in the other layout. It cannot detect any
 that join later, so always pass --names for a path shared with other libraries.")]
 pub(crate) struct ElectArgs {
@@ -44,17 +51,48 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
     let path = target::literal(&run.path)?;
     let conn = DirectoryConn::new(context.conn.clone(), &path, names.unwrap_or_default());
     let mut election = Election::new(conn.clone(), &path);
+    let has_info = info.is_some();
     if let Some(info) = info {
         election = election.with_info(info);
     }
     if let Some(names) = names {
         election = election.with_layout(names);
     }
-    let released =
-        guarded::run(context, &path, &run, with_timeout(election.campaign(), timeout)).await?;
-    // In Vitess's layout, the node `leader` keeps the directories in use.
-    if names.is_some_and(|names| names != Layout::Vitess) {
+    let campaign = with_timeout(election.campaign(), timeout);
+    if names.is_some_and(|names| !matches!(names, Layout::Native | Layout::Vitess)) {
+        let released = guarded::run(context, &path, &run, campaign).await?;
         conn.remove_unused(released).await;
+        return Ok(());
     }
-    Ok(())
+    let mut token = None;
+    let campaign = async {
+        let guard = campaign.await?;
+        token = Some(guard.token().to_string());
+        guarded::check_unshared(&conn, &path, &path, "a lock").await?;
+        Ok(guard)
+    };
+    let released = guarded::run(context, &path, &run, campaign).await;
+    // After an unconfirmed release, an unreachable cell would delay the exit.
+    if let Some(token) = token.filter(|_| has_info)
+        && !matches!(released, Ok(it) if it != Released::Released)
+        && let Err(err) = clear_info(&conn, &path.child("leader"), &token).await
+    {
+        print_message(format_args!("elect: warning: the --info text is still published: {err}"));
+    }
+    released.map(drop)
+}
+
+/// Removes the `--info` text from the node `leader`, unless that describes another leadership than `token`.
+async fn clear_info(conn: &dyn Conn, leader: &ZkPath, token: &str) -> Result<(), Error> {
+    let Some(node) = conn.get_opt(leader).await? else { return Ok(()) };
+    let mut record: Map<String, Value> = serde_json::from_slice(&node.data).unwrap_or_default();
+    if record.get("token").is_none_or(|it| it != token) {
+        return Ok(());
+    }
+    record.remove("info");
+    match conn.set(leader, Value::from(record).to_string(), Version::Exact(node.stat.version)).await
+    {
+        Err(err) if !matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) => Err(err),
+        _ => Ok(()),
+    }
 }

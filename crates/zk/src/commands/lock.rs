@@ -110,7 +110,11 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
     let path = target::literal(&args.run.path)?;
     let layout = args.names.unwrap_or_default();
     let conn = DirectoryConn::new(context.conn.clone(), &path, layout);
-    let acquire = acquire(conn.clone(), &path, &args);
+    let acquire = async {
+        let guard = acquire(conn.clone(), &path, &args).await?;
+        guarded::check_unshared(&conn, &path, &path.child("candidates"), "an election").await?;
+        Ok(guard)
+    };
     if let Some(period) = args.once_per {
         once_per::check_layout(&path, layout).map_err(Stop::Usage)?;
         // The record of the run keeps the directories in use.
