@@ -123,13 +123,11 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         }
         None => connect::open(cells.clone(), is_single_ensemble, give_up_after)?,
     };
-    let (conn, timeout): (Arc<dyn Conn>, Duration) = match args.options.timeout {
-        // The subcommand applies `--timeout` itself, to its whole wait.
-        _ if waits => (tree, DEFAULT_TIMEOUT),
-        timeout => {
-            let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
-            (Arc::new(ScopedConn::new(tree).with_reordering().with_timeout(timeout)), timeout)
-        }
+    let timeout = args.options.operation_timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let conn: Arc<dyn Conn> = match args.options.operation_timeout {
+        None if waits => tree,
+        Some(_) if waits => Arc::new(ScopedConn::new(tree).with_timeout(timeout)),
+        _ => Arc::new(ScopedConn::new(tree).with_reordering().with_timeout(timeout)),
     };
     let owner = SignalOwner::default();
     let mut context = Context::new(conn.clone(), cells, timeout, owner.clone(), mode);

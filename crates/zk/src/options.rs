@@ -42,10 +42,13 @@ pub(super) struct CommonOptions {
     #[arg(env = "ZK_SESSION_TIMEOUT", hide_env_values = true)]
     session_timeout: Option<Duration>,
 
-    /// The timeout for each operation [default: 10s]
+    /// The timeout for each operation [default: 10s] [env: ZK_TIMEOUT]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    #[arg(env = "ZK_TIMEOUT", hide_env_values = true)]
     pub(super) timeout: Option<Duration>,
+
+    /// The timeout for each operation, which is `timeout` unless that limits a wait, or else `$ZK_TIMEOUT`.
+    #[arg(skip)]
+    pub(super) operation_timeout: Option<Duration>,
 
     /// The jute.maxbuffer of the servers, for nodes above 1 MiB
     #[arg(long, global = true, value_name = "BYTES")]
@@ -419,6 +422,13 @@ impl SideSecurity {
         let credentials = self.options.credentials().map_err(|err| err.at(self.flag))?;
         cells.with_security(self.options.tls()?, credentials)
     }
+}
+
+/// Returns `$ZK_TIMEOUT`. If clap read it, it would also become the `--timeout` of the subcommands that wait.
+pub(super) fn timeout_variable() -> Result<Option<Duration>, String> {
+    let text = std::env::var("ZK_TIMEOUT").ok().filter(|text| !text.is_empty());
+    let parsed = text.as_deref().map(humantime::parse_duration).transpose();
+    parsed.map_err(|err| format!("invalid ZK_TIMEOUT: {err}"))
 }
 
 /// Makes an empty environment variable count as unset.

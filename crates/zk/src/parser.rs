@@ -11,7 +11,7 @@ use super::commands::Subcommand;
 use super::context::RunMode;
 use super::help;
 use super::input::address;
-use super::options::{CellNeeds, CommonOptions, ignore_empty_variables, program};
+use super::options::{CellNeeds, CommonOptions, ignore_empty_variables, program, timeout_variable};
 use super::term::output::{OutputFormat, with_causes};
 
 /// The flags of Vitess's `zk` that have other names here.
@@ -102,8 +102,9 @@ impl Args {
     pub(super) fn run_mode(&self) -> RunMode {
         let Args { options, subcommand } = self;
         let waits = subcommand.waits();
-        let uses_whole_timeout =
-            options.timeout.is_some() || waits || matches!(subcommand, Subcommand::Watch(_));
+        let uses_whole_timeout = options.operation_timeout.is_some()
+            || waits
+            || matches!(subcommand, Subcommand::Watch(_));
         let format = match (options.json, options.print0) {
             (true, _) => subcommand.json_format(),
             (false, true) => OutputFormat::NullTerminated,
@@ -152,6 +153,10 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         return Err(conflict(&format!("{name} is not supported on {system}; run it in WSL")));
     }
     args.check_offline().map_err(conflict)?;
+    args.options.operation_timeout = match args.options.timeout {
+        Some(timeout) if !args.subcommand.waits() => Some(timeout),
+        _ => timeout_variable().map_err(|why| conflict(&why))?,
+    };
     let style = args.options.name_style();
     for path in address::node_arguments(&matches) {
         style.check_meaning(path).map_err(|why| conflict(&why))?;
