@@ -11,6 +11,7 @@ use crate::child::guarded;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::{RunArgs, lock_names, with_timeout};
+use crate::input::endpoint::Endpoint;
 use crate::input::target;
 use crate::term::output::print_message;
 
@@ -38,7 +39,7 @@ pub(crate) struct ElectArgs {
     /// How long to wait for leadership; 0s tries once [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
-    /// Text to publish while this process is the leader, such as its address
+    /// Text to publish while this process is the leader, such as its address; - is standard input
     #[arg(long, value_name = "TEXT")]
     info: Option<String>,
     /// Use the node layout of SYSTEM, to share the election with its clients [default: vitess]
@@ -53,7 +54,8 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
     let mut election = Election::new(conn.clone(), &path);
     let has_info = info.is_some();
     if let Some(info) = info {
-        election = election.with_info(info);
+        let info = Endpoint::data_of(&info, context.max_node_size()).await?;
+        election = election.with_info(String::from_utf8_lossy(&info).trim_end_matches('\n'));
     }
     if let Some(names) = names {
         election = election.with_layout(names);

@@ -77,7 +77,7 @@ pub(crate) struct PutArgs {
     /// The queue, without wildcards; created if missing
     #[arg(value_name = "PATH")]
     path: String,
-    /// The data of the items [default: all of standard input is one item]
+    /// The data of the items; - is all of standard input [default: -]
     #[arg(value_name = "ITEM")]
     items: Vec<OsString>,
     /// Make each line of standard input an item, without its newline. Empty lines are skipped
@@ -265,13 +265,16 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
     }
     let mut items: Vec<_> = args.items.drain(..).map(OsString::into_encoded_bytes).collect();
     if items.is_empty() {
+        items.push("-".into());
+    }
+    for item in items.iter_mut().filter(|item| *item == b"-") {
         let data = Endpoint::Stream.read(max_bytes).await?;
         // The producer in a pipeline has probably failed.
         if data.is_empty() {
             let why = "standard input is empty; for an empty item, pass '' as an argument";
             return Err(Error::new("", &path, ErrorKind::BadData).with_detail(why).into());
         }
-        items.push(data.into());
+        *item = data.into();
     }
     args.store(&queue, items).await?;
     context.out.item(|| Item::new(&path))

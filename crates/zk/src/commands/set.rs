@@ -77,10 +77,7 @@ pub(crate) struct PatchArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: SetArgs) -> Result<(), Stop> {
-    let data = match args.value.as_str() {
-        "-" => Endpoint::Stream.read(context.max_node_size()).await?,
-        value => Bytes::from(value.to_owned()),
-    };
+    let data = Endpoint::data_of(&args.value, context.max_node_size()).await?;
     let conn = context.conn.clone();
     let matches = targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await?;
     let rules = PutRules {

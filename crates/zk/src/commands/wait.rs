@@ -10,6 +10,7 @@ use zkcells_data::inspect::item::Item;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::with_timeout;
+use crate::input::endpoint::Endpoint;
 use crate::input::target;
 use crate::term::names::display_name;
 
@@ -28,7 +29,7 @@ pub(crate) struct WaitArgs {
     /// Wait until the node does not exist
     #[arg(long, group = "state")]
     gone: bool,
-    /// Wait until the node's data is exactly VALUE
+    /// Wait until the node's data is exactly VALUE; - is standard input
     #[arg(long, group = "state", value_name = "VALUE")]
     value: Option<String>,
     /// Wait until the node is next created, written or deleted, and print the change
@@ -52,8 +53,12 @@ pub(super) async fn run(context: &mut Context, args: WaitArgs) -> Result<(), Sto
         context.out.item(|| Item::new(&path).with("change", change))?;
         return context.out.line(format_args!("{change} {}", display_name(&path)));
     }
-    let is_met = |node: Option<&Node>| match (&args.value, node) {
-        (Some(value), node) => node.is_some_and(|node| node.data == value.as_bytes()),
+    let value = match &args.value {
+        Some(value) => Some(Endpoint::data_of(value, context.max_node_size()).await?),
+        None => None,
+    };
+    let is_met = |node: Option<&Node>| match (&value, node) {
+        (Some(value), node) => node.is_some_and(|node| node.data == *value),
         (None, node) => node.is_some() != args.gone,
     };
     with_timeout(wait_for(context.conn.clone(), path, is_met), args.timeout).await?;

@@ -41,6 +41,14 @@ impl Endpoint {
         })
     }
 
+    /// Returns the data that an argument stands for: standard input for `-`, and otherwise itself.
+    pub(crate) async fn data_of(argument: &str, max_bytes: usize) -> Result<Bytes, Error> {
+        match argument {
+            "-" => Endpoint::Stream.read(max_bytes).await,
+            text => Ok(text.to_owned().into()),
+        }
+    }
+
     /// Returns the path of a node; `None` for files and streams.
     pub(crate) fn path(&self) -> Option<&ZkPath> {
         if let Endpoint::Node(path) = self { Some(path) } else { None }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use zkcells::{CreateOptions, Error, Mode, ZkPath};
+use zkcells::{CreateOptions, Error, ErrorKind, Mode, ZkPath};
 
 use super::acl::parse_acl;
 use super::endpoint::Endpoint;
@@ -51,6 +51,9 @@ impl Data {
     pub(crate) async fn read(self, max_bytes: usize) -> Result<Bytes, Error> {
         match self.file {
             Some(file) => Endpoint::File(file).read(max_bytes).await,
+            // `zk create` reads standard input itself. In `zk multi`, that may be the list of operations.
+            None if self.value.as_deref() == Some("-") => Err(Error::from(ErrorKind::BadArguments)
+                .with_detail("an operation cannot read standard input; use --file")),
             None => Ok(self.value.unwrap_or_default().into()),
         }
     }
