@@ -65,6 +65,8 @@ pub(super) struct Context {
     pub(super) timeout: Duration,
     /// The value of `--timeout`, for a subcommand that waits.
     pub(super) wait_limit: Option<Duration>,
+    /// The exit code of a wait that other clients have held up. With it, no error is printed.
+    pub(super) conflict_exit_code: Option<u8>,
     /// How long a cell that has never responded may refuse connections.
     pub(super) give_up_after: Option<Duration>,
     signal_owner: SignalOwner,
@@ -114,6 +116,7 @@ impl Context {
             out: Output::new(mode.format, mode.closed_pipe),
             timeout,
             wait_limit: None,
+            conflict_exit_code: None,
             give_up_after: mode.give_up_after,
             signal_owner,
             is_single_ensemble: mode.is_single_ensemble,
@@ -345,33 +348,33 @@ impl Context {
                 self.print(err);
                 USAGE
             }
-            Err(Stop::Failed(err)) => {
-                self.print(err.clone());
-                if self.waits && self.is_not_acquired(&err).await { NOT_ACQUIRED } else { FAILED }
-            }
+            Err(Stop::Failed(err)) => self.report_failure(err).await,
         };
         if self.tally.has_bad_pattern { USAGE } else { code }
     }
 
-    /// Whether the wait that failed with `err` was held up by other clients, and not by an outage.
-    async fn is_not_acquired(&self, err: &Error) -> bool {
-        if !matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists)
-            || err.detail() == Some(NO_RESPONSE)
-        {
-            return false;
-        }
-        let Ok(path) = ZkPath::new(err.path()) else { return false };
+    /// Prints the error that has stopped the subcommand, unless it is a silent skip. Returns the exit code.
+    async fn report_failure(&self, err: Error) -> u8 {
+        let was_held_up = self.waits
+            && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists)
+            && err.detail() != Some(NO_RESPONSE);
+        let Some(path) = ZkPath::new(err.path()).ok().filter(|_| was_held_up) else {
+            self.print(err);
+            return FAILED;
+        };
         // A watch stays silent during an outage, so what the wait has seen may be stale.
         let conn = ScopedConn::new(self.conn.clone()).with_timeout(OUTAGE_CHECK_TIMEOUT);
-        match conn.sync(&path).await {
-            Err(outage) if outage.is_unavailable() || outage.is_transient() => {
-                if err.detail().is_none() || err.detail() != outage.detail() {
-                    self.print(outage);
-                }
-                false
-            }
-            _ => true,
+        let outage =
+            conn.sync(&path).await.err().filter(|it| it.is_unavailable() || it.is_transient());
+        if let (None, Some(code)) = (&outage, self.conflict_exit_code) {
+            return code;
         }
+        self.print(err.clone());
+        let Some(outage) = outage else { return NOT_ACQUIRED };
+        if err.detail().is_none() || err.detail() != outage.detail() {
+            self.print(outage);
+        }
+        FAILED
     }
 
     /// Returns the highest node size limit of all cells, in bytes.

@@ -104,6 +104,11 @@ impl ContenderQueue {
         // No cache or read server may serve this read, because a stale holder would prevent the attempt.
         let list = Request::new(Op::Children(LeaveWatch::No), limit.path.clone());
         let listed = self.conn.call(list.pinned(&BindingPin::default())).await;
+        // A timeout of this read must not look like a lock that is taken.
+        let listed = listed.map_err(|err| match err.kind() {
+            ErrorKind::Timeout => err.with_detail(super::blocking_call::NO_RESPONSE),
+            _ => err,
+        });
         let Some(Reply::Children(children, _)) = if_exists(listed)? else {
             return Ok(false);
         };

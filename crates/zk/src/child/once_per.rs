@@ -138,11 +138,14 @@ async fn check_contenders(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
 }
 
 /// Like [`guarded::run`], but skips the command if it was already started in this `period`.
+///
+/// With a `skip_code`, a skip is silent, and has that exit code.
 pub(crate) async fn run(
     context: &mut Context,
     path: &ZkPath,
     args: &RunArgs,
     period: Duration,
+    skip_code: Option<u8>,
     acquire: impl Future<Output = Result<Guard, Error>>,
 ) -> Result<(), Stop> {
     // A command that cannot be started must not count as run.
@@ -186,6 +189,10 @@ pub(crate) async fn run(
     };
     let done = guarded::run_and_report(context, path, args, acquire_if_due, on_start).await;
     let Some(last) = earlier else { return done.map(drop) };
+    if let Some(code) = skip_code {
+        context.exit_with(code);
+        return Ok(());
+    }
     print_message(format_args!(
         "lock {}: skipped: already started by {} pid {}; the next run is allowed from {}",
         display_name(path),

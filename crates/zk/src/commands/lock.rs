@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use zkcells::recipes::{Guard, Layout, Lock, RwLock, Semaphore};
-use zkcells::{Error, ZkPath};
+use zkcells::{Error, ErrorKind, ZkPath};
 
 use crate::child::directories::DirectoryConn;
 use crate::child::{guarded, once_per};
@@ -76,6 +76,7 @@ Exit codes:
   4    the lock was lost
   5    the lock was not acquired within --timeout
   6    the command was skipped because of --once-per
+       (--conflict-exit-code replaces 5 and 6)
   126  the command cannot be run
   127  the command was not found")]
 pub(crate) struct LockArgs {
@@ -96,6 +97,9 @@ pub(crate) struct LockArgs {
         conflicts_with_all = ["shared", "write"]
     )]
     once_per: Option<Duration>,
+    /// If --timeout or --once-per skips the command, print no error and exit with CODE
+    #[arg(long, value_name = "CODE")]
+    conflict_exit_code: Option<u8>,
     /// Take one of N permits of a semaphore, so that at most N commands run at once
     #[arg(long, value_name = "N", conflicts_with_all = ["shared", "write", "once_per"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -110,19 +114,28 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
     let path = target::literal(&args.run.path)?;
     let layout = args.names.unwrap_or_default();
     let conn = DirectoryConn::new(context.conn.clone(), &path, layout);
+    let mut is_taken = false;
     let acquire = async {
-        let guard = acquire(conn.clone(), &path, &args).await?;
+        let acquired = acquire(conn.clone(), &path, &args).await;
+        let guard = acquired.inspect_err(|err| is_taken = err.kind() == ErrorKind::Timeout)?;
         guarded::check_unshared(&conn, &path, &path.child("candidates"), "an election").await?;
         Ok(guard)
     };
-    if let Some(period) = args.once_per {
+    let done = if let Some(period) = args.once_per {
         once_per::check_layout(&path, layout).map_err(Stop::Usage)?;
         // The record of the run keeps the directories in use.
-        return once_per::run(context, &path, &args.run, period, acquire).await;
-    }
-    let released = guarded::run(context, &path, &args.run, acquire).await?;
-    conn.remove_unused(released).await;
-    Ok(())
+        once_per::run(context, &path, &args.run, period, args.conflict_exit_code, acquire).await
+    } else {
+        let released = guarded::run(context, &path, &args.run, acquire).await;
+        if let Ok(released) = released {
+            conn.remove_unused(released).await;
+        }
+        released.map(drop)
+    };
+    // A timeout after the lock was acquired is no skip.
+    context.conflict_exit_code =
+        args.conflict_exit_code.filter(|_| is_taken && args.timeout.is_some());
+    done
 }
 
 async fn acquire(conn: DirectoryConn, path: &ZkPath, args: &LockArgs) -> Result<Guard, Error> {
