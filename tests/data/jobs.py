@@ -207,14 +207,14 @@ def background_work_that_gets_term_before_zk_has_not_succeeded():
         script.exits_with(143)
 
 
-def a_command_that_handles_term_keeps_its_exit_code():
-    # The child outlives the command, but only after the signal.
-    work = """trap 'while kill -0 $PPID; do sleep 0.01; done; exit' TERM
-        echo "up $$ $PPID."; while :; do sleep 0.01; done"""
-    with Script(f"exec {LOCK}", "trap 'exit 0' TERM; sh work & wait", work) as script:
+def a_command_that_handles_term_can_wait_for_its_worker(runner):
+    work = 'echo "up $$ $PPID."; until [ -e stop ]; do sleep 0.01; done; echo finished'
+    with Script(f"exec {runner}", "trap ': >stop; wait; exit 0' TERM; sh work & wait", work) as script:
         script.up()
         script.shell.terminate()
-        script.exits_with(0)
+        script.expect("finished")
+        if runner == LOCK:
+            script.exits_with(0)
 
 
 def usr1_reaches_the_command(runner):
@@ -272,7 +272,9 @@ def signals():
     ]:
         yield background_work_that_exits_with_0_on_term_has_not_succeeded, job
     yield (background_work_that_gets_term_before_zk_has_not_succeeded,)
-    yield (a_command_that_handles_term_keeps_its_exit_code,)
+    for runner in [FLOCK.replace("flock", "flock --no-fork"), *FORWARDERS]:
+        yield a_command_that_handles_term_can_wait_for_its_worker, runner
+    yield term_ends_all_processes, LOCK, "trap 'exit 0' TERM; sh work & wait"
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for sent in [signal.SIGHUP, signal.SIGTERM]:

@@ -110,7 +110,13 @@ impl Job {
         let is_service = self.awaited == Awaited::Service;
         let is_reload = is_service && signal == Signal::Hangup;
         let stops = signal.asks_to_stop() && !is_reload;
-        self.processes.signal(signal, origin, if stops { Reach::All } else { Reach::Command });
+        let reach = match (signal, origin) {
+            _ if !stops => Reach::Command,
+            // The command may want its workers to finish. After the loss of a lock, there is no time for that.
+            (Signal::Terminate, Origin::Process) => Reach::CommandFirst,
+            _ => Reach::All,
+        };
+        self.processes.signal(signal, origin, reach);
         if stops && !is_service {
             self.stop = Some(signal);
             // This is decided now, because chance decides whether a command exits before the children that stop with it.

@@ -44,8 +44,11 @@ A process keeps running without the lock if zk may not signal it, or if both zk 
 its child `job supervise` are killed. On macOS, zk can also miss a process whose
 parent has exited. On Windows, zk lock is not supported.
 
-HUP, INT and TERM are forwarded to all processes, followed by KILL after
---kill-after. QUIT, USR1 and USR2 are forwarded to the command. The command can use
+TERM is forwarded to the command, and to the processes that are left when it has
+exited; if any were left, the job has failed. So a script that traps TERM must pass
+it on. HUP and INT go to all processes. KILL follows after --kill-after.
+
+QUIT, USR1 and USR2 are forwarded to the command. The command can use
 the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock is
 lost unless you resume it soon.
 

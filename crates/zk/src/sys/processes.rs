@@ -45,6 +45,8 @@ pub(crate) struct Processes {
     exits: unix::Signal,
     witnesses: Vec<Witness>,
     pending: Vec<PendingSignal>,
+    /// The signal for the other processes, once the command has exited.
+    after_command: Option<PendingSignal>,
 }
 
 /// A signal that has not been forwarded yet.
@@ -55,6 +57,8 @@ struct PendingSignal {
     due: Moment,
     /// The processes that were outside the shared group when the signal arrived.
     outsiders: Vec<Pid>,
+    /// The processes that are known to have got it already.
+    reached: Vec<Pid>,
 }
 
 struct Process {
@@ -92,6 +96,7 @@ impl Processes {
             exits,
             witnesses: Vec::new(),
             pending: Vec::new(),
+            after_command: None,
         })
     }
 
@@ -186,33 +191,50 @@ impl Processes {
     /// Schedules `signal` for the processes in `reach`, after the delay of its `origin`.
     pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin, reach: Reach) {
         self.list();
-        self.had_orphans |= reach == Reach::All && !self.orphans().is_empty();
+        self.had_orphans |= reach != Reach::Command && !self.orphans().is_empty();
         let outsiders = self.found.iter().filter(|it| it.group != self.shared_group);
         let outsiders = outsiders.map(|it| it.pid).collect();
         let due = Moment::after(origin.delay());
-        self.pending.push(PendingSignal { signal, origin, reach, due, outsiders });
+        self.pending.push(PendingSignal {
+            signal,
+            origin,
+            reach,
+            due,
+            outsiders,
+            reached: Vec::new(),
+        });
         self.send_due_signals();
     }
 
     /// Sends the scheduled signals that are due, and returns when the next one is. It must be called regularly.
     pub(crate) fn send_due_signals(&mut self) -> Option<Moment> {
         self.witnesses.iter_mut().for_each(Witness::update);
-        self.pending.retain(|it| it.reach == Reach::All || self.status.is_none());
+        self.pending.retain(|it| it.reach != Reach::Command || self.status.is_none());
+        if let Some(rest) = self.after_command.take_if(|_| self.status.is_some()) {
+            // Workers that the command has just stopped itself get a moment to exit.
+            self.pending.push(PendingSignal { due: Moment::after(rest.origin.delay()), ..rest });
+        }
         while let Some(index) = self.pending.iter().position(|it| it.due.is_past()) {
             let next = self.pending.remove(index);
             // Requests to stop are merged, because `timeout` sends two to `zk`.
-            self.pending.retain(|it| it.signal != next.signal || it.reach != Reach::All);
+            self.pending.retain(|it| {
+                it.signal != next.signal || it.reach == Reach::Command || it.reach > next.reach
+            });
             let all = self.list();
-            let targets = if next.reach == Reach::All { all } else { self.running_command() };
+            let targets = if next.reach == Reach::Command { self.running_command() } else { all };
+            let spares_others = next.reach == Reach::CommandFirst && self.status.is_none();
             let orphans = self.orphans();
             let reached = self.already_reached(&next);
             for pid in targets {
                 // A process that may not be signalled is waited for, so errors are ignored.
-                if !reached.contains(&pid) {
+                if !reached.contains(&pid) && (pid == self.command || !spares_others) {
                     let _ = kill_process(pid, next.signal.into());
                     self.has_stopped_orphan |= orphans.contains(&pid);
                 }
                 let _ = kill_process(pid, Signal::CONT);
+            }
+            if next.signal == signals::Signal::Terminate {
+                self.after_command = spares_others.then_some(PendingSignal { reached, ..next });
             }
         }
         self.pending.iter().map(|it| it.due).min()
@@ -231,14 +253,14 @@ impl Processes {
             pending.origin == Origin::Process
                 && self.witnesses.iter().any(|it| it.has_seen(pending.signal, group))
         };
-        let mut reached: Vec<Pid> = Vec::new();
-        if pending.origin == Origin::Keyboard || was_seen(Group::Shared) {
-            for process in &self.found {
-                let is_cleanup = !pending.outsiders.contains(&process.pid)
-                    && process.parent.is_some_and(|it| reached.contains(&it));
-                if process.group == self.shared_group || is_cleanup || was_seen(Group::Separate) {
-                    reached.push(process.pid);
-                }
+        let is_for_group = pending.origin == Origin::Keyboard || was_seen(Group::Shared);
+        let mut reached = pending.reached.clone();
+        for process in &self.found {
+            let is_cleanup = !pending.outsiders.contains(&process.pid)
+                && process.parent.is_some_and(|it| reached.contains(&it));
+            let is_addressed = process.group == self.shared_group || was_seen(Group::Separate);
+            if is_cleanup || (is_for_group && is_addressed) {
+                reached.push(process.pid);
             }
         }
         reached

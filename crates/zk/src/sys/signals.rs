@@ -60,10 +60,12 @@ impl Origin {
     }
 }
 
-/// The processes of a job that get a signal.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The processes of a job that get a signal, from the fewest to the most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reach {
     Command,
+    /// The command, and the processes that are left when it has exited.
+    CommandFirst,
     All,
 }
 
