@@ -355,11 +355,26 @@ def a_process_of_another_user_keeps_the_lock():
         script.exits_with(137)
 
 
+def a_process_that_proc_hides_is_killed():
+    work = """if True:
+        import ctypes, os, signal
+        PR_SET_DUMPABLE = 4
+        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0)
+        print(f"up {os.getpid()} 0.", flush=True)
+        signal.pause()"""
+    hide = "mount -t proc -o hidepid=invisible,gid=65534 proc /proc"
+    line = f"exec unshare -m sh -c '{hide} && exec setpriv --bounding-set -sys_ptrace --inh-caps -sys_ptrace {LOCK}'"
+    with Script(line, '"$PYTHON" work & wait', work) as script:
+        script.up()
+        script.shell.terminate()
+        script.exits_with(143)
+
+
 def survivors():
     if os.geteuid() != 0:
         os.execvp("sudo", ["sudo", sys.executable, *sys.argv])
     foreign_proc = [(a_refusal_is_explained, f"unshare -pf {it}", "--mount-proc") for it in [*FORWARDERS, CHECK]]
-    return [(a_daemon_is_named,), (a_process_of_another_user_keeps_the_lock,), *foreign_proc]
+    return [(a_daemon_is_named,), (a_process_of_another_user_keeps_the_lock,), (a_process_that_proc_hides_is_killed,), *foreign_proc]
 
 
 def failure(row):

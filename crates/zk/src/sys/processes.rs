@@ -343,16 +343,19 @@ fn candidates() -> Vec<Process> {
     use std::fs;
     let entries = |dir: String| fs::read_dir(dir).into_iter().flatten().flatten();
     // A host may have very many processes, so all are read only if the kernel does not list children.
-    let mut next: Vec<Pid> = if fs::metadata("/proc/thread-self/children").is_ok() {
+    let first: Vec<Pid> = if fs::metadata("/proc/thread-self/children").is_ok() {
         vec![getpid()]
     } else {
         entries("/proc".into()).filter_map(|it| parse_pid(it.file_name().to_str()?)).collect()
     };
+    let mut next: Vec<_> = first.into_iter().map(|pid| (pid, None)).collect();
     let mut found = Vec::new();
-    while let Some(pid) = next.pop() {
+    while let Some((pid, parent)) = next.pop() {
         for thread in entries(format!("/proc/{}/task", pid.as_raw_pid())) {
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-            next.extend(children.split_whitespace().filter_map(parse_pid));
+            next.extend(
+                children.split_whitespace().filter_map(parse_pid).map(|it| (it, Some(pid))),
+            );
         }
         // The format is `pid (name) state parent group`, and the name may hold any bytes.
         let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
@@ -360,6 +363,9 @@ fn candidates() -> Vec<Process> {
         if let Some((name, fields)) = stat.split_once('(').and_then(|it| it.1.rsplit_once(')')) {
             let id = |index: usize| fields.split_whitespace().nth(index).and_then(parse_pid);
             found.push(Process { pid, parent: id(1), group: id(2), name: name.into() });
+        } else if parent.is_some() && rustix::process::test_kill_process(pid) != Err(Errno::SRCH) {
+            // With `hidepid`, only its parent shows it. Its own children are adopted when it has been killed.
+            found.push(Process { pid, parent, group: None, name: "hidden".into() });
         }
     }
     found
