@@ -25,8 +25,9 @@ The command's environment:
                    grant, except after a restore from a backup
 
 If the lock is lost, zk terminates the command and all its child processes:
-  no server responds          TERM 2s (at most 1/6 of the session timeout) before
-                              another client can get the lock; KILL by that time
+  no server responds          TERM 2s before the lease expires, and KILL when it does.
+                              By default, a job survives an outage of 8s; for longer
+                              ones, raise --session-timeout
   node or session is deleted  TERM immediately, and KILL within a second
   zk is killed or stopped     KILL, before another client can get the lock
 
