@@ -30,13 +30,14 @@ use super::auth::Secret;
 ///
 /// - a certificate that is itself in the trust store, even with `CA:TRUE`;
 /// - a version 1 certificate;
-/// - a certificate with the host only in its CN, unless it has a SAN of the host's type (DNS name or IP address);
+/// - a certificate with the host only in its CN, unless it has a SAN with a DNS name or an IP address;
 /// - a chain with `anyExtendedKeyUsage` or critical certificate policies.
 ///
-/// Revocation is never checked. Verification is stricter than Java's in these known cases:
+/// Neither revocation nor the expiry of a trusted CA is checked. Verification is stricter than Java's in these known cases:
 ///
 /// - It checks the expiry and key usage of a directly trusted certificate, and the extended key usage of intermediate
 ///   CAs.
+/// - With an explicit CA, it refuses certificates with dates before 1970.
 /// - It tries no reverse DNS lookup; set `server_name` instead.
 /// - Below a CA with name constraints, it accepts none of the last three kinds listed above.
 /// - An issuer's name must match the CA's subject byte for byte, and a CN must be ASCII or UTF-8.

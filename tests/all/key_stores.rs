@@ -93,6 +93,9 @@ async fn certificates_that_java_accepts_work_and_their_controls_fail() {
          sign by-leaf zk.ex.test server
          sign named-by-leaf other server $name
          openssl x509 -in server.pem -out leaf.pem
+         sign no-issuer Limited site $ca keyUsage=digitalSignature
+         sign by-no-issuer zk.ex.test no-issuer
+         sign named-by-no-issuer other no-issuer $name
          sign by-v1 zk.ex.test v1
          sign outside zk.ex.test narrow
          sign overruled zk.ex.test site subjectAltName=DNS:other.test
@@ -122,7 +125,7 @@ async fn certificates_that_java_accepts_work_and_their_controls_fail() {
         (["authority"; 2], "site", host, None),
         (["deep"; 2], "site", host, None),
         (["server"; 2], "leaf", "localhost", None),
-        (["address"; 2], "site", host, None),
+        (["address"; 2], "site", host, Some("is for 10.0.0.1, not for zk.ex.test")),
         (["any-usage"; 2], "site", host, None),
         (["policy"; 2], "site", host, None),
         (["policy"; 2], "twin", host, unsigned),
@@ -135,6 +138,8 @@ async fn certificates_that_java_accepts_work_and_their_controls_fail() {
         (["by-leaf"; 2], "site", host, unsigned),
         (["by-leaf"; 2], "leaf", host, unsigned),
         (["named-by-leaf"; 2], "leaf", host, unsigned),
+        (["by-no-issuer"; 2], "site", host, unsigned),
+        (["named-by-no-issuer"; 2], "site", host, unsigned),
         (["by-v1"; 2], "site", host, unsigned),
         (["outside"; 2], "narrow", host, unsigned),
         (["pinned"; 2], "pinned", "other", Some("is for zk.ex.test, not for other")),

@@ -78,9 +78,10 @@ impl TrustStore {
         let mut subjects = Vec::new();
         for der in &certificates {
             let Ok(anchor) = webpki::anchor_from_trusted_cert(der) else { continue };
+            let Ok(parsed) = Certificate::from_der(der) else { continue };
             subjects.push(DistinguishedName::in_sequence(&anchor.subject));
             // As in Java, trusting a certificate that is no CA does not trust what its owner signs.
-            if Certificate::from_der(der).ok().is_none_or(|it| is_root(&it)) {
+            if is_root(&parsed) {
                 authorities.push(anchor.to_owned());
             }
         }
@@ -89,18 +90,15 @@ impl TrustStore {
         (!store.subjects.is_empty()).then_some(store)
     }
 
-    /// Verifies everything except the name. Returns the CN if that must name `host`. A client has no `host`.
+    /// Verifies everything except the name. Returns the CN if that must name the server's host.
     fn verify(
         &self,
         der: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        host: Option<&ServerName<'_>>,
+        role: PeerRole,
         now: UnixTime,
     ) -> Verdict<Option<String>> {
-        let role = if host.is_some() { PeerRole::Server } else { PeerRole::Client };
-        let Ok(leaf) = Certificate::from_der(der) else {
-            return self.verify_ordinary(der, intermediates, role, now).map(|()| None);
-        };
+        let leaf = Certificate::from_der(der).map_err(bad_encoding)?;
         check_validity_and_purpose(&leaf, role, now)?;
         if extension::<KeyUsage>(&leaf)?.is_some_and(|usage| !usage.digital_signature()) {
             return Err(CertificateError::InvalidPurpose);
@@ -108,7 +106,7 @@ impl TrustStore {
         if !self.supports_key(&leaf) {
             return Err(unsupported_algorithm());
         }
-        let name = host.map_or(Ok(None), |host| host_in_subject(&leaf, host))?;
+        let name = if role == PeerRole::Server { host_in_subject(&leaf)? } else { None };
         let is_unusual = leaf.tbs_certificate().version() == Version::V1
             || extension::<BasicConstraints>(&leaf)?.is_some_and(|it| it.ca)
             || name.is_some();
@@ -172,7 +170,22 @@ impl TrustStore {
         let leaf = webpki::EndEntityCert::try_from(der).map_err(convert)?;
         let algorithms = self.algorithms.all;
         let roots = &self.authorities;
-        let path = leaf.verify_for_usage(algorithms, roots, intermediates, now, usage, None, None);
+        let check_issuers = |path: &webpki::VerifiedPath<'_>| {
+            let mut issuers =
+                path.intermediate_certificates().map(|it| Certificate::from_der(&it.der()));
+            // `webpki` has checked the length of the path.
+            let are_allowed = issuers.all(|issuer| issuer.is_ok_and(|it| may_sign(&it, 0)));
+            are_allowed.then_some(()).ok_or(webpki::Error::UnknownIssuer)
+        };
+        let path = leaf.verify_for_usage(
+            algorithms,
+            roots,
+            intermediates,
+            now,
+            usage,
+            None,
+            Some(&check_issuers),
+        );
         path.map(drop).map_err(convert)
     }
 
@@ -240,7 +253,7 @@ impl ServerCertVerifier for TrustStore {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.verify(leaf, intermediates, Some(name), now)? {
+        match self.verify(leaf, intermediates, PeerRole::Server, now)? {
             None => verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?,
             Some(pattern) if matches_host(&pattern, name) => {}
             Some(pattern) => {
@@ -291,7 +304,7 @@ impl ClientCertVerifier for TrustStore {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, intermediates, None, now)?;
+        self.verify(leaf, intermediates, PeerRole::Client, now)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -401,20 +414,15 @@ fn check_critical_extensions(certificate: &Certificate) -> Verdict {
     Ok(())
 }
 
-/// Returns the most specific CN, which may be empty, unless the alternative names decide about `host`.
-///
-/// As in Java, they decide if one is of the same kind as `host`: a name, or an address.
-fn host_in_subject(certificate: &Certificate, host: &ServerName<'_>) -> Verdict<Option<String>> {
+/// Returns the most specific CN, which may be empty, unless there is an alternative host name or address.
+fn host_in_subject(certificate: &Certificate) -> Verdict<Option<String>> {
     let names = extension::<SubjectAltName>(certificate)?.map(|it| it.0).unwrap_or_default();
-    let has_name = names.iter().any(|it| matches!(it, GeneralName::DnsName(_)));
-    let has_address = names.iter().any(|it| matches!(it, GeneralName::IpAddress(_)));
-    let has_same_kind = if matches!(host, ServerName::DnsName(_)) { has_name } else { has_address };
+    if names.iter().any(|it| matches!(it, GeneralName::DnsName(_) | GeneralName::IpAddress(_))) {
+        return Ok(None);
+    }
     let subject = certificate.tbs_certificate().subject();
     let last = subject.iter().filter(|part| part.oid == rfc4519::CN).last();
-    let cn = last.map(|cn| String::from_utf8_lossy(cn.value.value())).unwrap_or_default();
-    // If nothing matches, the error lists the alternative names.
-    let counts = !(has_name || has_address) || (!has_same_kind && matches_host(&cn, host));
-    Ok(counts.then(|| cn.into()))
+    Ok(Some(last.map(|cn| String::from_utf8_lossy(cn.value.value())).unwrap_or_default().into()))
 }
 
 /// Whether a CN names `host`. `*.a.b` stands for one label before `a.b`.
