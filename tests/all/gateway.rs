@@ -761,3 +761,28 @@ async fn a_reload_corrects_a_mistyped_root() {
     let running = Reloadable::start(config("/mistyped")).await;
     until("the root is found missing", || async { running.reload(config("/")).is_empty() }).await;
 }
+
+#[tokio::test]
+async fn the_root_is_checked_again_after_the_servers_were_wiped() {
+    let server = zkcells_server::Server::memory().with_tree(r#"{"/zk/nyc": ""}"#).unwrap();
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
+    let cells = Cells::builder().cell("nyc", proxy.addr()).local_cell("nyc").build().unwrap();
+    let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
+    let address = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
+    let probe = "GET /readyz HTTP/1.0\r\n\r\n";
+    until("readiness", || async { http(&address, probe, "\r\n\r\n").await.0 == 200 }).await;
+    writer(&mut gateway).await.close().await.unwrap();
+    let admin = server.ensemble().connect();
+    let wipe = async || {
+        zkcells::tree::remove_all(&admin, "/zk").await.unwrap();
+        for session in proxy.sessions() {
+            server.expire(session);
+        }
+    };
+    wipe().await;
+    until("a new root", || async { admin.exists("/zk/nyc").await.unwrap().is_some() }).await;
+    admin.create("/kafka", "", Mode::Persistent).await.unwrap();
+    wipe().await;
+    until("a failed probe", || async { http(&address, probe, "\r\n\r\n").await.0 == 503 }).await;
+}

@@ -74,7 +74,7 @@ impl OpenPorts {
         for upstream in self.core.upstreams() {
             let name = &upstream.config.name;
             match upstream.root_state() {
-                RootState::Usable => drop(self.served.insert(name.clone())),
+                _ if upstream.has_served_root() => drop(self.served.insert(name.clone())),
                 // No client holds a lock under a root that was never found, so that root can be corrected.
                 RootState::Missing if !self.served.contains(name) => drop(roots.remove(name)),
                 _ => {}

@@ -1,7 +1,7 @@
 //! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -147,6 +147,7 @@ pub(crate) struct Upstream {
     subjects: Mutex<Option<Vec<String>>>,
     has_root: OnceCell<()>,
     root_state: Mutex<RootState>,
+    had_usable_root: AtomicBool,
 }
 
 /// Keeps a client on the list of a cell's clients.
@@ -214,6 +215,7 @@ impl Upstream {
             readers_paused_until: Mutex::default(),
             subjects: Mutex::default(),
             has_root: OnceCell::new(),
+            had_usable_root: AtomicBool::new(false),
             root_state: Mutex::new(if config.may_lack_root() {
                 RootState::Unchecked
             } else {
@@ -248,9 +250,7 @@ impl Upstream {
     /// A series of reloads can lead to another ensemble. A client that stayed on the old one would keep a lock that
     /// a second client can take. If the ensemble is the same, the client resumes its session.
     pub(super) fn keep_only_links_to(&self, hosts: &[String]) {
-        if self.config.may_lack_root() && self.root_state() == RootState::Usable {
-            self.set_root_state(RootState::Unchecked);
-        }
+        self.doubt_root();
         self.remaining_hosts.send_replace(hosts.to_vec());
         for link in self.links.lock().values().filter(|link| !hosts.contains(&link.host)) {
             link.peer.cut();
@@ -395,6 +395,19 @@ impl Upstream {
         }
     }
 
+    /// Makes the next shared link check the root again, because its servers may have another tree.
+    pub(super) fn doubt_root(&self) {
+        if self.config.may_lack_root() && self.root_state() == RootState::Usable {
+            self.had_usable_root.store(true, Ordering::Relaxed);
+            self.set_root_state(RootState::Unchecked);
+        }
+    }
+
+    /// Whether clients may have been served below the root, now or earlier.
+    pub(crate) fn has_served_root(&self) -> bool {
+        self.root_state() == RootState::Usable || self.had_usable_root.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn root_state(&self) -> RootState {
         *self.root_state.lock()
     }
@@ -425,6 +438,11 @@ impl Upstream {
     ///
     /// A missing chroot is not created, because it may be a typo.
     fn root_creates(&self) -> Vec<Request> {
+        // The shared link has no identity but the certificate that all clients share.
+        let needs_identity = self.root_acl.lock().iter().flatten().any(|it| it.scheme == "auth");
+        if self.is_enforcing() || needs_identity {
+            return Vec::new();
+        }
         let mut path = self.chroot.clone();
         let mount = self.config.mount();
         let create = |name| {
@@ -436,17 +454,16 @@ impl Upstream {
         mount.to().components().map(create).collect()
     }
 
+    /// Returns the requests that create the root again on a wiped ensemble, if a cell port has needed it.
+    pub(super) fn root_recreates(&self) -> Vec<Request> {
+        if self.has_root.initialized() { self.root_creates() } else { Vec::new() }
+    }
+
     /// Creates the cell's root once, if the ensemble is empty and anyone may create it. Clients of a cell port cannot.
     pub(crate) async fn ensure_root(&self) {
         let ensure = async || {
             let creates = self.root_creates();
             let Some(path) = creates.last().and_then(Request::path) else { return Ok(()) };
-            // The shared link has no identity but the certificate that all clients share.
-            let needs_identity =
-                self.root_acl.lock().iter().flatten().any(|it| it.scheme == "auth");
-            if self.is_enforcing() || needs_identity {
-                return Ok(());
-            }
             let exists = Request::Exists { path: path.into(), watch: false };
             let found = self.call(&[exists]).await?;
             if found.iter().any(|it| it.reply.code == ErrorCode::NO_NODE) {

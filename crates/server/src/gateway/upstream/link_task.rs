@@ -263,7 +263,6 @@ async fn prepare(
     mut zxid: i64,
     last: Option<&Lineage>,
 ) -> Option<ReadyLink> {
-    await_root(upstream, &mut link).await?;
     let session = link.session()?;
     let known = upstream.shared.last_transaction();
     let is_behind = zxid < known;
@@ -271,6 +270,10 @@ async fn prepare(
     let is_resumed = last.is_some_and(|last| {
         last.session.session_id == session.session_id && last.session.passwd == session.passwd
     });
+    if !is_resumed || is_behind {
+        upstream.doubt_root();
+    }
+    await_root(upstream, &mut link).await?;
     let (lineage, is_same_tree) = match last {
         Some(last) if is_resumed && !is_behind => (last.clone(), true),
         _ => {
@@ -364,7 +367,12 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
         let listed = call(link, &list).await?;
         let zk = call(link, &zk_exists).await?;
         let top_level = top_level_of(&listed, &zk)?;
-        let Some(why) = upstream.config.explain_missing_root(&top_level) else { break };
+        let Some(why) = upstream.config.explain_missing_root(&top_level) else {
+            for create in upstream.root_recreates() {
+                call(link, &create).await?;
+            }
+            break;
+        };
         upstream.set_root_state(RootState::Missing);
         upstream.shared.on_refused(Moment::now());
         upstream.warn(format_args!("{}, so it is not served: {why}", ErrorKind::NoCellRoot));
