@@ -93,7 +93,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// - A client's unsent replies can exceed their limit by one reply and 128 KiB of cache hits, and its watches by one
 ///   `setWatches`. HTTP takes a quarter of the cache while it is in use.
 /// - A TLS handshake may take 10 s. Refusals are logged, except for connections that send nothing.
-/// - HTTP has 1,024 connections, each idle for at most 75 s; further ones wait. The metrics port has 32 of its own.
+/// - HTTP has 1,024 connections, each idle for at most 75 s; further ones wait. The metrics port has 32, and waits 3 s.
 ///   Pages of other sites cannot write with a browser's stored password.
 /// - When a table of `/v1/top` reaches 1,792 rows, it keeps only the 100 largest by each measure, so a rate can be too
 ///   low. Paths are truncated at 256 bytes.

@@ -23,6 +23,9 @@ use crate::socket;
 /// streams send a comment every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// The same for the metrics port, whose few connections must soon be free for probes.
+const MONITORING_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How many connections a metrics port may have. They are among the file descriptors that clients cannot take.
 const MAX_MONITORING_CONNECTIONS: usize = 32;
 
@@ -119,7 +122,20 @@ impl axum::serve::Listener for Bounded {
         let Accepted { stream, addresses, file } = self.next_client().await;
         let tls = self.site.resources.tls.as_ref();
         let stream = ClientStream::new(stream, addresses.client, tls, self.service);
-        (HttpConnection { stream, idle: Box::pin(sleep(IDLE_TIMEOUT)), _file: file }, addresses)
+        let idle_timeout = if self.service == Service::Monitoring {
+            MONITORING_IDLE_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
+        (
+            HttpConnection {
+                stream,
+                idle_timeout,
+                idle: Box::pin(sleep(idle_timeout)),
+                _file: file,
+            },
+            addresses,
+        )
     }
 
     fn local_addr(&self) -> io::Result<Addresses> {
@@ -130,6 +146,7 @@ impl axum::serve::Listener for Bounded {
 /// A connection that fails when it is idle.
 pub(super) struct HttpConnection {
     stream: ClientStream,
+    idle_timeout: Duration,
     idle: Pin<Box<Sleep>>,
     _file: Option<OwnedSemaphorePermit>,
 }
@@ -166,7 +183,8 @@ impl AsyncWrite for HttpConnection {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         if written.is_ready() {
-            self.idle.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+            let deadline = Instant::now() + self.idle_timeout;
+            self.idle.as_mut().reset(deadline);
         }
         self.or_timeout(cx, written)
     }
