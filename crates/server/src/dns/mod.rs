@@ -60,6 +60,8 @@ struct Zones(Arc<[Zone]>);
 impl Dns {
     /// Starts a server that answers queries for `zones` at `address`.
     ///
+    /// Do not use a wildcard address such as `0.0.0.0`, because UDP replies can then have the wrong sender.
+    ///
     /// # Errors
     ///
     /// `AddressInUse` or `Io` if the address cannot be used.

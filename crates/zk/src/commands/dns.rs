@@ -1,5 +1,6 @@
 //! `zk dns`: lists, edits, resolves and registers service records; see `naming`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::process::Command;
 use std::time::Duration;
@@ -34,7 +35,11 @@ properties:
 
   10.0.0.1
   web1.example,_http=8080,_admin=9090
-  web2.example,_http=8080,priority=1,weight=5,ttl=60,txt=spare
+  web2.example,_http=8080,priority=1,weight=5,ttl=60
+  10.0.0.2,txt=spare
+
+A host name may be served as a CNAME, so it cannot have txt. The IP addresses of `set`
+share one SRV target, so they need the same ports, priority and weight.
 
 `zk gateway --dns` and `zk pdns` answer DNS queries for these names.")]
 pub(crate) enum DnsCommand {
@@ -104,7 +109,7 @@ pub(crate) struct RegisterArgs {
     command: Vec<OsString>,
 }
 
-/// Parses an ENTRY argument. The values are validated later, when the entry is written.
+/// Parses an ENTRY argument.
 fn parse_entry(text: &str) -> Result<ServiceEntry, String> {
     let mut parts = text.split(',');
     let host = parts.next().unwrap_or_default();
@@ -127,7 +132,30 @@ fn parse_entry(text: &str) -> Result<ServiceEntry, String> {
             }
         }
     }
+    check_servable(std::slice::from_ref(&entry))?;
     Ok(entry)
+}
+
+/// Fails if DNS cannot serve the `entries` of one node as they are written.
+fn check_servable(entries: &[ServiceEntry]) -> Result<(), &'static str> {
+    let mut services: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for entry in entries.iter().filter(|it| it.ipv4.is_some() || it.ipv6.is_some()) {
+        let ports = entry.ports.iter().map(|port| (port, entry.priority, entry.weight));
+        services.entry((entry.ipv4, entry.ipv6)).or_default().extend(ports);
+    }
+    let is_alias = services.is_empty() && entries.iter().any(|it| !it.host.is_empty());
+    if is_alias && entries.iter().any(|it| !it.txt.is_empty()) {
+        return Err(
+            "a host name is served as a CNAME, which allows no txt beside it; use an IP address",
+        );
+    }
+    if BTreeSet::from_iter(services.values()).len() > 1 {
+        return Err(
+            "its IP addresses share one SRV target, so they need the same ports, priority and weight; \
+                    use host names, or register each address with zk dns register",
+        );
+    }
+    Ok(())
 }
 
 pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result<(), Stop> {
@@ -181,6 +209,8 @@ async fn set(
     entries: Vec<ServiceEntry>,
     plan: &PlanArgs,
 ) -> Result<(), Stop> {
+    check_servable(&entries)
+        .map_err(|why| Error::new("", path, ErrorKind::BadData).with_detail(why))?;
     let text = Service::from(entries).to_json();
     let (_, bad) = Service::parse(text.as_bytes());
     if !bad.is_empty() {

@@ -114,6 +114,10 @@ impl GatewayArgs {
         if self.traffic.uses_stdout() && !self.command.is_empty() {
             return Err("with a COMMAND, --audit-log needs a file instead of -".into());
         }
+        if self.dns.is_some_and(|dns| dns.ip().to_canonical().is_unspecified()) {
+            return Err("--dns needs one IP address of this machine, because UDP replies from a wildcard address can \
+                        have the wrong sender".into());
+        }
         let has_tls = self.listen_tls.tls().is_some();
         if !has_tls {
             self.exposure.check_zookeeper(self.protocol.address, "--listen-cert, or ")?;
