@@ -90,7 +90,7 @@ impl History {
         Err(file_error(&newer.path, format!("the logs end at {last:#x}, before this snapshot")))
     }
 
-    /// Returns the incomplete last records that were ignored so far.
+    /// Returns the incomplete last records and the empty logs that were ignored so far.
     pub fn warnings(&self) -> &[Error] {
         &self.logs.warnings
     }

@@ -282,7 +282,7 @@ pub(super) struct Logs {
     after_gap: Option<Transaction>,
     /// The zxids and checksums of the last records, in ascending order.
     recent: VecDeque<(i64, u32)>,
-    /// The torn records so far.
+    /// The torn records and empty logs so far.
     pub(super) warnings: Vec<Error>,
 }
 
@@ -363,6 +363,10 @@ impl Logs {
                     let input = input.map_err(|err| {
                         read_error(&path, &err).with_detail(format!("offset 0: {err}"))
                     })?;
+                    if input.offset() == 0 {
+                        let why = "the log is empty, so older servers such as 3.8.0 refuse to start; stop the server, and delete it";
+                        self.warnings.push(file_error(&path, why));
+                    }
                     (path, input)
                 }
             };

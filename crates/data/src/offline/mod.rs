@@ -177,7 +177,7 @@ impl OfflineConn {
         self.0.sessions.as_ref()
     }
 
-    /// Returns the damage that did not affect the tree: incomplete last records, and snapshots that were skipped.
+    /// Returns the damage that did not affect the tree: incomplete last records, empty logs, and skipped snapshots.
     pub fn warnings(&self) -> &[Error] {
         &self.0.warnings
     }

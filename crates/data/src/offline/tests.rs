@@ -413,6 +413,12 @@ fn a_time_selects_the_last_transaction_until_then() {
 }
 
 #[test]
+fn an_empty_log_gets_a_warning() {
+    let dir = Dir::new().snapshot(1, &[("/a", -1, 1)]).log(2, &[set("/a", 1)]).file("log.3", &[]);
+    assert!(dir.open().unwrap().warnings()[0].path().ends_with("log.3"));
+}
+
+#[test]
 fn missing_logs_are_an_error() {
     let data = Dir::new().snapshot(0, &[]);
     let logs = Dir::new().log(1, &[create("/a", 1)]);
