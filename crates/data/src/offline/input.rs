@@ -62,7 +62,9 @@ pub(super) trait Fields: JuteInput<Error: Into<io::Error>> {
             if scheme.is_empty() {
                 return Err(invalid("an ACL entry has no scheme"));
             }
-            acl.push(Acl::new(perms, scheme, self.text()?));
+            // Servers write a character above U+FFFF as two surrogates, which is not UTF-8.
+            let id = String::from_utf8_lossy(self.buffer()?.unwrap_or_default());
+            acl.push(Acl::new(perms, scheme, id));
         }
         Ok(acl)
     }

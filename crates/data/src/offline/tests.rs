@@ -419,6 +419,12 @@ fn an_empty_log_gets_a_warning() {
 }
 
 #[test]
+fn an_acl_id_need_not_be_utf8() {
+    let acl = Out::default().text("/a").int(1).int(1).text("digest").text(b"\xed\xa0\xbd:hash");
+    Dir::new().snapshot(1, &[("/a", -1, 1)]).log(2, &[(7, acl.int(1))]).open().unwrap();
+}
+
+#[test]
 fn missing_logs_are_an_error() {
     let data = Dir::new().snapshot(0, &[]);
     let logs = Dir::new().log(1, &[create("/a", 1)]);
