@@ -273,7 +273,7 @@ pub(super) struct Logs {
     start: Option<i64>,
     /// The zxid that the next transaction must follow, and the last digest that is still valid.
     last: Option<i64>,
-    digest: Option<i64>,
+    pub(super) digest: Option<i64>,
     /// The digest of the tree before the transaction that was read last.
     pub(super) digest_before: Option<i64>,
     /// The zxids of transactions that are known to have happened.

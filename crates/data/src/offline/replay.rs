@@ -49,6 +49,7 @@ struct Directory<'a> {
     snapshots: Vec<NumberedFile>,
     logs: Vec<NumberedFile>,
     target: Option<i64>,
+    has_log_dir: bool,
 }
 
 /// Reads the data directory `path`.
@@ -62,7 +63,7 @@ pub(super) fn read(path: &Path, options: &OfflineOptions) -> Result<Replayed, Er
             file_error(path, "its logs have no transaction at or before that time")
         })?),
     };
-    Directory { path, snapshots, logs, target }.read()
+    Directory { path, snapshots, logs, target, has_log_dir: options.log_dir.is_some() }.read()
 }
 
 /// Returns the zxid of the last transaction that is not after `point`.
@@ -184,6 +185,8 @@ impl Directory<'_> {
                  log, or use --at {zxid:#x}"
             ))));
         }
+        let is_foreign =
+            self.has_log_dir && logs.digest.is_some_and(|it| it != snapshot.store.digest());
         let warnings = std::mem::take(&mut logs.warnings);
         // `fuzzy_end` can miss deletes and new ACLs, so the transactions after the target are searched for them.
         if self.target.is_some() && file.is_some() {
@@ -200,6 +203,8 @@ impl Directory<'_> {
         snapshot.check_acls().map_err(Failure::Damaged)?;
         let is_newest = self.target.is_none() && file == self.snapshots.last();
         let doubt = if is_newest { None } else { doubt_at(zxid, &self.logs, &self.snapshots) };
+        let mismatch = "the last digest in the logs does not match the tree, so they may belong to another server";
+        let doubt = doubt.or(is_foreign.then(|| mismatch.into()));
         Ok(Replayed { store: snapshot.store, sessions: snapshot.sessions, zxid, doubt, warnings })
     }
 

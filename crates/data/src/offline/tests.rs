@@ -425,6 +425,21 @@ fn an_acl_id_need_not_be_utf8() {
 }
 
 #[test]
+fn the_logs_of_another_server_make_a_tree_inconsistent() {
+    let data = Dir::new().snapshot(1, &[("/a", -1, 1)]);
+    let open = |op| {
+        let logs = Dir::new().log(2, &[op]);
+        let log_dir = Some(logs.0.path().into());
+        OfflineConn::open(data.0.path(), &OfflineOptions { log_dir, ..OfflineOptions::default() })
+    };
+    let own = digest(open(set("/a", 1)));
+    for logged in [own, own + 1] {
+        let consistency = open(with_digest(set("/a", 1), logged)).unwrap().consistency();
+        assert_eq!(matches!(consistency, Consistency::Inconsistent(_)), logged != own);
+    }
+}
+
+#[test]
 fn missing_logs_are_an_error() {
     let data = Dir::new().snapshot(0, &[]);
     let logs = Dir::new().log(1, &[create("/a", 1)]);
