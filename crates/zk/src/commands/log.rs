@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::search::report_partial;
 use crate::input::target;
-use crate::term::describe::{counted, time};
+use crate::term::describe::{counted, printable, time};
 use crate::term::names::display_name;
 use crate::term::output::{Colour, Output, print_error_as_typed, print_message};
 
@@ -160,6 +160,7 @@ fn show(out: &mut Output, transaction: &Transaction, line: Line<'_>) -> Result<(
     let when = time(transaction.time, "%F %T%.3f");
     let session = out.paint(Colour::Yellow, format!("{session:18}"));
     let path = path.map_or("-".into(), display_name);
+    let details = printable(&details);
     let gap = if details.is_empty() { "" } else { "  " };
     let doubt = if transaction.is_doubtful { "  (perhaps never committed)" } else { "" };
     out.line(format_args!(
