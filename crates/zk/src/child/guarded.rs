@@ -101,12 +101,18 @@ pub(crate) async fn run_and_report(
 ///
 /// A lock and an election queue in different directories. If both check after they have queued, at most one passes.
 pub(crate) async fn check_unshared(
-    conn: &dyn Conn,
+    grant: &Grant,
     path: &ZkPath,
     dir: &ZkPath,
     other: &str,
 ) -> Result<(), Error> {
-    match contenders_if_lock(conn, dir).await {
+    let found = loop {
+        match contenders_if_lock(grant.session_conn(), dir).await {
+            Err(err) if err.is_unavailable() && grant.is_valid() => sleep(MAX_TICK).await,
+            found => break found,
+        }
+    };
+    match found {
         Ok(found) if !found.is_empty() => {
             let why = format!(
                 "{other} uses this path, and both commands would run at once; choose another path"

@@ -70,13 +70,17 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
     let campaign = async {
         let guard = campaign.await?;
         token = Some(guard.token().to_string());
-        guarded::check_unshared(&conn, &path, &path, "a lock").await?;
+        guarded::check_unshared(&guard, &path, &path, "a lock").await?;
         Ok(guard)
     };
     let released = guarded::run(context, &path, &run, campaign).await;
-    // After an unconfirmed release, an unreachable cell would delay the exit.
+    // An unreachable cell would delay the exit.
+    let is_reachable = match &released {
+        Ok(released) => *released == Released::Released,
+        Err(stop) => !matches!(stop, Stop::Failed(err) if err.is_unavailable()),
+    };
     if let Some(token) = token.filter(|_| has_info)
-        && !matches!(released, Ok(it) if it != Released::Released)
+        && is_reachable
         && let Err(err) = clear_info(&conn, &path.child("leader"), &token).await
     {
         print_message(format_args!("elect: warning: the --info text is still published: {err}"));

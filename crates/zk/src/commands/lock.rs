@@ -122,7 +122,7 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
     let acquire = async {
         let acquired = acquire(conn.clone(), &path, &args).await;
         let guard = acquired.inspect_err(|err| is_taken = err.kind() == ErrorKind::Timeout)?;
-        guarded::check_unshared(&conn, &path, &path.child("candidates"), "an election").await?;
+        guarded::check_unshared(&guard, &path, &path.child("candidates"), "an election").await?;
         Ok(guard)
     };
     let done = if let Some(period) = args.once_per {
