@@ -143,14 +143,18 @@ pub(crate) fn find_program(program: &OsStr) -> io::Result<()> {
     Err(rustix::io::Errno::NOENT.into())
 }
 
-/// Fails if `file` is a script whose `#!` line names a program that cannot be executed.
+/// Fails if `file` is a script whose `#!` line is missing, or names a program that cannot be executed.
 #[cfg(unix)]
 fn check_interpreter(file: &Path) -> io::Result<()> {
     use std::io::Read as _;
     let mut start = Vec::new();
     // A binary need not be readable.
     let _ = File::open(file).and_then(|file| file.take(256).read_to_end(&mut start));
-    let Some(line) = start.strip_prefix(b"#!") else { return Ok(()) };
+    let Some(line) = start.strip_prefix(b"#!") else {
+        let is_text = !start.is_empty() && !start.contains(&0);
+        let why = "a script needs a first line such as #!/bin/sh";
+        return if is_text { Err(io::Error::other(why)) } else { Ok(()) };
+    };
     let mut words = line.split(|byte| b" \t\n".contains(byte)).filter(|word| !word.is_empty());
     let Some(interpreter) = words.next().map(OsStr::from_bytes) else { return Ok(()) };
     access(interpreter, Access::EXEC_OK).map_err(|err| {
