@@ -198,7 +198,7 @@ pub(crate) struct WorkArgs {
     /// Set an item aside after this many attempts by any worker, interrupted ones included [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
-    /// How long after a failure no worker retries the item; at least 10ms
+    /// How long after a failure no worker retries the item; at least 10ms. This worker waits meanwhile
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_retry_pause)]
     retry_after: Duration,
     #[command(flatten)]
@@ -473,6 +473,7 @@ async fn requeue(context: &mut Context, args: RequeueArgs) -> Result<(), Stop> {
 /// Whether `name` is the path or the name of a node that is set aside, or the name that the item had before.
 fn is_named(item: &QueueItem, name: &str) -> bool {
     item.path == name
+        || display_name(&item.path) == name
         || item.name == name
         || item.name.rsplit_once('-').is_some_and(|(before, _)| before == name)
 }
