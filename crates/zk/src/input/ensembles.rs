@@ -67,13 +67,15 @@ pub(crate) fn cells_named(context: &Context, names: &[String]) -> Result<Vec<Cel
         let name =
             text.strip_prefix(Cells::PREFIX).and_then(|it| it.strip_prefix('/')).unwrap_or(text);
         let name = name.trim_end_matches('/');
-        let pattern = glob::Pattern::new(name).ok().filter(|_| name.contains(['*', '?', '[']));
-        let found = match pattern {
-            Some(pattern) => {
-                known.iter().filter(|cell| pattern.matches(cell.as_str())).cloned().collect()
-            }
-            None => vec![context.cells.cell(&CellName::new(name)?)?.name],
-        };
+        let mut matches = vec![name.to_owned()];
+        if name.contains(['*', '?', '[', '{']) && !name.contains('/') {
+            let pattern = zkcells::wildcard::Pattern::new(format!("{}/{name}", Cells::PREFIX))?;
+            matches = pattern.cells(known.iter().map(ToString::to_string).collect());
+        }
+        let mut found = Vec::new();
+        for name in matches {
+            found.push(context.cells.cell(&CellName::new(&name)?)?.name);
+        }
         if found.is_empty() {
             return Err(Error::new("", text.as_str(), ErrorKind::UnknownCell)
                 .with_detail("nothing matches")
