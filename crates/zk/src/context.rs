@@ -357,7 +357,7 @@ impl Context {
     async fn report_failure(&self, err: Error) -> u8 {
         let was_held_up = self.waits
             && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists)
-            && err.detail() != Some(NO_RESPONSE);
+            && !err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
         let Some(path) = ZkPath::new(err.path()).ok().filter(|_| was_held_up) else {
             self.print(err);
             return FAILED;

@@ -19,8 +19,13 @@ use crate::runtime::background::{or_pending, sleep};
 /// Extra time at the deadline, so that the error can report what the wait was for.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
-/// The detail of a timeout that has expired before the wait found anything to wait for.
+/// How the detail of a `Timeout` starts if its cause is an outage, and not another client.
 pub const NO_RESPONSE: &str = "no server responded in time";
+
+/// Returns the detail for a wait that has ended because a request failed with `err`.
+pub(crate) fn outage_detail(err: &Error) -> String {
+    err.detail().map_or(NO_RESPONSE.into(), |why| format!("{NO_RESPONSE}: {why}"))
+}
 
 /// A wait that starts when it is awaited. It has no timeout by default.
 ///

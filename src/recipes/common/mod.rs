@@ -25,6 +25,7 @@ pub(super) mod watched_read;
 mod work;
 
 pub(crate) use blocking_call::WaitLimit;
+pub(crate) use blocking_call::outage_detail;
 pub use blocking_call::{NO_RESPONSE, Wait};
 pub(crate) use contender_queue::ContenderQueue;
 pub use contenders::{Contender, contenders};

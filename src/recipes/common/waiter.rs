@@ -8,6 +8,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::blocking_call::WaitLimit;
+use super::blocking_call::outage_detail;
 use super::grant::{Grant, loss_error};
 use super::guard::Guard;
 use super::retry::{LONG_PAUSE, is_session_over, retry_pause};
@@ -51,6 +52,9 @@ where
             Err(err) => err.with_op(limit.op),
         };
         match (err.kind(), &ended) {
+            (ErrorKind::Timeout, None) if limit.deadline.is_none() && !limit.has_waited() => {
+                return Err(err.clone().with_detail(outage_detail(&err)));
+            }
             _ if !limit.may_wait => return Err(err),
             // No session is that short: the connection is bound to the session that has ended.
             (ErrorKind::SessionExpired, Some((last, _)))
@@ -67,7 +71,7 @@ where
                 return Err(end.clone());
             }
             (_, ended) if err.has_no_reply() && (ended.is_some() || limit.deadline.is_some()) => {
-                limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
+                limit.set_wait_reason(outage_detail(&err));
                 sleep(UNREACHABLE_PAUSE).await;
             }
             _ => return Err(err),

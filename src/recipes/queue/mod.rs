@@ -463,7 +463,7 @@ impl Queue {
                     pause_or_reopen(&self.conn, err).await?
                 }
                 Err(err) if may_wait_for_servers => {
-                    limit.set_wait_reason(err.detail().unwrap_or("no server responds"));
+                    limit.set_wait_reason(super::common::outage_detail(&err));
                     pause_or_reopen(&self.conn, err).await?;
                 }
                 Err(err) => return Err(err),

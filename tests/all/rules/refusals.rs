@@ -152,3 +152,12 @@ async fn a_pattern_is_refused_where_it_would_be_ignored() {
     assert_refused(view::watch(MemoryConn::new(), "/a/*", options), "with_pattern");
     assert_refused(CacheOptions::default().with_preload("/zk/*/config"), "each subtree");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_an_outage_ends_does_not_look_like_a_taken_lock() {
+    let conn = zkcells::MemoryConn::new();
+    conn.lose_connection();
+    let lock = zkcells::recipes::Lock::new(conn, "/free");
+    let err = lock.acquire().within(std::time::Duration::from_secs(25)).await.unwrap_err();
+    assert!(err.detail().unwrap().starts_with(zkcells::internal::recipes::NO_RESPONSE), "{err}");
+}
