@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use zkcells::recipes::{Grant, Guard, Released};
 use zkcells::{Conn, Error, ErrorKind, Loss, Moment, ZkPath};
 use zkcells_data::inspect::item::session;
-use zkcells_data::inspect::recipes::contenders_if_lock;
+use zkcells_data::inspect::recipes::{contenders_if_lock, rival_semaphore};
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
 
@@ -106,14 +106,15 @@ pub(crate) async fn check_unshared(
     dir: &ZkPath,
     other: &str,
 ) -> Result<(), Error> {
+    let conn = grant.session_conn();
     let found = loop {
-        match contenders_if_lock(grant.session_conn(), dir).await {
+        match try_join(contenders_if_lock(conn, dir), rival_semaphore(conn, dir)).await {
             Err(err) if err.is_unavailable() && grant.is_valid() => sleep(MAX_TICK).await,
             found => break found,
         }
     };
     match found {
-        Ok(found) if !found.is_empty() => {
+        Ok((contenders, semaphore)) if !contenders.is_empty() || semaphore.is_some() => {
             let why = format!(
                 "{other} uses this path, and both commands would run at once; choose another path"
             );
