@@ -77,7 +77,7 @@ pub(crate) struct PutArgs {
     /// The queue, without wildcards; created if missing
     #[arg(value_name = "PATH")]
     path: String,
-    /// The data of the items; - is all of standard input [default: -]
+    /// The data of the items; - or no ITEM makes all of standard input one item
     #[arg(value_name = "ITEM")]
     items: Vec<OsString>,
     /// Make each line of standard input an item, without its newline. Empty lines are skipped
@@ -177,7 +177,7 @@ more than once for an item, even after it has succeeded.
 As under `zk lock`, the claim is held until all processes of the command have exited,
 and signals are forwarded. After HUP, INT or TERM, the item is removed if the command
 still exits with 0 and had left no process in the background, and otherwise released.
-Then zk exits.
+Then zk exits. So a trap must not exit with 0 unless the item is done.
 
 Exit codes:
   0    --until-empty or --count was reached

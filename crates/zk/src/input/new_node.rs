@@ -52,8 +52,10 @@ impl Data {
         match self.file {
             Some(file) => Endpoint::File(file).read(max_bytes).await,
             // `zk create` reads standard input itself. In `zk multi`, that may be the list of operations.
-            None if self.value.as_deref() == Some("-") => Err(Error::from(ErrorKind::BadArguments)
-                .with_detail("an operation cannot read standard input; use --file")),
+            None if self.value.as_deref() == Some("-") => {
+                Err(Error::new("", "-", ErrorKind::BadData)
+                    .with_detail("an operation cannot read standard input; use --file"))
+            }
             None => Ok(self.value.unwrap_or_default().into()),
         }
     }
