@@ -15,7 +15,7 @@ use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
 
 use super::above::{Above, check_multi_read, removal, removal_reply};
 use super::queue::{InFlight, MAX_SHARED_REQUEST, Need, Queue, QueuedRequest, Work};
-use super::routes::{Harm, Place, Reading, Route};
+use super::routes::{OutageImpact, Place, Reading, Route};
 use super::session::{Purpose, Stage};
 use super::spread::{self, Spread};
 use super::writes::{Rejections, is_write};
@@ -156,11 +156,11 @@ impl Dispatcher {
         route.has_synced |= step.is_sync();
         if !self.unwatched_cells.is_empty() && self.unwatched_cells.remove(route.upstream().name())
         {
-            route.harm = Harm::WatchesLost;
+            route.impact = OutageImpact::WatchesLost;
         }
         let may_read_stale = need == Need::SharedLink
             && cx.client.stale_until(route.upstream(), cx.clock.now).is_some();
-        let has_lost_watches = route.harm == Harm::WatchesLost && !may_read_stale;
+        let has_lost_watches = route.impact == OutageImpact::WatchesLost && !may_read_stale;
         // A new dedicated session catches up by itself, but only the shared link can check the position of a client.
         let must_catch_up = !route.is_entered
             && !may_read_stale
@@ -239,7 +239,7 @@ impl Dispatcher {
         if let Work::Watches(index, ..) | Work::Watch(index, ..) = step.work {
             let waited = cx.clock.now.duration_since(step.arrived);
             self.queue.pop();
-            cx.routes[index].harm = Harm::WatchesLost;
+            cx.routes[index].impact = OutageImpact::WatchesLost;
             // The client has just been notified, and has most likely come from another gateway.
             let grace = (cx.client.timeout * 2 / 3).saturating_sub(waited);
             cx.clock.leave_within(stale_time.unwrap_or(grace));
@@ -247,7 +247,7 @@ impl Dispatcher {
         }
         if let Target::Cell(index) = target(cx, step) {
             let route = &mut cx.routes[index];
-            route.harm = route.harm.max(Harm::Failed);
+            route.impact = route.impact.max(OutageImpact::Failed);
             cx.client.log_refusal(format!(
                 "a request was not sent, because {} is down or accepts no connection",
                 route.upstream().name()
@@ -573,7 +573,7 @@ impl Dispatcher {
         };
         let route = &cx.routes[self.current];
         // A stale read must not claim the events of watches that could not be restored.
-        if route.harm != Harm::WatchesLost {
+        if route.impact != OutageImpact::WatchesLost {
             cx.client.position.advance(route.tag, found.zxid);
         }
         let (body, stat) = match found.result {

@@ -14,7 +14,7 @@ use super::client::{Client, ReadOnly};
 use super::clock::Clock;
 use super::dispatch::{Dispatcher, Next};
 use super::queue::{Need, QueuedRequest, Work};
-use super::routes::{Harm, Reading, Routes};
+use super::routes::{OutageImpact, Reading, Routes};
 use super::session::{Purpose, Stage};
 use super::{Command, Context, Dial, Input, Stop};
 use crate::four_letter_words::Health;
@@ -279,7 +279,7 @@ impl Machine {
             Mail::Found { found, bytes } => self.dispatcher.on_found(cx, found, bytes),
             Mail::Reply(reply) => self.dispatcher.on_forwarded(cx, &reply)?,
             Mail::Reset(index) => {
-                cx.routes[index].harm = Harm::WatchesLost;
+                cx.routes[index].impact = OutageImpact::WatchesLost;
                 cx.clock.leave_within(Duration::ZERO);
             }
             Mail::LinkDown(index) => {
@@ -297,7 +297,7 @@ impl Machine {
                 let is_read_only =
                     route.session.as_ref().is_some_and(|it| it.stage == Stage::ReadOnly);
                 // Rule 7: a client that has lost a request or a watch, or is read-only, can now reconnect with success.
-                if is_read_only || route.harm > Harm::None {
+                if is_read_only || route.impact > OutageImpact::None {
                     cx.clock.leave_within(Duration::ZERO);
                 }
             }
@@ -332,7 +332,7 @@ impl Machine {
         let route = &self.cx.routes[index];
         let down_since = route.upstream().shared.status().down_since();
         let down_since = down_since.filter(|_| need != Need::ReadOnlySession);
-        route.harm >= Harm::Refused
+        route.impact >= OutageImpact::Refused
             || down_since
                 .is_some_and(|since| self.dispatcher.has_given_up(&mut self.cx, index, since))
     }
@@ -349,7 +349,7 @@ impl Machine {
             // A bulk reader does not depend on the session, so it continues over the shared link.
             None if need == Need::Bulk => route.reading = Reading::Crowded,
             None => {
-                route.harm = route.harm.max(Harm::Refused);
+                route.impact = route.impact.max(OutageImpact::Refused);
                 self.dispatcher.fail(&mut self.cx)?;
             }
         }
@@ -446,14 +446,14 @@ impl Machine {
         self.hang_up(index);
         let cx = &mut self.cx;
         if has_watches {
-            cx.routes[index].harm = Harm::WatchesLost;
+            cx.routes[index].impact = OutageImpact::WatchesLost;
             cx.clock.leave_within(Duration::ZERO);
         }
         for purpose in
             purposes.into_iter().filter(|it| matches!(it, Purpose::Client(..) | Purpose::Part))
         {
             cx.on_connection_loss()?;
-            cx.routes[index].harm = cx.routes[index].harm.max(Harm::Failed);
+            cx.routes[index].impact = cx.routes[index].impact.max(OutageImpact::Failed);
             let failure = Err(ErrorCode::CONNECTION_LOSS);
             match purpose {
                 Purpose::Client(xid, _) => cx.reply(xid, &failure),

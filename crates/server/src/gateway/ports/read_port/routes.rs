@@ -87,7 +87,7 @@ impl Reading {
 
 /// What an outage of a cell has cost the client on this connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Harm {
+pub(super) enum OutageImpact {
     None,
     /// A request has failed.
     Failed,
@@ -110,7 +110,7 @@ pub(super) struct Route {
     /// The history of the cell to which the replies belong, as of the mail that the client has taken.
     pub(super) tag: Option<Tag>,
     pub(super) reading: Reading,
-    pub(super) harm: Harm,
+    pub(super) impact: OutageImpact,
     /// Rule 7: when the client is disconnected if it has watches on the shared link, and that is still down.
     pub(super) watch_deadline: Option<Moment>,
     key: i64,
@@ -291,7 +291,7 @@ impl Routes {
             has_synced: false,
             synced: 0,
             reading: Reading::LIGHT,
-            harm: Harm::None,
+            impact: OutageImpact::None,
             watch_deadline: None,
             key: client.peer.key,
             _subscription: upstream.subscribe(&client.peer, index),
