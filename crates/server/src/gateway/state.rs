@@ -12,7 +12,7 @@ use zkcells::{CellName, Cells, Error, Moment};
 use zkcells_os::process;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
-use super::cache::peer::{Mail, Peer};
+use super::cache::peer::{Peer, PeerMessage};
 use super::observe::audit::AuditLog;
 use super::observe::metrics::{ReplyCounts, Traffic};
 use super::observe::rate_limit::RateLimit;
@@ -164,7 +164,7 @@ impl Core {
         current.0 = cells;
         drop(current);
         if has_other_names {
-            self.peers().iter().for_each(|peer| peer.post(Mail::CellsChanged));
+            self.peers().iter().for_each(|peer| peer.post(PeerMessage::CellsChanged));
         }
         Ok(())
     }
@@ -317,7 +317,7 @@ impl Core {
     /// Makes each connection close as soon as it has no request in flight.
     pub(super) fn drain(&self) {
         self.is_draining.store(true, Ordering::SeqCst);
-        self.peers().iter().for_each(|peer| peer.post(Mail::Draining));
+        self.peers().iter().for_each(|peer| peer.post(PeerMessage::Draining));
     }
 
     /// Closes all connections and links at once.

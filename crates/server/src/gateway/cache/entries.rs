@@ -13,7 +13,7 @@ use zkcells::{EventKind, Moment, Stat, ZkPath};
 use zkcells_wire::ErrorCode;
 use zkcells_wire::server::watch_table::{Kinds, List, WatchLists, WatchTable};
 
-use super::peer::{Mail, Peer, ReadResult};
+use super::peer::{Peer, PeerMessage, ReadResult};
 use super::position::Tag;
 
 /// The memory overhead of a node, in bytes, excluding its path and data.
@@ -369,7 +369,7 @@ impl LinkCache {
         for waiter in waiters {
             if let Some(peer) = self.subscribers.get(&waiter.0.key).map(|it| it.peer.clone()) {
                 self.watch(waiter, (path, part), &found.result);
-                peer.post(Mail::Found { found: found.clone(), bytes });
+                peer.post(PeerMessage::Found { found: found.clone(), bytes });
             }
         }
     }
@@ -450,7 +450,7 @@ impl LinkCache {
             let route = *route;
             let spelling = reader.spelling;
             let path = path.clone();
-            peer.post(Mail::Event { route, spelling, kind, zxid, path });
+            peer.post(PeerMessage::Event { route, spelling, kind, zxid, path });
         }
     }
 
@@ -523,13 +523,13 @@ impl LinkCache {
 
     /// Makes all clients reconnect, because they may have seen what the cell has lost.
     pub(crate) fn reset_clients(&self) {
-        self.subscribers.values().for_each(|it| it.peer.post(Mail::Reset(it.route)));
+        self.subscribers.values().for_each(|it| it.peer.post(PeerMessage::Reset(it.route)));
     }
 
     /// Drops all nodes and all watches. The clients that had watches must reconnect.
     pub(crate) fn clear(&mut self) {
         for (key, _) in self.watch_counts() {
-            self.post(key, Mail::Reset);
+            self.post(key, PeerMessage::Reset);
         }
         self.watches = WatchTable::default();
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
@@ -593,21 +593,21 @@ impl LinkCache {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Sends the client `key` the mail that `mail` makes of the index of its route.
-    pub(crate) fn post(&self, key: i64, mail: impl FnOnce(usize) -> Mail) {
+    /// Sends the client `key` the message that `message` builds from the index of its route.
+    pub(crate) fn post(&self, key: i64, message: impl FnOnce(usize) -> PeerMessage) {
         if let Some(subscriber) = self.subscribers.get(&key) {
-            subscriber.peer.post(mail(subscriber.route));
+            subscriber.peer.post(message(subscriber.route));
         }
     }
 
     /// Forgets the fetches in flight, and notifies all clients. Their watches stay, for the next link to restore.
     pub(crate) fn announce_break(&mut self) {
         self.nodes.values_mut().for_each(|node| node.fetches.clear());
-        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkDown(it.route)));
+        self.subscribers.values().for_each(|it| it.peer.post(PeerMessage::LinkDown(it.route)));
     }
 
     pub(crate) fn announce_recovery(&self, tag: Option<Tag>) {
-        self.subscribers.values().for_each(|it| it.peer.post(Mail::LinkUp(it.route, tag)));
+        self.subscribers.values().for_each(|it| it.peer.post(PeerMessage::LinkUp(it.route, tag)));
     }
 
     pub(crate) fn cut_all(&self) {

@@ -31,8 +31,8 @@ pub(crate) struct Peer {
     /// The number of requests without a reply, and when the oldest of them arrived.
     pub(crate) pending: AtomicUsize,
     pub(crate) oldest_pending: Mutex<Option<zkcells::Moment>>,
-    mail: Mutex<Vec<Mail>>,
-    has_mail: AtomicBool,
+    inbox: Mutex<Vec<PeerMessage>>,
+    has_messages: AtomicBool,
     is_cut: AtomicBool,
     waker: AtomicWaker,
 }
@@ -50,7 +50,7 @@ pub(crate) enum SessionKind {
 /// A message for a client. A shared link posts its messages in the order of its frames.
 ///
 /// The number of messages is bounded by the client's watches and requests in flight.
-pub(crate) enum Mail {
+pub(crate) enum PeerMessage {
     /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
     Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },
     /// The result of the read for which the client waits, and the client's share of the bytes that were fetched.
@@ -98,31 +98,31 @@ impl Peer {
             watches: AtomicUsize::new(0),
             pending: AtomicUsize::new(0),
             oldest_pending: Mutex::default(),
-            mail: Mutex::default(),
-            has_mail: AtomicBool::new(false),
+            inbox: Mutex::default(),
+            has_messages: AtomicBool::new(false),
             is_cut: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         }
     }
 
-    pub(crate) fn post(&self, mail: Mail) {
-        let mut waiting = self.mail.lock();
-        waiting.push(mail);
-        self.has_mail.store(true, Ordering::SeqCst);
+    pub(crate) fn post(&self, message: PeerMessage) {
+        let mut waiting = self.inbox.lock();
+        waiting.push(message);
+        self.has_messages.store(true, Ordering::SeqCst);
         drop(waiting);
         self.waker.wake();
     }
 
-    pub(crate) fn has_mail(&self) -> bool {
-        self.has_mail.load(Ordering::SeqCst)
+    pub(crate) fn has_messages(&self) -> bool {
+        self.has_messages.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn take_mail(&self) -> Vec<Mail> {
-        if !self.has_mail() {
+    pub(crate) fn take_messages(&self) -> Vec<PeerMessage> {
+        if !self.has_messages() {
             return Vec::new();
         }
-        let mut waiting = self.mail.lock();
-        self.has_mail.store(false, Ordering::SeqCst);
+        let mut waiting = self.inbox.lock();
+        self.has_messages.store(false, Ordering::SeqCst);
         std::mem::take(&mut *waiting)
     }
 
@@ -136,7 +136,7 @@ impl Peer {
         self.is_cut.load(Ordering::SeqCst)
     }
 
-    /// Wakes `waker` at the next mail or cut.
+    /// Wakes `waker` at the next message or cut.
     pub(crate) fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }

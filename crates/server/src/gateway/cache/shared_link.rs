@@ -1,9 +1,9 @@
 //! The shared link of a cell: one anonymous session that reads, with a cache that behaves like a follower.
 //!
 //! This is a state machine without I/O. Its inputs are the reads of clients, and what `link_task` reports: a new
-//! link, frames, ticks and a break. Its outputs are requests for the server, and mail for the clients.
+//! link, frames, ticks and a break. Its outputs are requests for the server, and messages for the clients.
 //!
-//! Everything happens under one lock and in the order of the link's frames. So a client's mail has an event
+//! Everything happens under one lock and in the order of the link's frames. So a client's inbox has an event
 //! after the result that set the watch, and before any result that shows the change.
 
 use std::borrow::Cow;
@@ -25,7 +25,7 @@ use zkcells_wire::{ErrorCode, Request, WatchEvent, raw};
 
 use super::counts::CacheCounts;
 use super::entries::{CacheReader, Freshness, LinkCache, Part, WantedWatch};
-use super::peer::{Mail, Peer, ReadResult, SharedReply};
+use super::peer::{Peer, PeerMessage, ReadResult, SharedReply};
 use super::position::{Tag, is_transaction};
 use crate::socket::next_xid;
 
@@ -111,7 +111,7 @@ pub(crate) struct ReadTerms {
 pub(crate) enum ReadOutcome {
     Hit(ReadResult),
     StaleHit(ReadResult),
-    /// The result will come as mail.
+    /// The result will come as a message.
     Fetching,
     /// Rule 9: the node is not worth an entry yet, so the read must be forwarded.
     NotAdmitted,
@@ -120,7 +120,7 @@ pub(crate) enum ReadOutcome {
 
 /// Why the link has not taken a request.
 pub(crate) enum NotSent {
-    /// The client must take its mail first.
+    /// The client must take its messages first.
     MailFirst,
     Down,
 }
@@ -186,7 +186,7 @@ struct SharedLinkState {
     counts: CacheCounts,
     requests: Requests,
     refreshes: Refreshes,
-    /// The cache and the clients' mail are as of this zxid.
+    /// The cache and the clients' inboxes are as of this zxid.
     zxid: i64,
     /// The same, unless that only marks the start of an epoch.
     last_transaction: i64,
@@ -402,7 +402,7 @@ impl SharedLink {
         let state = &mut *self.state.lock();
         // A queued event must reach the client before a result that shows its change. The link posts events under the
         // same lock, so none can come between this check and the read.
-        if peer.has_mail() {
+        if peer.has_messages() {
             return ReadOutcome::NotSent(NotSent::MailFirst);
         }
         let status = self.status();
@@ -451,7 +451,7 @@ impl SharedLink {
     ) -> Vec<ReadResult> {
         let mut hits = Vec::with_capacity(reads.size_hint().1.unwrap_or_default());
         let state = &mut *self.state.lock();
-        if peer.has_mail() || self.status().phase != Phase::Up {
+        if peer.has_messages() || self.status().phase != Phase::Up {
             return hits;
         }
         let least = self.least_freshness(terms.now, terms.synced);
@@ -516,12 +516,12 @@ impl SharedLink {
         state.cache.recent.note(path) || state.cache.has_node(path)
     }
 
-    /// Sends a client's request, which has server-side paths. The reply will come as mail.
+    /// Sends a client's request, which has server-side paths. The reply will come as a message.
     ///
     /// A `sync` takes the sync link, so the client must have no other kind of request in flight with it.
     pub(crate) fn forward(&self, peer: &Peer, request: &Request) -> Result<(), NotSent> {
         let mut state = self.state.lock();
-        if peer.has_mail() {
+        if peer.has_messages() {
             return Err(NotSent::MailFirst);
         }
         if self.status().phase != Phase::Up {
@@ -713,7 +713,7 @@ impl SharedLink {
         let number = state.replies;
         for key in clients {
             let reply = RawReply { zxid: state.zxid, ..reply.clone() };
-            state.cache.post(*key, |_| Mail::Reply(SharedReply { reply, number }));
+            state.cache.post(*key, |_| PeerMessage::Reply(SharedReply { reply, number }));
         }
     }
 
@@ -804,7 +804,7 @@ impl SharedLink {
                 }
             }
             SharedPurpose::Client(key) => {
-                state.cache.post(key, |_| Mail::Reply(SharedReply { reply, number }))
+                state.cache.post(key, |_| PeerMessage::Reply(SharedReply { reply, number }))
             }
             // The caller may be gone.
             SharedPurpose::Caller(sender) => drop(sender.send(SharedReply { reply, number })),

@@ -210,8 +210,8 @@ impl CellPortConnection {
     /// Moves frames in both directions. Returns whether there were any.
     fn step(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         self.peer.register(cx.waker());
-        // Mail only wakes this task.
-        self.peer.take_mail();
+        // A message only wakes this task.
+        self.peer.take_messages();
         if self.peer.is_cut() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }

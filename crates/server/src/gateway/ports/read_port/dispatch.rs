@@ -557,7 +557,7 @@ impl Dispatcher {
                 return self.fail(cx);
             }
         }
-        // Mail, or the time, makes the machine run again.
+        // A message, or the time, makes the machine run again.
         Ok(Next::Wait)
     }
 
@@ -722,7 +722,7 @@ impl Dispatcher {
         let path = route.mount().to_server(path);
         let has_watch = route.upstream().shared.with_cache(|cache| {
             // A watch that has fired is gone, and its event comes first.
-            let is_settled = !cx.client.peer.has_mail();
+            let is_settled = !cx.client.peer.has_messages();
             is_settled
                 .then(|| kinds.map(|(kinds, remove)| cache.has_watch(reader, &path, kinds, remove)))
         });
@@ -751,7 +751,7 @@ impl Dispatcher {
 impl Dispatcher {
     fn respond(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         // A reply comes after the events that have arrived so far.
-        let Some(step) = self.queue.first().filter(|_| !cx.client.peer.has_mail()) else {
+        let Some(step) = self.queue.first().filter(|_| !cx.client.peer.has_messages()) else {
             return Ok(Next::Wait);
         };
         let xid = step.xid;

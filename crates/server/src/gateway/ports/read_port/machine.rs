@@ -18,7 +18,7 @@ use super::routes::{OutageImpact, Reading, Routes};
 use super::session::{Purpose, Stage};
 use super::{Command, Context, Dial, Input, Stop};
 use crate::four_letter_words::Health;
-use crate::gateway::cache::peer::{Mail, SessionKind};
+use crate::gateway::cache::peer::{PeerMessage, SessionKind};
 use crate::gateway::ports::relay::{Incoming, Relay, Sent};
 use crate::gateway::upstream::link::handshake;
 
@@ -84,12 +84,12 @@ impl Machine {
         Ok(())
     }
 
-    /// Does all that the inputs so far allow. It must run again at [`wake_at`](Self::wake_at), or if there is mail.
+    /// Does all that the inputs so far allow. It must run again at [`wake_at`](Self::wake_at), or if a message arrives.
     pub(super) fn advance(&mut self) -> Result<(), Stop> {
         let cx = &mut self.cx;
         // Each check below that waits for a time schedules its wake-up again, through `has_reached`.
         cx.clock.reset_wake(cx.clock.last_heard.plus(cx.client.timeout));
-        self.take_mail()?;
+        self.take_messages()?;
         self.drop_silent_links()?;
         while self.step()? {}
         self.dispatcher.limit_sync(&mut self.cx);
@@ -249,8 +249,8 @@ impl Machine {
         }
         match self.dispatcher.start_next(&mut self.cx)? {
             Next::Continue => {}
-            // The request may be waiting for mail that has arrived since the last look.
-            Next::Wait => return self.take_mail(),
+            // The request may be waiting for a message that has arrived since the last look.
+            Next::Wait => return self.take_messages(),
             Next::Dial(index, need) => self.dial(index, need)?,
             Next::HangUp(index) => self.hang_up(index),
         }
@@ -258,38 +258,38 @@ impl Machine {
     }
 }
 
-/// The cells' side: mail of the shared links, and the dedicated sessions.
+/// The cells' side: messages of the shared links, and the dedicated sessions.
 impl Machine {
     /// Handles the messages of the shared links. Returns whether there were any.
-    fn take_mail(&mut self) -> Result<bool, Stop> {
-        let mail = self.cx.client.peer.take_mail();
-        let has_mail = !mail.is_empty();
-        mail.into_iter().try_for_each(|mail| self.on_mail(mail))?;
-        Ok(has_mail)
+    fn take_messages(&mut self) -> Result<bool, Stop> {
+        let messages = self.cx.client.peer.take_messages();
+        let has_messages = !messages.is_empty();
+        messages.into_iter().try_for_each(|message| self.on_message(message))?;
+        Ok(has_messages)
     }
 
-    fn on_mail(&mut self, mail: Mail) -> Result<(), Stop> {
+    fn on_message(&mut self, message: PeerMessage) -> Result<(), Stop> {
         let cx = &mut self.cx;
-        match mail {
-            Mail::Event { route, spelling, kind, zxid, path } => {
+        match message {
+            PeerMessage::Event { route, spelling, kind, zxid, path } => {
                 if let Some(path) = cx.routes[route].mount().to_client(spelling, &path) {
                     raw::put_event(&mut cx.output, zxid, &WatchEvent::of(kind, path));
                 }
             }
-            Mail::Found { found, bytes } => self.dispatcher.on_found(cx, found, bytes),
-            Mail::Reply(reply) => self.dispatcher.on_forwarded(cx, &reply)?,
-            Mail::Reset(index) => {
+            PeerMessage::Found { found, bytes } => self.dispatcher.on_found(cx, found, bytes),
+            PeerMessage::Reply(reply) => self.dispatcher.on_forwarded(cx, &reply)?,
+            PeerMessage::Reset(index) => {
                 cx.routes[index].impact = OutageImpact::WatchesLost;
                 cx.clock.leave_within(Duration::ZERO);
             }
-            Mail::LinkDown(index) => {
+            PeerMessage::LinkDown(index) => {
                 self.dispatcher.on_link_down(index);
                 let route = &mut cx.routes[index];
                 let give_up_at = cx.client.give_up_at(route.upstream(), cx.clock.now);
                 let stale_until = cx.client.stale_until(route.upstream(), cx.clock.now);
                 route.watch_deadline = stale_until.max(Some(give_up_at));
             }
-            Mail::LinkUp(index, tag) => {
+            PeerMessage::LinkUp(index, tag) => {
                 let route = &mut cx.routes[index];
                 route.watch_deadline = None;
                 // A dedicated session may still be on servers of the former history.
@@ -301,9 +301,9 @@ impl Machine {
                     cx.clock.leave_within(Duration::ZERO);
                 }
             }
-            Mail::CellsChanged => self.dispatcher.on_cells_changed(cx),
-            // This mail only wakes the machine. `check_departure` closes the connection.
-            Mail::Draining => {}
+            PeerMessage::CellsChanged => self.dispatcher.on_cells_changed(cx),
+            // This message only wakes the machine. `check_departure` closes the connection.
+            PeerMessage::Draining => {}
         }
         Ok(())
     }
@@ -338,8 +338,8 @@ impl Machine {
     }
 
     fn on_dialed(&mut self, greeting: Option<ConnectResponse>) -> Result<(), Stop> {
-        // The mail was posted before the session was opened.
-        self.take_mail()?;
+        // These messages were posted before the session was opened.
+        self.take_messages()?;
         let Some((index, need)) = self.dialing.take() else { return Ok(()) };
         let Context { client, routes, clock, .. } = &mut self.cx;
         let route = &mut routes[index];
@@ -354,7 +354,7 @@ impl Machine {
             }
         }
         // Events from the shared link come before any frame of a session that has just replaced it.
-        self.take_mail().map(drop)
+        self.take_messages().map(drop)
     }
 
     fn on_link_frame(&mut self, index: usize, payload: Bytes) -> Result<(), Stop> {

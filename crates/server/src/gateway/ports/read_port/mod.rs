@@ -7,7 +7,7 @@
 //!   link frames ────┤                 │
 //!   dialed links ───┼─ Input ─▶ Machine ──▶ Command: dial, hang up
 //!   the time ───────┘              ▲ │
-//!                             mail │ ▼ reads
+//!                         messages │ ▼ reads
 //!                            shared links
 //! ```
 //!

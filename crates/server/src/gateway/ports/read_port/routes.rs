@@ -107,7 +107,7 @@ pub(super) struct Route {
     pub(super) has_synced: bool,
     /// The number of the shared link's reply to the client's last `sync`. Older entries are not used.
     pub(super) synced: u64,
-    /// The history of the cell to which the replies belong, as of the mail that the client has taken.
+    /// The history of the cell to which the replies belong, as of the messages that the client has taken.
     pub(super) tag: Option<Tag>,
     pub(super) reading: Reading,
     pub(super) impact: OutageImpact,
