@@ -14,7 +14,7 @@ use zkcells_wire::server::watch_table::{List, WatchLists};
 use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
 
 use super::above::{Above, check_multi_read, removal, removal_reply};
-use super::queue::{InFlight, MAX_SHARED_REQUEST, Need, Queue, QueuedRequest, Work};
+use super::queue::{InFlight, LinkRequirement, MAX_SHARED_REQUEST, Queue, QueuedRequest, Work};
 use super::routes::{OutageImpact, Place, Reading, Route};
 use super::session::{Purpose, Stage};
 use super::spread::{self, Spread};
@@ -67,7 +67,7 @@ pub(super) enum Next {
     /// There is no request, or it must wait for an input.
     Wait,
     /// This route needs a dedicated session first.
-    Dial(usize, Need),
+    Dial(usize, LinkRequirement),
     /// This route must give up its dedicated session first.
     HangUp(usize),
 }
@@ -151,23 +151,23 @@ impl Dispatcher {
     ) -> Result<Next, Stop> {
         self.current = index;
         let Some(step) = self.queue.next() else { return Ok(Next::Wait) };
-        let need = need(cx, index, step);
+        let required = required_link(cx, index, step);
         let route = &mut cx.routes[index];
         route.has_synced |= step.is_sync();
         if !self.unwatched_cells.is_empty() && self.unwatched_cells.remove(route.upstream().name())
         {
             route.impact = OutageImpact::WatchesLost;
         }
-        let may_read_stale = need == Need::SharedLink
+        let may_read_stale = required == LinkRequirement::SharedLink
             && cx.client.stale_until(route.upstream(), cx.clock.now).is_some();
         let has_lost_watches = route.impact == OutageImpact::WatchesLost && !may_read_stale;
         // A new dedicated session catches up by itself, but only the shared link can check the position of a client.
         let must_catch_up = !route.is_entered
             && !may_read_stale
-            && (need == Need::SharedLink || cx.client.is_resumed)
-            && need != Need::ReadOnlySession
+            && (required == LinkRequirement::SharedLink || cx.client.is_resumed)
+            && required != LinkRequirement::ReadOnlySession
             && !route.upstream().is_enforcing();
-        let must_dial = need > Need::SharedLink && route.session.is_none();
+        let must_dial = required > LinkRequirement::SharedLink && route.session.is_none();
         if !is_idle && (has_lost_watches || must_catch_up || must_dial) {
             Ok(Next::Wait)
         } else if has_lost_watches {
@@ -175,7 +175,7 @@ impl Dispatcher {
         } else if must_catch_up {
             self.catch_up(cx)
         } else if must_dial {
-            Ok(Next::Dial(index, need))
+            Ok(Next::Dial(index, required))
         } else if route.session.is_some() {
             Ok(self.start_on_session(cx, is_idle))
         } else {
@@ -230,7 +230,9 @@ impl Dispatcher {
         let Some(step) = self.queue.first() else { return Ok(Next::Wait) };
         cx.client.core.unsent.fetch_add(1, Ordering::Relaxed);
         let stale_time = match target(cx, step) {
-            Target::Cell(index) if need(cx, index, step) == Need::SharedLink => {
+            Target::Cell(index)
+                if required_link(cx, index, step) == LinkRequirement::SharedLink =>
+            {
                 let end = cx.client.stale_until(cx.routes[index].upstream(), cx.clock.now);
                 end.map(|end| end.duration_since(cx.clock.now))
             }
@@ -325,27 +327,27 @@ fn target(cx: &mut Context, step: &QueuedRequest) -> Target {
 }
 
 /// Returns what `step` needs of the route `index`, for this client and in the present state of the cell.
-fn need(cx: &Context, index: usize, step: &QueuedRequest) -> Need {
+fn required_link(cx: &Context, index: usize, step: &QueuedRequest) -> LinkRequirement {
     let client = &cx.client;
     let route = &cx.routes[index];
-    let own = step.need();
+    let own = step.required_link();
     let is_read_only = match &route.session {
         Some(session) => session.stage == Stage::ReadOnly,
         None => client.allows_read_only() && route.upstream().is_read_only(),
     };
     if is_read_only {
-        return Need::ReadOnlySession;
+        return LinkRequirement::ReadOnlySession;
     }
-    if own > Need::SharedLink || route.session.is_some() {
+    if own > LinkRequirement::SharedLink || route.session.is_some() {
         return own;
     }
     // The shared link is anonymous.
     if !client.credentials.is_empty() || route.upstream().is_enforcing() {
-        Need::Session
+        LinkRequirement::Session
     } else if matches!(route.reading, Reading::Bulk { .. }) && route.upstream().is_up() {
-        Need::Bulk
+        LinkRequirement::Bulk
     } else {
-        Need::SharedLink
+        LinkRequirement::SharedLink
     }
 }
 

@@ -13,7 +13,7 @@ use zkcells_wire::{ConnectResponse, ErrorCode, Hidden, Request, Response, WatchE
 use super::client::{Client, ReadOnly};
 use super::clock::Clock;
 use super::dispatch::{Dispatcher, Next};
-use super::queue::{Need, QueuedRequest, Work};
+use super::queue::{LinkRequirement, QueuedRequest, Work};
 use super::routes::{OutageImpact, Reading, Routes};
 use super::session::{Purpose, Stage};
 use super::{Command, Context, Dial, Input, Stop};
@@ -32,7 +32,7 @@ pub(super) struct Machine {
     cx: Context,
     dispatcher: Dispatcher,
     /// The route for which a link is being opened, and why. No request starts meanwhile.
-    dialing: Option<(usize, Need)>,
+    dialing: Option<(usize, LinkRequirement)>,
     commands: Vec<Command>,
     /// The bytes that the client's socket has not taken yet.
     unsent: usize,
@@ -240,8 +240,8 @@ impl Machine {
 
     /// Starts the next request, or what it needs first. Returns `false` if the machine must wait for an input.
     fn step(&mut self) -> Result<bool, Stop> {
-        if let Some((index, need)) = self.dialing {
-            let is_hopeless = self.is_hopeless_to_dial(index, need);
+        if let Some((index, required)) = self.dialing {
+            let is_hopeless = self.is_hopeless_to_dial(index, required);
             return if is_hopeless { self.on_dialed(None).map(|()| true) } else { Ok(false) };
         }
         if self.is_backlogged() {
@@ -251,7 +251,7 @@ impl Machine {
             Next::Continue => {}
             // The request may be waiting for a message that has arrived since the last look.
             Next::Wait => return self.take_messages(),
-            Next::Dial(index, need) => self.dial(index, need)?,
+            Next::Dial(index, required) => self.dial(index, required)?,
             Next::HangUp(index) => self.hang_up(index),
         }
         Ok(true)
@@ -309,15 +309,16 @@ impl Machine {
     }
 
     /// Starts to open a dedicated session for the route `index`.
-    fn dial(&mut self, index: usize, need: Need) -> Result<(), Stop> {
-        self.dialing = Some((index, need));
-        if self.is_hopeless_to_dial(index, need) {
+    fn dial(&mut self, index: usize, required: LinkRequirement) -> Result<(), Stop> {
+        self.dialing = Some((index, required));
+        if self.is_hopeless_to_dial(index, required) {
             return self.on_dialed(None);
         }
         let Context { client, routes, clock, .. } = &self.cx;
         let mut handshake = handshake(client.timeout, None);
-        handshake.read_only = Some(need == Need::ReadOnlySession);
-        let limit = if need == Need::Bulk { BULK_DIAL_TIMEOUT } else { Duration::MAX };
+        handshake.read_only = Some(required == LinkRequirement::ReadOnlySession);
+        let limit =
+            if required == LinkRequirement::Bulk { BULK_DIAL_TIMEOUT } else { Duration::MAX };
         self.commands.push(Command::Dial(Dial {
             route: index,
             upstream: routes[index].upstream().clone(),
@@ -328,10 +329,10 @@ impl Machine {
     }
 
     /// Whether the cell of the route `index` has refused this client before, or has been down for too long.
-    fn is_hopeless_to_dial(&mut self, index: usize, need: Need) -> bool {
+    fn is_hopeless_to_dial(&mut self, index: usize, required: LinkRequirement) -> bool {
         let route = &self.cx.routes[index];
         let down_since = route.upstream().shared.status().down_since();
-        let down_since = down_since.filter(|_| need != Need::ReadOnlySession);
+        let down_since = down_since.filter(|_| required != LinkRequirement::ReadOnlySession);
         route.impact >= OutageImpact::Refused
             || down_since
                 .is_some_and(|since| self.dispatcher.has_given_up(&mut self.cx, index, since))
@@ -340,14 +341,14 @@ impl Machine {
     fn on_dialed(&mut self, greeting: Option<ConnectResponse>) -> Result<(), Stop> {
         // These messages were posted before the session was opened.
         self.take_messages()?;
-        let Some((index, need)) = self.dialing.take() else { return Ok(()) };
+        let Some((index, required)) = self.dialing.take() else { return Ok(()) };
         let Context { client, routes, clock, .. } = &mut self.cx;
         let route = &mut routes[index];
         // A timeout of 0 in the reply means that the server has refused the session.
         match greeting.filter(|greeting| greeting.timeout > 0) {
             Some(greeting) => route.install(client, &greeting, clock.now),
             // A bulk reader does not depend on the session, so it continues over the shared link.
-            None if need == Need::Bulk => route.reading = Reading::Crowded,
+            None if required == LinkRequirement::Bulk => route.reading = Reading::Crowded,
             None => {
                 route.impact = route.impact.max(OutageImpact::Refused);
                 self.dispatcher.fail(&mut self.cx)?;

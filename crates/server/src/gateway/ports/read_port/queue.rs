@@ -16,9 +16,9 @@ pub(super) const MAX_SHARED_REQUEST: usize = 4096;
 /// A multi-read with more reads needs a dedicated session, because each read may return 1 MiB.
 const MAX_SHARED_READS: usize = 16;
 
-/// What a request needs of its route. Each need includes the one before it.
+/// The kind of link that a request requires. Each requirement includes the one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Need {
+pub(super) enum LinkRequirement {
     SharedLink,
     /// A dedicated session, if the cell has a connection to spare.
     Bulk,
@@ -64,18 +64,20 @@ impl QueuedRequest {
     }
 
     /// Returns what the step needs of its route, whoever its client is.
-    pub(super) fn need(&self) -> Need {
+    pub(super) fn required_link(&self) -> LinkRequirement {
         let is_plain = |(list, path): (List, &String)| {
             !matches!(list, List::Persistent | List::Recursive) && path.len() < MAX_SHARED_REQUEST
         };
         match (self.request(), &self.work) {
-            (Some(Request::AddWatch { .. }), _) => Need::Session,
+            (Some(Request::AddWatch { .. }), _) => LinkRequirement::Session,
             (Some(Request::MultiRead { ops }), _) if ops.0.len() > MAX_SHARED_READS => {
-                Need::Session
+                LinkRequirement::Session
             }
-            (_, Work::Watches(_, lists, _)) if !lists.iter().all(is_plain) => Need::Session,
-            (Some(_), _) if self.bytes > MAX_SHARED_REQUEST => Need::Session,
-            _ => Need::SharedLink,
+            (_, Work::Watches(_, lists, _)) if !lists.iter().all(is_plain) => {
+                LinkRequirement::Session
+            }
+            (Some(_), _) if self.bytes > MAX_SHARED_REQUEST => LinkRequirement::Session,
+            _ => LinkRequirement::SharedLink,
         }
     }
 
