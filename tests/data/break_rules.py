@@ -11,7 +11,7 @@ EDITS = [
     ("4-sync", "cache/entries.rs", "fetched.reply > least.reply", "(fetched.reply > least.reply || BROKEN)"),
     ("5-whole-multi", "cache/shared_link.rs", "kind, reply.zxid));", "kind, reply.zxid)); if BROKEN { state.apply_staged_events(); }"),
     ("6-anchor", "upstream/link_task.rs", "(None, Some(anchor)) =>", "(None, _) if BROKEN => Some(Tag::of(&upstream.meaning)), (None, Some(anchor)) =>"),
-    ("6-ahead", "cache/position.rs", "            Standing::Ahead\n", "if BROKEN { Standing::At(newest) } else { Standing::Ahead }"),
+    ("6-ahead", "cache/position.rs", "            RelativePosition::Ahead\n", "if BROKEN { RelativePosition::At(newest) } else { RelativePosition::Ahead }"),
     ("7-disconnect", "ports/read_port/clock.rs", "let at = self.now.plus(delay);", "if BROKEN { return; } let at = self.now.plus(delay);"),
     ("7-patience", "ports/read_port/client.rs", "self.timeout / 2", "self.timeout / if BROKEN { 12 } else { 2 }"),
     ("7-missed-events", "upstream/link_task.rs", "into_requests(known)", "into_requests(if BROKEN { i64::MAX } else { known })"),

@@ -65,7 +65,7 @@ pub(crate) struct ClientPosition {
 
 /// How a client's last zxid compares with a cell's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum RelativePosition {
     /// The cell is not the client's main cell, or the client has seen nothing of its present history.
     Unknown,
     /// The client has seen the cell up to this zxid.
@@ -102,7 +102,7 @@ impl ClientPosition {
         // Header zxids must not decrease, because the Rust client resumes with the highest one that it has seen.
         if *self.tag.get_or_insert(tag) == tag
             && is_transaction(zxid)
-            && self.standing(tag, zxid) != Standing::Ahead
+            && self.relative_position(tag, zxid) != RelativePosition::Ahead
         {
             self.zxid = zxid & Self::ZXID_MASK;
         }
@@ -111,15 +111,15 @@ impl ClientPosition {
     /// Compares the position with the cell `tag`, which has reached `newest`.
     ///
     /// The low bits wrap around after 4,096 leader elections. So the client counts as behind by up to half as many.
-    pub(crate) fn standing(self, tag: Tag, newest: i64) -> Standing {
+    pub(crate) fn relative_position(self, tag: Tag, newest: i64) -> RelativePosition {
         if self.tag != Some(tag) || self.zxid == 0 {
-            return Standing::Unknown;
+            return RelativePosition::Unknown;
         }
         let distance = newest.wrapping_sub(self.zxid) & Self::ZXID_MASK;
         if distance > Self::ZXID_MASK / 2 || distance > newest {
-            Standing::Ahead
+            RelativePosition::Ahead
         } else {
-            Standing::At(newest - distance)
+            RelativePosition::At(newest - distance)
         }
     }
 }
@@ -139,8 +139,8 @@ mod tests {
             seen.push(position.encode());
             assert_eq!(ClientPosition::decode(position.encode()), position);
         }
-        assert_eq!(position.standing(nyc, 9000), Standing::At(900));
-        assert_eq!(position.standing(sjc, 9000), Standing::Unknown);
+        assert_eq!(position.relative_position(nyc, 9000), RelativePosition::At(900));
+        assert_eq!(position.relative_position(sjc, 9000), RelativePosition::Unknown);
         assert!(seen.is_sorted(), "{seen:?}");
         assert_eq!(
             [-1, 0, 99_999 << 32].map(ClientPosition::decode),
@@ -154,9 +154,13 @@ mod tests {
         let seen = (8191 << 32) + 70;
         let mut position = ClientPosition::default();
         position.advance(Some(nyc), seen);
-        assert_eq!(position.standing(nyc, (8193 << 32) + 1), Standing::At(seen));
-        assert_eq!(position.standing(nyc, seen - 1), Standing::Ahead);
-        assert_eq!(position.standing(nyc, 5), Standing::Ahead, "the cell was wiped");
+        assert_eq!(position.relative_position(nyc, (8193 << 32) + 1), RelativePosition::At(seen));
+        assert_eq!(position.relative_position(nyc, seen - 1), RelativePosition::Ahead);
+        assert_eq!(
+            position.relative_position(nyc, 5),
+            RelativePosition::Ahead,
+            "the cell was wiped"
+        );
     }
 
     /// ZooKeeper 3.8.0 with local sessions, where no session opens a transaction after an election.
@@ -166,6 +170,9 @@ mod tests {
         let mut position = ClientPosition::default();
         position.advance(Some(nyc), 0x1_0000_0029);
         position.advance(Some(nyc), 0x2_0000_0000);
-        assert_eq!(position.standing(nyc, 0x1_0000_0029), Standing::At(0x1_0000_0029));
+        assert_eq!(
+            position.relative_position(nyc, 0x1_0000_0029),
+            RelativePosition::At(0x1_0000_0029)
+        );
     }
 }

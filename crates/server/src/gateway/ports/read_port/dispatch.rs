@@ -22,7 +22,7 @@ use super::writes::{Rejections, is_write};
 use super::{Context, Stop};
 use crate::gateway::cache::entries::{CacheReader, WantedWatch, WatchUsage};
 use crate::gateway::cache::peer::{ReadResult, SharedReply};
-use crate::gateway::cache::position::{ClientPosition, Standing};
+use crate::gateway::cache::position::{ClientPosition, RelativePosition};
 use crate::gateway::cache::shared_link::{NodeRead, NotSent, ReadOutcome, ReadTerms};
 use crate::gateway::ports::watch_change::WatchChange;
 
@@ -353,9 +353,9 @@ fn required_link(cx: &Context, index: usize, step: &QueuedRequest) -> LinkRequir
 
 /// Returns the cell's zxid up to which a client at `seen` has events; 0 unless it is the client's main cell.
 fn zxid_seen(cx: &Context, route: &Route, seen: ClientPosition) -> i64 {
-    match route.standing(&cx.client, seen) {
-        Standing::At(zxid) => zxid,
-        Standing::Unknown | Standing::Ahead => 0,
+    match route.relative_position(&cx.client, seen) {
+        RelativePosition::At(zxid) => zxid,
+        RelativePosition::Unknown | RelativePosition::Ahead => 0,
     }
 }
 
@@ -460,7 +460,7 @@ impl Dispatcher {
             route.synced = *number;
         }
         // The cell was restored. The position must not claim events that are still to come.
-        if route.standing(&cx.client, cx.client.position) == Standing::Ahead {
+        if route.relative_position(&cx.client, cx.client.position) == RelativePosition::Ahead {
             cx.client.position = ClientPosition::default();
         }
     }
@@ -517,7 +517,9 @@ impl Dispatcher {
             }
             ReadOutcome::StaleHit(found) => {
                 // If the client has seen newer data, its position would hide the events of the watches that it sets now.
-                if route.standing(&cx.client, cx.client.position) == Standing::Ahead {
+                if route.relative_position(&cx.client, cx.client.position)
+                    == RelativePosition::Ahead
+                {
                     cx.client.position = ClientPosition::default();
                     cx.client.position.advance(route.tag, found.zxid);
                 }

@@ -13,7 +13,7 @@ use super::client::Client;
 use super::session::{DedicatedSession, Purpose, Stage};
 use crate::gateway::cache::entries::WatchUsage;
 use crate::gateway::cache::peer::SessionKind;
-use crate::gateway::cache::position::{ClientPosition, Standing, Tag, is_transaction};
+use crate::gateway::cache::position::{ClientPosition, RelativePosition, Tag, is_transaction};
 use crate::gateway::mount::Mount;
 use crate::gateway::ports::translation::Translation;
 use crate::gateway::upstream::cell::{Subscription, Upstream};
@@ -135,12 +135,16 @@ impl Route {
     }
 
     /// Compares the position `seen` of a client with the cell, as the shared link has last seen it.
-    pub(super) fn standing(&self, client: &Client, seen: ClientPosition) -> Standing {
+    pub(super) fn relative_position(
+        &self,
+        client: &Client,
+        seen: ClientPosition,
+    ) -> RelativePosition {
         match self.tag {
             Some(tag) if seen.tag == Some(tag) && client.is_tag_of_one_cell(tag) => {
-                seen.standing(tag, self.upstream().shared.zxid())
+                seen.relative_position(tag, self.upstream().shared.zxid())
             }
-            _ => Standing::Unknown,
+            _ => RelativePosition::Unknown,
         }
     }
 
