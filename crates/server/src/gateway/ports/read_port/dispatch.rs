@@ -16,8 +16,8 @@ use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
 use super::above::{Above, check_multi_read, removal, removal_reply};
 use super::queue::{InFlight, LinkRequirement, MAX_SHARED_REQUEST, Queue, QueuedRequest, Work};
 use super::routes::{OutageImpact, Place, Reading, Route};
+use super::scatter_gather::{self, ScatterGather};
 use super::session::{Purpose, Stage};
-use super::spread::{self, Spread};
 use super::writes::{Rejections, is_write};
 use super::{Context, Stop};
 use crate::gateway::cache::entries::{CacheReader, WantedWatch, WatchUsage};
@@ -84,7 +84,7 @@ pub(super) struct Dispatcher {
     pub(super) queue: Queue,
     /// The route of the last request. Only this route may have requests in flight.
     current: usize,
-    pub(super) spread: Spread,
+    pub(super) scatter_gather: ScatterGather,
     above: Above,
     /// An upper bound on the client's watches.
     watch_estimate: WatchUsage,
@@ -261,7 +261,7 @@ impl Dispatcher {
         }
         if let Work::Part(index, _) = step.work {
             self.queue.pop();
-            self.spread.add(index, Err(ErrorCode::CONNECTION_LOSS), 0)?;
+            self.scatter_gather.add(index, Err(ErrorCode::CONNECTION_LOSS), 0)?;
             return Ok(Next::Continue);
         }
         Ok(self.finish(cx, &Err(ErrorCode::CONNECTION_LOSS)))
@@ -316,7 +316,7 @@ fn target(cx: &mut Context, step: &QueuedRequest) -> Target {
     };
     let Some(path) = request.path() else { return Target::Gateway };
     let first = cx.routes.locate(&cx.client, path);
-    let others = spread::places(cx, request).into_iter().filter(|place| *place != first);
+    let others = scatter_gather::places(cx, request).into_iter().filter(|place| *place != first);
     // One unknown cell fails the whole request, so it takes precedence over the other places.
     let other = others.max_by_key(|place| matches!(place, Place::Unknown(_)));
     match (first, other) {
@@ -699,7 +699,7 @@ impl Dispatcher {
         let paths = route.translation.outbound(&mut request);
         cx.client.position.advance(route.tag, reply.zxid);
         if is_part {
-            return self.spread.add(
+            return self.scatter_gather.add(
                 self.current,
                 route.translation.inbound(request.op(), &paths, reply),
                 reply.body.len(),
@@ -771,12 +771,12 @@ impl Dispatcher {
                 if !cx.clock.has_reached(self.rejections.due(step.arrived)) {
                     return Ok(Next::Wait);
                 }
-                let code = self.spread.reject(cx, write);
+                let code = self.scatter_gather.reject(cx, write);
                 self.rejections.add(&cx.client, write, code, cx.clock.now);
                 return Ok(self.finish(cx, &Err(code)));
             }
             Work::Collect(request) => {
-                let result = self.spread.collect(cx, request);
+                let result = self.scatter_gather.collect(cx, request);
                 return Ok(self.finish(cx, &result));
             }
             _ => step.request().ok_or(Stop::Disconnect)?,
@@ -802,23 +802,23 @@ impl Dispatcher {
             Request::MultiRead { ops } if check_multi_read(ops).is_err() => {
                 Err(ErrorCode::MARSHALLING)
             }
-            Request::MultiRead { .. } => return Ok(self.spread_out(cx)),
+            Request::MultiRead { .. } => return Ok(self.scatter(cx)),
             Request::Sync { .. } => {
                 cx.client.has_synced_all = true;
-                return Ok(self.spread_out(cx));
+                return Ok(self.scatter(cx));
             }
-            write if is_write(write) => return Ok(self.spread_out(cx)),
+            write if is_write(write) => return Ok(self.scatter(cx)),
             request => self.above.respond(&cx.client, request),
         };
         Ok(self.finish(cx, &result))
     }
 
     /// Replaces the first request with its part for each cell, and a final step for the reply.
-    fn spread_out(&mut self, cx: &mut Context) -> Next {
+    fn scatter(&mut self, cx: &mut Context) -> Next {
         if let Some(QueuedRequest { xid, arrived, bytes, work: Work::Request(request) }) =
             self.queue.pop()
         {
-            let parts = spread::parts(cx, &request).into_iter().map(|(index, part)| {
+            let parts = scatter_gather::parts(cx, &request).into_iter().map(|(index, part)| {
                 let bytes = part.encode().len();
                 (Work::Part(index, part), bytes)
             });

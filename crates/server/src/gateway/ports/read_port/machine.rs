@@ -396,7 +396,7 @@ impl Machine {
             }
             (Purpose::Part, _) => {
                 let result = route.translation.inbound(sent.op, &sent.paths, reply);
-                self.dispatcher.spread.add(index, result, reply.body.len())
+                self.dispatcher.scatter_gather.add(index, result, reply.body.len())
             }
             (Purpose::CatchUp(zxid), ErrorCode::OK) if reply.zxid >= zxid => Ok(()),
             (Purpose::Credentials | Purpose::Watches, ErrorCode::OK) | (Purpose::Nobody, _) => {
@@ -458,7 +458,7 @@ impl Machine {
             let failure = Err(ErrorCode::CONNECTION_LOSS);
             match purpose {
                 Purpose::Client(xid, _) => cx.reply(xid, &failure),
-                _ => self.dispatcher.spread.add(index, failure, 0)?,
+                _ => self.dispatcher.scatter_gather.add(index, failure, 0)?,
             }
         }
         Ok(())

@@ -16,7 +16,7 @@
 //! | `connection` | nothing: it moves bytes, and carries out commands |
 //! | `machine` | what happens at each input, and when the client is disconnected |
 //! | `dispatch`, `queue` | when a request starts, and on which link |
-//! | `spread`, `above`, `writes` | the replies to requests that no single cell serves |
+//! | `scatter_gather`, `above`, `writes` | the replies to requests that no single cell serves |
 //! | `client`, `routes`, `session`, `clock` | the state that these share, as `Context` |
 
 mod above;
@@ -27,8 +27,8 @@ mod dispatch;
 mod machine;
 mod queue;
 mod routes;
+mod scatter_gather;
 mod session;
-mod spread;
 mod writes;
 
 use std::sync::Arc;

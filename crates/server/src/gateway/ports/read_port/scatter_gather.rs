@@ -1,4 +1,4 @@
-//! `Spread`: splits a request that spans cells into one part for each, and makes one reply of their results.
+//! `ScatterGather`: splits a request that spans cells into one part for each, and makes one reply of their results.
 //!
 //! A write has at most one part: the `exists` that decides which error it gets.
 
@@ -14,7 +14,7 @@ type Reply = Result<Response, ErrorCode>;
 
 /// The results of the parts of the first request so far, each with its route.
 #[derive(Default)]
-pub(super) struct Spread {
+pub(super) struct ScatterGather {
     results: Vec<(usize, Reply)>,
     bytes: usize,
 }
@@ -55,7 +55,7 @@ pub(super) fn places(cx: &mut Context, request: &Request) -> Vec<Place> {
     ops.0.iter().map(|op| cx.routes.locate(&cx.client, op.path().unwrap_or_default())).collect()
 }
 
-impl Spread {
+impl ScatterGather {
     /// Adds the result of a part, whose reply had this many `bytes`.
     pub(super) fn add(&mut self, route: usize, result: Reply, bytes: usize) -> Result<(), Stop> {
         self.bytes += bytes;
