@@ -13,11 +13,11 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{List, WatchLists};
 use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
 
-use super::above::{Above, check_multi_read, removal, removal_reply};
 use super::queue::{InFlight, LinkRequirement, MAX_SHARED_REQUEST, Queue, QueuedRequest, Work};
 use super::routes::{OutageImpact, Place, Reading, Route};
 use super::scatter_gather::{self, ScatterGather};
 use super::session::{Purpose, Stage};
+use super::virtual_nodes::{VirtualNodes, check_multi_read, removal, removal_reply};
 use super::writes::{Rejections, is_write};
 use super::{Context, Stop};
 use crate::gateway::cache::entries::{CacheReader, WantedWatch, WatchUsage};
@@ -85,7 +85,7 @@ pub(super) struct Dispatcher {
     /// The route of the last request. Only this route may have requests in flight.
     current: usize,
     pub(super) scatter_gather: ScatterGather,
-    above: Above,
+    virtual_nodes: VirtualNodes,
     /// An upper bound on the client's watches.
     watch_estimate: WatchUsage,
     rejections: Rejections,
@@ -274,7 +274,7 @@ impl Dispatcher {
 
     /// Fires the watches on the list of cells. A client that has missed a cell may find it now.
     pub(super) fn on_cells_changed(&mut self, cx: &mut Context) {
-        self.above.on_cells_changed(cx);
+        self.virtual_nodes.on_cells_changed(cx);
         if self.has_missed_a_cell {
             cx.clock.leave_within(Duration::ZERO);
         }
@@ -282,7 +282,7 @@ impl Dispatcher {
 
     /// Returns the watches that are not on a shared link.
     pub(super) fn own_watches(&self, cx: &Context) -> WatchUsage {
-        [self.above.watch_usage(), cx.routes.own_watches()].into_iter().sum()
+        [self.virtual_nodes.watch_usage(), cx.routes.own_watches()].into_iter().sum()
     }
 
     /// Whether the client may watch `more`. Requests in flight must have completed.
@@ -718,7 +718,11 @@ impl Dispatcher {
         }
     }
 
-    fn remove_shared_watch(&mut self, cx: &mut Context, kinds: super::above::Removal) -> Next {
+    fn remove_shared_watch(
+        &mut self,
+        cx: &mut Context,
+        kinds: super::virtual_nodes::Removal,
+    ) -> Next {
         let route = &cx.routes[self.current];
         let path = self.queue.first().and_then(|step| step.request()?.path()).unwrap_or_default();
         let reader =
@@ -808,7 +812,7 @@ impl Dispatcher {
                 return Ok(self.scatter(cx));
             }
             write if is_write(write) => return Ok(self.scatter(cx)),
-            request => self.above.respond(&cx.client, request),
+            request => self.virtual_nodes.respond(&cx.client, request),
         };
         Ok(self.finish(cx, &result))
     }
@@ -892,7 +896,7 @@ impl Dispatcher {
         let mut by_route: Vec<Vec<(List, String)>> = Vec::new();
         for (list, path) in lists.into_paths() {
             match cx.routes.locate(&cx.client, &path) {
-                Place::Above => self.above.restore(cx, list, &path),
+                Place::Virtual => self.virtual_nodes.restore(cx, list, &path),
                 Place::Unknown(name) => {
                     self.miss_cell(cx, &name);
                     cx.clock.leave_within(cx.client.timeout * 2 / 3);

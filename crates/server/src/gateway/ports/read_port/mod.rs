@@ -16,10 +16,9 @@
 //! | `connection` | nothing: it moves bytes, and carries out commands |
 //! | `machine` | what happens at each input, and when the client is disconnected |
 //! | `dispatch`, `queue` | when a request starts, and on which link |
-//! | `scatter_gather`, `above`, `writes` | the replies to requests that no single cell serves |
+//! | `scatter_gather`, `virtual_nodes`, `writes` | the replies to requests that no single cell serves |
 //! | `client`, `routes`, `session`, `clock` | the state that these share, as `Context` |
 
-mod above;
 mod client;
 mod clock;
 mod connection;
@@ -29,6 +28,7 @@ mod queue;
 mod routes;
 mod scatter_gather;
 mod session;
+mod virtual_nodes;
 mod writes;
 
 use std::sync::Arc;

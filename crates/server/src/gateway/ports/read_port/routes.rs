@@ -215,7 +215,7 @@ pub(super) enum Place {
     /// In the cell of this route.
     Cell(usize),
     /// Outside all cells.
-    Above,
+    Virtual,
     /// In a cell that this gateway does not know. Another one may.
     Unknown(CellName),
 }
@@ -263,7 +263,7 @@ impl Routes {
             return Place::Cell(index);
         }
         let named = || CellName::new(path.strip_prefix("/zk/")?.split('/').next()?).ok();
-        let Some(name) = named() else { return Place::Above };
+        let Some(name) = named() else { return Place::Virtual };
         match client.core.upstream(name.as_str()) {
             Some(upstream) => {
                 let index = self.to(client, upstream);
@@ -271,10 +271,10 @@ impl Routes {
                 if self[index].mount().split(path).is_some() {
                     Place::Cell(index)
                 } else {
-                    Place::Above
+                    Place::Virtual
                 }
             }
-            None if NOT_CELLS.contains(&name.as_str()) => Place::Above,
+            None if NOT_CELLS.contains(&name.as_str()) => Place::Virtual,
             None => Place::Unknown(name),
         }
     }

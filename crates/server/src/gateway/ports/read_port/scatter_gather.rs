@@ -4,8 +4,8 @@
 
 use zkcells_wire::{ErrorCode, MultiRequest, MultiResult, Request, Response};
 
-use super::above::Above;
 use super::routes::Place;
+use super::virtual_nodes::VirtualNodes;
 use super::writes::path_to_create;
 use super::{Context, Stop};
 use crate::gateway::upstream::link::MAX_REPLY;
@@ -66,8 +66,8 @@ impl ScatterGather {
     /// Returns the error for `write`.
     pub(super) fn reject(&mut self, cx: &Context, write: &Request) -> ErrorCode {
         let found = std::mem::take(self).results.pop().map(|(_, result)| result);
-        let above = || Some(Above::read(&cx.client, &exists(path_to_create(write)?)));
-        match found.or_else(above) {
+        let read_virtual = || Some(VirtualNodes::read(&cx.client, &exists(path_to_create(write)?)));
+        match found.or_else(read_virtual) {
             Some(Ok(_) | Err(ErrorCode::NO_AUTH)) => ErrorCode::NODE_EXISTS,
             Some(Err(code @ (ErrorCode::CONNECTION_LOSS | ErrorCode::THROTTLED_OP))) => code,
             _ => ErrorCode::NOT_READ_ONLY,
@@ -83,7 +83,8 @@ impl ScatterGather {
             return Ok(Response::Sync { path: request.path().unwrap_or_default().into() });
         };
         let places = places(cx, request);
-        let mut results: Vec<_> = ops.0.iter().map(|op| Above::read(&cx.client, op)).collect();
+        let mut results: Vec<_> =
+            ops.0.iter().map(|op| VirtualNodes::read(&cx.client, op)).collect();
         for (route, response) in responses {
             let Response::MultiRead { results: found } = response else { continue };
             let own = results.iter_mut().zip(&places).filter(|it| *it.1 == Place::Cell(route));

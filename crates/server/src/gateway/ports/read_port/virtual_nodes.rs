@@ -1,4 +1,4 @@
-//! `Above`: the read-only nodes above the cells, which no ensemble stores: `/`, `/zk`, `/zookeeper` and its `config`.
+//! `VirtualNodes`: the read-only nodes above the cells, which no ensemble stores: `/`, `/zk`, `/zookeeper` and its `config`.
 
 use bytes::Bytes;
 use zkcells::{Acl, Cells, EventKind, Perms, Stat};
@@ -40,12 +40,12 @@ pub(super) fn check_multi_read(ops: &MultiRequest) -> Result<(), ErrorCode> {
 
 /// The watches of a client outside all cells.
 #[derive(Default)]
-pub(super) struct Above {
+pub(super) struct VirtualNodes {
     /// Only the list of cells can change, so the other watches are kept only to be checked and removed.
     watches: WatchTable,
 }
 
-impl Above {
+impl VirtualNodes {
     /// Returns the children of a node above the cells; `None` if there is no such node.
     fn children(client: &Client, path: &str) -> Option<Vec<String>> {
         Some(match path {
