@@ -203,7 +203,7 @@ async fn compare_page(
             continue;
         }
         // An earlier edit of an undo may make the node readable.
-        if is_hidden && progress.left.is_some() {
+        if is_hidden && progress.unreverted.is_some() {
             continue;
         }
         let node = node?;
@@ -429,7 +429,7 @@ impl CellWriter<'_> {
             // A refused edit of unknown outcome may have been applied by its first copy.
             let may_be_applied = lost.iter().any(|edit| edit.is_conditional());
             // An undo or a rollback continues without a refused edit. Halving the run finds out which edit that is.
-            if self.progress.left.is_some() && is_refused && !may_be_applied {
+            if self.progress.unreverted.is_some() && is_refused && !may_be_applied {
                 if run.len() == 1 {
                     self.progress.skip(first_index, first, err)?;
                 }
@@ -479,8 +479,8 @@ impl CellWriter<'_> {
     /// Skips the edits of `page` that must not be sent, because of the nodes that have stayed so far.
     fn skip_forbidden(&mut self, page: &Page) -> Result<()> {
         for (index, edit) in open_edits(page, self.progress) {
-            let Some(left) = &self.progress.left else { break };
-            if let Some(why) = left.objection(edit) {
+            let Some(unreverted) = &self.progress.unreverted else { break };
+            if let Some(why) = unreverted.objection(edit) {
                 self.progress.skip(index, edit, why)?;
             }
         }

@@ -44,7 +44,6 @@
 
 mod apply;
 mod edits;
-mod left;
 #[cfg(test)]
 mod model_tests;
 mod plan;
@@ -55,6 +54,7 @@ mod send;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod unreverted;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -65,8 +65,6 @@ use zkcells::{Acl, Conn, Error, ErrorKind, Result};
 
 use self::apply::Part;
 pub use self::edits::{Edits, Page};
-pub use self::left::MAX_PROBLEMS;
-use self::left::{Copies, Left};
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::plan::{
     acl_key, after_create, after_set_acl, conflicting_parent, key_of, new_parent,
@@ -81,6 +79,8 @@ pub(crate) use self::progress::is_placeholder;
 pub use self::progress::{EditState, RolloutEvent};
 pub use self::reverse::{Reversal, needs_second_round};
 pub(crate) use self::send::{operations, send_ops};
+pub use self::unreverted::MAX_PROBLEMS;
+use self::unreverted::{Copies, UnrevertedNodes};
 use crate::openness::{is_open, reveals};
 
 const OPERATION: &str = "rollout";
@@ -253,14 +253,14 @@ impl Rollout {
     ) -> impl Iterator<Item = Result<(Edit, CellOutcome)>> {
         let cells = self.plan.cells().iter().zip(&self.progress).zip(cells);
         cells.flat_map(|((plan, progress), report)| {
-            let left: HashSet<&str> = report.problems.iter().map(Error::path).collect();
+            let unreverted: HashSet<&str> = report.problems.iter().map(Error::path).collect();
             plan.edits.iter().zip(&progress.states).map(move |(edit, state)| {
                 let edit = edit?;
-                let is_left = left.contains(edit.path().as_str());
+                let is_unreverted = unreverted.contains(edit.path().as_str());
                 let outcome = match (state, report.outcome) {
                     (EditState::Pending | EditState::Skipped, _) => CellOutcome::Unchanged,
                     (EditState::RolledBack, _) => CellOutcome::RolledBack,
-                    (EditState::Unknown, CellOutcome::Changed) if !is_left => {
+                    (EditState::Unknown, CellOutcome::Changed) if !is_unreverted => {
                         CellOutcome::Unchanged
                     }
                     (_, outcome) => outcome,
@@ -332,7 +332,7 @@ impl Rollout {
     ) -> RolloutReport {
         for progress in self.progress.iter_mut().filter(|_| options.is_undo) {
             let copies = if progress.is_move { Copies::Redundant } else { Copies::None };
-            progress.left = Some(Left::new(copies));
+            progress.unreverted = Some(UnrevertedNodes::new(copies));
         }
         let failure = self.apply(conn, options, supervisor).await.err();
         self.unwritten().for_each(|event| supervisor.record(&event));
@@ -421,9 +421,10 @@ impl Rollout {
         if wave.contains(&last) {
             self.compare(conn, supervisor).await?;
         }
-        let copies = self.progress.iter().filter_map(|it| Some(it.left.as_ref()?.copies)).max();
-        for left in self.progress.iter_mut().filter_map(|it| it.left.as_mut()) {
-            left.copies = copies.unwrap_or_default();
+        let copies =
+            self.progress.iter().filter_map(|it| Some(it.unreverted.as_ref()?.copies)).max();
+        for unreverted in self.progress.iter_mut().filter_map(|it| it.unreverted.as_mut()) {
+            unreverted.copies = copies.unwrap_or_default();
         }
         Ok(())
     }
@@ -478,14 +479,15 @@ impl Rollout {
             }
             let found = future::join_all(tasks).await;
             for ((cell, (plan, progress)), found) in wave.into_iter().zip(found) {
-                copies = found.as_ref().map_or(copies.after_failure(), |found| found.left.copies);
+                copies =
+                    found.as_ref().map_or(copies.after_failure(), |found| found.unreverted.copies);
                 let added = found.and_then(|found| {
                     let edits = found.finished(&plan.edits, progress)?;
                     let state = EditState::RolledBack;
                     all.finished.push(RolloutEvent::Edits { cell, edits, state });
                     all.plan.append(found.plan);
                     all.emptied.append(found.emptied);
-                    all.left.extend(found.left.errors);
+                    all.unreverted.extend(found.unreverted.errors);
                     Ok(())
                 });
                 all.unreachable.extend(added.err());
@@ -563,7 +565,11 @@ fn present_state((plan, progress): (&CellPlan, &CellProgress)) -> CellReport {
     } else {
         CellOutcome::Unchanged
     };
-    let problems = progress.left.as_ref().map(|left| left.errors.clone()).unwrap_or_default();
+    let problems = progress
+        .unreverted
+        .as_ref()
+        .map(|unreverted| unreverted.errors.clone())
+        .unwrap_or_default();
     CellReport { cell: plan.cell.clone(), outcome, problems }
 }
 

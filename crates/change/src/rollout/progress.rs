@@ -8,8 +8,8 @@ use zkcells::internal::tree::{Entry, TreePin};
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 
-use super::left::Left;
 use super::plan::key_of;
+use super::unreverted::UnrevertedNodes;
 use super::{CellPlan, Edit, Supervisor};
 use crate::fields::includes_changes;
 use crate::openness::admits_others;
@@ -83,7 +83,7 @@ pub(super) struct CellProgress {
     /// The ACL of a node that is created without one, if it is known.
     pub(super) default_acl: Option<Vec<Acl>>,
     /// Set in an undo or a rollback, which notes and skips an edit that cannot be written. Other rollouts fail then.
-    pub(super) left: Option<Left>,
+    pub(super) unreverted: Option<UnrevertedNodes>,
     /// Why the cell must not be read or written.
     pub(super) unreachable: Option<Error>,
 }
@@ -99,7 +99,7 @@ impl CellProgress {
             names: Vec::new(),
             pin: TreePin::default(),
             default_acl: None,
-            left: None,
+            unreverted: None,
             unreachable: None,
         }
     }
@@ -115,8 +115,8 @@ impl CellProgress {
 
     /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.
     pub(super) fn skip(&mut self, position: usize, edit: &Edit, why: Error) -> Result<()> {
-        let Some(left) = &mut self.left else { return Err(why) };
-        left.skip(edit, why);
+        let Some(unreverted) = &mut self.unreverted else { return Err(why) };
+        unreverted.skip(edit, why);
         self.set_states(&[position], EditState::Skipped);
         Ok(())
     }
@@ -175,7 +175,7 @@ impl CellProgress {
         let Edit::SetAcl { before, acl } = edit else { return false };
         // The version is still lower if an earlier edit sets the data.
         let is_newer = before.stat.version.wrapping_sub(stat.version) < 0;
-        self.left.is_some() && is_newer && admits_others(acl, &before.acl)
+        self.unreverted.is_some() && is_newer && admits_others(acl, &before.acl)
     }
 
     /// Like [`is_as_planned`], with the conditions that keep a write from doing harm.

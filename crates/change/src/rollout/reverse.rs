@@ -16,11 +16,11 @@ use zkcells::{
 };
 
 use super::apply::{self, MAX_ROUNDS, Part, add_acls, or_empty, read_with};
-use super::left::{CHANGED, CHANGED_ACL, Copies, Left, NEW_DATA, stays};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
+use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, OPERATION, Page, Plan, PlanAge,
     RolloutEvent, Supervisor, missing_ancestors,
@@ -34,8 +34,8 @@ pub struct Reversal {
     /// The writes that roll the rollout back.
     pub plan: Plan,
     /// The nodes that stay as they are, and why. See [`MAX_PROBLEMS`](super::MAX_PROBLEMS).
-    pub left: Vec<Error>,
-    /// The sets that would restore those of `left` that were created again without data. A rollback does not make them,
+    pub unreverted: Vec<Error>,
+    /// The sets that would restore those of `unreverted` that were created again without data. A rollback does not make them,
     /// because such a node may be a container, which the servers delete with its data.
     pub emptied: Plan,
     /// One error for each cell that could not be read.
@@ -48,7 +48,7 @@ pub struct Reversal {
 #[derive(Default)]
 pub(super) struct CellReversal {
     pub(super) plan: Plan,
-    pub(super) left: Left,
+    pub(super) unreverted: UnrevertedNodes,
     pub(super) emptied: Plan,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
@@ -59,7 +59,7 @@ pub(super) struct CellReversal {
     /// The edits that replace the temporary ACLs that `plan` has set so far. They come last, unless the node is
     /// deleted or gets its old ACL earlier.
     last_acls: BTreeMap<ZkPath, Edit>,
-    /// The nodes whose ACL edits have been visited, so that `left` knows if they have another ACL.
+    /// The nodes whose ACL edits have been visited, so that `unreverted` knows if they have another ACL.
     checked_acls: HashSet<u64>,
     /// The ACLs that the rollout has set before it replaced the data.
     acls_before_sets: HashMap<u64, Vec<Acl>>,
@@ -85,7 +85,8 @@ pub(super) async fn plan(
     progress: &CellProgress,
     copies: Copies,
 ) -> Result<CellReversal> {
-    let mut reversal = CellReversal { left: Left::new(copies), ..CellReversal::default() };
+    let mut reversal =
+        CellReversal { unreverted: UnrevertedNodes::new(copies), ..CellReversal::default() };
     // The originals of a move must be checked even if nothing was sent here, because their copies may be deleted only
     // if they still exist.
     if !progress.has_sent() && copies != Copies::Redundant {
@@ -215,7 +216,7 @@ impl CellReversal {
     /// An unconfirmed edit that has not appeared may still arrive, so a later attempt looks again.
     pub(super) fn finished(&self, edits: &Edits, progress: &CellProgress) -> Result<Vec<usize>> {
         let is_applied = |index: &usize| progress.state(*index) == EditState::Applied;
-        if self.left.is_empty() && !progress.states.contains(&EditState::Unknown) {
+        if self.unreverted.is_empty() && !progress.states.contains(&EditState::Unknown) {
             return Ok((0..edits.len()).filter(is_applied).collect());
         }
         let mut finished = Vec::new();
@@ -223,7 +224,7 @@ impl CellReversal {
             let edit = edit?;
             let has_appeared = progress.state(index) == EditState::Unknown
                 && self.plan.reverts_unconfirmed(edit.path());
-            if (is_applied(&index) || has_appeared) && !self.left.contains(edit.path()) {
+            if (is_applied(&index) || has_appeared) && !self.unreverted.contains(edit.path()) {
                 finished.push(index);
             }
         }
@@ -237,7 +238,7 @@ impl CellReversal {
         page: &Page,
         progress: &CellProgress,
     ) -> Result<()> {
-        let checks_originals = self.left.copies == Copies::Redundant;
+        let checks_originals = self.unreverted.copies == Copies::Redundant;
         let is_needed = |(index, edit): &(usize, &Edit)| match progress.state(*index) {
             EditState::Unknown | EditState::Applied => true,
             EditState::Pending if edit.is_later_acl() => true,
@@ -282,16 +283,16 @@ impl CellReversal {
                     let inverses = self.plan.len();
                     self.add(edit, state, node, progress);
                     if state == EditState::Unknown {
-                        self.has_unknown_edit |= self.left.contains(edit.path());
+                        self.has_unknown_edit |= self.unreverted.contains(edit.path());
                         if self.plan.len() > inverses {
                             self.plan.unconfirmed.insert(key_of(edit.path()));
                         }
                     }
-                    !matches!(edit, Edit::Delete(_)) || !self.left.contains(edit.path())
+                    !matches!(edit, Edit::Delete(_)) || !self.unreverted.contains(edit.path())
                 }
             };
             if !is_there {
-                self.left.miss_original();
+                self.unreverted.miss_original();
             }
         }
         // An ACL that only looks temporary belongs to another client, if the rollout has not set it.
@@ -315,7 +316,7 @@ impl CellReversal {
     ) {
         let node = match node {
             Ok(node) => node,
-            Err(err) => return self.left.add(edit, err),
+            Err(err) => return self.unreverted.add(edit, err),
         };
         match (edit, node) {
             (Edit::Create(_), None) => {}
@@ -377,11 +378,11 @@ impl CellReversal {
             {
                 let why = "the sequence number of the new node is unknown, so it is not deleted";
                 let err = Error::new(OPERATION, path, ErrorKind::Unsupported);
-                self.left.add(edit, err.with_detail(why));
+                self.unreverted.add(edit, err.with_detail(why));
             }
             _ => {
                 if let Some(why) = edit.irreversibility() {
-                    self.left.add(edit, why);
+                    self.unreverted.add(edit, why);
                 }
             }
         }
@@ -401,7 +402,7 @@ impl CellReversal {
     /// Whether the data of `before` would be restored to `node` under an ACL that this data has had.
     fn has_old_acl(&self, before: &Entry, node: &Entry) -> bool {
         let key = key_of(&node.path);
-        // The inverse of a later edit restores the ACL first. If it cannot, `left` forbids the write of the data.
+        // The inverse of a later edit restores the ACL first. If it cannot, `unreverted` forbids the write of the data.
         if self.checked_acls.contains(&key) {
             return true;
         }
@@ -487,7 +488,7 @@ impl CellReversal {
         } else if has_other_owner(&node, before) {
             self.leave(edit, CHANGED);
         } else if let Some(why) = edit.irreversibility() {
-            self.left.add(edit, why);
+            self.unreverted.add(edit, why);
         } else if admits_others(&before.acl, &node.acl)
             && !gets_old_data
             && !has_kept_data(&node, before)
@@ -554,8 +555,8 @@ impl CellReversal {
 
     /// Adds the `inverse` of `edit`, unless what has stayed so far forbids that. Returns whether it was added.
     fn push(&mut self, edit: &Edit, inverse: Edit) -> bool {
-        if let Some(why) = self.left.objection(&inverse) {
-            self.left.add(edit, why);
+        if let Some(why) = self.unreverted.objection(&inverse) {
+            self.unreverted.add(edit, why);
             return false;
         }
         self.plan.push(inverse);
@@ -574,7 +575,7 @@ impl CellReversal {
         let path = node.path.clone();
         let deleted_children = self.deleted_children.remove(&key_of(&path)).unwrap_or(0);
         // If the copies are needed, `push` reports that instead.
-        if node.stat.num_children > deleted_children && self.left.copies != Copies::Needed {
+        if node.stat.num_children > deleted_children && self.unreverted.copies != Copies::Needed {
             let why = "it has children that other clients have written";
             return self.leave(create, why);
         }
@@ -604,19 +605,19 @@ impl CellReversal {
     }
 
     fn leave(&mut self, edit: &Edit, why: &str) {
-        self.left.add(edit, stays(edit, why));
+        self.unreverted.add(edit, stays(edit, why));
     }
 
     /// Creates the node `before` again, which `delete` has deleted.
     fn restore(&mut self, delete: &Edit, before: &Entry) {
         if let Some(why) = unrestorable(before) {
-            return self.left.add(delete, why);
+            return self.unreverted.add(delete, why);
         }
         if let Some(parent) = before.path.parent() {
             if self.missing.contains(&parent) && !self.restored.contains(&key_of(&parent)) {
                 let err = Error::new(OPERATION, &before.path, ErrorKind::NoNode);
                 let why = "its parent is missing; restore that first";
-                return self.left.add(delete, err.with_detail(why));
+                return self.unreverted.add(delete, err.with_detail(why));
             }
             *self.created_children.entry(key_of(parent)).or_default() += 1;
         }
@@ -642,7 +643,7 @@ impl CellReversal {
             && version > now.map_or(0, |node| node.stat.version.cast_unsigned())
             && now.is_none_or(|node| node.data == before.data);
         if let Some(why) = counter_too_high(before).filter(|_| by > 0 || version_lags) {
-            return self.left.add(delete, why);
+            return self.unreverted.add(delete, why);
         }
         if by > 0 {
             self.counters.push(Edit::RaiseCounter { path: before.path.clone(), to, by });
@@ -672,11 +673,16 @@ pub(super) async fn roll_back(
         match attempt(conn, cell, progress, supervisor, copies).await {
             Ok(done)
                 if round == 1
-                    && needs_second_round(&done.plan, &done.left.errors, done.has_skipped) =>
+                    && needs_second_round(
+                        &done.plan,
+                        &done.unreverted.errors,
+                        done.has_skipped,
+                    ) =>
             {
                 was_changed = true;
                 // The next round cannot see that an ACL was widened over newer data.
-                exposures.extend(done.left.errors.into_iter().filter(Error::may_have_applied));
+                exposures
+                    .extend(done.unreverted.errors.into_iter().filter(Error::may_have_applied));
             }
             // A timeout is not retried, because the deadline has passed.
             Err(err)
@@ -694,25 +700,25 @@ pub(super) async fn roll_back(
     // If the edits cannot be read, the next attempt looks at all their nodes again.
     let finished = reversal.finished(&cell.edits, progress).unwrap_or_default();
     progress.advance(finished, EditState::RolledBack, supervisor);
-    let CellReversal { plan, mut left, has_unknown_edit, .. } = reversal;
-    left.errors.extend(exposures);
+    let CellReversal { plan, mut unreverted, has_unknown_edit, .. } = reversal;
+    unreverted.errors.extend(exposures);
     let outcome = if has_unknown_edit {
         CellOutcome::Unknown
-    } else if !left.errors.is_empty() {
+    } else if !unreverted.errors.is_empty() {
         CellOutcome::Changed
     } else if was_changed || !plan.is_empty() {
         CellOutcome::RolledBack
     } else {
         CellOutcome::Unchanged
     };
-    (report(outcome, left.errors), left.copies)
+    (report(outcome, unreverted.errors), unreverted.copies)
 }
 
 /// Whether a reversal must be planned again after `plan`. That is only so if `plan` changes ACLs.
 ///
-/// Nodes that are `left` may be readable now. If it `has_skipped` writes, a node may still have a temporary ACL.
-pub fn needs_second_round(plan: &Plan, left: &[Error], has_skipped: bool) -> bool {
-    (has_skipped || left.iter().any(|err| err.kind() == ErrorKind::NoAuth))
+/// Nodes that are `unreverted` may be readable now. If it `has_skipped` writes, a node may still have a temporary ACL.
+pub fn needs_second_round(plan: &Plan, unreverted: &[Error], has_skipped: bool) -> bool {
+    (has_skipped || unreverted.iter().any(|err| err.kind() == ErrorKind::NoAuth))
         && plan.cells().iter().any(|cell| cell.edits.counts().contains_key("acl"))
 }
 
@@ -728,14 +734,14 @@ async fn attempt(
     for inverse in reversal.plan.cells() {
         let mut writing = CellProgress::new(0, inverse, progress.is_move);
         writing.pin = progress.pin.clone();
-        writing.left = Some(Left::new(reversal.left.copies));
+        writing.unreverted = Some(UnrevertedNodes::new(reversal.unreverted.copies));
         let supervisor = OnlyRestores(supervisor);
         let written =
             apply::write(conn, inverse, &mut writing, &supervisor, Part::All(PlanAge::Unknown))
                 .await;
-        let skipped = writing.left.take().unwrap_or_default();
+        let skipped = writing.unreverted.take().unwrap_or_default();
         reversal.has_skipped |= !skipped.is_empty();
-        reversal.left.merge(skipped);
+        reversal.unreverted.merge(skipped);
         progress.pin = writing.pin;
         written?;
     }

@@ -99,9 +99,12 @@ pub(crate) async fn restore(
     }
     drop(latest);
     fill_empty_nodes(&mut reversal)?;
-    if !reversal.left.is_empty() {
-        report::print_left(context, &reversal.left)?;
-        print_message(format!("not restored exactly: {}", counted(reversal.left.len(), "node")));
+    if !reversal.unreverted.is_empty() {
+        report::print_left(context, &reversal.unreverted)?;
+        print_message(format!(
+            "not restored exactly: {}",
+            counted(reversal.unreverted.len(), "node")
+        ));
     }
     planner.accept(&top, Ok(()));
     planner.plan().append(reversal.plan);
@@ -238,7 +241,7 @@ fn fill_empty_nodes(reversal: &mut Reversal) -> Result<(), Error> {
         let is_its_conflict = |err: &&mut Error| {
             err.path() == edit.path().as_str() && err.kind() == ErrorKind::BadVersion
         };
-        if let Some(err) = reversal.left.iter_mut().find(is_its_conflict) {
+        if let Some(err) = reversal.unreverted.iter_mut().find(is_its_conflict) {
             *err = may_be_container(edit.path());
         }
         reversal.plan.push(edit);

@@ -315,7 +315,7 @@ async fn roll_back(
     }
     let conn = identity::connect(context, &original);
     let pins = attach(context, &*conn, &mut original, args).await?;
-    let Reversal { plan, mut left, unreachable, mut finished, .. } =
+    let Reversal { plan, mut unreverted, unreachable, mut finished, .. } =
         original.rollout.reversal(&*conn).await;
     if let Some(local) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
         return Err(local.clone().into());
@@ -328,10 +328,10 @@ async fn roll_back(
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let is_open = listed.ending.is_none() || !unreachable.is_empty();
     let may_go_on = round == Round::First && !args.confirm.dry_run;
-    let mut goes_on = may_go_on && needs_second_round(&plan, &left, false);
-    left.splice(0..0, unreachable);
+    let mut goes_on = may_go_on && needs_second_round(&plan, &unreverted, false);
+    unreverted.splice(0..0, unreachable);
     if !goes_on {
-        report::print_left(context, &left)?;
+        report::print_left(context, &unreverted)?;
     }
     context.count_success();
     let mut run = None;
@@ -372,7 +372,7 @@ async fn roll_back(
             Ok(Executed::Applied(plan, skipped)) => {
                 goes_on |= may_go_on && needs_second_round(&plan, &[], true);
                 context.count_difference();
-                left.extend(skipped);
+                unreverted.extend(skipped);
                 // The next attempt must look at all nodes again.
                 finished.clear();
             }
@@ -385,14 +385,14 @@ async fn roll_back(
         }
     }
     finished.iter().for_each(|event| file.add_event(event));
-    let ending = Ending::after_rolling_back(&left);
+    let ending = Ending::after_rolling_back(&unreverted);
     file.end(ending);
     match ending {
         _ if goes_on => return Ok(Round::Second),
         Ending::Unfinished => print_message(unfinished(id)),
         Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
             "not rolled back: {}; {SHOW_HINT}",
-            report::counted_problems(&left, 0, "node")
+            report::counted_problems(&unreverted, 0, "node")
         )),
         Ending::PartlyRolledBack => {
             print_message(format!("nothing could be rolled back; {SHOW_HINT}"))

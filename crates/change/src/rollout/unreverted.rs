@@ -1,4 +1,4 @@
-//! `Left`: the nodes that a rollback or an undo leaves as they are, and what follows from that for later writes.
+//! `UnrevertedNodes`: the nodes that a rollback or an undo leaves as they are, and what follows from that for later writes.
 
 use std::collections::{HashMap, HashSet};
 
@@ -35,7 +35,7 @@ impl Copies {
 
 /// The nodes of one cell that stay. Its sets store the [`key_of`] hash of each path.
 #[derive(Debug, Default)]
-pub(super) struct Left {
+pub(super) struct UnrevertedNodes {
     pub(super) errors: Vec<Error>,
     kinds: Vec<ErrorKind>,
     paths: HashSet<u64>,
@@ -46,9 +46,9 @@ pub(super) struct Left {
     pub(super) copies: Copies,
 }
 
-impl Left {
+impl UnrevertedNodes {
     pub(super) fn new(copies: Copies) -> Self {
-        Left { copies, ..Left::default() }
+        UnrevertedNodes { copies, ..UnrevertedNodes::default() }
     }
 
     /// Notes that `edit`, or its inverse, is not written.
@@ -97,7 +97,7 @@ impl Left {
         self.errors.push(why);
     }
 
-    pub(super) fn merge(&mut self, other: Left) {
+    pub(super) fn merge(&mut self, other: UnrevertedNodes) {
         self.paths.extend(other.paths);
         self.copies = self.copies.max(other.copies);
         for why in other.errors {
