@@ -251,7 +251,7 @@ def an_ephemeral_node_without_a_session():
 
 
 @test
-def cliffs_have_the_time_left():
+def values_near_a_limit_have_the_time_left():
     ensemble = Ensemble(settings={"snapCount": 200})
     for server in ensemble.servers:
         server.seed({"/load": {"creates": LAST - 10**6}, "/load/last": {"version": LAST - 10**6}, "/full": {"creates": LAST}})

@@ -1,8 +1,8 @@
 //! The doctor: adds the checks of clients, settings and nodes to a survey of the members.
 
-mod cliffs;
 mod files;
 mod mirrors;
+mod near_limits;
 mod nodes;
 mod quotas;
 mod startup;
@@ -18,8 +18,8 @@ use zkcells::internal::tree::{ScanOptions, scan};
 use zkcells::internal::{MAX_REQUEST, Rebase, TopLevel};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
-use self::cliffs::SAMPLE;
 pub use self::files::{SavedFiles, check_files};
+use self::near_limits::SAMPLE;
 use self::nodes::{NEED_NODES, NodeChecks, TreeAge};
 pub use self::quotas::enforces_quotas;
 use self::quotas::{Enforcement, NEED_QUOTAS};

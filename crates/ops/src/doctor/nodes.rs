@@ -14,8 +14,8 @@ use zkcells::mirror::Status;
 use zkcells::{Conn, Error, Stat, ZkPath};
 use zkcells_data::inspect::recipes::{RIVAL_SEMAPHORE, is_contender, rival_semaphore};
 
-use super::cliffs::{Cliff, Gauge, MAX_COUNTER, versions};
 use super::mirrors;
+use super::near_limits::{Gauge, MAX_COUNTER, NearLimit, versions};
 use crate::model::text::{counted, share};
 use crate::model::{Check, CheckOptions, Finding, Report, Severity};
 
@@ -76,7 +76,7 @@ pub(super) struct NodeChecks<'a> {
     /// The time in milliseconds since 1970 from which a node counts as recent.
     recent_since: i64,
     ancestors: Vec<Directory>,
-    cliffs: BTreeMap<Check, Vec<Cliff>>,
+    near_limits: BTreeMap<Check, Vec<NearLimit>>,
     /// The locks in use that may also be semaphores.
     suspect_locks: Vec<ZkPath>,
     persistent_contenders: Vec<ZkPath>,
@@ -102,7 +102,7 @@ impl<'a> NodeChecks<'a> {
             max_request,
             recent_since: wall_clock().saturating_sub(RECENT).as_millis() as i64,
             ancestors: Vec::new(),
-            cliffs: BTreeMap::new(),
+            near_limits: BTreeMap::new(),
             suspect_locks: Vec::new(),
             persistent_contenders: Vec::new(),
             copies: BTreeSet::new(),
@@ -225,18 +225,21 @@ impl<'a> NodeChecks<'a> {
         }
     }
 
-    /// Keeps a cliff if `used` is near `limit`.
+    /// Records a `NearLimit` if `used` is near `limit`.
     pub(super) fn measure(&mut self, path: &ZkPath, gauge: Gauge, used: u64, limit: u64) {
         if !self.options.is_near(used, limit) {
             return;
         }
-        let cliff = Cliff::new(path, gauge, used, limit);
-        let check = cliff.check();
+        let near_limit = NearLimit::new(path, gauge, used, limit);
+        let check = near_limit.check();
         if !self.options.wants(check) {
             return;
         }
-        let nearest = self.cliffs.entry(check).or_default();
-        nearest.insert(nearest.partition_point(|other| other.share() >= cliff.share()), cliff);
+        let nearest = self.near_limits.entry(check).or_default();
+        nearest.insert(
+            nearest.partition_point(|other| other.share() >= near_limit.share()),
+            near_limit,
+        );
         if nearest.len() > self.options.max_findings {
             nearest.pop();
             *self.report.omitted.entry(check).or_default() += 1;
@@ -362,11 +365,12 @@ impl<'a> NodeChecks<'a> {
             }
             self.add(finding, &owned.first);
         }
-        let cliffs: Vec<Cliff> = std::mem::take(&mut self.cliffs).into_values().flatten().collect();
+        let near_limits: Vec<NearLimit> =
+            std::mem::take(&mut self.near_limits).into_values().flatten().collect();
         let live = (age == TreeAge::Live).then_some(self.conn);
-        let looks: Vec<_> = cliffs.iter().map(|cliff| cliff.finding(live)).collect();
-        for (cliff, finding) in cliffs.iter().zip(join_all(looks).await) {
-            self.add(finding, &cliff.path);
+        let looks: Vec<_> = near_limits.iter().map(|near_limit| near_limit.finding(live)).collect();
+        for (near_limit, finding) in near_limits.iter().zip(join_all(looks).await) {
+            self.add(finding, &near_limit.path);
         }
         if let Some((count, err)) = self.unreadable.take() {
             let path = ZkPath::new(err.path()).map(|path| self.shown(&path));

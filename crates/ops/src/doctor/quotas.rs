@@ -4,7 +4,7 @@ use zkcells::internal::tree::{ScanOptions, scan};
 use zkcells::{Conn, ConnExt as _, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 
-use super::cliffs::Gauge;
+use super::near_limits::Gauge;
 use super::nodes::NodeChecks;
 use crate::model::{Check, Finding, Severity};
 

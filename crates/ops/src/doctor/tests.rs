@@ -53,7 +53,7 @@ async fn a_listing_counts_its_own_children_and_its_growth_gives_the_time_left() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_nearest_cliffs_are_kept_and_the_others_are_counted() {
+async fn the_values_nearest_their_limit_are_kept_and_the_others_are_counted() {
     let (conn, targets) = small_cell();
     for (name, bytes) in [("a", 17_000), ("b", 19_000), ("c", 18_000), ("d", 100)] {
         tree::create_all(&conn, format!("/zk/nyc/{name}"), vec![0; bytes], Mode::Persistent)

@@ -1,4 +1,4 @@
-//! `Cliff`: a counter or size near its limit. A second look gives its rate, and so the time left.
+//! `NearLimit`: a counter or size near its limit. A second look gives its rate, and so the time left.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub(super) enum Gauge {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Cliff {
+pub(super) struct NearLimit {
     /// The node on the servers.
     pub(super) path: ZkPath,
     gauge: Gauge,
@@ -49,9 +49,9 @@ pub(super) fn versions(stat: &Stat) -> (u64, u64) {
     (stat.version.cast_unsigned().into(), limit)
 }
 
-impl Cliff {
+impl NearLimit {
     pub(super) fn new(path: &ZkPath, gauge: Gauge, used: u64, limit: u64) -> Self {
-        Cliff { path: path.clone(), gauge, used, limit, seen: Instant::now() }
+        NearLimit { path: path.clone(), gauge, used, limit, seen: Instant::now() }
     }
 
     pub(super) fn check(&self) -> Check {
