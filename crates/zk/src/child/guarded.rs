@@ -24,7 +24,7 @@ use super::supervisor::{self, Feed, Message};
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::args::RunArgs;
-use crate::sys::signals::{Origin, Signal};
+use crate::sys::signals::{Signal, SignalSource};
 use crate::term::describe::{owner_text, since};
 use crate::term::names::display_name;
 use crate::term::output::print_message;
@@ -264,8 +264,8 @@ impl Monitor<'_> {
             tokio::select! {
                 biased;
                 // First, so that a command that the same signal has killed does not count as failed.
-                (signal, origin) = signals.recv_any() => {
-                    self.feed.send(&Message::Forward(signal, origin));
+                (signal, source) = signals.recv_any() => {
+                    self.feed.send(&Message::Forward(signal, source));
                     if signal.asks_to_stop() {
                         self.signal = Some(signal);
                     }
@@ -302,7 +302,7 @@ impl Monitor<'_> {
         self.send_deadline();
         if self.lost.is_none() {
             self.lost = Some(loss);
-            self.feed.send(&Message::Forward(Signal::Terminate, Origin::Internal));
+            self.feed.send(&Message::Forward(Signal::Terminate, SignalSource::Internal));
             self.context.print(lost_error(self.path, loss, "terminating the command"));
         }
     }

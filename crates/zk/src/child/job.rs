@@ -14,7 +14,7 @@ use super::signals::{self, Signals};
 use crate::exit::FAILED;
 use crate::sys::command::exit_code;
 use crate::sys::processes::{Processes, reap_daemons};
-use crate::sys::signals::{Origin, Reach, Signal};
+use crate::sys::signals::{Reach, Signal, SignalSource};
 use crate::term::output::print_message;
 
 /// The longest time between two checks of the clock. Timers do not run while the machine is suspended.
@@ -95,8 +95,8 @@ impl Job {
         loop {
             tokio::select! {
                 biased;
-                (signal, origin) = signals.recv_any() => {
-                    self.forward(signal, origin);
+                (signal, source) = signals.recv_any() => {
+                    self.forward(signal, source);
                     if signal.asks_to_stop() {
                         stop = Some(signal);
                     }
@@ -106,17 +106,17 @@ impl Job {
         }
     }
 
-    pub(super) fn forward(&mut self, signal: Signal, origin: Origin) {
+    pub(super) fn forward(&mut self, signal: Signal, source: SignalSource) {
         let is_service = self.awaited == Awaited::Service;
         let is_reload = is_service && signal == Signal::Hangup;
         let stops = signal.asks_to_stop() && !is_reload;
-        let reach = match (signal, origin) {
+        let reach = match (signal, source) {
             _ if !stops => Reach::Command,
             // The command may want its workers to finish. After the loss of a lock, there is no time for that.
-            (Signal::Terminate, Origin::Process) => Reach::CommandFirst,
+            (Signal::Terminate, SignalSource::Process) => Reach::CommandFirst,
             _ => Reach::All,
         };
-        self.processes.signal(signal, origin, reach);
+        self.processes.signal(signal, source, reach);
         if stops && !is_service {
             self.stop = Some(signal);
             // This is decided now, because chance decides whether a command exits before the children that stop with it.
@@ -125,8 +125,8 @@ impl Job {
             }
             self.awaited = Awaited::AllProcesses;
             // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
-            if origin != Origin::Keyboard {
-                self.kill_by(Moment::after(self.kill_after).plus(origin.delay()));
+            if source != SignalSource::Keyboard {
+                self.kill_by(Moment::after(self.kill_after).plus(source.delay()));
             }
         }
     }
@@ -195,7 +195,7 @@ impl Job {
     fn handle_remaining(&mut self) {
         let exited_at = *self.exited_at.get_or_insert_with(Moment::now);
         if self.stop == Some(Signal::Interrupt) && exited_at.plus(TERM_AFTER).is_past() {
-            self.forward(Signal::Terminate, Origin::Internal);
+            self.forward(Signal::Terminate, SignalSource::Internal);
         } else if self.kill_at.is_none() && exited_at.plus(REPORT_AFTER).is_past() {
             self.report(
                 "the command has exited; pass --leave-daemons to wait only for the command",

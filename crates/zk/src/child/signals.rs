@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use futures::future::select_all;
 
 use crate::sys::signals::{
-    COMMAND_SIGNALS, Listener, Origin, STOP_SIGNALS, Signal, die_by_interrupt, is_ignored,
-    last_origin,
+    COMMAND_SIGNALS, Listener, STOP_SIGNALS, Signal, SignalSource, die_by_interrupt, is_ignored,
+    last_source,
 };
 
 /// How long a second signal has no effect, because `timeout` and others deliver one signal twice.
@@ -35,8 +35,8 @@ pub(crate) fn exit_code(signal: Signal) -> u8 {
 ///
 /// Bash continues a script after Ctrl-C if its step exits normally, whatever the exit code is.
 pub(crate) fn die_if_interrupted(code: u8) {
-    if let Some(origin) = last_origin(Signal::Interrupt)
-        && (origin == Origin::Keyboard || code == exit_code(Signal::Interrupt))
+    if let Some(source) = last_source(Signal::Interrupt)
+        && (source == SignalSource::Keyboard || code == exit_code(Signal::Interrupt))
     {
         die_by_interrupt();
     }
@@ -76,7 +76,7 @@ impl Signals {
     }
 
     /// Waits for the next signal. Cancel-safe.
-    pub(crate) async fn recv_any(&mut self) -> (Signal, Origin) {
+    pub(crate) async fn recv_any(&mut self) -> (Signal, SignalSource) {
         if self.0.is_empty() {
             return std::future::pending().await;
         }
@@ -88,7 +88,7 @@ impl Signals {
             }));
         }
         let (signal, ..) = select_all(waits).await;
-        (signal, last_origin(signal).unwrap_or(Origin::Process))
+        (signal, last_source(signal).unwrap_or(SignalSource::Process))
     }
 }
 

@@ -25,7 +25,7 @@ use super::job::{Awaited, Job, MAX_TICK};
 use super::signals::Signals;
 use crate::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
 use crate::input::args::RunArgs;
-use crate::sys::signals::{Origin, Signal};
+use crate::sys::signals::{Signal, SignalSource};
 use crate::sys::supervisor;
 use crate::term::log;
 use crate::term::output::print_error;
@@ -55,7 +55,7 @@ pub(super) enum Message {
         until: Duration,
         sent: Duration,
     },
-    Forward(Signal, Origin),
+    Forward(Signal, SignalSource),
 }
 
 /// The pipe to a supervisor.
@@ -122,7 +122,7 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
             biased;
             message = messages.recv() => match message {
                 Some(Message::Deadline { until, .. }) => deadline = until,
-                Some(Message::Forward(signal, origin)) => job.forward(signal, origin),
+                Some(Message::Forward(signal, source)) => job.forward(signal, source),
                 None => break,
             },
             status = job.wait() => {
@@ -132,7 +132,7 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
                 let mut later = 0;
                 while later < 2 && job.may_be_cut_short() {
                     match messages.recv().await {
-                        Some(Message::Forward(signal, origin)) => job.forward(signal, origin),
+                        Some(Message::Forward(signal, source)) => job.forward(signal, source),
                         Some(Message::Deadline { sent, .. }) => later += u8::from(sent > ended),
                         None => break,
                     }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, ExitStatus};
 
 use zkcells::Moment;
 
-use super::signals::{Origin, Reach, Signal};
+use super::signals::{Reach, Signal, SignalSource};
 
 pub(crate) struct Processes(Child);
 
@@ -41,7 +41,7 @@ impl Processes {
     }
 
     /// The command gets its signals from the console.
-    pub(crate) fn signal(&mut self, _signal: Signal, _origin: Origin, _reach: Reach) {}
+    pub(crate) fn signal(&mut self, _signal: Signal, _source: SignalSource, _reach: Reach) {}
 
     pub(crate) fn send_due_signals(&mut self) -> Option<Moment> {
         None

@@ -20,7 +20,7 @@ use rustix::process::{
 use tokio::signal::unix;
 use zkcells::Moment;
 
-use super::signals::{self, Origin, Reach};
+use super::signals::{self, Reach, SignalSource};
 use super::witness::{Group, Witness};
 
 const ADOPTS_ORPHANS: bool = cfg!(target_os = "linux");
@@ -52,7 +52,7 @@ pub(crate) struct Processes {
 /// A signal that has not been forwarded yet.
 struct PendingSignal {
     signal: signals::Signal,
-    origin: Origin,
+    source: SignalSource,
     reach: Reach,
     due: Moment,
     /// The processes that were outside the shared group when the signal arrived.
@@ -188,16 +188,16 @@ impl Processes {
         }
     }
 
-    /// Schedules `signal` for the processes in `reach`, after the delay of its `origin`.
-    pub(crate) fn signal(&mut self, signal: signals::Signal, origin: Origin, reach: Reach) {
+    /// Schedules `signal` for the processes in `reach`, after the delay of its `source`.
+    pub(crate) fn signal(&mut self, signal: signals::Signal, source: SignalSource, reach: Reach) {
         self.list();
         self.had_orphans |= reach != Reach::Command && !self.orphans().is_empty();
         let outsiders = self.found.iter().filter(|it| it.group != self.shared_group);
         let outsiders = outsiders.map(|it| it.pid).collect();
-        let due = Moment::after(origin.delay());
+        let due = Moment::after(source.delay());
         self.pending.push(PendingSignal {
             signal,
-            origin,
+            source,
             reach,
             due,
             outsiders,
@@ -212,7 +212,7 @@ impl Processes {
         self.pending.retain(|it| it.reach != Reach::Command || self.status.is_none());
         if let Some(rest) = self.after_command.take_if(|_| self.status.is_some()) {
             // Workers that the command has just stopped itself get a moment to exit.
-            self.pending.push(PendingSignal { due: Moment::after(rest.origin.delay()), ..rest });
+            self.pending.push(PendingSignal { due: Moment::after(rest.source.delay()), ..rest });
         }
         while let Some(index) = self.pending.iter().position(|it| it.due.is_past()) {
             let next = self.pending.remove(index);
@@ -250,10 +250,10 @@ impl Processes {
     /// Returns the listed processes that got `pending` from its sender, and those that they have started since.
     fn already_reached(&self, pending: &PendingSignal) -> Vec<Pid> {
         let was_seen = |group: Group| {
-            pending.origin == Origin::Process
+            pending.source == SignalSource::Process
                 && self.witnesses.iter().any(|it| it.has_seen(pending.signal, group))
         };
-        let is_for_group = pending.origin == Origin::Keyboard || was_seen(Group::Shared);
+        let is_for_group = pending.source == SignalSource::Keyboard || was_seen(Group::Shared);
         let mut reached = pending.reached.clone();
         for process in &self.found {
             let is_cleanup = !pending.outsiders.contains(&process.pid)

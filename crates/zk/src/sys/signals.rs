@@ -44,7 +44,7 @@ impl Signal {
 
 /// The sender of a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Origin {
+pub(crate) enum SignalSource {
     /// A key such as Ctrl-C. The terminal has signalled the whole process group.
     Keyboard,
     /// Another process, which may signal the job as well.
@@ -53,10 +53,10 @@ pub(crate) enum Origin {
     Internal,
 }
 
-impl Origin {
+impl SignalSource {
     /// Returns how long a signal is held back, because `timeout` and systemd signal first `zk` and then the job.
     pub(crate) fn delay(self) -> Duration {
-        if self == Origin::Process { Duration::from_millis(200) } else { Duration::ZERO }
+        if self == SignalSource::Process { Duration::from_millis(200) } else { Duration::ZERO }
     }
 }
 
@@ -69,20 +69,20 @@ pub(crate) enum Reach {
     All,
 }
 
-/// Records the origin of one kind of signal, which Tokio does not report.
+/// Records the source of one kind of signal, which Tokio does not report.
 #[cfg(unix)]
 struct Recorder {
     kind: Signal,
     received: SignalsInfo<WithRawSiginfo>,
-    last: Option<Origin>,
+    last: Option<SignalSource>,
 }
 
 #[cfg(unix)]
 static RECORDERS: Mutex<Vec<Recorder>> = Mutex::new(Vec::new());
 
-/// Calls `access` with the origin of the last signal of this `kind`, which is known for INT and QUIT on Unix.
+/// Calls `access` with the source of the last signal of this `kind`, which is known for INT and QUIT on Unix.
 #[cfg_attr(windows, expect(unused_variables))]
-fn with_origin<T>(kind: Signal, access: impl FnOnce(&mut Option<Origin>) -> T) -> T {
+fn with_source<T>(kind: Signal, access: impl FnOnce(&mut Option<SignalSource>) -> T) -> T {
     #[cfg(unix)]
     if let Some(recorder) = RECORDERS.lock().iter_mut().find(|it| it.kind == kind) {
         const SI_KERNEL: i32 = 0x80;
@@ -95,21 +95,22 @@ fn with_origin<T>(kind: Signal, access: impl FnOnce(&mut Option<Origin>) -> T) -
                 std::fs::File::open("/dev/tty")
                     .is_ok_and(|it| rustix::termios::tcgetpgrp(it) == Ok(own))
             };
-            recorder.last = Some(if is_typed { Origin::Keyboard } else { Origin::Process });
+            recorder.last =
+                Some(if is_typed { SignalSource::Keyboard } else { SignalSource::Process });
         }
         return access(&mut recorder.last);
     }
     access(&mut None)
 }
 
-/// Returns the origin of the last signal of this `kind`, if there was one and its origin is known.
-pub(crate) fn last_origin(kind: Signal) -> Option<Origin> {
-    with_origin(kind, |last| *last)
+/// Returns the source of the last signal of this `kind`, if there was one and its source is known.
+pub(crate) fn last_source(kind: Signal) -> Option<SignalSource> {
+    with_source(kind, |last| *last)
 }
 
 /// Forgets that INT was received, because it was meant for another program.
 pub(crate) fn forget_interrupt() {
-    with_origin(Signal::Interrupt, |last| *last = None);
+    with_source(Signal::Interrupt, |last| *last = None);
 }
 
 /// Kills this process with INT. Returns where that is impossible: on Windows, and as PID 1.
@@ -126,7 +127,7 @@ fn listen(kind: Signal) -> io::Result<unix::Signal> {
     let number = kind.number();
     let mut recorders = RECORDERS.lock();
     let has_key = matches!(kind, Signal::Interrupt | Signal::Quit);
-    // Handlers run in the order of their registration, so the origin is recorded before Tokio wakes a task.
+    // Handlers run in the order of their registration, so the source is recorded before Tokio wakes a task.
     if has_key && recorders.iter().all(|it| it.kind != kind) {
         recorders.push(Recorder {
             kind,
