@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, trace};
 
-use super::late_copy::Origin;
+use super::late_copy::IssuingSession;
 use super::meters::Meters;
 use super::outcome::WriteOutcome;
 use super::owned_node::{SendRequest, unclaimed};
@@ -42,7 +42,7 @@ pub(crate) struct Job<S = ()> {
     /// The bound of `SeenZxids` when the request was sent.
     pub(crate) zxid_before: i64,
     /// Set when the reply to a write is lost.
-    pub(crate) origin: Origin,
+    pub(crate) issuer: IssuingSession,
     /// The meters that count the reply, and the time of the call.
     pub(crate) meter: Option<(Arc<Meters>, Instant)>,
     /// `None` after the reply. A call that times out gets its error before the server replies.
@@ -73,7 +73,7 @@ impl<S: Default> Job<S> {
             request,
             state: S::default(),
             zxid_before: 0,
-            origin: Origin::default(),
+            issuer: IssuingSession::default(),
             meter: None,
             responder: Some(responder),
             abandon,

@@ -38,7 +38,7 @@ pub(crate) enum ServerKind {
 
 /// The session of a write, at the moment when its reply was lost.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Origin {
+pub(crate) struct IssuingSession {
     pub(crate) session: i64,
     /// Whether the session has ever asked for an ephemeral node, which upgrades a local session.
     pub(crate) may_be_upgraded: bool,
@@ -46,7 +46,7 @@ pub(crate) struct Origin {
     pub(crate) needs_own_node: bool,
 }
 
-impl Origin {
+impl IssuingSession {
     /// Returns the zxid that the nodes of the write are compared with in `session`, given the last one before the write.
     ///
     /// A later session may be on another ensemble, whose zxids prove nothing.

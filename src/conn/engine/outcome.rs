@@ -10,7 +10,7 @@
 //! The checks compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
 //! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
 
-use super::late_copy::{LateCopy, Origin};
+use super::late_copy::{IssuingSession, LateCopy};
 use super::node_batch::NodeBatch;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -40,7 +40,7 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 /// Finds out whether `request` was applied, by reading through `conn`.
 ///
 /// `zxid_before` is the highest zxid that was seen when the request was sent, or `i64::MIN` if that session has ended.
-/// `origin` describes that session.
+/// `issuer` describes that session.
 ///
 /// # Errors
 ///
@@ -48,7 +48,7 @@ type OpOutcome = WriteOutcome<(ZkPath, Stat)>;
 pub(crate) async fn resolve(
     conn: &dyn Conn,
     request: &Request,
-    origin: Origin,
+    issuer: IssuingSession,
     zxid_before: i64,
     late_copy: LateCopy,
 ) -> Result<WriteOutcome> {
@@ -67,14 +67,14 @@ pub(crate) async fn resolve(
     }
     // A second create or delete would be rejected, so its result counts, whichever client has caused it.
     if matches!(request.op, Op::Delete { .. }) {
-        return resolve_idempotent_delete(conn, &request.path, origin, zxid_before).await;
+        return resolve_idempotent_delete(conn, &request.path, issuer, zxid_before).await;
     }
     Ok(match (&request.op, conn.get_opt(&request.path).await) {
         (Op::Create { data, options }, Ok(Some(node)))
             if node.data == *data
                 && node.stat.czxid > zxid_before
                 && node.stat.is_ephemeral().then_some(node.stat.ephemeral_owner)
-                    == options.mode.is_ephemeral().then_some(origin.session) =>
+                    == options.mode.is_ephemeral().then_some(issuer.session) =>
         {
             let stat = at_creation(&node.stat, data);
             WriteOutcome::Applied(Reply::Created(request.path.clone(), stat))
@@ -84,11 +84,11 @@ pub(crate) async fn resolve(
     })
 }
 
-/// Allows a second delete of `path`, unless another client may have replaced an ephemeral node of `origin` there.
+/// Allows a second delete of `path`, unless another client may have replaced an ephemeral node of `issuer` there.
 async fn resolve_idempotent_delete(
     conn: &dyn Conn,
     path: &ZkPath,
-    origin: Origin,
+    issuer: IssuingSession,
     zxid_before: i64,
 ) -> Result<WriteOutcome> {
     let may_be_successor = match conn.exists(path).await {
@@ -96,10 +96,10 @@ async fn resolve_idempotent_delete(
         Ok(Some(stat)) => {
             // After a create with an unknown outcome, a session can own a node without knowing it.
             let may_have_owned =
-                origin.needs_own_node || (origin.may_be_upgraded && stat.is_ephemeral());
-            may_have_owned && stat.ephemeral_owner != origin.session && stat.czxid > zxid_before
+                issuer.needs_own_node || (issuer.may_be_upgraded && stat.is_ephemeral());
+            may_have_owned && stat.ephemeral_owner != issuer.session && stat.czxid > zxid_before
         }
-        Err(err) if err.kind() == ErrorKind::NoAuth => origin.needs_own_node,
+        Err(err) if err.kind() == ErrorKind::NoAuth => issuer.needs_own_node,
         Err(err) => return Err(err),
     };
     Ok(if may_be_successor {

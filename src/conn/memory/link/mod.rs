@@ -28,7 +28,7 @@ use super::ensemble::events::EventDelivery;
 use super::ensemble::session_params::SessionParams;
 use crate::conn::Pending;
 use crate::conn::engine::job::Job;
-use crate::conn::engine::late_copy::Origin;
+use crate::conn::engine::late_copy::IssuingSession;
 use crate::conn::engine::owned_node::{SendRequest, unclaimed};
 use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
@@ -218,7 +218,7 @@ impl MemoryLink {
             let is_own = |path: &ZkPath| self.ensemble.state().is_own_node(session, path);
             job.sending(session);
             job.mark_overwritten(state.delayed.iter_mut().map(|it| &mut it.job));
-            job.origin = Origin {
+            job.issuer = IssuingSession {
                 session,
                 may_be_upgraded: state.upgraded_session == session,
                 needs_own_node: job.request.paths().into_iter().any(is_own),

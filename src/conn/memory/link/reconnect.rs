@@ -71,11 +71,11 @@ impl MemoryLink {
         for (seq, job) in unresolved {
             let options = &self.params.options;
             let late_copy =
-                job.origin.late_copy(&job.request, session, ServerKind::Member, options);
-            let zxid_before = job.origin.zxid_before(session, job.zxid_before);
+                job.issuer.late_copy(&job.request, session, ServerKind::Member, options);
+            let zxid_before = job.issuer.zxid_before(session, job.zxid_before);
             // Never pending: the ensemble replies at once.
             let outcome =
-                outcome::resolve(&reader, &job.request, job.origin, zxid_before, late_copy)
+                outcome::resolve(&reader, &job.request, job.issuer, zxid_before, late_copy)
                     .now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);

@@ -30,7 +30,7 @@ impl Driver {
     pub(super) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
         self.dials.avoid_server();
         if let Some(session) = self.sessions.current() {
-            job.origin = self.ephemerals.origin(session.id(), &job.request);
+            job.issuer = self.ephemerals.issuer(session.id(), &job.request);
         }
         self.timer.schedule(job.request.deadline());
         self.calls.keep_unresolved(seq, job);
@@ -52,8 +52,8 @@ impl Driver {
         let mut tasks = Vec::new();
         for (&seq, job) in self.calls.prune_unresolved() {
             let late_copy =
-                job.origin.late_copy(&job.request, session.id(), server.kind, &self.options);
-            let zxid_before = job.origin.zxid_before(session.id(), job.zxid_before);
+                job.issuer.late_copy(&job.request, session.id(), server.kind, &self.options);
+            let zxid_before = job.issuer.zxid_before(session.id(), job.zxid_before);
             let resolving = resolve(reader.clone(), job, zxid_before, late_copy);
             tasks.push(
                 resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
@@ -166,11 +166,11 @@ fn resolve(
 ) -> impl Future<Output = Result<WriteOutcome>> + use<> {
     let conn = CallbackConn(Arc::new(move |read| Pending::new(reader.clone().call(read))));
     let write = job.request.clone();
-    let origin = job.origin;
+    let issuer = job.issuer;
     let deadline = (!job.outlives_caller()).then(|| write.deadline());
     let resolving = async move {
         conn.sync("/").await?;
-        outcome::resolve(&conn, &write, origin, zxid_before, late_copy).await
+        outcome::resolve(&conn, &write, issuer, zxid_before, late_copy).await
     };
     async move {
         let Some(deadline) = deadline else { return resolving.await };

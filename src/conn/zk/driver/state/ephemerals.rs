@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use crate::conn::engine::late_copy::Origin;
+use crate::conn::engine::late_copy::IssuingSession;
 use crate::model::{MultiOp, MultiReply, Op, Reply, Request, ZkPath};
 
 /// The bytes before each path in the transaction.
@@ -93,9 +93,9 @@ impl Ephemerals {
     }
 
     /// Describes `session`, which owns these nodes, for a `write` whose reply was lost.
-    pub(crate) fn origin(&self, session: i64, write: &Request) -> Origin {
+    pub(crate) fn issuer(&self, session: i64, write: &Request) -> IssuingSession {
         let needs_own_node = write.paths().into_iter().any(|path| self.contains(path));
-        Origin { session, may_be_upgraded: self.has_asked, needs_own_node }
+        IssuingSession { session, may_be_upgraded: self.has_asked, needs_own_node }
     }
 
     /// Frees what was reserved for `request`, which is no longer in flight.
