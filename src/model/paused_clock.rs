@@ -19,13 +19,13 @@ use tokio::time::Instant;
 use super::moment::{Moment, system_time};
 
 thread_local! {
-    /// The runtime that this thread made a choice for, and the origin if it follows Tokio's clock.
-    static CHOICE: Cell<Option<(Id, Option<Origin>)>> = const { Cell::new(None) };
+    /// The runtime that this thread made a choice for, and the baseline if it follows Tokio's clock.
+    static CHOICE: Cell<Option<(Id, Option<ClockBaseline>)>> = const { Cell::new(None) };
 }
 
 /// What each clock showed when the runtime began to follow Tokio's clock.
 #[derive(Clone, Copy)]
-struct Origin {
+struct ClockBaseline {
     tokio: Instant,
     deadline: Moment,
     wall: Duration,
@@ -37,8 +37,9 @@ pub(crate) fn follow() {
         && let Some(id) = runtime_id()
         && CHOICE.get().is_none_or(|(chosen, _)| chosen != id)
     {
-        let origin = Origin { tokio: Instant::now(), deadline: Moment::now(), wall: system_time() };
-        CHOICE.set(Some((id, Some(origin))));
+        let baseline =
+            ClockBaseline { tokio: Instant::now(), deadline: Moment::now(), wall: system_time() };
+        CHOICE.set(Some((id, Some(baseline))));
     }
 }
 
@@ -58,22 +59,22 @@ pub(crate) fn to_real_time(deadline: Moment) -> Moment {
 
 /// Whether the current runtime follows Tokio's clock. Its timers and background tasks must then run on it.
 pub(crate) fn is_followed() -> bool {
-    origin().is_some()
+    baseline().is_some()
 }
 
 /// The current time, if the runtime follows Tokio's clock.
 pub(super) fn now() -> Option<Moment> {
-    origin().map(|origin| origin.deadline.plus(origin.tokio.elapsed()))
+    baseline().map(|baseline| baseline.deadline.plus(baseline.tokio.elapsed()))
 }
 
 /// The time since 1970, if the runtime follows Tokio's clock.
 pub(super) fn wall_clock() -> Option<Duration> {
-    origin().map(|origin| origin.wall.saturating_add(origin.tokio.elapsed()))
+    baseline().map(|baseline| baseline.wall.saturating_add(baseline.tokio.elapsed()))
 }
 
-fn origin() -> Option<Origin> {
-    let (chosen, origin) = CHOICE.get()?;
-    origin.filter(|_| runtime_id() == Some(chosen))
+fn baseline() -> Option<ClockBaseline> {
+    let (chosen, baseline) = CHOICE.get()?;
+    baseline.filter(|_| runtime_id() == Some(chosen))
 }
 
 fn runtime_id() -> Option<Id> {
