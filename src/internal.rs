@@ -71,7 +71,6 @@ pub mod tree {
     };
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
     pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, repeat_if_lost};
-    pub use crate::tree::origin::{CellList, Origin, Place, Reserved, is_mount, looks_virtual};
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
@@ -81,6 +80,9 @@ pub mod tree {
         Entries, Entry, ScanOptions, get_all, read_entries, scan, scan_all,
     };
     pub use crate::tree::stats::stats;
+    pub use crate::tree::topology::{
+        CaptureInfo, CellList, Place, Reserved, is_mount, looks_virtual,
+    };
     pub use crate::tree::versions::Versions;
     pub use crate::tree::walk::{depth_first, walk_partial};
 }

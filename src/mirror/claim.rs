@@ -21,8 +21,8 @@ use crate::runtime::background::sleep;
 use crate::runtime::reports;
 use crate::tree::cut::last_change;
 use crate::tree::diff::Scope;
-use crate::tree::origin::Reserved;
 use crate::tree::scan::{ScanOptions, scan};
+use crate::tree::topology::Reserved;
 use crate::tree::{Entry, ensure_path};
 
 /// How often a standby checks the source and the lock without an event.

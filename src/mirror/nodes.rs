@@ -13,7 +13,7 @@ use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, wall_clock}
 use crate::recipes::common::Json as _;
 use crate::tree::ancestors::is_shared;
 use crate::tree::diff::Scope;
-use crate::tree::origin::is_mount;
+use crate::tree::topology::is_mount;
 
 pub(super) const OPERATION: &str = "mirror";
 

@@ -10,8 +10,8 @@ use futures::future::{self, join};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 
 use super::keeper::{Counters, check_counters};
-use super::origin::{Origin, Reserved};
 use super::scan::{Entries, Entry, ScanOptions, scan_all};
+use super::topology::{CaptureInfo, Reserved};
 use super::versions::Versions;
 use super::walk::depth_first;
 use crate::conn::Conn;
@@ -74,8 +74,8 @@ pub trait Source: Send + Sync {
     }
 
     /// Returns where and when the tree was read, as far as that is known.
-    fn origin(&self) -> Origin {
-        Origin::default()
+    fn capture_info(&self) -> CaptureInfo {
+        CaptureInfo::default()
     }
 
     /// Returns the roots and cells that a partial backup lacks. A comparison does not read them in its target.

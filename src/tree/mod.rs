@@ -32,12 +32,12 @@ pub(crate) mod follow;
 mod keeper;
 pub(crate) mod lost_write;
 mod nodes;
-pub(crate) mod origin;
 pub(crate) mod pin;
 pub(crate) mod read;
 pub(crate) mod remove;
 pub(crate) mod scan;
 pub(crate) mod stats;
+pub(crate) mod topology;
 pub(crate) mod versions;
 pub(crate) mod walk;
 

@@ -9,7 +9,7 @@ use super::node_names::{ContenderName, distance, sequence_of};
 use super::waiter::Waiter;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, ErrorKind, Result, ZkPath};
-use crate::tree::origin::is_mount;
+use crate::tree::topology::is_mount;
 
 /// The directory of Curator's holders and of its first waiter.
 pub(crate) const CURATOR_LEASES: &str = "leases";

@@ -12,7 +12,7 @@ use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
 use zkcells::internal::tree::{
-    CellList, Consistency, Entries, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST, Origin,
+    CaptureInfo, CellList, Consistency, Entries, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST,
     Place, Reserved, ScanOptions, Scope, Source, Tracker, Value, depth_first, looks_virtual,
     read_sized, some_of,
 };
@@ -75,7 +75,7 @@ pub struct Cut<'a> {
     /// The values that replace scanned nodes.
     changes: BTreeMap<TreeOrder, Value>,
     consistency: Consistency,
-    origin: Origin,
+    capture_info: CaptureInfo,
     has_acls: bool,
     /// Whether a gap in a watch has prevented a cut.
     is_interrupted: bool,
@@ -250,12 +250,12 @@ impl<'a> Cut<'a> {
             scanned: None,
             changes: BTreeMap::new(),
             consistency: source.consistency(),
-            origin: source.origin(),
+            capture_info: source.capture_info(),
             has_acls: source.has_acls() && !options.no_acl,
             is_interrupted: false,
         };
         #[allow(clippy::disallowed_methods, reason = "the time is only shown")]
-        cut.origin.time.get_or_insert_with(std::time::SystemTime::now);
+        cut.capture_info.time.get_or_insert_with(std::time::SystemTime::now);
         let (Some(conn), Consistency::Unknown) = (source.conn(), &cut.consistency) else {
             return Ok((cut, Vec::new()));
         };
@@ -281,9 +281,9 @@ impl<'a> Cut<'a> {
                 }
             }
         }
-        if cut.origin.places.is_empty() {
+        if cut.capture_info.places.is_empty() {
             let place = Place::new(cut.scope.top(), conn.to_string(), None);
-            cut.origin.places.push(place);
+            cut.capture_info.places.push(place);
         }
         cut.consistency = problem.map_or(Consistency::At(zxids), Consistency::Inconsistent);
         Ok((cut, roots.into_iter().zip(identities).collect()))
@@ -364,7 +364,7 @@ impl<'a> Cut<'a> {
 
     fn exclude(&mut self, reserved: Reserved) {
         self.scope.excluded.extend(reserved.subtrees);
-        self.origin.ensembles.extend(reserved.ensembles);
+        self.capture_info.ensembles.extend(reserved.ensembles);
     }
 
     /// Reads the nodes into the spool. Returns why they allow no cut, if they do not match the watched roots.
@@ -637,8 +637,8 @@ impl Source for Cut<'_> {
         self.consistency.clone()
     }
 
-    fn origin(&self) -> Origin {
-        self.origin.clone()
+    fn capture_info(&self) -> CaptureInfo {
+        self.capture_info.clone()
     }
 
     fn missing(&self) -> &[ZkPath] {

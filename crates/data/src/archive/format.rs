@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use zkcells::internal::tree::{Consistency, Entry, Origin, Place, Scope, Source, depth_first};
+use zkcells::internal::tree::{CaptureInfo, Consistency, Entry, Place, Scope, Source, depth_first};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
@@ -66,7 +66,7 @@ impl HeaderLine {
             _ => (Vec::new(), None),
         };
         let no_acl = options.no_acl || !source.has_acls();
-        let Origin { time, places, ensembles, .. } = source.origin();
+        let CaptureInfo { time, places, ensembles, .. } = source.capture_info();
         let time = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         let time = time.and_then(|time| time.as_millis().try_into().ok());
         HeaderLine {
@@ -82,13 +82,13 @@ impl HeaderLine {
         }
     }
 
-    pub(super) fn origin(&self) -> Origin {
+    pub(super) fn capture_info(&self) -> CaptureInfo {
         let time = self.time.map(Duration::from_millis);
-        let mut origin = Origin::default();
-        origin.time = time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time));
-        origin.places = self.places.clone();
-        origin.ensembles = self.ensembles.clone();
-        origin
+        let mut capture_info = CaptureInfo::default();
+        capture_info.time = time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time));
+        capture_info.places = self.places.clone();
+        capture_info.ensembles = self.ensembles.clone();
+        capture_info
     }
 
     pub(super) fn has_acls(&self) -> bool {

@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 
 use futures::stream;
 use zkcells::internal::tree::{
-    Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source, depth_first, is_mount,
+    CaptureInfo, Consistency, Entries, Entry, ScanOptions, Scope, Source, depth_first, is_mount,
 };
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
@@ -114,7 +114,7 @@ pub struct BackupOptions {
 /// `report` gets each node that was read, and each error that makes the backup partial: missing permissions,
 /// or a cell that is unreachable from the start or has no root node.
 ///
-/// If `source` is live and `source.origin().places` is empty, the file records the `Display` text of its connection.
+/// If `source` is live and `source.capture_info().places` is empty, the file records the `Display` text of its connection.
 /// For a `ZkConn`, that includes the connect string.
 ///
 /// # Errors
@@ -324,8 +324,8 @@ impl Source for Archive {
         self.header.consistency()
     }
 
-    fn origin(&self) -> Origin {
-        self.header.origin()
+    fn capture_info(&self) -> CaptureInfo {
+        self.header.capture_info()
     }
 
     fn missing(&self) -> &[ZkPath] {

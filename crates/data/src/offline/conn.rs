@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering;
 
 use futures::stream;
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::internal::tree::{Consistency, Entries, Entry, Origin, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{
+    CaptureInfo, Consistency, Entries, Entry, ScanOptions, Scope, Source,
+};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
@@ -161,8 +163,8 @@ impl Source for OfflineConn {
         self.0.consistency.clone()
     }
 
-    fn origin(&self) -> Origin {
-        self.0.origin.clone()
+    fn capture_info(&self) -> CaptureInfo {
+        self.0.capture_info.clone()
     }
 
     fn has_acls(&self) -> bool {

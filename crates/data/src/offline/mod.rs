@@ -24,7 +24,7 @@ use std::time::SystemTime;
 use std::{fmt, io, iter};
 
 use futures::FutureExt as _;
-use zkcells::internal::tree::{Consistency, Entry, Origin, Place, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{CaptureInfo, Consistency, Entry, Place, ScanOptions, Scope, Source};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
 pub use self::deletion::Deletion;
@@ -124,7 +124,7 @@ struct Saved {
     zxid: i64,
     sessions: Option<HashSet<i64>>,
     scope: Scope,
-    origin: Origin,
+    capture_info: CaptureInfo,
     consistency: Consistency,
     has_acls: bool,
     warnings: Vec<Error>,
@@ -188,16 +188,16 @@ impl Saved {
         let root = ZkPath::root();
         let servers = std::path::absolute(name).unwrap_or_else(|_| name.into());
         let servers = format!("file:{}:", servers.display());
-        let mut origin = Origin::default();
-        origin.places.push(Place::new(root.clone(), servers, Some(root.clone())));
-        origin.ensembles.push(root.clone());
+        let mut capture_info = CaptureInfo::default();
+        capture_info.places.push(Place::new(root.clone(), servers, Some(root.clone())));
+        capture_info.ensembles.push(root.clone());
         Saved {
             name: name.into(),
             tree: store.finish(),
             zxid: 0,
             sessions: None,
             scope: Scope { roots: vec![root.clone()], excluded: Scope::reserved(&root).into() },
-            origin,
+            capture_info,
             consistency,
             has_acls: true,
             warnings: Vec::new(),
@@ -242,7 +242,12 @@ impl Saved {
         }
         count_children(&mut store);
         let saved = Saved::new(name, store, archive.consistency());
-        Ok(Saved { scope, origin: archive.origin(), has_acls: archive.has_acls(), ..saved })
+        Ok(Saved {
+            scope,
+            capture_info: archive.capture_info(),
+            has_acls: archive.has_acls(),
+            ..saved
+        })
     }
 }
 

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use futures::future::join_all;
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{
-    Aspects, CellList, Origin, Place, Reserved, ScanOptions, Scope, Source as _, compared_scope,
-    some_of,
+    Aspects, CaptureInfo, CellList, Place, Reserved, ScanOptions, Scope, Source as _,
+    compared_scope, some_of,
 };
 use zkcells::{Address, Cells, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
@@ -370,7 +370,7 @@ fn default_snapshot_target(source: &mut Location) -> Result<Option<ZkPath>, Stop
     };
     // A backup through a gateway has only the paths of the gateway.
     let rebase = Rebase::new(top.clone(), target.clone());
-    for ensemble in source.origin().ensembles {
+    for ensemble in source.capture_info().ensembles {
         if source.scope().contains(&ensemble) && rebase.apply(&ensemble) != Some(ZkPath::root()) {
             let why = format!(
                 "it was a whole ensemble; add `/ --only {ensemble}` after the file, or {top} to keep the saved paths"
@@ -428,7 +428,7 @@ fn check_overlap(context: &Context, source: &Location, target: &Scope) -> Result
 /// Returns the places of the nodes that are selected in `source`.
 fn selected_places(source: &Location) -> Vec<Place> {
     let mut selected = Vec::new();
-    for place in source.origin().places {
+    for place in source.capture_info().places {
         for root in &source.scope().roots {
             if place.path.is_in(root) {
                 selected.push(place.clone());
@@ -446,7 +446,7 @@ fn selected_places(source: &Location) -> Vec<Place> {
 
 /// Describes where and when a backup was made, and what was left out on request.
 pub(super) fn describe_backup(source: &Location) -> Option<String> {
-    let Origin { time: made, ensembles, .. } = source.origin();
+    let CaptureInfo { time: made, ensembles, .. } = source.capture_info();
     let millis = made?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();
     let places = selected_places(source);
     let (first, others) = places.split_first()?;
@@ -514,7 +514,7 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
     let scope = compared_scope(source, target.scope());
     let to_source = Rebase::new(to, from);
     check_cells(source, target, &scope, &to_source).await?;
-    let mut ensembles = source.origin().ensembles;
+    let mut ensembles = source.capture_info().ensembles;
     ensembles.extend(Reserved::find(source.conn(), source.scope()).await?.ensembles);
     // A gateway has /zookeeper too, but its / is virtual, so it may replace only another gateway's /.
     if ensembles.contains(&ZkPath::root())

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use futures::{FutureExt as _, stream};
 use zkcells::internal::Rebase;
 use zkcells::internal::tree::{
-    Aspects, Consistency, Entries, Origin, Place, ScanOptions, Scope, Source, Subtree, Versions,
-    scan_all,
+    Aspects, CaptureInfo, Consistency, Entries, Place, ScanOptions, Scope, Source, Subtree,
+    Versions, scan_all,
 };
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::trees;
@@ -312,13 +312,13 @@ impl Source for Location {
         self.stored().map_or(Consistency::Unknown, Source::consistency)
     }
 
-    fn origin(&self) -> Origin {
+    fn capture_info(&self) -> CaptureInfo {
         if let Some(stored) = self.stored() {
-            return stored.origin();
+            return stored.capture_info();
         }
-        let mut origin = Origin::default();
-        origin.places = self.places.clone();
-        origin
+        let mut capture_info = CaptureInfo::default();
+        capture_info.places = self.places.clone();
+        capture_info
     }
 
     fn missing(&self) -> &[ZkPath] {

@@ -151,7 +151,7 @@ fn saved_top(context: &Context, backup: &Location) -> Result<String, Stop> {
     }
     check_saved_paths(context, backup)?;
     let top = display_name(backup.scope().top());
-    if backup.origin().places.iter().any(|saved| place_of(context, &saved.path).is_none()) {
+    if backup.capture_info().places.iter().any(|saved| place_of(context, &saved.path).is_none()) {
         return Err(Stop::usage(
             &top,
             "a saved path is in no known cell; use the same configuration or --server",
@@ -166,7 +166,7 @@ fn saved_top(context: &Context, backup: &Location) -> Result<String, Stop> {
 fn check_several_subtrees(backup: &Location, other: &Location) -> Result<(), Stop> {
     let roots = &backup.scope().roots;
     let top = other.scope().top();
-    let has_cells = backup.conn().is_none() && backup.origin().places.len() > 1;
+    let has_cells = backup.conn().is_none() && backup.capture_info().places.len() > 1;
     if (roots.len() > 1 || has_cells)
         && top != backup.scope().top()
         && roots.iter().any(|root| top.is_in(root) || root.is_in(&top))

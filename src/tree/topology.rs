@@ -16,15 +16,15 @@ use crate::model::{CellName, Error, ErrorKind, Result, Session, Stat, ZkPath};
 /// Where and when a saved tree was read.
 ///
 /// ```
-/// use zkcells::internal::tree::{Origin, Place};
+/// use zkcells::internal::tree::{CaptureInfo, Place};
 /// use zkcells::ZkPath;
-/// let mut origin = Origin::default();
-/// origin.places.push(Place::new(ZkPath::root(), "zk1:2181", None));
-/// assert_eq!(origin.places[0].servers, "zk1:2181");
+/// let mut info = CaptureInfo::default();
+/// info.places.push(Place::new(ZkPath::root(), "zk1:2181", None));
+/// assert_eq!(info.places[0].servers, "zk1:2181");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Origin {
+pub struct CaptureInfo {
     /// When the reading started, by the clock of the reader.
     pub time: Option<SystemTime>,
     /// The servers of its subtrees.
@@ -33,7 +33,7 @@ pub struct Origin {
     pub ensembles: Vec<ZkPath>,
 }
 
-/// The servers of one subtree of an [`Origin`].
+/// The servers of one subtree of a [`CaptureInfo`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
