@@ -15,7 +15,6 @@ use zkcells_wire::{ErrorCode, MultiRequest, OpCode, Request, Response};
 use self::rig::{Cell, FOREVER, Rig, create_ephemeral, next_event, node, watch_data, watch_for};
 use crate::support::raw::{ALICE, RawClient, acl, add_auth, create, delete, get, set, sync};
 
-/// Rule 1.
 #[tokio::test]
 async fn a_client_with_a_dedicated_session_does_not_read_the_cache() {
     let rig = Rig::new().await;
@@ -30,7 +29,6 @@ async fn a_client_with_a_dedicated_session_does_not_read_the_cache() {
     assert!(node(read).0 == "new", "stale read");
 }
 
-/// Rule 2.
 #[tokio::test]
 async fn reads_of_two_cells_keep_their_order() {
     let rig = Rig::new().await;
@@ -45,7 +43,6 @@ async fn reads_of_two_cells_keep_their_order() {
     assert!(node(client.reply().await.unwrap()).0 == "new", "the second read came first");
 }
 
-/// Rule 3.
 #[tokio::test]
 async fn a_cached_stat_follows_the_children() {
     let rig = Rig::new().await;
@@ -57,7 +54,6 @@ async fn a_cached_stat_follows_the_children() {
     assert!(node(parent).1.num_children == 1, "stale stat");
 }
 
-/// Rule 4.
 #[tokio::test]
 async fn a_read_behind_a_sync_is_fresh() {
     let rig = Rig::new().await;
@@ -70,7 +66,6 @@ async fn a_read_behind_a_sync_is_fresh() {
     assert!(node(read).0 == "new", "stale read");
 }
 
-/// Rule 5.
 #[tokio::test]
 async fn a_multi_is_never_seen_in_part() {
     let rig = Rig::new().await;
@@ -86,7 +81,6 @@ async fn a_multi_is_never_seen_in_part() {
     assert!(watch_for(next_event(&mut client)).await.is_none(), "half of the multi");
 }
 
-/// Rule 10.
 #[tokio::test]
 async fn no_write_reaches_a_cell() {
     let rig = Rig::new().await;

@@ -1,6 +1,6 @@
 //! The cache of a shared link, and the watches of the clients that use it.
 //!
-//! Rule 3: an entry is kept only while the link has a data watch and a child watch on its node, so any change
+//! An entry is kept only while the link has a data watch and a child watch on its node, so any change
 //! invalidates it. Changes without an event, such as a new ACL, are found by rereading the node.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -101,7 +101,7 @@ impl std::iter::Sum for WatchUsage {
     }
 }
 
-/// Rule 9: the paths that were read a short while ago, and are worth caching at their next read.
+/// The paths that were read a short while ago, and are worth caching at their next read.
 #[derive(Default)]
 pub(crate) struct RecentReads {
     current: HashSet<u64>,
@@ -213,7 +213,7 @@ impl LinkCache {
     ) -> Option<Result<(Bytes, Stat), ErrorCode>> {
         let node = self.nodes.get_mut(path)?;
         let fetched = node.fetched;
-        // Rules 3 and 4: the entry must be within the ACL bound, and newer than the client's last `sync`.
+        // The entry must be within the ACL bound, and newer than the client's last `sync`.
         let is_fresh = fetched.at > least.at && fetched.reply > least.reply;
         let entry = node.entry.as_ref().filter(|_| is_fresh)?;
         node.was_hit = true;
@@ -349,7 +349,7 @@ impl LinkCache {
                 (Some(entry), Part::Children) => entry.children = body(),
                 _ => {}
             }
-            // Rule 3. A missing node can have no child watch, but its data watch reports the create.
+            // A missing node can have no child watch, but its data watch reports the create.
             let is_armed = node.armed.has(Kinds::DATA)
                 && (node.stat.is_none() || node.armed.has(Kinds::CHILDREN));
             // Servers send no events for the empty path, which is the root, nor for the usage of quotas.
@@ -474,7 +474,7 @@ impl LinkCache {
         if !node.fetches.is_empty() || self.watches.is_watched(path) {
             return false;
         }
-        // Rule 9: a node whose entry was useful is admitted again at its next read.
+        // A node whose entry was useful is admitted again at its next read.
         if node.was_hit {
             self.recent.note(path);
         }

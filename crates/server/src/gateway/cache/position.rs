@@ -1,4 +1,4 @@
-//! Rule 6: the header zxids of the read port tell any gateway which events a client has missed between two connections.
+//! The header zxids of the read port tell any gateway which events a client has missed between two connections.
 
 use ring::digest::{SHA256, digest};
 

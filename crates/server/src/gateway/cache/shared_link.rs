@@ -32,7 +32,7 @@ use crate::socket::next_xid;
 /// With this many requests in flight, nothing is read ahead.
 const MAX_AHEAD: usize = 2048;
 
-/// Rule 8: how many bytes are read ahead for one client, or taken from the cache in one batch.
+/// How many bytes are read ahead for one client, or taken from the cache in one batch.
 const MAX_AHEAD_BYTES: usize = 128 << 10;
 
 /// The bytes of a read and its reply, without path and data.
@@ -113,7 +113,7 @@ pub(crate) enum ReadOutcome {
     StaleHit(ReadResult),
     /// The result will come as a message.
     Fetching,
-    /// Rule 9: the node is not worth an entry yet, so the read must be forwarded.
+    /// The node is not worth an entry yet, so the read must be forwarded.
     NotAdmitted,
     NotSent(NotSent),
 }
@@ -145,7 +145,7 @@ struct Requests {
     last_xid: i32,
     /// The client of each `sync` that the sync link has not taken yet.
     syncs: Vec<i64>,
-    /// Rule 5: events wait for the next reply, which comes after all events of their transaction.
+    /// Events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
     /// Since when the server has sent nothing although a reply is due.
     asked: Option<Moment>,
@@ -238,7 +238,7 @@ impl SharedLinkState {
         for (key, part, armed) in fetches {
             let path = key.to_string();
             let watch = true;
-            // Rule 3: an entry needs a data watch. If the read may not leave one, an `exists` goes first.
+            // An entry needs a data watch. If the read may not leave one, an `exists` goes first.
             let sets_data_watch = match part {
                 Part::Stat => true,
                 // On a missing node, only `exists` leaves a watch.
@@ -270,7 +270,7 @@ impl SharedLinkState {
         }
         let missing = self.cache.missing_part(&path);
         match missing.map(|part| (part, self.cache.expected_bytes(&path, part))) {
-            // Rule 8: the size of the part is unknown until the stat is cached again.
+            // The size of the part is unknown until the stat is cached again.
             Some((_, None)) => self.fetch_for_nobody((&path, Part::Stat), now),
             Some((part, Some(bytes))) if bytes <= self.refreshes.allowed_bytes => {
                 self.refreshes.allowed_bytes -= bytes;
@@ -290,7 +290,7 @@ impl SharedLinkState {
         }
     }
 
-    /// Rule 5: applies the events that have come before a reply. Returns the paths of deleted nodes.
+    /// Applies the events that have come before a reply. Returns the paths of deleted nodes.
     fn apply_staged_events(&mut self) -> Vec<Arc<str>> {
         let mut deleted = Vec::new();
         for (path, kind, zxid) in std::mem::take(&mut self.requests.staged) {
@@ -392,7 +392,7 @@ impl SharedLink {
         Freshness { at: as_of.minus(self.options.acl_bound()), reply: synced }
     }
 
-    /// Rule 4: serves the first read in a client's queue from the cache as it is now, and registers its watch.
+    /// Serves the first read in a client's queue from the cache as it is now, and registers its watch.
     pub(crate) fn read(
         &self,
         (peer, reader): (&Peer, CacheReader),
@@ -470,7 +470,7 @@ impl SharedLink {
 
     /// Fetches what the next `reads` of a client will need, so that pipelined misses share their round trips.
     ///
-    /// Rule 8: a node's data or children are fetched only once its stat has shown that they fit the client's budget.
+    /// A node's data or children are fetched only once its stat has shown that they fit the client's budget.
     pub(crate) fn read_ahead<'a>(
         &self,
         reads: impl Iterator<Item = NodeRead<'a>>,
@@ -729,7 +729,7 @@ impl SharedLink {
             state.refresh(path, now);
         }
         let requests = &mut state.requests;
-        // Rule 5: staged events wait for a reply, so an idle link must cause one.
+        // Staged events wait for a reply, so an idle link must cause one.
         if !requests.staged.is_empty() {
             requests.ping_if_idle();
         }

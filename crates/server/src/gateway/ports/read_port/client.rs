@@ -100,7 +100,7 @@ impl Client {
             && (health == Health::Serving || self.core.upstreams().iter().all(has_given_up))
     }
 
-    /// Rule 7: returns how long a cell may be unreachable before the client is notified. A server may be silent for 2T/3.
+    /// Returns how long a cell may be unreachable before the client is notified. A server may be silent for 2T/3.
     pub(super) fn patience(&self) -> Duration {
         self.timeout / 2
     }

@@ -7,7 +7,7 @@ use zkcells::Moment;
 pub(super) struct Clock {
     pub(super) now: Moment,
     pub(super) last_heard: Moment,
-    /// Rule 7: from then on, no request is read, and the connection closes once the others have replies.
+    /// From then on, no request is read, and the connection closes once the others have replies.
     leave_at: Option<Moment>,
     /// When the machine must run again, even without an input.
     wake_at: Moment,

@@ -1,6 +1,6 @@
 //! `Dispatcher`: starts a client's requests in order, and picks the link for each.
 //!
-//! Rule 2: a request starts when all earlier ones have replies, or were sent on the same link. So replies
+//! A request starts when all earlier ones have replies, or were sent on the same link. So replies
 //! and events keep their order.
 
 use std::collections::BTreeSet;
@@ -29,7 +29,9 @@ use crate::gateway::ports::watch_change::WatchChange;
 /// How many requests of one client may be in flight on a shared link.
 const MAX_FORWARDED: usize = 64;
 
-/// Rule 8: for how many nodes a client may have values of unknown size in flight on a shared link.
+/// For how many nodes a client may have values of unknown size in flight on a shared link.
+///
+/// The limit keeps bulk reads from delaying the other clients of that link.
 const MAX_UNKNOWN_SIZES: usize = 4;
 
 /// A client that waits for more such values reads in bulk.
@@ -190,7 +192,7 @@ impl Dispatcher {
         Next::Continue
     }
 
-    /// Rule 7: whether the requests for the route `index` must stop waiting for its cell, which is silent `since`.
+    /// Whether the requests for the route `index` must stop waiting for its cell, which is silent `since`.
     ///
     /// They wait less if they hold up a request for another cell.
     pub(super) fn has_given_up(&self, cx: &mut Context, index: usize, since: Moment) -> bool {
@@ -211,7 +213,7 @@ impl Dispatcher {
         cx.clock.has_reached(since.plus(patience))
     }
 
-    /// Rule 7: disconnects the client if its `sync` takes as long as a client waits for a silent server.
+    /// Disconnects the client if its `sync` takes as long as a client waits for a silent server.
     ///
     /// The cell counts as up meanwhile, but another gateway may have a server that reaches the leader.
     pub(super) fn limit_sync(&mut self, cx: &mut Context) {
@@ -223,7 +225,7 @@ impl Dispatcher {
         }
     }
 
-    /// Rule 7: fails the first step, because its cell is unavailable, and makes the client reconnect.
+    /// Fails the first step, because its cell is unavailable, and makes the client reconnect.
     ///
     /// A client that gets stale reads stays until they end.
     pub(super) fn fail(&mut self, cx: &mut Context) -> Result<Next, Stop> {
@@ -476,7 +478,7 @@ impl Dispatcher {
             };
             return match is_first {
                 true => self.read_cache(cx),
-                // Rule 4: the cache serves only the first request. A read that bypasses it can be pipelined.
+                // The cache serves only the first request. A read that bypasses it can be pipelined.
                 false if is_admitted() => Ok(Next::Wait),
                 false => self.forward(cx),
             };
@@ -523,7 +525,7 @@ impl Dispatcher {
                     cx.client.position = ClientPosition::default();
                     cx.client.position.advance(route.tag, found.zxid);
                 }
-                // Rule 7: no link backs this watch, so the client is disconnected unless the cell recovers in time.
+                // No link backs this watch, so the client is disconnected unless the cell recovers in time.
                 if watch != WantedWatch::NoWatch {
                     cx.routes[self.current].watch_deadline = shared.stale_until(cx.clock.now);
                 }
@@ -623,7 +625,7 @@ impl Dispatcher {
         let forwarded = self.queue.forwarded();
         let sizes_in_flight: usize =
             self.queue.iter().take(forwarded).map(QueuedRequest::unknown_sizes).sum();
-        // Rule 2: a `sync` takes another link than a read.
+        // A `sync` takes another link than a read.
         let changes_links = forwarded > 0 && step.is_sync() != self.queue.is_syncing();
         if changes_links
             || forwarded >= MAX_FORWARDED
@@ -644,7 +646,7 @@ impl Dispatcher {
         Ok(Next::Continue)
     }
 
-    /// Rule 8: whether the waiting requests would get too many values of unknown size from the shared link.
+    /// Whether the waiting requests would get too many values of unknown size from the shared link.
     fn reads_in_bulk(&self, route: &Route) -> bool {
         if self.queue.next().is_some_and(|step| step.unknown_sizes() > MAX_UNKNOWN_SIZES) {
             return true;
@@ -691,7 +693,7 @@ impl Dispatcher {
         let (Work::Request(mut request) | Work::Part(_, mut request)) = work else { return Ok(()) };
         let route = &mut cx.routes[self.current];
         route.reading.on_reply(reply.body.len(), cx.clock.now);
-        // Rule 4: from now on, the client uses only entries that are fetched after this reply.
+        // From now on, the client uses only entries that are fetched after this reply.
         if request.op() == OpCode::Sync {
             route.synced = *number;
         }
@@ -800,7 +802,7 @@ impl Dispatcher {
             Request::SetWatches { .. } | Request::SetWatches2 { .. } => {
                 return self.restore_watches(cx);
             }
-            // Rule 10: no write reaches a cell, so the session owns no nodes.
+            // No write reaches a cell, so the session owns no nodes.
             Request::GetEphemerals { .. } => Ok(Response::GetEphemerals { paths: Vec::new() }),
             Request::WhoAmI {} => Ok(who_am_i(cx)),
             Request::MultiRead { ops } if check_multi_read(ops).is_err() => {
@@ -927,7 +929,7 @@ impl Dispatcher {
     }
 }
 
-/// Rule 8: counts a watch that the shared link would have to fetch.
+/// Counts a watch that the shared link would have to fetch.
 fn weigh_restored_watch(route: &mut Route, path: &str) {
     if route.session.is_some() || route.reading == Reading::Crowded {
         return;

@@ -190,7 +190,7 @@ impl Machine {
         if client.peer.is_cut() || is_silent { Err(Stop::Abort) } else { Ok(()) }
     }
 
-    /// Rule 7: disconnects a client that must reconnect, once its requests have replies, or T/12 later.
+    /// Disconnects a client that must reconnect, once its requests have replies, or T/12 later.
     fn check_departure(&mut self) -> Result<(), Stop> {
         let is_quiet = self.is_quiet();
         let Context { client, clock, .. } = &mut self.cx;
@@ -219,7 +219,7 @@ impl Machine {
                 if !has_link && cx.client.should_leave(cx.clock.now) {
                     return Err(Stop::Disconnect);
                 }
-                // Rule 2: pings bypass the queue, so that a request that waits for its cell does not time the client
+                // Pings bypass the queue, so that a request that waits for its cell does not time the client
                 // out.
                 self.pongs_due += 1;
                 return Ok(());
@@ -296,7 +296,7 @@ impl Machine {
                 route.tag = tag.filter(|_| route.session.is_none() || route.tag == tag);
                 let is_read_only =
                     route.session.as_ref().is_some_and(|it| it.stage == Stage::ReadOnly);
-                // Rule 7: a client that has lost a request or a watch, or is read-only, can now reconnect with success.
+                // A client that has lost a request or a watch, or is read-only, can now reconnect with success.
                 if is_read_only || route.impact > OutageImpact::None {
                     cx.clock.leave_within(Duration::ZERO);
                 }

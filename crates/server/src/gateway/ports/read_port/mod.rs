@@ -1,6 +1,6 @@
 //! A connection to the read port: a state machine without I/O, and the task that drives it.
 //!
-//! `etc/docs/read-port.md` has the numbered rules. T is the client's session timeout.
+//! `etc/docs/read-port.md` explains the design. T is the client's session timeout.
 //!
 //! ```text
 //!   client frames ──┐                 ┌──▶ frames for the client, and for its links
@@ -101,7 +101,7 @@ impl Context {
         raw::put_reply(&mut self.output, xid, self.client.position.encode(), result);
     }
 
-    /// Rule 7: makes the client reconnect soon, because one of its requests fails with `ConnectionLoss`.
+    /// Makes the client reconnect soon, because one of its requests fails with `ConnectionLoss`.
     ///
     /// Recipes start again only after a reconnect, and Curator gives up its session if none follows.
     fn on_connection_loss(&mut self) -> Result<(), Stop> {

@@ -1,4 +1,4 @@
-//! Rule 1: a client has exactly one route to each cell, the shared link or a dedicated session.
+//! A client has exactly one route to each cell, the shared link or a dedicated session.
 
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const NOT_CELLS: [&str; 4] = ["zookeeper", "keeper", "zk", "zkcells"];
 /// A reply of this size delays the events of other clients noticeably.
 const LARGE_REPLY: usize = 64 << 10;
 
-/// Rule 8: a client that causes this many bytes of large replies gets a dedicated session.
+/// A client that causes this many bytes of large replies gets a dedicated session.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
 /// After this time without a large reply, the earlier ones are forgotten.
@@ -111,7 +111,7 @@ pub(super) struct Route {
     pub(super) tag: Option<Tag>,
     pub(super) reading: Reading,
     pub(super) impact: OutageImpact,
-    /// Rule 7: when the client is disconnected if it has watches on the shared link, and that is still down.
+    /// When the client is disconnected if it has watches on the shared link, and that is still down.
     pub(super) watch_deadline: Option<Moment>,
     key: i64,
     _subscription: Subscription,

@@ -1,4 +1,4 @@
-//! Rule 10: no write reaches a cell. `Rejections` paces and logs the replies to the writes of one client.
+//! No write reaches a cell. `Rejections` paces and logs the replies to the writes of one client.
 
 use std::time::Duration;
 
