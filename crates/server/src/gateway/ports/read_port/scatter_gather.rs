@@ -63,12 +63,17 @@ impl ScatterGather {
         if self.bytes > MAX_REPLY { Err(Stop::Disconnect) } else { Ok(()) }
     }
 
-    /// Returns the error for `write`.
+    /// Returns the error for `write`, which the read port never forwards.
+    ///
+    /// A create of an existing node gets `NodeExists`, because client libraries create their directories at startup
+    /// and ignore only that error.
     pub(super) fn reject(&mut self, cx: &Context, write: &Request) -> ErrorCode {
         let found = std::mem::take(self).results.pop().map(|(_, result)| result);
         let read_virtual = || Some(VirtualNodes::read(&cx.client, &exists(path_to_create(write)?)));
         match found.or_else(read_virtual) {
+            // A server checks the ACL only of a node that it has found, so `NO_AUTH` proves that the node exists.
             Some(Ok(_) | Err(ErrorCode::NO_AUTH)) => ErrorCode::NODE_EXISTS,
+            // It is unknown whether the node exists, so the client gets an error that it can retry.
             Some(Err(code @ (ErrorCode::CONNECTION_LOSS | ErrorCode::THROTTLED_OP))) => code,
             _ => ErrorCode::NOT_READ_ONLY,
         }
@@ -83,12 +88,15 @@ impl ScatterGather {
             return Ok(Response::Sync { path: request.path().unwrap_or_default().into() });
         };
         let places = places(cx, request);
+        // Each read starts with its result as a virtual node. Reads inside a cell are overwritten below.
         let mut results: Vec<_> =
             ops.0.iter().map(|op| VirtualNodes::read(&cx.client, op)).collect();
         for (route, response) in responses {
             let Response::MultiRead { results: found } = response else { continue };
             let own = results.iter_mut().zip(&places).filter(|it| *it.1 == Place::Cell(route));
-            own.zip(found.0).for_each(|((result, _), found)| *result = found);
+            for ((result, _), found) in own.zip(found.0) {
+                *result = found;
+            }
         }
         Ok(Response::MultiRead { results: MultiResult(results) })
     }
