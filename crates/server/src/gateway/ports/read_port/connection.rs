@@ -125,9 +125,9 @@ impl Connection {
                 has_news = true;
                 unread = others + link.unread();
                 self.machine.handle(match arrival {
-                    Ok(Arrival::Frame(payload)) => Input::LinkFrame(*route, payload),
-                    Ok(Arrival::Bytes) => Input::LinkBytes(*route),
-                    Err(_) => Input::LinkBroke(*route),
+                    Ok(Arrival::Frame(payload)) => Input::LinkFrame { route: *route, payload },
+                    Ok(Arrival::Bytes) => Input::LinkBytes { route: *route },
+                    Err(_) => Input::LinkBroke { route: *route },
                 })?;
                 let held = self.machine.backlog() + unread;
                 self.excess.hold(held, &self.core, &self.peer).map_err(|_| Stop::Abort)?;
@@ -198,7 +198,7 @@ impl Connection {
         let request =
             op.and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
         meter.on_request(xid, request.as_ref().ok(), bytes, self.machine.now());
-        self.machine.handle(Input::Request(xid, request, bytes))?;
+        self.machine.handle(Input::Request { xid, request, bytes })?;
         Ok(true)
     }
 
@@ -211,7 +211,7 @@ impl Connection {
                 Command::Dial(command) => {
                     self.dial = Some(dial(command, self.peer.clone()).boxed())
                 }
-                Command::HangUp(route, mut last) => {
+                Command::HangUp { route, last_frames: mut last } => {
                     for (_, mut link) in self.links.extract_if(.., |(own, _)| *own == route) {
                         link.send_last(last.split());
                     }
@@ -229,7 +229,7 @@ impl Connection {
             let Some(relay) = self.machine.relay(*route) else { continue };
             if link.flush(relay, cx).is_err() {
                 has_news = true;
-                self.machine.handle(Input::LinkBroke(*route))?;
+                self.machine.handle(Input::LinkBroke { route: *route })?;
             }
         }
         self.client.send(self.machine.take_output());
@@ -239,7 +239,7 @@ impl Connection {
             Ok(_) => {}
             Err(_) => return Err(Stop::Abort),
         }
-        self.machine.handle(Input::Sent(self.client.unsent()))?;
+        self.machine.handle(Input::Sent { unsent: self.client.unsent() })?;
         Ok(has_news || is_blocked)
     }
 

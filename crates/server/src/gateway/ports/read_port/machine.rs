@@ -70,15 +70,15 @@ impl Machine {
         match input {
             Input::Time(now) => return self.on_time(now),
             Input::ClientBytes => self.cx.clock.last_heard = self.cx.clock.now,
-            Input::Request(xid, request, bytes) => return self.on_request(xid, request, bytes),
-            Input::Sent(unsent) => self.unsent = unsent,
-            Input::LinkBytes(index) => {
+            Input::Request { xid, request, bytes } => return self.on_request(xid, request, bytes),
+            Input::Sent { unsent } => self.unsent = unsent,
+            Input::LinkBytes { route: index } => {
                 if let Some(session) = &mut self.cx.routes[index].session {
                     session.on_bytes(self.cx.clock.now);
                 }
             }
-            Input::LinkFrame(index, payload) => return self.on_link_frame(index, payload),
-            Input::LinkBroke(index) => return self.lose_link(index),
+            Input::LinkFrame { route, payload } => return self.on_link_frame(route, payload),
+            Input::LinkBroke { route } => return self.lose_link(route),
             Input::Dialed(greeting) => return self.on_dialed(greeting),
         }
         Ok(())
@@ -433,7 +433,8 @@ impl Machine {
     /// Closes the dedicated session of a route, if it has one.
     fn hang_up(&mut self, index: usize) {
         let Some(mut session) = self.cx.routes[index].remove_session() else { return };
-        self.commands.push(Command::HangUp(index, session.close(self.cx.clock.now)));
+        let last_frames = session.close(self.cx.clock.now);
+        self.commands.push(Command::HangUp { route: index, last_frames });
         if self.cx.routes.sessions().next().is_none() {
             *self.cx.client.peer.kind.lock() = SessionKind::Shared;
         }

@@ -50,13 +50,15 @@ enum Input {
     /// Bytes of the client have arrived.
     ClientBytes,
     /// A request with this xid and size. The error is the reply to a request that cannot be decoded.
-    Request(i32, Result<Request, ErrorCode>, usize),
-    /// The client's socket has taken bytes, and this many are left.
-    Sent(usize),
+    Request { xid: i32, request: Result<Request, ErrorCode>, bytes: usize },
+    /// The client's socket has taken bytes, and `unsent` are left.
+    Sent { unsent: usize },
     /// Bytes have arrived on the link of this route.
-    LinkBytes(usize),
-    LinkFrame(usize, Bytes),
-    LinkBroke(usize),
+    LinkBytes { route: usize },
+    /// A whole frame has arrived on the link of this route.
+    LinkFrame { route: usize, payload: Bytes },
+    /// The link of this route has failed or closed.
+    LinkBroke { route: usize },
     /// The dial for which the machine waits has finished, with the server's reply if it has succeeded.
     Dialed(Option<ConnectResponse>),
 }
@@ -66,7 +68,7 @@ enum Command {
     /// Open a link. Only one dial is under way at a time, and it is dropped when the machine stops waiting for it.
     Dial(Dial),
     /// Send these last frames on the link of this route, and close it.
-    HangUp(usize, BytesMut),
+    HangUp { route: usize, last_frames: BytesMut },
 }
 
 /// The command to open a link for a route.
