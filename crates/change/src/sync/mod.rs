@@ -7,6 +7,8 @@
 //! 3. Deletes.
 //! 4. Sequence counters and versions.
 //! 5. The other ACLs, which might have forbidden these writes.
+//!
+//! *Open* always describes an ACL here: an open node is unprotected.
 
 pub(crate) mod overlap;
 pub(crate) mod probe;
@@ -164,7 +166,7 @@ pub async fn plan_sync(
             prober: Prober::new(target.conn, options.dry_run),
             result: PlannedSync::default(),
             phases: Phases::default(),
-            open: Vec::new(),
+            stack: Vec::new(),
             new_top: None,
             skipped: None,
             lacks_acls: false,
@@ -185,11 +187,12 @@ struct Phases {
 }
 
 /// A node of the source whose children are being compared.
-struct OpenNode {
+struct PendingNode {
     path: ZkPath,
     /// The sequence counter of the source, and how far the target is behind after the creates so far.
     counter: u32,
     counter_lag: u32,
+    /// The edit that sets the final ACL. It is planned after the descendants, whose writes it may forbid.
     last_acl: Option<Edit>,
 }
 
@@ -203,7 +206,7 @@ struct Pass<'a> {
     result: PlannedSync,
     phases: Phases,
     /// The ancestors of the current node.
-    open: Vec<OpenNode>,
+    stack: Vec<PendingNode>,
     /// The top of the last subtree that is missing in the target.
     new_top: Option<ZkPath>,
     /// The root of the last subtree that cannot be copied. Its descendants are ignored.
@@ -267,7 +270,7 @@ impl Pass<'_> {
             }
             self.result.ephemerals += 1;
             // One of several roots: nothing specifies what its target should contain.
-            if self.open.is_empty() {
+            if self.stack.is_empty() {
                 self.skipped = Some(path);
                 return Ok(());
             }
@@ -337,15 +340,15 @@ impl Pass<'_> {
             data_differs || (target.is_none() && source.data.len() >= probe::SURELY_FITTING_BYTES);
         let needs = Needs { children: counter > 0, write: is_set || version_steps > 0 };
         let raise = (version_steps > 0).then(|| Edit::RaiseVersion(source.clone()));
-        let mut open = OpenNode { path, counter, counter_lag, last_acl: None };
+        let mut pending = PendingNode { path, counter, counter_lag, last_acl: None };
         let skip = match target {
-            None => self.create(&mut open, source, needs, may_open).await?,
+            None => self.create(&mut pending, source, needs, may_open).await?,
             Some(target) => {
                 let mut skip = None;
                 if acl_differs {
                     let new_data = data_differs.then(|| source.data.clone());
                     skip = self
-                        .set_acl(&mut open, &target, new_data, source.acl, needs, may_open)
+                        .set_acl(&mut pending, &target, new_data, source.acl, needs, may_open)
                         .await?;
                 }
                 if data_differs && skip.is_none() {
@@ -359,7 +362,7 @@ impl Pass<'_> {
             if let Some(raise) = raise {
                 self.phases.counters.push(raise);
             }
-            self.open.push(open);
+            self.stack.push(pending);
         }
         Ok(skip)
     }
@@ -395,17 +398,17 @@ impl Pass<'_> {
         if is_wanted { source.stat.version.cast_unsigned().saturating_sub(from) } else { 0 }
     }
 
-    /// Plans the create of `node`, and notes its ACL in `open` if that must be set later.
+    /// Plans the create of `node`, and notes its ACL in `pending` if that must be set later.
     async fn create(
         &mut self,
-        open: &mut OpenNode,
+        pending: &mut PendingNode,
         mut node: Entry,
         needs: Needs,
         may_open: bool,
     ) -> Result<Skip> {
         let path = node.path.clone();
         let mut ancestors = BTreeSet::new();
-        if self.open.is_empty() {
+        if self.stack.is_empty() {
             ancestors = missing_ancestors(self.target.conn, std::slice::from_ref(&path)).await;
         }
         let new_top = match self.new_top.take().filter(|top| path.is_in(top)) {
@@ -431,8 +434,8 @@ impl Pass<'_> {
         if let Some(why) = self.create_ancestors(ancestors, &node).await? {
             return Ok(Some(why));
         }
-        open.last_acl = grant_temporarily(&mut node, access);
-        if let Some(parent) = self.open.last_mut() {
+        pending.last_acl = grant_temporarily(&mut node, access);
+        if let Some(parent) = self.stack.last_mut() {
             parent.counter_lag = parent.counter_lag.saturating_sub(1);
         }
         node.stat = Stat { version: node.stat.version, ..Stat::default() };
@@ -510,9 +513,15 @@ impl Pass<'_> {
     }
 
     /// Plans the change of the ACL of `target` to `acl`: before its other writes, after them, or in two steps.
+    ///
+    /// The *interim* ACL is in force during those writes, and stays if the plan is interrupted. So it must hide the
+    /// new content from clients that `acl` excludes, and the old data from clients that the old ACL excludes.
+    /// Without an interim ACL, the old one stays until the last phase.
+    ///
+    /// `may_open` waives that protection if this session has no credentials. Otherwise the subtree is then skipped.
     async fn set_acl(
         &mut self,
-        open: &mut OpenNode,
+        pending: &mut PendingNode,
         target: &Entry,
         new_data: Option<Bytes>,
         acl: Vec<Acl>,
@@ -522,47 +531,51 @@ impl Pass<'_> {
         let path = &target.path;
         let gets_content = needs.children || needs.write;
         needs.children |= target.stat.num_children > 0;
-        let missing = path.child(COUNTER_STEP);
-        let first = if gets_content && reveals(&target.acl, &acl) {
-            let mut first = acl.clone();
-            // Neither ACL may show the data that belongs to the other.
-            first
+        let probe_path = path.child(COUNTER_STEP);
+        let interim = if gets_content && reveals(&target.acl, &acl) {
+            // The old ACL would expose the new content, so it must be replaced before the writes.
+            let mut interim = acl.clone();
+            // The old data is still there at that point, so new readers are admitted only after it is overwritten.
+            interim
                 .retain(|entry| !needs.write || !reveals(std::slice::from_ref(entry), &target.acl));
-            let access = if first == acl {
-                self.prober.access(&missing, &acl, needs).await?
+            // This session must still be able to write. If entries were dropped, its own may be among them.
+            let access = if interim == acl {
+                self.prober.access(&probe_path, &acl, needs).await?
             } else {
-                self.prober.access_as_creator(&missing).await?
+                self.prober.access_as_creator(&probe_path).await?
             };
             match access {
                 Access::OnlyIfOpen if may_open => None,
                 Access::OnlyIfOpen => return Ok(Some(needs_credentials(path))),
-                access => Some(first.into_iter().chain(access.extra_entry()).collect()),
+                access => Some(interim.into_iter().chain(access.extra_entry()).collect()),
             }
         } else if needs.children || needs.write {
+            // The old ACL exposes nothing new, but it may forbid writes that the new ACL allows.
             with_write_permissions(&target.acl, &acl).filter(|_| !self.options.dry_run)
         } else {
             None
         };
+        // The last ACL edit follows the write of the data, so it must expect the node in that state.
         let mut written = target.clone();
         if let Some(data) = new_data {
             written.data = data;
             written.stat.version = written.stat.version.wrapping_add(1);
         }
-        let Some(first) = first else {
-            open.last_acl = Some(Edit::SetAcl { before: written, acl });
+        let Some(interim) = interim else {
+            pending.last_acl = Some(Edit::SetAcl { before: written, acl });
             return Ok(None);
         };
-        if first != acl {
-            open.last_acl = Some(Edit::later_acl(after_set_acl(written, first.clone()), acl));
+        if interim != acl {
+            pending.last_acl = Some(Edit::later_acl(after_set_acl(written, interim.clone()), acl));
         }
-        self.phases.first_acls.push(Edit::SetAcl { before: target.clone(), acl: first });
+        self.phases.first_acls.push(Edit::SetAcl { before: target.clone(), acl: interim });
         Ok(None)
     }
 
-    /// Finishes the open nodes that are not ancestors of `next`.
+    /// Finishes the pending nodes that are not ancestors of `next`.
     async fn leave_until(&mut self, next: Option<&ZkPath>) {
-        while let Some(OpenNode { path, counter, counter_lag, last_acl }) =
-            self.open.pop_if(|open| next.is_none_or(|next| !next.is_in(&open.path)))
+        while let Some(PendingNode { path, counter, counter_lag, last_acl }) =
+            self.stack.pop_if(|pending| next.is_none_or(|next| !next.is_in(&pending.path)))
         {
             // `/zk` may be the virtual list of cells, which has no counter.
             if counter_lag > 0
