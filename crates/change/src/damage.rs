@@ -112,10 +112,11 @@ impl Damage {
                 damage.tops.add(path.clone());
             }
             if let Some(why) = irreversibility(&edit) {
-                damage.final_edits += usize::from(why.kind() != ErrorKind::TooLarge);
+                damage.final_edits += usize::from(!is_partly_reversible(&why));
                 damage.irreversible.add(why);
             }
             let Edit::SetAcl { before, acl } = &edit else { continue };
+            // A node that this plan creates has no earlier permissions to widen or lose.
             let is_new = edit.is_later_acl() && before.stat.aversion == 0;
             if !is_new && admits_others(acl, &before.acl) && widened.insert(key_of(path)) {
                 damage.widened.add(path.clone());
@@ -154,6 +155,13 @@ fn irreversibility(edit: &Edit) -> Option<Error> {
         }
         _ => edit.irreversibility(),
     }
+}
+
+/// Whether a rollback still restores the node, given the result of [`irreversibility`].
+///
+/// `TooLarge` there means that only a sequence counter or version is too high to restore.
+fn is_partly_reversible(why: &Error) -> bool {
+    why.kind() == ErrorKind::TooLarge
 }
 
 /// Whether `acl` lets a session with `identities` change the ACL. A wrong password in a `digest` entry is not noticed.
