@@ -59,13 +59,15 @@ pub(super) struct HttpSource {
     pub(super) user: Option<String>,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
-    /// The bytes that this cache reserves, and the gateway's count of them.
-    reserved: (u64, Arc<AtomicU64>),
+    /// The bytes that this cache reserves.
+    reserved_bytes: u64,
+    /// The gateway's count of cached bytes, which includes `reserved_bytes` until this source is dropped.
+    gateway_bytes: Arc<AtomicU64>,
 }
 
 impl Drop for HttpSource {
     fn drop(&mut self) {
-        self.reserved.1.fetch_sub(self.reserved.0, Ordering::Relaxed);
+        self.gateway_bytes.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
     }
 }
 
@@ -107,11 +109,13 @@ impl HttpSources {
         let mut all = self.0.lock();
         if key.is_some() && !all.contains_key(&key) {
             let users = || all.iter().filter(|(key, _)| key.is_some());
-            let has_share =
+            let is_at_client_limit =
                 users().filter(|(_, it)| it.opened_by == client).count() >= MAX_USERS / 2;
-            if has_share || users().count() >= MAX_USERS {
-                let may_close =
-                    |it: &UsedSource| !it.is_in_use() && (!has_share || it.opened_by == client);
+            if is_at_client_limit || users().count() >= MAX_USERS {
+                // Evicts the least recently used idle connection. A client at its limit may only evict its own.
+                let may_close = |it: &UsedSource| {
+                    !it.is_in_use() && (!is_at_client_limit || it.opened_by == client)
+                };
                 let idle = users().filter(|(_, it)| may_close(it));
                 let oldest = idle.min_by_key(|(_, it)| it.used)?.0.clone();
                 all.remove(&oldest);
@@ -171,7 +175,13 @@ impl HttpSource {
         // Any number of clients can miss the cache at once.
         let bounded = ScopedConn::new(uncached.clone()).with_bulk_reads();
         let conn = CachedConn::with_listener(bounded, options, listener);
-        let reserved = (max_bytes, cached_bytes.clone());
-        HttpSource { uncached, conn, user, changes, reserved }
+        HttpSource {
+            uncached,
+            conn,
+            user,
+            changes,
+            reserved_bytes: max_bytes,
+            gateway_bytes: cached_bytes.clone(),
+        }
     }
 }
