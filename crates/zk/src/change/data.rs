@@ -35,7 +35,8 @@ pub(crate) async fn update(
 ) -> Result<bool, Stop> {
     let named = matches.named.clone();
     let paths = planner.paths_of(matches);
-    while planner.is_open() {
+    // After a conflict with another writer, the nodes are read again and `compute` sees their new data.
+    while planner.needs_attempt() {
         let mut missing = Vec::new();
         let mut edit_of = |_, path: &ZkPath, found| match found {
             Found::Node(before) => {
@@ -199,7 +200,7 @@ impl<'a> Puts<'a> {
     /// Writes all puts. Other writers cannot make the change of a single node fail, unless the rules have a version.
     pub(crate) async fn write(mut self, context: &mut Context) -> Result<(), Stop> {
         let total = self.planned + self.unplanned.len();
-        while self.planner.is_open() {
+        while self.planner.needs_attempt() {
             let is_blind = total == 1 && self.planner.gives_up_on_conditions();
             self.plan(is_blind).await;
             report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;

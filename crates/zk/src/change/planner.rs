@@ -92,7 +92,7 @@ enum State {
 /// A change while it is planned.
 ///
 /// A subcommand adds edits and calls [`run`](Self::run). If it can plan again, it repeats its reads and
-/// [`execute`](Self::execute) while the planner [is open](Self::is_open), so that a small change is retried after a conflict.
+/// [`execute`](Self::execute) while the planner [needs an attempt](Self::needs_attempt), so that a small change is retried after a conflict.
 pub(crate) struct Planner<'a> {
     pub(crate) args: &'a PlanArgs,
     pub(crate) conn: Arc<dyn Conn>,
@@ -142,7 +142,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the change has yet to be planned, for the first time or after a conflict.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn needs_attempt(&self) -> bool {
         matches!(self.state, State::Open)
     }
 
@@ -378,13 +378,13 @@ impl<'a> Planner<'a> {
     /// Executes the plan once. Returns whether the nodes are now as it wants them.
     pub(crate) async fn run(mut self, context: &mut Context) -> Result<bool, Stop> {
         self.execute(context).await?;
-        match self.last_conflict.take().filter(|_| self.is_open()) {
+        match self.last_conflict.take().filter(|_| self.needs_attempt()) {
             Some((_, err)) => Err(err.into()),
             None => Ok(self.applied().is_some()),
         }
     }
 
-    /// Executes the plan. The planner stays open if another client has got in the way of a change that asks nothing.
+    /// Executes the plan. Another attempt is needed if another client has got in the way of a change that asks nothing.
     pub(crate) async fn execute(&mut self, context: &mut Context) -> Result<(), Stop> {
         self.state = State::NotApplied;
         let (draft, left_out) = self.finish_draft(context).await?;

@@ -188,7 +188,7 @@ async fn update_all(
     let mut planner = Planner::new(conn.clone(), &update.plan, &nodes.nodes.paths.join(" "));
     planner.consent.accepts_lockouts = update.no_admin;
     failures.into_iter().for_each(|err| planner.fail(err));
-    while planner.is_open() {
+    while planner.needs_attempt() {
         let reads =
             targets.iter().map(|target| (target.path.clone(), update.edits(&*conn, target)));
         planner.add_all(reads.collect(), Depth::Node).await;

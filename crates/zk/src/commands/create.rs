@@ -61,7 +61,7 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
     let paths = planner.paths_of(matches);
     let error = |path: &ZkPath, kind| explain(Error::new("", path, kind), path, &options);
     let create = |path: &ZkPath| Edit::create(path.clone(), data.clone(), options.clone());
-    while planner.is_open() {
+    while planner.needs_attempt() {
         if let Some(path) = &only_path {
             // A sequential node has no name yet, so its parent is read.
             let mut parent_of = |_, parent: &ZkPath, found| match (found, parents) {

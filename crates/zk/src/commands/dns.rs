@@ -230,7 +230,7 @@ async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Res
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), plan, &nodes.paths.join(" "));
     failures.into_iter().for_each(|err| planner.fail(err));
-    while planner.is_open() {
+    while planner.needs_attempt() {
         let reads = targets.iter().map(|name| (name.path.clone(), plan_name_removal(&*conn, name)));
         planner.add_all(reads.collect(), Depth::Node).await;
         planner.execute(context).await?;

@@ -90,7 +90,7 @@ pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), St
     check_one_cell(context, &ops).map_err(|err| name_line(err.into()))?;
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), &args.plan, &file.to_string());
-    while planner.is_open() {
+    while planner.needs_attempt() {
         let added = planner.add_transaction(&first, plan(&*conn, &ops, args.json_check)).await;
         added.map_err(|err| name_line(err.into()))?;
         planner.execute(context).await.map_err(name_line)?;

@@ -212,7 +212,7 @@ impl Moves<'_> {
         let subject = format!("{} {}", self.args.subject(), address::path(&self.args.destination));
         let mut planner = Planner::new(conn.clone(), &self.args.plan, &subject);
         let mut may_be_atomic = true;
-        while planner.is_open() {
+        while planner.needs_attempt() {
             planner.pin(&self.sources()).await;
             let deletes = self.plan(context, &mut planner).await?;
             let copies = planner.plan().cells();

@@ -215,7 +215,7 @@ async fn change(
     failures.into_iter().for_each(|err| planner.fail(err));
     let named = targets.iter().map(|target| &target.path).collect();
     let change = QuotaChange { nodes: &*conn, routes: &routes, named, limits };
-    while planner.is_open() {
+    while planner.needs_attempt() {
         let reads = targets.iter().map(|target| (target.path.clone(), change.plan(target)));
         planner.add_all(reads.collect(), Depth::Node).await;
         planner.execute(context).await?;

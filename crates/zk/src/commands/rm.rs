@@ -72,7 +72,7 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
             *children.entry(parent).or_default() += 1;
         }
     }
-    while planner.is_open() {
+    while planner.needs_attempt() {
         let is_busy = !args.recursive && targets.len() == 1 && planner.gives_up_on_conditions();
         let conn = with_listing_progress(context.conn.clone());
         let removal = Removal { conn: &conn, args: &args, children: &children, is_busy };

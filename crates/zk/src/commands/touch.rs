@@ -45,7 +45,7 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
         if args.only_existing { Parents::Irrelevant } else { Parents::created_if(args.parents) };
     // The `mzxid` of each node at the first attempt. A write of another client since then has touched it, too.
     let mut first_seen = HashMap::new();
-    while planner.is_open() {
+    while planner.needs_attempt() {
         let mut edit_of = |_, path: &ZkPath, found| match found {
             Found::Node(before) => {
                 let is_untouched = *first_seen.entry(path.clone()).or_insert(before.stat.mzxid)
