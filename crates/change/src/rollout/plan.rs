@@ -134,6 +134,16 @@ impl Edit {
         matches!(self, Edit::Create(_) | Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
     }
 
+    /// Whether the edit creates a node or sets its data.
+    fn is_create_or_set(&self) -> bool {
+        matches!(
+            self,
+            Edit::Create(_)
+                | Edit::Set { .. }
+                | Edit::Blind(MultiOp::Create { .. } | MultiOp::Set { .. })
+        )
+    }
+
     /// Whether the edit raises a counter or a version.
     pub(super) fn is_raise(&self) -> bool {
         matches!(self, Edit::RaiseCounter { .. } | Edit::RaiseVersion(_))
@@ -271,6 +281,7 @@ pub struct Plan {
     /// The cells are then written one by one, and a rollback keeps the copies unless it can restore the originals.
     pub is_move: bool,
     cells: Vec<CellPlan>,
+    /// The index in `cells` of each cell name.
     positions: HashMap<String, usize>,
     /// The edits that [`extend`](Extend::extend) has added, each with the key of the ACL that it creates.
     known: HashMap<(&'static str, ZkPath), u64>,
@@ -348,8 +359,11 @@ impl Plan {
         let mut previous: Option<Edit> = None;
         for edit in self.edits() {
             let Ok(edit) = edit else { return false };
-            let is_its_parent = |earlier: Edit| matches!(earlier, Edit::Create(node) if node.data.is_empty() && edit.path().parent().as_ref() == Some(&node.path));
-            if !matches!(edit.name(), "create" | "set") || !previous.is_none_or(is_its_parent) {
+            let is_its_parent = |earlier: Edit| {
+                let Edit::Create(node) = earlier else { return false };
+                node.data.is_empty() && edit.path().parent().as_ref() == Some(&node.path)
+            };
+            if !edit.is_create_or_set() || !previous.is_none_or(is_its_parent) {
                 return false;
             }
             previous = Some(edit);
@@ -367,9 +381,8 @@ impl Plan {
         if *edit.path() == Cells::PREFIX {
             self.merge_cells();
         }
-        if let Some(edits) = self.edits_of(cell_name(edit.path().as_str())) {
-            edits.push(edit);
-        }
+        let edits = self.edits_of(cell_name(edit.path().as_str()));
+        edits.push(edit);
     }
 
     /// Like [`extend`](Extend::extend), for `edits` that may share new parents with earlier edits.
@@ -395,9 +408,7 @@ impl Plan {
         }
         self.unconfirmed.extend(other.unconfirmed);
         for CellPlan { cell, edits, .. } in other.cells {
-            if let Some(own) = self.edits_of(&cell) {
-                own.append(edits);
-            }
+            self.edits_of(&cell).append(edits);
         }
     }
 
@@ -408,15 +419,16 @@ impl Plan {
         Some(removed.edits)
     }
 
-    /// Returns the edits of `cell`, which is added if it is new. It never returns `None`.
-    fn edits_of(&mut self, cell: &str) -> Option<&mut Edits> {
+    /// Returns the edits of `cell`, which is added if it is new.
+    fn edits_of(&mut self, cell: &str) -> &mut Edits {
         let position = self.position(cell).unwrap_or_else(|| {
             let cell = if self.is_one_tree { String::new() } else { cell.to_owned() };
             self.positions.insert(cell.clone(), self.cells.len());
             self.cells.push(CellPlan { cell, edits: Edits::default(), is_atomic: false });
             self.cells.len() - 1
         });
-        self.cells.get_mut(position).map(|plan| &mut plan.edits)
+        // `positions` is updated whenever `cells` changes, so it holds only valid indexes.
+        &mut self.cells[position].edits
     }
 
     pub(crate) fn is_one_tree(&self) -> bool {
