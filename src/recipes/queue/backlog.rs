@@ -172,7 +172,7 @@ impl Backlog {
     }
 
     /// Returns a number that changes with each item that could have been taken.
-    pub(super) fn chances(&self) -> u32 {
+    pub(super) fn generation(&self) -> u32 {
         let undelayed = self.lanes.iter().filter(|lane| !is_delayed(&lane.dir));
         undelayed.map(|lane| lane.arrivals).fold(self.conflicts, u32::wrapping_add)
     }

@@ -448,10 +448,10 @@ impl Queue {
             dirs,
             max,
             limit,
-            misses: 0,
-            waits: 0,
-            is_fresh: false,
-            chances: None,
+            failed_attempts: 0,
+            short_waits: 0,
+            has_relisted: false,
+            generation_at_wait: None,
             place: None,
         };
         let mut may_wait_for_servers = limit.deadline.is_some();
@@ -478,14 +478,15 @@ struct Take<'a> {
     dirs: Dirs,
     max: usize,
     limit: &'a WaitLimit,
-    /// How many steps have claimed nothing since the last wait.
-    misses: u32,
+    /// How many steps have claimed nothing since the last wait. The backoff grows with it.
+    failed_attempts: u32,
     /// How many waits in a row have ended soon. They slow this worker down, so idle workers cost little.
-    waits: usize,
+    short_waits: usize,
     /// Whether this call has discarded the backlog and listed the queue again.
-    is_fresh: bool,
-    /// `Backlog::chances` at the last wait outside the line of idle workers.
-    chances: Option<u32>,
+    has_relisted: bool,
+    /// `Backlog::generation` at the last wait outside the line of idle workers.
+    /// If it differs at the next wait, an item was available and another worker got it.
+    generation_at_wait: Option<u32>,
     /// Its place in that line. The line only saves requests, so after an error the take continues outside.
     place: Option<IdlePlace>,
 }
@@ -494,8 +495,8 @@ impl Take<'_> {
     /// Claims items, or waits for a reason to try again and returns none.
     async fn step(&mut self) -> Result<Vec<Claim>> {
         let Take { queue, limit, .. } = *self;
-        let pause = backoff::after_conflicts(self.misses, Duration::MAX);
-        self.misses = self.misses.saturating_add(1);
+        let pause = backoff::after_conflicts(self.failed_attempts, Duration::MAX);
+        self.failed_attempts = self.failed_attempts.saturating_add(1);
         let backlog = &queue.shared.backlog;
         let mut local = queue.shared.local.subscribe();
         let choice = backlog.lock().await.choose(queue, &self.dirs, self.max).await;
@@ -520,8 +521,8 @@ impl Take<'_> {
                 }
             }
             // An event may still be on its way, so "empty" needs a new listing.
-            Ok(Choice::Wait(_)) if !limit.may_wait && !self.is_fresh => {
-                self.is_fresh = true;
+            Ok(Choice::Wait(_)) if !limit.may_wait && !self.has_relisted => {
+                self.has_relisted = true;
                 backlog.lock().await.invalidate();
             }
             Ok(Choice::Wait(reasons)) => {
@@ -533,7 +534,7 @@ impl Take<'_> {
                 pause.await;
                 self.join_line_if_surplus().await;
                 tokio::select! {
-                    () = self.wait(reasons) => self.misses = 0,
+                    () = self.wait(reasons) => self.failed_attempts = 0,
                     _ = local.changed() => {}
                 }
             }
@@ -552,21 +553,22 @@ impl Take<'_> {
             return;
         }
         let shared = &self.queue.shared;
-        let chances = shared.backlog.lock().await.chances();
+        let generation = shared.backlog.lock().await.generation();
         // Clones share their listings, and wake each other anyway.
         let is_only_clone = shared.local.receiver_count() == 1;
         let has_time = self.limit.deadline.is_none_or(|end| end.remaining() > MIN_TIME_IN_LINE);
-        let has_lost_item = self.chances.replace(chances).is_some_and(|before| before != chances);
+        let has_lost_item =
+            self.generation_at_wait.replace(generation).is_some_and(|before| before != generation);
         if has_lost_item && is_only_clone && has_time {
             // If the line fails, a whole wait outside it comes before the next attempt.
-            self.chances = None;
+            self.generation_at_wait = None;
             self.place = IdlePlace::join(self.queue, &self.dirs.idle).await.ok();
         }
     }
 
     /// Waits for one of the `reasons` to look again, and for this worker's turn.
     async fn wait(&mut self, reasons: Vec<BoxFuture<'static, ()>>) {
-        let pause = IDLE_PAUSES.get(self.waits).unwrap_or(&MAX_IDLE_PAUSE);
+        let pause = IDLE_PAUSES.get(self.short_waits).unwrap_or(&MAX_IDLE_PAUSE);
         let pause = sleep(backoff::between(*pause / 2, *pause));
         let quiet = Moment::after(2 * MAX_IDLE_PAUSE);
         let changed = join(pause, select_all(reasons));
@@ -578,12 +580,12 @@ impl Take<'_> {
             }
             None => drop(changed.await),
         }
-        self.waits = if quiet.is_past() { 0 } else { self.waits + 1 };
+        self.short_waits = if quiet.is_past() { 0 } else { self.short_waits + 1 };
     }
 
     /// Returns the claims that the caller may have, and sets the other items aside.
     async fn usable(&mut self, claims: Vec<Claim>) -> Result<Vec<Claim>> {
-        self.misses = 0;
+        self.failed_attempts = 0;
         let mut usable = Vec::with_capacity(claims.len());
         for mut claim in claims {
             if !claim.decode() {
