@@ -43,16 +43,22 @@ pub(crate) enum Awaited {
 }
 
 /// A running command and its descendants. Dropping it before its end kills them.
+///
+/// Three events are tracked separately, because they can happen in any order: a signal asks the job to stop
+/// (`stop_signal`), the command exits before its descendants (`command_exited_at`), and KILL is scheduled (`kill_at`).
 pub(crate) struct Job {
     processes: Processes,
     awaited: Awaited,
     kill_after: Duration,
     /// The last signal that asked the job to stop.
-    stop: Option<Signal>,
-    exited_at: Option<Moment>,
+    stop_signal: Option<Signal>,
+    /// When the command was first seen to have exited while the job had not ended.
+    command_exited_at: Option<Moment>,
+    /// When all remaining processes get KILL. It only ever moves earlier.
     kill_at: Option<Moment>,
     /// The exit code that replaces the command's success, because a signal has cut its other processes short.
-    cut_short: Option<u8>,
+    failure_code: Option<u8>,
+    /// The reason that was printed last, so that it is not repeated at each tick.
     last_report: &'static str,
 }
 
@@ -76,10 +82,10 @@ impl Job {
             processes,
             awaited,
             kill_after,
-            stop: None,
-            exited_at: None,
+            stop_signal: None,
+            command_exited_at: None,
             kill_at: None,
-            cut_short: None,
+            failure_code: None,
             last_report: "",
         }
     }
@@ -118,10 +124,10 @@ impl Job {
         };
         self.processes.signal(signal, source, reach);
         if stops && !is_service {
-            self.stop = Some(signal);
+            self.stop_signal = Some(signal);
             // This is decided now, because chance decides whether a command exits before the children that stop with it.
             if self.had_background_work() {
-                self.cut_short = Some(signals::exit_code(signal));
+                self.failure_code = Some(signals::exit_code(signal));
             }
             self.awaited = Awaited::AllProcesses;
             // An interactive command may continue after Ctrl-C, so then the time counts from its exit.
@@ -151,7 +157,7 @@ impl Job {
             }
             let mut pause = self.kill_at.map_or(MAX_TICK, Moment::remaining);
             if pause.is_zero() {
-                self.cut_short = Some(KILLED);
+                self.failure_code = Some(KILLED);
                 self.processes.kill();
                 if self.kill_at.is_some_and(|since| since.plus(REPORT_AFTER).is_past()) {
                     self.report("they could not be killed, and may belong to another user");
@@ -169,19 +175,19 @@ impl Job {
     /// Returns the exit code for the command's `status`. A job whose background work was stopped has not succeeded.
     pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
         // The command may have left work in the background while the signal was held back.
-        let stop = self.stop.filter(|_| self.processes.has_stopped_orphan());
-        let cut_short = self.cut_short.or(stop.map(signals::exit_code));
-        cut_short.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
+        let stop = self.stop_signal.filter(|_| self.processes.has_stopped_orphan());
+        let failure_code = self.failure_code.or(stop.map(signals::exit_code));
+        failure_code.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
     }
 
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.
     pub(super) fn may_be_cut_short(&self) -> bool {
-        self.stop.is_none() && self.had_background_work()
+        self.stop_signal.is_none() && self.had_background_work()
     }
 
     /// Whether there were processes that the command did not wait for, so that its exit status does not cover them.
     fn had_background_work(&self) -> bool {
-        self.exited_at.is_some() || self.processes.had_orphans()
+        self.command_exited_at.is_some() || self.processes.had_orphans()
     }
 
     fn has_ended(&mut self) -> bool {
@@ -193,10 +199,12 @@ impl Job {
 
     /// Stops or names the processes that have outlived the command.
     fn handle_remaining(&mut self) {
-        let exited_at = *self.exited_at.get_or_insert_with(Moment::now);
-        if self.stop == Some(Signal::Interrupt) && exited_at.plus(TERM_AFTER).is_past() {
+        let command_exited_at = *self.command_exited_at.get_or_insert_with(Moment::now);
+        if self.stop_signal == Some(Signal::Interrupt)
+            && command_exited_at.plus(TERM_AFTER).is_past()
+        {
             self.forward(Signal::Terminate, SignalSource::Internal);
-        } else if self.kill_at.is_none() && exited_at.plus(REPORT_AFTER).is_past() {
+        } else if self.kill_at.is_none() && command_exited_at.plus(REPORT_AFTER).is_past() {
             self.report(
                 "the command has exited; pass --leave-daemons to wait only for the command",
             );
