@@ -11,6 +11,7 @@ use clap::CommandFactory as _;
 use zkcells::internal::telemetry;
 use zkcells::internal::tree::{Consistency, Source};
 use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
+use zkcells_data::offline::OfflineConn;
 
 use super::child::signals::{
     SECOND_SIGNAL_DELAY, SignalHandler, SignalOwner, Signals, signal_after,
@@ -96,8 +97,10 @@ fn start_error(err: std::io::Error) -> Error {
     Error::new("start", "", ErrorKind::Io).with_cause(err)
 }
 
-async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
-    // Before signals are handled, so that they end a long read.
+/// Reads the tree of `--offline`, if that option is given.
+///
+/// `zk doctor` diagnoses corrupt files, so it gets such an error as input instead of failing with it.
+fn open_offline(args: &mut Args) -> Result<Option<OfflineConn>, Error> {
     let server_config = args.options.files.follow_server_config()?;
     let files = &args.options.files;
     if let Subcommand::Doctor(doctor) = &mut args.subcommand {
@@ -112,6 +115,12 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
         }
         (opened, _) => opened.transpose()?,
     };
+    Ok(offline)
+}
+
+async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
+    // Before signals are handled, so that they end a long read.
+    let offline = open_offline(&mut args)?;
     let mut signals = Signals::new().map_err(start_error)?;
     let mode = args.run_mode();
     let RunMode { give_up_after, is_single_ensemble, waits, .. } = mode;
@@ -136,7 +145,7 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     let consistency = offline.as_ref().filter(|_| !is_backup).map(Source::consistency);
     context.offline = offline;
     context.wait_limit = args.options.timeout.filter(|_| waits);
-    context.offline_options = files.options();
+    context.offline_options = args.options.files.options();
     let close_timeout =
         if args.subcommand.only_reads() { CLOSE_TIMEOUT_AFTER_READS } else { timeout };
     let extra_conns = context.extra_conns.clone();
