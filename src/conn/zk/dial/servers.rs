@@ -315,15 +315,18 @@ impl Servers {
         self.resolver.survey_started();
         // Unlike a sum, this cannot overflow.
         let deadline = sleep(limit).deadline();
+        // A response shortens the wait, so that a silent address does not delay the dial.
         let mut stop_at = deadline;
         let lookups = timeout_at(deadline, self.resolver.addresses()).await.unwrap_or_default();
         let mut lookups: FuturesUnordered<_> = lookups.into_iter().collect();
         let mut resolved: Vec<(String, Vec<SocketAddr>)> = Vec::new();
         let mut probes = FuturesUnordered::new();
-        let mut known = HashSet::new();
+        let mut probed_endpoints = HashSet::new();
         let mut results: Vec<(ProbedServer, ProbeResult)> = Vec::new();
         let mut failures = HostFailures::default();
-        let mut recovering = FuturesUnordered::new();
+        let mut retries = FuturesUnordered::new();
+        // Each host moves from `lookups` to `resolved`, and each of its addresses from `probes` to `results`.
+        // An address that is down also enters `retries`. Those may never finish, so they do not keep the loop going.
         while !(lookups.is_empty() && probes.is_empty()) {
             let (found, result): (ProbedServer, ProbeResult) = tokio::select! {
                 Some((host, found)) = lookups.next() => {
@@ -333,7 +336,8 @@ impl Servers {
                     });
                     for &address in &addresses {
                         // Several names may have the same address, but not the same certificate.
-                        if !skipped.contains(&address) && known.insert((address, encryption.map(|_| host.clone()))) {
+                        let endpoint = (address, encryption.map(|_| host.clone()));
+                        if !skipped.contains(&address) && probed_endpoints.insert(endpoint) {
                             probes.push(self.probe_server(ProbedServer::new(host.clone(), address, encryption.cloned())));
                         }
                     }
@@ -341,7 +345,7 @@ impl Servers {
                     continue;
                 }
                 Some(probed) = probes.next() => probed,
-                Some(probed) = recovering.next() => probed,
+                Some(probed) = retries.next() => probed,
                 () = sleep_until(stop_at) => break,
             };
             if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
@@ -358,10 +362,11 @@ impl Servers {
                     stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
                 }
                 ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                    recovering.push(self.probe_until_up(found.clone()));
+                    retries.push(self.probe_until_up(found.clone()));
                 }
                 _ => {}
             }
+            // The result of a retry replaces the earlier failure.
             results.retain(|(old, _)| old.address != found.address || old.host != found.host);
             results.push((found, result));
         }
@@ -378,6 +383,7 @@ impl Servers {
             }
         }
         let mut hosts: Vec<_> = resolved.into_iter().map(|(_, addresses)| addresses).collect();
+        // A host whose lookup is unfinished still counts, with no addresses.
         hosts.extend(vec![Vec::<SocketAddr>::new(); lookups.len()]);
         let mix = self
             .versions
