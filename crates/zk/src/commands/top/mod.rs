@@ -1,28 +1,22 @@
 //! `zk top`: shows the busiest clients of a cell's servers, or the busiest clients and paths of a gateway.
 
+mod gateway_client;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
-use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use clap::ValueEnum as _;
-use hyper_util::rt::TokioIo;
-use zkcells::internal::servers::connect_to_host;
-use zkcells::{CellName, Error, ErrorKind, Secret, Tls};
+use zkcells::{CellName, Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{ClientTraffic, Traffic, TrafficMeter};
 use zkcells_server::top::{ClientRow, MAX_ROWS, TopOrder, TopReport, TopRow, busiest_clients};
 
+use self::gateway_client::GatewayClient;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::ensembles::{ProbeArgs, cells_named, target_of};
 use crate::term::describe::{printable, short_text};
 use crate::term::output::{Output, print_error, table};
 
-/// The size limit of a report.
-const MAX_REPLY: usize = 4 << 20;
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The arguments of `zk top`.
@@ -92,107 +86,6 @@ impl TopArgs {
     pub(super) fn gateway_url(&self) -> Option<&str> {
         self.gateway_url.as_deref().filter(|_| self.cell.is_none())
     }
-}
-
-/// The HTTP port of a gateway.
-struct Source {
-    /// The host, with its port.
-    host: String,
-    tls: Option<Tls>,
-    /// The path and the query.
-    target: String,
-    authorization: Option<HeaderValue>,
-}
-
-impl Source {
-    fn new(url: &str, args: &TopArgs, tls: Option<Tls>) -> Result<Self, String> {
-        let expected = "expected a URL without credentials, such as http://gateway.example:8080";
-        let scheme = if url.contains("://") { "" } else { "http://" };
-        let url: Uri = [scheme, url].concat().parse().map_err(|_| expected)?;
-        let authority = url.authority().filter(|it| !it.as_str().contains('@')).ok_or(expected)?;
-        let (tls, default_port) = match url.scheme_str() {
-            Some("http") if !scheme.is_empty() => (None, 8080),
-            Some("http") => (None, 80),
-            Some("https") => (Some(tls.unwrap_or_default()), 443),
-            _ => return Err(expected.into()),
-        };
-        let host = match authority.port_u16() {
-            Some(_) => authority.to_string(),
-            None if authority == authority.host() => format!("{authority}:{default_port}"),
-            None => return Err(expected.into()),
-        };
-        let order = args.by.to_possible_value();
-        let base = url.path().trim_end_matches('/').trim_end_matches("/v1/top");
-        let order = order.as_ref().map(|it| it.get_name());
-        let target = format!("{base}/v1/top?by={}&limit={}", order.unwrap_or_default(), args.limit);
-        Ok(Source { host, tls, target, authorization: authorization(args)? })
-    }
-
-    async fn fetch(&self) -> Result<TopReport, String> {
-        let stream = connect_to_host(&self.host, self.tls.clone()).await;
-        let stream =
-            stream.map_err(|why| format!("{why}; name the --http address of a gateway"))?;
-        let mut request = Request::get(&self.target).header(header::HOST, &self.host);
-        if let Some(authorization) = &self.authorization {
-            request = request.header(header::AUTHORIZATION, authorization);
-        }
-        let request = request.body(Body::empty()).map_err(|err| err.to_string())?;
-        let exchange = async {
-            let (mut sender, connection) =
-                hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-            let reply = async move {
-                let reply = sender.send_request(request).await.ok()?;
-                Some((
-                    reply.status(),
-                    to_bytes(Body::new(reply.into_body()), MAX_REPLY).await.ok()?,
-                ))
-            };
-            // The connection closes when the reply is read, or has failed.
-            tokio::join!(reply, connection).0
-        };
-        let (status, body) = exchange.await.ok_or(if self.tls.is_some() {
-            "no HTTP reply; name the --http address of a gateway, and pass --tls-cert if it requires a client certificate"
-        } else {
-            "no HTTP reply; name the --http address of a gateway, with https:// if it has TLS"
-        })?;
-        match status {
-            StatusCode::OK => serde_json::from_slice(&body).map_err(|_| {
-                "the reply is not a traffic report; name the --http address of a gateway".into()
-            }),
-            StatusCode::UNAUTHORIZED if self.authorization.is_none() => {
-                Err("the gateway requires a login; pass --token-file or --password-file".into())
-            }
-            StatusCode::UNAUTHORIZED => Err("the gateway has rejected the credentials".into()),
-            StatusCode::NOT_FOUND if body.is_empty() => {
-                Err("no report here; name the --http address of a gateway, not --metrics".into())
-            }
-            status => {
-                let text = String::from_utf8_lossy(&body);
-                let json = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-                let why = json.get("error").and_then(|why| why.as_str()).unwrap_or(&text);
-                let why: String = printable(why.trim()).chars().take(300).collect();
-                Err(format!("status {}: {why}", status.as_u16()))
-            }
-        }
-    }
-}
-
-fn authorization(args: &TopArgs) -> Result<Option<HeaderValue>, String> {
-    let (file, scheme) = match (&args.token_file, &args.password_file) {
-        (Some(file), _) => (file, "Bearer"),
-        (None, Some(file)) => (file, "Basic"),
-        (None, None) => return Ok(None),
-    };
-    let secret = Secret::from_file(file)?;
-    // The gateway's own files work, too: their first account is used.
-    let is_account = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    let line = secret.expose().lines().find(is_account).unwrap_or_default();
-    let token = line.split_once(':').map_or(line, |(_name, token)| token);
-    let line = if scheme == "Basic" { STANDARD.encode(line) } else { token.trim().into() };
-    let value = HeaderValue::try_from(format!("{scheme} {line}"));
-    let mut value = value.map_err(|_| format!("{} has control characters", file.display()))?;
-    value.set_sensitive(true);
-    Ok(Some(value))
 }
 
 pub(super) async fn run(context: &mut Context, args: TopArgs) -> Result<(), Stop> {
@@ -281,17 +174,17 @@ fn print_servers(out: &mut Output, args: &TopArgs, sample: Traffic) -> Result<()
 async fn show_gateway(context: &mut Context, url: &str, args: &TopArgs) -> Result<(), Stop> {
     let tls = context.cells.cell(&CellName::local()).ok().and_then(|cell| cell.tls);
     let failed = |host: &str, why| Error::new("top", host, ErrorKind::Io).with_detail(why);
-    let source = Source::new(url, args, tls)
+    let gateway = GatewayClient::new(url, args, tls)
         .map_err(|why| Error::new("top", "", ErrorKind::BadArguments).with_detail(why))?;
     let mut has_report = false;
     loop {
-        let fetched = tokio::time::timeout(context.timeout, source.fetch()).await;
+        let fetched = tokio::time::timeout(context.timeout, gateway.fetch()).await;
         let late = || format!("no reply within {}", humantime::format_duration(context.timeout));
         match fetched.unwrap_or_else(|_| Err(late())) {
             Ok(report) => print(&mut context.out, args, &report)?,
             // The gateway may be restarting.
-            Err(why) if has_report => print_error(&failed(&source.host, why)),
-            Err(why) => return Err(failed(&source.host, why).into()),
+            Err(why) if has_report => print_error(&failed(&gateway.host, why)),
+            Err(why) => return Err(failed(&gateway.host, why).into()),
         }
         if args.once {
             return Ok(());
