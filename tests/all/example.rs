@@ -1,4 +1,4 @@
-//! The examples `service` and `jobs`, run as a user would run them.
+//! The examples, run as a user would run them.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -26,7 +26,11 @@ struct Service {
 
 impl Service {
     fn start(environment: &[(&str, &str)]) -> Service {
-        let mut command = example("service");
+        Service::of("service", environment)
+    }
+
+    fn of(name: &str, environment: &[(&str, &str)]) -> Service {
+        let mut command = example(name);
         command.envs(environment.iter().copied());
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
         let mut child = child.expect("build it before: cargo build --examples");
@@ -95,4 +99,24 @@ fn a_restarted_instance_registers_again() {
     first.until("instances=2");
     first.stop();
     second.stop();
+}
+
+// For the unit test in it.
+#[path = "../../examples/tablets.rs"]
+#[expect(dead_code, reason = "its main function runs in another process")]
+mod tablets;
+
+#[test]
+fn the_tablet_is_listed_beside_a_dead_cell() {
+    let service = Service::of("tablets", &[]);
+    service.until(" is at 10.0.0.7:3306");
+    service.until("/zk/sjc");
+}
+
+#[test]
+fn the_code_blocks_of_the_library_guide_are_the_example() {
+    let guide = include_str!(concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/library.md"));
+    let example = include_str!(concat!(env!("ZKCELLS_REPOSITORY"), "/examples/tablets.rs"));
+    let blocks: Vec<_> = guide.split("```").filter_map(|it| it.strip_prefix("rust\n")).collect();
+    assert_eq!(blocks.join("\n"), example.split_once("\n\n").unwrap().1);
 }

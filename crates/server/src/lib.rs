@@ -545,8 +545,8 @@ impl std::fmt::Debug for Server {
 mod gateway_guide {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../etc/docs/library.md")]
-mod library_guide {}
+#[doc = include_str!("../../../etc/docs/recipes.md")]
+mod recipes_guide {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/tutorial.md")]
