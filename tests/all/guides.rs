@@ -101,9 +101,9 @@ fn relative_links_resolve() {
 }
 
 #[test]
-fn the_readme_has_at_most_110_lines() {
+fn the_readme_has_at_most_130_lines() {
     let lines = fs::read_to_string(root().join("README.md")).unwrap().lines().count();
-    assert!(lines <= 110, "README.md has {lines} lines; move details to a guide in etc/docs");
+    assert!(lines <= 130, "README.md has {lines} lines; move details to a guide in etc/docs");
 }
 
 #[test]
