@@ -1,7 +1,7 @@
 # For the scripts in tests/long.d: their settings, their servers, `drill` and `use_zookeeper`.
 
-cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
-source tests/build.sh
+cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
+source tests/lib/build.sh
 [[ ${ZKCELLS_LONG:-0} != 0 ]] || unset ZKCELLS_LONG
 export ZKCELLS_AGE=${ZKCELLS_AGE:-$RANDOM}
 export RUST_BACKTRACE=0 CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-auto}

@@ -1,6 +1,6 @@
 # For the simulations in tests/long.d.
 
-source tests/build.sh
+source tests/lib/build.sh
 export RUST_BACKTRACE=0
 
 # Runs the test $3 of the binary $1 with $2 seeds, on all cores. ZKCELLS_RUNS replaces that number.

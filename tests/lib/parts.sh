@@ -1,6 +1,6 @@
 # For tests/run and tests/long.d/real-time: runs parts concurrently, each with a log in target/test-logs.
 
-source tests/build.sh
+source tests/lib/build.sh
 logs=target/test-logs
 
 # Builds the tests, and deletes the logs of the last run.
