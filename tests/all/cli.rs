@@ -14,7 +14,7 @@ use crate::support::command::{
 use crate::transcript::Sandbox;
 
 fn directory() -> PathBuf {
-    Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/cli")
+    Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/transcripts")
 }
 
 /// Returns a new directory with the demo cells.
