@@ -21,7 +21,7 @@ use crate::support::random::{random, rounds};
 use crate::support::servers::ask;
 use crate::support::soon;
 
-#[path = "../../fuzz/play.rs"]
+#[path = "../fuzz/play.rs"]
 mod play;
 
 async fn server() -> (Server, String) {
@@ -352,7 +352,7 @@ fn inputs_of_the_fuzzer_do_no_harm() {
     command.args(["test-server", "--port", "0", "--tick", "50ms"]).stderr(Stdio::piped());
     let mut process = Process::of(&mut command, 1);
     let address = process.1[0].parse().unwrap();
-    let inputs = std::fs::read_dir(file("fuzz/corpus/client")).unwrap();
+    let inputs = std::fs::read_dir(file("tests/fuzz/corpus/client")).unwrap();
     let inputs: Vec<_> = inputs.map(|it| std::fs::read(it.unwrap().path()).unwrap()).collect();
     let mut rng = random("inputs");
     for input in &inputs {
