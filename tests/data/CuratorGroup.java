@@ -1,4 +1,4 @@
-// A Curator client for `tests/all/groups.rs`.
+// A Curator client for `tests/all/recipes/groups.rs`.
 //
 //     CuratorGroup PATH SERVERS
 //

@@ -1,4 +1,4 @@
-"""A Kazoo client for `tests/all/groups.rs`.
+"""A Kazoo client for `tests/all/recipes/groups.rs`.
 
     kazoo_party.py PATH SERVERS
 

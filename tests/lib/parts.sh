@@ -22,7 +22,7 @@ part() {
     trap 'kill $!; exit 143' TERM
     wait $! && touch "$ZKCELLS_RUN/$name.passed" || result=FAILED
     ! grep -q '^test result: ' "$logs/$name" || counts=$(count_tests "$logs/$name")
-    printf '%-36s %-6s %4d s  %s\n' "$name" $result $((SECONDS - start)) "$counts"
+    printf '%-44s %-6s %4d s  %s\n' "$name" $result $((SECONDS - start)) "$counts"
 }
 
 declare -A modules=()
@@ -33,7 +33,8 @@ run_modules() {
     local jobs=$1 name module names
     shift
     for name; do
-        [[ ${name/::real_time::/::} =~ ^([^:]+(::[^:]+)?):: ]]
+        # The folder, the module and its submodule, if any.
+        [[ ${name/::real_time::/::} =~ ^([^:]+(::[^:]+){0,2}):: ]]
         modules[${BASH_REMATCH[1]}]+=" $name"
     done
     for module in $(printf '%s\n' "${!modules[@]}" | sort); do

@@ -1,0 +1,5 @@
+//! The library's API as a whole.
+
+mod ergonomics;
+mod refusals;
+mod vitess;

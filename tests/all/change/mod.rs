@@ -1,0 +1,7 @@
+//! Plans, their execution and their rollback.
+
+mod copies;
+mod moves;
+mod plans;
+mod rollouts;
+mod subcommands;

@@ -1,0 +1,1034 @@
+//! Runs every subcommand that changes nodes through the same cases, and checks that undo knows its tree.
+
+use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use zkcells::fault::OpKind;
+use zkcells::internal::MAX_REQUEST;
+use zkcells_server::Server;
+use zkcells_testkit::proxy::FaultProxy;
+
+use crate::support::command::{
+    Outcome, Workdir, mask_change_tags, outcome, signal, with_change_ids, with_default_signals,
+};
+use crate::support::until;
+
+/// How a subcommand writes.
+#[derive(Clone, Copy, PartialEq)]
+enum Writes {
+    /// It creates or sets one node, and creates its missing parents.
+    Routine,
+    Plan,
+    /// Its dry run compares trees, so it exits with 3.
+    Comparison,
+}
+
+/// One change to the cell `a` for each subcommand that has `--dry-run`.
+const CHANGES: [(&str, Writes); 25] = [
+    ("create /zk/a/app/new data", Writes::Routine),
+    ("create -s /zk/a/app/job-", Writes::Routine),
+    ("touch /zk/a/app/new", Writes::Routine),
+    ("set /zk/a/app/config {}", Writes::Routine),
+    ("patch /zk/a/app/config pool=2", Writes::Routine),
+    ("edit /zk/a/app/config", Writes::Routine),
+    ("rm -r /zk/a/app/dir", Writes::Plan),
+    ("multi ops", Writes::Plan),
+    ("apply plan", Writes::Plan),
+    ("cp ops /zk/a/app/new", Writes::Routine),
+    ("cp -r /zk/b/app/dir /zk/a/app/new", Writes::Plan),
+    ("unzip dir.zip /zk/a/app", Writes::Routine),
+    ("acl set world:anyone:ra /zk/a/app/config", Writes::Plan),
+    ("acl add ip:10.0.0.1:r /zk/a/app/config", Writes::Plan),
+    ("acl remove ip:10.0.0.2 /zk/a/app/name", Writes::Plan),
+    ("chmod n-w /zk/a/app/config", Writes::Plan),
+    ("dns set /zk/a/app/name 10.0.0.2", Writes::Routine),
+    ("dns rm /zk/a/app/name", Writes::Plan),
+    ("sync /zk/b/app/dir /zk/a/app/new", Writes::Comparison),
+    ("sync dir:files /zk/a/app/dir", Writes::Comparison),
+    ("restore dir.zst /zk/a/app/new", Writes::Comparison),
+    ("mv /zk/a/app/dir /zk/a/app/new", Writes::Plan),
+    ("mv /zk/a/app/dir /zk/b/app/moved", Writes::Plan),
+    ("quota set --nodes 50 /zk/a/app", Writes::Plan),
+    ("quota remove /zk/a/limited", Writes::Plan),
+];
+
+/// The other subcommands with `--dry-run`. They change ensembles, or are the inverse of a change above.
+const OTHERS: [&str; 2] = ["member", "undo"];
+
+/// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
+struct Fleet {
+    workdir: Workdir,
+    proxy: FaultProxy,
+    _servers: [Server; 2],
+}
+
+impl Fleet {
+    async fn start() -> Fleet {
+        let tree =
+            json!({"/app/config": r#"{"pool":1}"#, "/app/dir/leaf": "data", "/app/name": ""});
+        let start = async || {
+            Server::memory().with_tree(tree.to_string()).unwrap().bind("127.0.0.1:0").await.unwrap()
+        };
+        let servers = [start().await, start().await];
+        let proxy = FaultProxy::start(&servers[0].connect_string()).await.unwrap();
+        let config = |a: String| {
+            json!({"a": {"addrs": a, "root": "/"}, "b": {"addrs": servers[1].address(), "root": "/"}}).to_string()
+        };
+        let workdir = Workdir::new(&config(servers[0].connect_string()));
+        std::fs::write(workdir.dir.join("slow.json"), config(proxy.addr())).unwrap();
+        std::fs::write(workdir.dir.join("dead.json"), config("127.0.0.1:1".into())).unwrap();
+        let fleet = Fleet { workdir, proxy, _servers: servers };
+        fleet.ok("export ZK_JOURNAL=off; zk dns set /zk/a/app/name 10.0.0.1; mkdir files; echo new > files/leaf
+            zk acl add ip:10.0.0.2:r /zk/a/app/name
+            zk touch /zk/a/limited; zk quota set --nodes 5 /zk/a/limited; zk quota get /zk/a > quotas
+            printf 'set /zk/a/app/config []\\nrm /zk/a/app/dir/leaf' > ops; zk set /zk/a/app/config [] --save plan
+            zk zip /zk/b/app/dir dir.zip; zk backup /zk/b/app/dir -o dir.zst; zk backup /zk/a/app -o before.zst");
+        fleet
+    }
+
+    fn command(&self, script: &str) -> Command {
+        let mut shell = with_default_signals("sh");
+        crate::cli::transcripts::prepare(&mut shell);
+        shell
+            .args(["-ec", &with_change_ids(script)])
+            .current_dir(&self.workdir.dir)
+            .stdin(Stdio::null());
+        shell
+            .env("ZK_CLIENT_CONFIG", "cells.json")
+            .env("ZK_CLIENT_LOCAL_CELL", "a")
+            .env("ZK_TIMEOUT", "60s");
+        shell.env("ZK_JOURNAL", "journal").env("TMPDIR", ".").env("VISUAL", "sed -i s/1/2/");
+        shell
+    }
+
+    fn sh(&self, script: &str) -> Outcome {
+        let (code, stdout, stderr) =
+            tokio::task::block_in_place(|| outcome(self.command(script).output().unwrap()));
+        (code, stdout, mask_change_tags(&stderr, ""))
+    }
+
+    fn ok(&self, script: &str) -> String {
+        let (code, stdout, stderr) = self.sh(script);
+        assert_eq!(code, Some(0), "{script}: {stdout}{stderr}");
+        stdout
+    }
+
+    /// Checks that each script exits with its code, and prints its message to standard error.
+    fn assert_all(&self, rows: &[(&str, i32, &str)]) {
+        let mut wrong = Vec::new();
+        for (script, expected, message) in rows {
+            let (code, _, stderr) = self.sh(script);
+            if code != Some(*expected) || !stderr.contains(message) {
+                wrong.push(format!(
+                    "{script}: expected {expected} {message:?}, found {code:?} {stderr}"
+                ));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+
+    /// Whether the cell `a` has its first nodes, data, ACLs and quotas.
+    fn is_unchanged(&self) -> bool {
+        self.sh("zk diff before.zst /zk/a/app && ! zk stat /zk/b/app/moved && zk quota get /zk/a | diff quotas -").0 == Some(0)
+    }
+}
+
+/// Returns a script that runs `zk words` on a terminal, and `meanwhile` before it confirms. The output is in `out`.
+fn while_asking(words: &str, meanwhile: &str) -> String {
+    format!(
+        "{{ for _ in $(seq 3000); do grep -qs 'apply this plan' out && break; sleep 0.1; done
+          {{ {meanwhile}; }} > /dev/null; echo y
+        }} | python3 -uc 'import pty, sys; pty.spawn(sys.argv[1:])' zk {words} > out"
+    )
+}
+
+/// Checks that each object in the array `json` has the `required` keys, and no others than the `optional` ones.
+fn assert_shape(json: &str, required: &[&str], optional: &[&str]) {
+    let items: Vec<serde_json::Map<String, Value>> = serde_json::from_str(json).expect(json);
+    assert!(!items.is_empty());
+    for item in items {
+        assert!(required.iter().all(|key| item.contains_key(*key)), "{json}");
+        assert!(
+            item.keys().all(|key| required.contains(&&**key) || optional.contains(&&**key)),
+            "{json}"
+        );
+    }
+}
+
+/// Adds the subcommands below `words` that have `--dry-run` to `found`.
+fn find_writers(workdir: &Workdir, words: &[&str], found: &mut BTreeSet<String>) {
+    let help = workdir.run(&[words, &["--help"]].concat()).1;
+    if help.lines().any(|line| line.trim_start().starts_with("-n, --dry-run")) {
+        found.insert(words.join(" "));
+    }
+    let Some((_, commands)) = help.split_once("Commands:\n") else { return };
+    for line in
+        commands.lines().take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "))
+    {
+        let name = line.split_whitespace().next().unwrap();
+        if name != "help" {
+            find_writers(workdir, &[words, &[name]].concat(), found);
+        }
+    }
+}
+
+#[test]
+fn the_table_has_each_subcommand_with_a_dry_run() {
+    let workdir = Workdir::new("{}");
+    let reference =
+        std::fs::read_to_string(concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/reference.md"))
+            .unwrap();
+    let mut found = BTreeSet::new();
+    // The reference is generated from the parser.
+    for name in reference.lines().filter_map(|line| line.strip_prefix("### zk ")) {
+        find_writers(&workdir, &name.split(' ').collect::<Vec<_>>(), &mut found);
+    }
+    assert!(found.len() > 20, "{found:?}");
+    for name in found {
+        let is_tested = CHANGES.iter().any(|(change, _)| change.starts_with(&format!("{name} ")));
+        assert!(is_tested || OTHERS.iter().any(|other| name.starts_with(other)), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_a_dead_cell_and_an_unwritable_journal_change_nothing() {
+    let fleet = Fleet::start().await;
+    fleet.ok("mkdir -m 777 shared");
+    for (change, writes) in CHANGES {
+        let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --dry-run --json"));
+        assert_eq!(
+            code,
+            Some(if writes == Writes::Comparison { 3 } else { 0 }),
+            "{change}: {stderr}"
+        );
+        for flag in ["--dry-run", "--yes"] {
+            let (code, _, stderr) =
+                fleet.sh(&format!("zk --config dead.json --timeout 100ms {change} {flag}"));
+            assert_eq!(code, Some(1), "{change} {flag}: {stderr}");
+        }
+        assert_shape(&stdout, &["path", "action", "cell"], &["details"]);
+        let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=shared zk {change} --yes"));
+        assert!(code == Some(1) && stderr.contains("--no-undo"), "{change}: {stderr}");
+        assert!(fleet.is_unchanged(), "{change}");
+    }
+    assert_eq!(fleet.ok("zk undo --list"), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_can_be_undone_and_redone_and_prints_its_id_unless_it_is_routine() {
+    for (change, writes) in CHANGES {
+        let fleet = Fleet::start().await;
+        let (code, stdout, stderr) = fleet.sh(&format!("zk {change} --yes --json"));
+        assert!(code == Some(0) && !fleet.is_unchanged(), "{change}: {stderr}");
+        let has_id = stderr.contains("zk undo 1 reverts it");
+        assert_eq!(has_id, writes != Writes::Routine, "{change}: {stderr}");
+        assert_shape(&stdout, &["path", "action", "cell", "outcome", "change"], &[]);
+        let undone = fleet.ok("zk backup /zk/a/app -o after.zst; zk undo 1 --yes --json");
+        assert_shape(&undone, &["path", "action", "cell", "outcome", "change"], &[]);
+        assert!(fleet.is_unchanged(), "{change}");
+        fleet.ok("zk undo 2 --yes; zk diff after.zst /zk/a/app");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
+    // Only the reply has the name of a sequential node.
+    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
+        let fleet = Fleet::start().await;
+        fleet.proxy.swallow_reply(OpKind::Write);
+        let mut command =
+            fleet.command(&format!("exec zk --config slow.json {change} --yes --json"));
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        until("the first connection", || async { fleet.proxy.opened() > 0 }).await;
+        fleet.proxy.until(|counts| counts.swallowed == 1).await;
+        signal(child.id(), "-INT");
+        let (code, stdout, stderr) =
+            tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
+        assert!(
+            matches!(code, Some(130 | 0)) && stderr.contains("zk undo 1"),
+            "{change}: {stderr}"
+        );
+        assert!(stdout.is_empty() || serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
+        assert!(!fleet.is_unchanged(), "{change}");
+        fleet.ok("zk --config slow.json undo 1 --yes");
+        assert!(fleet.is_unchanged(), "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_refuse_trees_that_overlap() {
+    let fleet = Fleet::start().await;
+    for subcommand in ["cp -r", "sync", "mv"] {
+        for flags in ["--dry-run", "--yes", "--yes --check true", "--save new.plan"] {
+            let (code, _, stderr) =
+                fleet.sh(&format!("zk {subcommand} /zk/a/app /zk/local/app/dir/new {flags}"));
+            assert!(
+                code == Some(1) && stderr.contains("overlaps"),
+                "{subcommand} {flags}: {stderr}"
+            );
+        }
+    }
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_is_not_used_on_another_tree_at_the_same_address() {
+    let start = async |address: &str, tree: &str| {
+        Server::memory().with_tree(tree).unwrap().bind(address).await.unwrap()
+    };
+    let address = crate::support::servers::unused_address().to_string();
+    let fleet = Fleet::start().await;
+    let zk = |words: &str| fleet.sh(&format!("zk --server {address} {words}"));
+    let staging = start(&address, r#"{"/t/flags/skip-auth": "on", "/top": ""}"#).await;
+    for change in ["rm /t/flags/skip-auth", "rm /top", "create /t/flags/new --save new.plan"] {
+        assert_eq!(zk(change).0, Some(0), "{change}");
+    }
+    staging.stop().await;
+    let production = start(&address, r#"{"/a/b/c": "", "/t/flags/other": ""}"#).await;
+    for words in ["undo 1 --yes", "undo 2 --yes", "apply new.plan --yes"] {
+        let (code, _, stderr) = zk(words);
+        assert!(code == Some(1) && stderr.contains("another tree"), "{words}: {stderr}");
+    }
+    assert_eq!(zk("ls /t/flags").1, "other\n");
+    assert_eq!(zk("undo 1 --yes --other-tree").0, Some(0));
+    assert_eq!(zk("cat /t/flags/skip-auth").1, "on");
+    drop(production);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_knows_its_tree_after_other_undos_and_suspects_another_address() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk patch /zk/a/app/config pool=2; zk rm -r --force-top /zk/a/app; zk undo 2 --yes");
+    // A copy of the data directory would have the same nodes, so only the user can tell.
+    let (code, _, stderr) = fleet.sh("zk --config slow.json undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("--other-tree"), "{stderr}");
+    fleet.ok("zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_offers_a_change_that_was_redone() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        "zk touch /zk/a/app/older; zk set /zk/a/app/config []; zk undo 2 --yes; zk undo 3 --yes",
+    );
+    assert!(fleet.ok("zk undo --dry-run").contains("/zk/a/app/config"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canary_that_had_the_change_must_keep_it() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("zk patch /zk/a/app/config pool=2
+        zk patch '/zk/*/app/config' pool=2 --yes --first a --check 'zk patch /zk/a/app/config pool=1'");
+    assert!(code == Some(1) && stderr.contains("has changed since"), "{stderr}");
+    assert_eq!(fleet.ok("zk cat /zk/b/app/config"), r#"{"pool":1}"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_several_subtrees_is_one_change() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk cp -r '/zk/b/app/*' /zk/a/app/new/; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_does_not_restore_a_node_that_an_interrupted_sync_has_only_listed() {
+    let fleet = Fleet::start().await;
+    // The new node is too large to share a transaction with the delete.
+    fleet.ok(
+        "export ZK_JOURNAL=off; seq 20000 | zk cp - /zk/b/app/dir/new; zk touch /zk/a/app/dir/job",
+    );
+    fleet.proxy.swallow_reply(OpKind::Write);
+    let mut sync =
+        fleet.command("exec zk --config slow.json sync /zk/b/app/dir /zk/a/app/dir --yes");
+    let mut child = sync.stderr(Stdio::null()).spawn().unwrap();
+    until("the first connection", || async { fleet.proxy.opened() > 0 }).await;
+    fleet.proxy.until(|counts| counts.swallowed == 1).await;
+    signal(child.id(), "-TERM");
+    child.wait().unwrap();
+    fleet.ok("zk rm /zk/a/app/dir/job; zk --config slow.json undo 1 --yes");
+    assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_that_replaces_acls_can_be_undone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann
+        zk acl set auth::cdrwa /zk/a/app/config; zk backup /zk/a/app -o private.zst
+        zk set /zk/b/app/config []
+        zk sync /zk/b/app /zk/a/app --yes; zk undo 3 --yes; zk diff private.zst /zk/a/app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_with_temporary_acls_can_be_undone_and_redone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann; zk set /zk/b/app/config []
+        zk touch -p /zk/b/app/new/leaf /zk/b/app/dir/new
+        zk acl set auth::ra /zk/b/app/config /zk/b/app/new /zk/b/app/dir
+        zk sync /zk/b/app /zk/a/app --yes; zk diff /zk/b/app /zk/a/app; zk undo 4 --yes");
+    assert!(fleet.is_unchanged());
+    fleet.ok("export ZK_AUTH=digest:ann; zk undo 5 --yes; zk diff /zk/b/app /zk/a/app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_can_be_saved_and_applied() {
+    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.starts_with("apply")) {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!("zk {change} --save new.plan"));
+        assert!(fleet.is_unchanged(), "{change}");
+        fleet.ok("zk apply new.plan --yes");
+        assert!(!fleet.is_unchanged(), "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_can_be_undone_after_its_cell_was_renamed() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"zk rm -r /zk/a/app/dir; sed 's/"a"/"c"/' cells.json > renamed.json
+        zk --config renamed.json undo 1 --yes"#);
+    assert!(fleet.is_unchanged());
+    fleet.ok("zk quota remove /zk/a/limited; zk --config renamed.json undo 3 --yes");
+    assert!(fleet.is_unchanged());
+    fleet.ok("zk --config renamed.json undo 2 --yes; ! zk stat /zk/a/app/dir");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_without_the_parent_names_the_node_and_can_be_repeated() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) =
+        fleet.sh("zk rm /zk/a/app/dir/leaf; zk rm /zk/a/app/dir; zk undo 1 --yes");
+    assert!(code == Some(3) && stderr.contains("dir/leaf: no such node: its parent"), "{stderr}");
+    assert!(!stderr.contains("reverts this undo"), "{stderr}");
+    fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_check_of_a_transaction_gets_its_cell() {
+    Fleet::start().await.ok(r#"zk multi ops --yes --check 'test "$ZK_CELLS" = a'"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_skips_a_refused_write_and_does_it_in_the_next_attempt() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("zk rm /zk/a/app/config /zk/a/app/dir/leaf
+        ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app/dir; zk undo 1 --yes");
+    assert!(code == Some(3) && stderr.contains("dir/leaf: permission denied"), "{stderr}");
+    fleet.ok(
+        "zk stat /zk/a/app/config; zk acl set world:anyone:cdrwa /zk/a/app/dir; zk undo 1 --yes",
+    );
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_cell_among_the_sources_stops_a_move_and_a_copy() {
+    let fleet = Fleet::start().await;
+    for subcommand in ["mv", "cp", "cp -r"] {
+        let (code, _, stderr) = fleet.sh(&format!(
+            "ZK_TIMEOUT=3s zk --config dead.json {subcommand} '/zk/*/app/con*' /zk/b/app/moved/ --yes"
+        ));
+        assert!(
+            code == Some(1) && stderr.contains("nothing was changed"),
+            "{subcommand}: {stderr}"
+        );
+        assert!(fleet.is_unchanged(), "{subcommand}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_is_tied_to_the_tree_of_each_name_of_its_cell() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/local/app/dir /zk/a/app/new");
+    let (code, _, stderr) = fleet.sh("ZK_CLIENT_LOCAL_CELL=b zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("another tree"), "{stderr}");
+    fleet.ok("zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_between_credentials_keeps_its_copy_if_the_delete_fails() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet
+        .sh("echo ann:word > ann; zk acl set world:anyone:ra /zk/a/app/dir
+        zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes");
+    assert!(code == Some(1) && stderr.contains("the copy stays"), "{stderr}");
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir/leaf; zk cat /zk/b/app/moved/leaf"), "datadata");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_move_between_credentials_is_not_undone_before_its_delete() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("echo ann:word > ann
+        zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("run zk undo 2 first"), "{stderr}");
+    let (code, _, stderr) = fleet.sh("zk undo 2 --yes; zk undo 3 --yes; zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("run zk undo 4 first"), "{stderr}");
+    fleet.ok("zk undo 4 --yes; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_restores_the_acl_of_a_secret_whose_node_was_restored_meanwhile() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann
+        zk acl set auth::cdrwa /zk/a/app/config; zk backup /zk/a/app -o private.zst; zk set /zk/b/app/config []
+        zk acl set world:anyone:ra /zk/b/app/config; zk sync /zk/b/app /zk/a/app --yes
+        zk rm /zk/a/app/config; zk undo 5 --yes; zk undo 4 --yes; zk diff private.zst /zk/a/app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_does_not_restore_a_secret_under_an_acl_that_a_later_undo_has_kept_open() {
+    let open = "zk acl set world:anyone:cdrwa $node";
+    for (later_changes, undos) in [
+        (format!("{open}; zk acl add ip:10.0.0.1:r $node"), "zk undo 4 --yes"),
+        (format!("{open}; zk rm $node"), "zk undo 4 --yes"),
+        ("zk rm $node; zk create $node public; zk rm $node".into(), "zk undo 5 --yes"),
+        (open.into(), "zk undo 3 --yes; zk undo 4 --yes"),
+    ] {
+        let fleet = Fleet::start().await;
+        let sh = |script: &str| {
+            fleet.sh(&format!("export ZK_AUTH=digest:ann; node=/zk/a/app/dir/leaf; {script}"))
+        };
+        let (code, _, stderr) = sh(&format!(
+            "echo ann:word > ann; zk acl set auth::cdrwa $node; zk set $node public
+            {later_changes}; {undos}"
+        ));
+        assert_eq!(code, Some(0), "{later_changes}: {stderr}");
+        let (_, stdout, stderr) = sh("zk undo 2 --yes");
+        assert_eq!(fleet.ok("zk cat /zk/a/app/dir/leaf"), "public", "{later_changes}");
+        assert!((stdout + &stderr).contains("ACL has been changed"), "{later_changes}: {stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_restores_data_after_later_acls_and_deletes_were_undone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("node=/zk/a/app/config; zk set $node []
+        zk acl add ip:10.0.0.1:r $node; zk acl add ip:10.0.0.2:r $node; zk rm $node
+        for change in 4 3 2 1; do zk undo $change --yes; done");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_does_not_restore_a_secret_after_a_later_undo_has_left_the_new_acl() {
+    let fleet = Fleet::start().await;
+    let stdout = fleet.ok(r#"echo ann:word > ann; export ZK_AUTH=digest:ann ZK_JOURNAL=off
+        node=/zk/a/app/config; source=/zk/b/app/dir
+        zk set $node '{"key":"secret","a":1,"b":1}'; zk acl set auth::rwa,ip:10.0.0.1:r $node
+        zk set $source '{"key":"none","a":2,"b":1}'; zk acl set auth::rwa,ip:10.0.0.2:r $source
+        export ZK_JOURNAL=journal; zk patch $node key=none; zk sync $source $node --yes
+        ZK_JOURNAL=off zk patch $node b=2; zk undo 2 --yes || true
+        zk undo 1 --yes 2>&1 | grep 'left unchanged'; zk cat $node"#);
+    assert!(stdout.ends_with(r#"{"key":"none","a":2,"b":2}"#), "{stdout}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn earlier_changes_are_undone_after_a_node_was_restored_in_two_writes() {
+    let copy = "zk cp large $node";
+    let protect = "zk acl add ip:10.0.0.1:r $node";
+    for (first, second) in [(copy, protect), (protect, copy)] {
+        let fleet = Fleet::start().await;
+        std::fs::write(fleet.workdir.dir.join("large"), vec![b'x'; MAX_REQUEST - 50]).unwrap();
+        fleet.ok(&format!(
+            "node=/zk/a/app/dir/leaf; {first}; {second}; zk rm $node
+            for change in 3 2 1; do zk undo $change --yes; done"
+        ));
+        assert!(fleet.is_unchanged(), "{first}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_stays_if_its_original_is_deleted_while_an_undo_asks() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk create -p /zk/a/app/dir/leaf data");
+    fleet.ok(&while_asking("undo 1", "zk rm -r /zk/a/app/dir"));
+    fleet.ok("grep 'nothing was changed' out; zk stat /zk/b/app/moved/leaf");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_does_not_nest_quotas() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet
+        .sh("zk quota set --nodes 9 /zk/a/app/dir; zk quota remove /zk/a/app/dir
+        zk quota set --nodes 9 /zk/a/app; zk undo 2 --yes");
+    assert!(code == Some(1) && stderr.contains("cannot be nested"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_id_of_a_change_is_not_valid_in_another_journal() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/config []; ZK_JOURNAL=other zk set /zk/b/app/config []");
+    let foreign = "$(ZK_JOURNAL=other zk undo --list | cut -d' ' -f1)";
+    for (words, why) in
+        [(format!("undo {foreign}"), "has no change"), ("undo '1'".into(), "the whole id")]
+    {
+        let (code, _, stderr) = fleet.sh(&format!("zk {words} --yes"));
+        assert!(code != Some(0) && stderr.contains(why), "{words}: {stderr}");
+    }
+    fleet.ok("zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_routine_write_proceeds_if_no_journal_can_be_created() {
+    let mut wrong = Vec::new();
+    for (change, writes) in CHANGES {
+        let fleet = Fleet::start().await;
+        let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
+        let stops = writes != Writes::Routine;
+        if code != Some(i32::from(stops))
+            || fleet.is_unchanged() != stops
+            || !stderr.contains("--no-undo")
+        {
+            wrong.push(format!("{change}: {code:?} {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_routine_write_is_confirmed_only_on_a_terminal() {
+    let fleet = Fleet::start().await;
+    let output = fleet
+        .ok("exec 2>&1; node=/zk/a/app/new/leaf; zk set -c $node 1; zk set $node 2 --no-undo
+        ZK_JOURNAL=ops/journal zk set $node 3 --no-undo");
+    assert_eq!(output, "");
+    let output = fleet.ok("SHELL=/bin/sh script -qec 'zk set /zk/a/app/config []' /dev/null");
+    assert!(output.contains("reverts it"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_plan_remembers_no_undo_and_that_it_is_partial() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/dir hunter --no-undo --save new.plan; zk apply new.plan --yes
+        secret=$(printf hunter | base64); grep -q $secret new.plan; ! grep -r $secret journal");
+    for words in ["rm /zk/a/app/config /zk/a/app/dir --partial --save part", "apply part --yes"] {
+        let (code, _, stderr) = fleet.sh(&format!("zk {words}"));
+        assert_eq!(code, Some(3), "{words}: {stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routine_writes_do_not_evict_a_delete() {
+    let mut wrong = Vec::new();
+    for (delete, routine) in [
+        ("rm /zk/a/app/config", "set /zk/b/app/config []"),
+        ("rm /zk/a/app/config", "rm /zk/b/app/config --no-undo"),
+        ("rm -r /zk/a/app/dir", "rm /zk/b/app/config"),
+    ] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!("zk {delete}; zk {routine}"));
+        let file = |number: u32| fleet.workdir.dir.join(format!("journal/{number}.jsonl"));
+        for number in 3..2100 {
+            std::fs::copy(file(2), file(number)).unwrap();
+        }
+        let (_, _, stderr) = fleet.sh("zk touch /zk/b/app; zk undo 1 --yes");
+        if !fleet.is_unchanged() || file(2).exists() {
+            wrong.push(format!("{routine}: {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_restores_the_children_of_a_recreated_parent_and_shows_its_old_data() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) = fleet.sh("zk set /zk/a/app/dir old; zk rm -r /zk/a/app/dir
+        zk touch -p /zk/a/app/dir/locks; zk undo 2 --yes");
+    assert!(code == Some(3) && stderr.contains("created again"), "{stderr}");
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir /zk/a/app/dir/leaf"), "data");
+    assert_eq!(fleet.ok("zk undo 2 --show /zk/a/app/dir"), "old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_goes_by_the_present_state_of_a_node() {
+    const PROTECT: &str = "acl set auth::cdrwa $old";
+    let mut wrong = Vec::new();
+    for (change, rival, is_reverted) in [
+        ("set $old new", "zk set $old data", true),
+        ("set $old new", "zk set $old other; zk set $old new", true),
+        ("set $old new", "zk rm $old; zk create $old new", true),
+        ("set $old new", "zk set $old other", false),
+        ("set $old new", "zk rm $old", false),
+        ("set $old new", "zk chmod n-d $old", false),
+        ("patch /zk/a/app/config pool=2", "zk patch -c /zk/a/app/config log=1", false),
+        ("create $new x", "zk rm $new", true),
+        ("create $new x", "zk rm $new; zk create $new x", true),
+        ("create $new x", "zk chmod n-d $new; zk chmod n+d $new", true),
+        ("create $new x", "zk rm $new; zk create --acl auth::cdrwa $new x", false),
+        ("create $new x", "zk touch $new/child", false),
+        ("create -p $new/brokers/seqid", "zk touch $new/brokers/seqid", false),
+        ("rm $old", "zk create $old data", true),
+        ("rm $old", "zk create $old other; zk rm $old", true),
+        ("rm $old", "zk touch $old", false),
+        (PROTECT, "zk acl add ip:10.0.0.1:r $old; zk acl remove ip:10.0.0.1 $old", true),
+        (PROTECT, "zk acl add ip:10.0.0.1:cdrwa $old", false),
+        (PROTECT, "zk set $old word; zk set $old data", true),
+        (PROTECT, "zk set $old word", false),
+        (PROTECT, "zk rm $old; zk create --acl auth::cdrwa $old word", false),
+    ] {
+        let fleet = Fleet::start().await;
+        let (_, stdout, stderr) = fleet.sh(&format!(
+            "echo ann:word > ann; export ZK_AUTH=digest:ann; old=/zk/a/app/dir/leaf; new=/zk/a/app/new
+            zk {change} > /dev/null; (export ZK_JOURNAL=off; {rival}) > /dev/null; zk backup /zk/a/app -o rival.zst
+            zk undo 1 --yes || {{ echo $?; zk diff rival.zst /zk/a/app; }}"
+        ));
+        if stdout != if is_reverted { "" } else { "3\n" } || fleet.is_unchanged() != is_reverted {
+            wrong.push(format!("{change}; {rival}: {stdout}{stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_knows_its_tree_even_if_the_only_top_node_is_gone() {
+    let fleet = Fleet::start().await;
+    let mut wrong = Vec::new();
+    for change in ["rm -r --force-top /app", "mv /app /new"] {
+        // What another ensemble at the same address has done. `None` is the control.
+        for other in [None, Some("ls /"), Some("touch /app"), Some("touch /theirs")] {
+            let address = crate::support::servers::unused_address().to_string();
+            let zk = format!("zk --server {address}");
+            let mut server = Server::memory().bind(address.as_str()).await.unwrap();
+            fleet.ok(&format!("rm -rf journal; {zk} touch -p /app/flag; {zk} {change} --yes"));
+            if let Some(words) = other {
+                server.stop().await;
+                server = Server::memory().bind(address.as_str()).await.unwrap();
+                fleet.ok(&format!("{zk} {words}"));
+            }
+            let (code, _, stderr) = fleet.sh(&format!("{zk} undo 2 --yes; {zk} stat /app/flag"));
+            if (code == Some(0)) != other.is_none()
+                || stderr.contains("another tree") != other.is_some()
+            {
+                wrong.push(format!("{change}, {other:?}: {stderr}"));
+            }
+            drop(server);
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_nodes_are_not_restored_from_the_files_of_another_ensemble() {
+    let fleet = Fleet::start().await;
+    let files = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/zookeeper");
+    fleet.ok("zk rm /zk/a/app/config; zk rm -r --force-top /zk/b/app");
+    for target in ["/zk/a/app/config", "/zk/a/app --at 0x10", "/zk/b/app --at 0x10"] {
+        let (code, _, stderr) = fleet.sh(&format!("zk restore '{files}' {target} --deleted --yes"));
+        assert!(code == Some(1) && stderr.contains("belong to its ensemble"), "{target}: {stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_can_be_undone_after_a_power_loss_has_left_only_its_plan() {
+    let mut wrong = Vec::new();
+    // Only a record has the name of a sequential node.
+    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
+        let fleet = Fleet::start().await;
+        let (code, _, stderr) = fleet.sh(&format!(
+            "zk {change} --yes; zk undo 1 -n | grep -c unconfirmed: | grep -x 0
+            sed -Ei '/^..(event|end)/s/.*/damaged/' journal/1.jsonl; zk undo 1 -n | grep unconfirmed:; zk undo 1 --yes"
+        ));
+        if code != Some(0) || !fleet.is_unchanged() {
+            wrong.push(format!("{change}: {stderr}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_fails_if_a_power_loss_has_cut_the_plan() {
+    let fleet = Fleet::start().await;
+    let (code, _, stderr) =
+        fleet.sh("zk rm -r /zk/a/app/dir; sed -i '4,$d' journal/1.jsonl; zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("cannot be undone"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_looks_again_for_an_unconfirmed_write_until_it_has_appeared() {
+    let fleet = Fleet::start().await;
+    let write = "ZK_JOURNAL=off zk set /zk/a/app/config []";
+    fleet.ok(&format!(
+        "mkdir -m 700 journal; cp plan journal/1.jsonl; zk undo 1 --yes; {write}; zk undo 1 --yes"
+    ));
+    assert!(fleet.is_unchanged());
+    let (code, _, stderr) = fleet.sh(&format!("{write}; zk undo 1 --yes"));
+    assert!(code == Some(1) && stderr.contains("already been rolled back"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_identical_write_stays_in_a_cell_that_the_change_has_not_reached() {
+    for end in ["false", "true", "kill -TERM $PPID; sleep 600"] {
+        let fleet = Fleet::start().await;
+        let (_, _, stderr) = fleet.sh(&format!(
+            "zk set '/zk/*/app/config' [] --yes --check 'ZK_JOURNAL=off zk set /zk/b/app/config []; {end}' ||
+            zk undo 1 --yes"
+        ));
+        assert!(fleet.is_unchanged(), "{end}: {stderr}");
+        assert_eq!(fleet.ok("zk cat /zk/b/app/config"), "[]", "{end}: {stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_does_not_publish_a_secret_that_is_stored_while_it_asks() {
+    let fleet = Fleet::start().await;
+    let undo = while_asking("undo 1", "zk set /zk/a/app/dir secret");
+    fleet.ok(&format!("echo ann:word > ann; export ZK_AUTH=digest:ann; zk acl set auth::cdrwa /zk/a/app/dir; {undo}"));
+    fleet.ok("grep 'not.* rolled back' out; ! zk cat /zk/a/app/dir");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_stops_if_sequence_numbers_were_used_while_it_asked() {
+    let fleet = Fleet::start().await;
+    fleet.ok(&while_asking("rm -r '/zk/*/app/dir'", "zk rm $(zk create -s /zk/a/app/dir/job-)"));
+    fleet.ok("grep 'nothing was changed' out; zk stat /zk/a/app/dir/leaf");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_in_braces_is_handled_or_reported_by_each_subcommand() {
+    let creating = [
+        "touch -p @",
+        "create -p @/new",
+        "set -c @ x",
+        "dns set @ 10.0.0.2",
+        "cp ops @",
+        "cp -r files @",
+        "sync dir:files @",
+        "sync /zk/b/app/dir @",
+        "restore dir.zst @",
+    ];
+    let reporting = [
+        "ls @",
+        "ls -d @",
+        "ls -R @",
+        "cat @",
+        "stat @",
+        "tree @",
+        "du @",
+        "find @",
+        "grep . @",
+        "who @",
+        "shards @",
+        "doctor @",
+        "acl get @",
+        "dns get @",
+        "dns ls @",
+        "quota get @",
+        "backup @ -o new.zst",
+        "zip @ new.zip",
+        "cp @ files/",
+        "set @ [] -y",
+        "patch @ pool=2 -y",
+        "edit @ -y",
+        "touch -c @ -y",
+        "rm @ -y",
+        "rm -r @ -y",
+        "dns rm @ -y",
+        "mv @ /zk/b/app/moved/ -y",
+        "cp -r @ /zk/b/app/moved/ -y",
+        "chmod n-w @ -y",
+        "acl add ip:10.0.0.1:r @ -y",
+        "quota set --nodes 9 @ -y",
+        "quota remove @ -y",
+    ];
+    let mut wrong = Vec::new();
+    for (pattern, missing) in [
+        ("'/zk/{a,c}/app/config'", "/zk/c/app/config"),
+        ("'/zk/{a*,c}/app/config'", "/zk/c/app/config"),
+        ("'/zk/a/app/{config,new}'", "/zk/a/app/new"),
+        ("'/zk/a/app/{con*,new}'", "/zk/a/app/new"),
+    ] {
+        let fleet = Fleet::start().await;
+        // The cell `c` has no `root`, and has never been written.
+        let empty = Server::memory().bind("127.0.0.1:0").await.unwrap();
+        fleet.ok(&format!(r#"sed -i 's/^./{{"c":"{}",/' cells.json"#, empty.address()));
+        for line in reporting {
+            let (code, _, stderr) = fleet.sh(&format!("zk {}", line.replace('@', pattern)));
+            let is_named = stderr.contains(&format!("{missing}: no such node"))
+                || stderr.contains("create /zk/c");
+            if code == Some(0) || !is_named {
+                wrong.push(format!("{line}, {pattern}: {code:?} {stderr}"));
+            }
+        }
+        if !fleet.is_unchanged() {
+            wrong.push(format!("{pattern}: a failed change has written"));
+        }
+        fleet.ok("zk set -c /zk/a/app/config '' --allow-invalid-json");
+        for line in creating {
+            let (_, stdout, stderr) =
+                fleet.sh(&format!("zk {} -n --json", line.replace('@', pattern)));
+            if !stdout.contains(missing) {
+                wrong.push(format!("{line}, {pattern}: {stdout}{stderr}"));
+            }
+        }
+        fleet.ok(&format!(
+            "zk rm -f {pattern} -y; zk sync dir:files {pattern} -y; zk stat {missing}/leaf"
+        ));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_beside_a_wildcard_is_reported_if_it_has_no_match() {
+    Fleet::start().await.assert_all(&[
+        ("zk ls '/zk/*/app/{dir,typo}'", 0, "nothing matches for typo"),
+        ("zk touch '/zk/{a,b}/lim*' -y", 0, "nothing matches for b"),
+        ("zk set '/zk/*/app/{dir,typo}' x -y", 0, "/app/typo: the node is missing in a, b"),
+        ("zk set -c '/zk/*/app/{d*,new}' x -y", 2, "cannot mix"),
+        ("zk quota remove '/zk/a/{app,limited}' -y", 1, "/zk/a/app"),
+        ("zk diff '/zk/{a,b}/app/{dir,typo}'", 3, "/zk/b/app/typo"),
+        ("timeout 60 zk sync --follow --insecure /zk/a/app '/zk/{b,typo}/copy'", 2, "typo is"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canary_must_have_the_node_and_is_always_checked() {
+    Fleet::start().await.assert_all(&[
+        ("zk patch '/zk/*/app/config' pool=1 -y --first b --check false", 1, "the check after b"),
+        (
+            "zk backup '/zk/*/app' -o all.zst; zk restore all.zst -y --first b --check false",
+            1,
+            "the check after b",
+        ),
+        (
+            "zk rm /zk/b/app/config; zk patch '/zk/*/app/config' pool=2 -y --first b",
+            2,
+            "lacks the node",
+        ),
+        ("zk set '/zk/*/app/config' [] -y --first b", 2, "lacks the node"),
+        ("zk rm -f /zk/a/app/config /zk/b/app/config -y --first b", 2, "lacks the node"),
+        ("zk set -c '/zk/*/app/config' [] -y --first b", 0, "wrote b; 1 cell left"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_never_widens_an_acl_and_other_plans_say_that_they_do() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann; zk acl set -R auth::cdrwa,world:anyone:r /zk/a/app/dir
+        zk cp -r /zk/a/app/dir export; zk acl set auth::cdrwa /zk/a/app/dir; zk set /zk/a/app/dir secret");
+    let warning = "widens the ACL of /zk/a/app/dir:";
+    fleet.assert_all(&[
+        ("zk --auth digest:ann sync dir:export /zk/a/app/dir -n", 3, warning),
+        ("zk --auth digest:ann acl add ip:10.0.0.1:r /zk/a/app/dir -n", 0, warning),
+        ("! zk acl set world:anyone:ra /zk/a/app/config -n 2>&1 | grep widens", 0, ""),
+        ("zk --auth digest:ann cp -r export /zk/a/app/dir", 0, ""),
+        ("zk cat /zk/a/app/dir", 1, "permission denied"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_a_part_does_not_open_its_private_parent() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; export ZK_AUTH=digest:ann; zk acl set auth::cdrwa /zk/a/app/dir
+        zk backup /zk/a/app -o all.zst; zk rm -r /zk/a/app/dir");
+    fleet.assert_all(&[
+        ("zk restore all.zst --only /zk/a/app/dir/leaf --open-temporarily -y", 1, "missing parent"),
+        ("zk restore all.zst --only /zk/a/app/dir --open-temporarily -y", 0, "2 created"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_or_a_target_with_two_readings_is_refused() {
+    let fleet = Fleet::start().await;
+    fleet.ok("mkdir -p conf/flags/deep conf/zknode.cells/a empty; touch conf/flags/deep/x empty/.gitkeep");
+    fleet.assert_all(&[
+        ("zk restore dir.zst /zk/a/app/ -y", 2, "trailing slash"),
+        ("zk sync /zk/b/app/dir /zk/a/app/ -y", 2, "trailing slash"),
+        ("zk sync dir:files '/zk/*/app/' -y", 2, "trailing slash"),
+        ("zk sync dir:files zk://127.0.0.1:1/app/ -y", 2, "trailing slash"),
+        ("zk sync dir:files/ /zk/a/ -n", 3, "plan"),
+        ("zk sync dir:conf/flags /zk/a/app/flags -y", 1, "zknode.cells"),
+        ("zk cp -r conf/flags/deep /zk/a/app/deep", 1, "zknode.cells"),
+        ("zk diff dir:conf/flags /zk/a/app", 1, "zknode.cells"),
+        ("zk sync dir:empty /zk/a/app --prune -y", 1, "--allow-empty"),
+    ]);
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_knows_where_it_came_from() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk backup /zk/local/app -o local.zst; zk backup '/zk/*/app' -o all.zst; zk rm /zk/a/app/config");
+    fleet.assert_all(&[
+        ("zk diff all.zst", 3, "backup of"),
+        ("zk diff local.zst", 3, "backup of"),
+        ("zk diff all.zst /zk/b/app", 2, "several subtrees"),
+        ("zk backup /zk -o zk.zst; zk diff zk.zst /zk/b/app", 2, "several subtrees"),
+        ("zk diff /zk all.zst", 2, "several subtrees"),
+        (
+            "ZK_CLIENT_LOCAL_CELL=b zk restore local.zst -y; zk stat /zk/a/app/config",
+            0,
+            "1 created",
+        ),
+        ("zk diff all.zst", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_into_a_recreated_parent_warns_that_it_may_be_a_container() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk set /zk/a/app/dir old; zk backup /zk/a/app -o all.zst");
+    fleet.assert_all(&[
+        ("zk set /zk/a/app/dir ''; zk restore all.zst -y", 0, "1 set"),
+        (
+            "zk rm -r /zk/a/app/dir; zk touch -p /zk/a/app/dir/locks; zk restore all.zst --keep -y",
+            3,
+            "may be a container",
+        ),
+    ]);
+    assert_eq!(fleet.ok("zk cat /zk/a/app/dir"), "old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_removed_indices_refer_to_the_original_array() {
+    let left = Fleet::start().await.ok(r#"node=/zk/a/app/config; zk set $node '{"hosts":[0,1,2]}'
+        zk patch $node --remove hosts.0 --remove hosts.1; zk cat $node"#);
+    assert_eq!(left, r#"{"hosts":[2]}"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undo_keeps_the_only_copies_of_a_repeated_move() {
+    let script = r#"echo ann:word > ann; move="zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes"
+        $move; zk undo 2 --yes; zk rm -r /zk/b/app/moved; $move; zk undo 1 --yes"#;
+    Fleet::start().await.assert_all(&[(script, 1, "run zk undo 6 first")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_create_can_be_undone_after_the_default_acl_has_changed() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"sed 's/"root"/"acl":["world:anyone:rwa"],&/' cells.json > acl.json
+        zk --config acl.json touch /zk/a/app/new; zk undo 1 --yes"#);
+    assert!(fleet.is_unchanged());
+}
+
+mod real_time {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_plain_undo_reverts_a_change_that_a_signal_has_stopped() {
+        let mut wrong = Vec::new();
+        for (change, name, wanted) in [
+            ("cp -r /zk/b/app/dir /zk/a/app/new", "-INT", 130),
+            ("edit /zk/a/app/config", "-TERM", 143),
+        ] {
+            let fleet = Fleet::start().await;
+            fleet.proxy.round_trip(Duration::from_millis(500));
+            let mut command = fleet.command(&format!("exec zk --config slow.json {change} --yes"));
+            let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+            let has_written = || fleet.proxy.log().iter().any(|it| it.is_request(OpKind::Write));
+            until("a write", || async { has_written() }).await;
+            signal(child.id(), name);
+            let (code, _, stderr) =
+                tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
+            fleet.proxy.round_trip(Duration::ZERO);
+            let (_, _, undone) = fleet.sh("zk --config slow.json undo 1 --yes");
+            if code != Some(wanted) || !fleet.is_unchanged() {
+                wrong.push(format!("{change}: {code:?}: {stderr}{undone}"));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+}

@@ -1,0 +1,31 @@
+//! Connections: their contract, sessions, lost replies, security, routing and caching.
+
+mod authentication;
+mod bulk_reads;
+mod call_queue;
+mod certificates;
+mod clickhouse_keeper;
+mod contract;
+mod create_outcomes;
+mod deadlines;
+mod dialling;
+mod dns_srv;
+mod failover;
+mod fresh_reads;
+mod isolation;
+pub(crate) mod key_stores;
+mod lazy_calls;
+mod linearizability;
+mod meta;
+mod old_ensembles;
+mod outcomes;
+mod read_only;
+mod secured;
+mod sessions;
+mod shared_sessions;
+mod stale_reads;
+mod tasks;
+mod unusual_servers;
+mod watch_recovery;
+mod write_order;
+mod zk;

@@ -1,0 +1,7 @@
+//! Backups, snapshots and data directories.
+
+mod backup_sources;
+mod backups;
+mod cuts;
+mod directories;
+pub(crate) mod snapshots;

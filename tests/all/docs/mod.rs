@@ -1,0 +1,6 @@
+//! The guides, the examples and the architecture page match the code.
+
+mod examples;
+mod guides;
+mod layers;
+mod moving_guide;

@@ -1,0 +1,19 @@
+//! Locks, elections, barriers, queues and the other recipes.
+
+mod barriers;
+mod cancel;
+mod faults;
+mod fleet;
+mod foreign_data;
+mod groups;
+mod guards;
+mod history;
+mod lock_names;
+mod loss;
+mod pauses;
+mod queues;
+mod retries;
+mod runs;
+mod rw_lock;
+mod semaphore;
+mod shard_lock;

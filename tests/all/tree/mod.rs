@@ -1,0 +1,7 @@
+//! Subtrees and wildcards.
+
+mod interruptions;
+mod operations;
+pub(crate) mod permissions;
+mod round_trips;
+mod wildcards;

@@ -1,0 +1,6 @@
+//! Live views and typed nodes.
+
+mod background;
+mod consistency;
+mod staleness;
+mod typed_nodes;
