@@ -566,7 +566,7 @@ mod outages {
             let mut plain = Raw::connect(fleet, 1).await;
             plain.call(watch("/zk/sjc/a")).await.unwrap();
             begin(fleet, Fault::LoseQuorum { cell: SJC }, T * 20).await;
-            sleep(SECOND).await;
+            sleep(SECOND * 5).await;
             let lost = Err(ErrorCode::CONNECTION_LOSS);
             for next_gateway in [1, 0] {
                 for _ in 0..10 {
@@ -580,6 +580,18 @@ mod outages {
                     client.resume_watching(fleet, next_gateway, vec!["/zk/sjc/b".into()]).await;
             }
             assert_eq!(Raw::connect(fleet, 0).await.call(get("/zk/sjc/a")).await, lost);
+        });
+    }
+
+    #[test]
+    fn a_lone_miss_in_read_only_mode_outlasts_an_election() {
+        scenario(async |fleet| {
+            let lenient =
+                ConnectRequest { read_only: Some(true), timeout: 20_000, ..new_session() };
+            let mut client = Raw::handshake(fleet, 0, &lenient).await;
+            begin(fleet, Fault::LoseQuorum { cell: SJC }, SECOND * 2).await;
+            sleep(SECOND / 2).await;
+            assert_eq!(data(client.call(get("/zk/sjc/a")).await), "0");
         });
     }
 

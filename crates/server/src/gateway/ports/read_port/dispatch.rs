@@ -56,8 +56,11 @@ const MAX_UNWATCHED_CELLS: usize = 4096;
 /// The pause after a server has throttled the `sync` that comes before the first use of a cell.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a request waits for a change of servers, if it holds up reads that a stale cache could serve.
-const STALE_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a cache miss waits for a leader election, if the client gets stale reads.
+const MISS_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The same, if the miss holds up other requests.
+const BLOCKING_MISS_PATIENCE: Duration = Duration::from_secs(1);
 
 const TOO_MANY_WATCHES: &str =
     "it watches too many paths; raise --max-watches, unless the paths take 32 MiB";
@@ -557,7 +560,9 @@ impl Dispatcher {
             let reads_stale = cx.client.stale_until(upstream, cx.clock.now).is_some();
             let down_since = upstream.shared.status().down_since();
             let since = *self.queue.first_outage.get_or_insert(down_since.unwrap_or(cx.clock.now));
-            if (reads_stale && cx.clock.has_reached(since.plus(STALE_PATIENCE)))
+            let is_blocking = self.queue.iter().nth(1).is_some();
+            let patience = if is_blocking { BLOCKING_MISS_PATIENCE } else { MISS_PATIENCE };
+            if (reads_stale && cx.clock.has_reached(since.plus(patience)))
                 || self.has_given_up(cx, self.current, since)
             {
                 return self.fail(cx);
