@@ -518,7 +518,7 @@ impl Pass<'_> {
     /// new content from clients that `acl` excludes, and the old data from clients that the old ACL excludes.
     /// Without an interim ACL, the old one stays until the last phase.
     ///
-    /// `may_open` waives that protection if this session has no credentials. Otherwise the subtree is then skipped.
+    /// If that protection needs credentials that this session lacks, the subtree is skipped, unless `may_open` waives it.
     async fn set_acl(
         &mut self,
         pending: &mut PendingNode,

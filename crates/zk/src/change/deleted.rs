@@ -100,7 +100,7 @@ pub(crate) async fn restore(
     drop(latest);
     fill_empty_nodes(&mut reversal)?;
     if !reversal.unreverted.is_empty() {
-        report::print_left(context, &reversal.unreverted)?;
+        report::print_incomplete(context, &reversal.unreverted)?;
         print_message(format!(
             "not restored exactly: {}",
             counted(reversal.unreverted.len(), "node")

@@ -83,7 +83,7 @@ struct Draft {
 }
 
 enum State {
-    Open,
+    NeedsAttempt,
     /// The nodes are as this plan wants them.
     Applied(Plan),
     NotApplied,
@@ -128,7 +128,7 @@ impl<'a> Planner<'a> {
             subject: subject.into(),
             pins: HashMap::new(),
             draft: Draft::default(),
-            state: State::Open,
+            state: State::NeedsAttempt,
             conflicts: 0,
             last_conflict: None,
             backoff: Backoff::new(Duration::from_millis(2), Duration::from_millis(200)),
@@ -143,7 +143,7 @@ impl<'a> Planner<'a> {
 
     /// Whether the change has yet to be planned, for the first time or after a conflict.
     pub(crate) fn needs_attempt(&self) -> bool {
-        matches!(self.state, State::Open)
+        matches!(self.state, State::NeedsAttempt)
     }
 
     /// Returns the plan if it was applied. Its sequential nodes have their numbers.
@@ -406,7 +406,7 @@ impl<'a> Planner<'a> {
             Executed::Conflict(plan, err) => {
                 self.last_conflict = Some((plan, err));
                 self.conflicts += 1;
-                self.state = State::Open;
+                self.state = State::NeedsAttempt;
                 tokio::time::sleep(self.backoff.next_delay()).await;
             }
         }

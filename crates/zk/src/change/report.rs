@@ -237,7 +237,7 @@ pub(crate) fn counted_problems(problems: &[Error], shown: usize, noun: &str) -> 
 }
 
 /// Prints the `problems` of nodes that a plan leaves as they are, and makes the result partial.
-pub(crate) fn print_left(context: &mut Context, problems: &[Error]) -> Result<(), Stop> {
+pub(crate) fn print_incomplete(context: &mut Context, problems: &[Error]) -> Result<(), Stop> {
     print_problems(context, problems);
     for err in problems {
         context.count_difference();

@@ -109,7 +109,7 @@ impl TreeCopy<'_> {
             }
         }
         for (_, copy) in copies {
-            report::print_left(context, &copy.inexact)?;
+            report::print_incomplete(context, &copy.inexact)?;
             copy.skipped.into_iter().for_each(|err| planner.fail(err));
         }
         if let Consistency::At(zxids) = cut.consistency()

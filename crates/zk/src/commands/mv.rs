@@ -196,7 +196,7 @@ impl Moves<'_> {
         self.failures.iter().for_each(|err| planner.fail(err.clone()));
         for (to, planned) in planner.read_all(reads, Depth::Subtree, add).await {
             self.args.steps.check(planned.copy.steps, &to, options)?;
-            report::print_left(context, &planned.copy.inexact)?;
+            report::print_incomplete(context, &planned.copy.inexact)?;
             reset_versions += planned.reset_versions;
         }
         planner.plan().is_move = true;

@@ -164,7 +164,7 @@ fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = 
 
 /// Fails if the change `id` has made the copies of a move, and the delete of the originals or its redo is in place.
 fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
-    // A repeated move has made the same copies.
+    // A repeated move has made the same copies. Its title shows that even if its first node or its address differs.
     let title = |id| journal.find(id).map(|it| it.header.title);
     let places = |id| {
         let (copy, _) = journal.load(id).ok()?;
@@ -331,7 +331,7 @@ async fn roll_back(
     let mut goes_on = may_go_on && needs_second_round(&plan, &unreverted, false);
     unreverted.splice(0..0, unreachable);
     if !goes_on {
-        report::print_left(context, &unreverted)?;
+        report::print_incomplete(context, &unreverted)?;
     }
     context.count_success();
     let mut run = None;

@@ -121,7 +121,7 @@ pub(crate) enum ReadOutcome {
 /// Why the link has not taken a request.
 pub(crate) enum NotSent {
     /// The client must take its messages first.
-    MailFirst,
+    MessagesFirst,
     Down,
 }
 
@@ -403,7 +403,7 @@ impl SharedLink {
         // A queued event must reach the client before a result that shows its change. The link posts events under the
         // same lock, so none can come between this check and the read.
         if peer.has_messages() {
-            return ReadOutcome::NotSent(NotSent::MailFirst);
+            return ReadOutcome::NotSent(NotSent::MessagesFirst);
         }
         let status = self.status();
         let is_up = status.phase == Phase::Up;
@@ -522,7 +522,7 @@ impl SharedLink {
     pub(crate) fn forward(&self, peer: &Peer, request: &Request) -> Result<(), NotSent> {
         let mut state = self.state.lock();
         if peer.has_messages() {
-            return Err(NotSent::MailFirst);
+            return Err(NotSent::MessagesFirst);
         }
         if self.status().phase != Phase::Up {
             return Err(NotSent::Down);

@@ -166,8 +166,8 @@ async fn find_root(
     }
     // Another host may choose otherwise, and would then lock other nodes.
     let why = format!(
-        "its servers are empty, so choose a root for all its clients; if in doubt, the first: --root {top} stores whole paths, \
-         as an entry without a root does, and --root / stores {top}/a as /a"
+        "its servers are empty, so choose a root for all its clients: --root {top} stores whole paths, \
+         as an entry without a root does, and --root / stores {top}/a as /a; if unsure, use --root {top}"
     );
     Err(Error::new("", name.as_str(), ErrorKind::Config).with_detail(why))
 }
