@@ -112,9 +112,13 @@ module.exports = {
     await page.shows("Searched 4 of 5 cells");
     await page.goto(`${url}#/zk/*/far?view=search&name=node`);
     await page.shows("3 results");
-    await page.shows("not finished: dead");
+    await page.shows(/Incomplete: .*dead/);
+    const thaw = freeze("nyc");
+    await page.goto(`${url}#/zk/*/far?view=search&name=other`);
+    await page.shows(/not finished: .*nyc/);
     await page.press("Cancel");
     await page.shows("Cancelled");
+    thaw();
     await page.goto(`${url}#/zk/slow/far/node`);
     await page.says("live");
   },
