@@ -9,7 +9,8 @@
 //! in which it starts. All times are in the record's data, because a copy of the tree has other stats.
 //!
 //! Periods are not aligned to the clock, because cron fires exactly at such boundaries. They are counted from the
-//! first run, and each one opens a tenth of a period early. Early and late runs do not move them.
+//! first run, and each one opens a tenth of a period early. They move only to follow a schedule that fires
+//! just as they open.
 //!
 //! A skip looks normal, so nobody notices a wrong one. It needs a record that was written for this lock, by a
 //! plausible clock, for a command that was really started. Any other record is an error until the next run is due.
