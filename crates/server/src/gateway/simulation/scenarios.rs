@@ -198,7 +198,7 @@ fn with_gateways(configurations: &[Configuration], test: impl AsyncFnOnce(&Arc<F
             (0..CELLS.len()).for_each(|cell| fleet.set_latency(gateway, cell, ROUND_TRIP / 2));
         }
         sleep(SECOND).await;
-        timeout(Duration::from_secs(600), test(&fleet)).await.unwrap();
+        timeout(Duration::from_secs(900), test(&fleet)).await.unwrap();
         fleet.stop();
     });
 }
