@@ -240,7 +240,10 @@ impl Driver {
             self.report.disconnected(session);
         }
         self.lose_replies();
-        if self.sessions.current().is_some_and(Session::is_read_only) {
+        // zookeeper-client 0.11 does not ask for read-only mode when it resumes a session, so stale reads need a new one.
+        let needs_new =
+            |session: &Session| session.is_read_only() || self.options.accepts_stale_reads;
+        if self.sessions.current().is_some_and(needs_new) {
             self.on_session_end();
         }
     }
