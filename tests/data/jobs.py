@@ -217,6 +217,18 @@ def a_command_that_handles_term_can_wait_for_its_worker(runner):
             script.exits_with(0)
 
 
+def an_item_is_kept_unless_only_the_command_was_signalled(job, send, sent, left):
+    serve = """zk test-server --port 0 -- sh -c 'echo $ZK_SERVER >address; exec sleep 1000' &
+        until [ -s address ]; do sleep 0.02; done; export ZK_SERVER=$(cat address)"""
+    worker = "setsid --wait sh -c 'echo worker $$.; exec zk queue work --kill-after 1000s /q -- bash job'"
+    line = f"{serve}; zk queue put /q x; {worker}; zk queue ls /q >items && echo left $(grep -c . items)."
+    with Script(line, job) as script:
+        script.up()
+        send(int(script.expect(r"worker (\d+)\.")[1]), sent)
+        found = int(script.expect(r"left (\d+)\.")[1])
+        assert found == left, f"expected {left} items, found {found}: {script.shown!r}"
+
+
 def usr1_reaches_the_command(runner):
     with Script(f"exec {runner}", "trap 'echo rotated' USR1; echo ready; while :; do sleep 0.02; done") as script:
         script.expect("ready")
@@ -275,6 +287,11 @@ def signals():
     for runner in [FLOCK.replace("flock", "flock --no-fork"), *FORWARDERS]:
         yield a_command_that_handles_term_can_wait_for_its_worker, runner
     yield term_ends_all_processes, LOCK, "trap 'exit 0' TERM; sh work & wait"
+    check = an_item_is_kept_unless_only_the_command_was_signalled
+    for job in ["trap 'exit 0' HUP TERM; sh work", "trap 'wait; exit 0' HUP TERM; sh work & wait"]:
+        for send, sent in [(os.killpg, signal.SIGTERM), (os.killpg, signal.SIGHUP), (os.kill, signal.SIGHUP)]:
+            yield check, job, send, sent, 1
+    yield check, "trap 'exit 0' TERM; echo up 0 0.; while :; do sleep 0.02; done", os.kill, signal.SIGTERM, 0
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for sent in [signal.SIGHUP, signal.SIGTERM]:

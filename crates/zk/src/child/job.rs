@@ -180,6 +180,16 @@ impl Job {
         failure_code.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
     }
 
+    /// Prepares for [`stop_for_all`](Self::stop_for_all). The end of the job then also waits for its witnesses.
+    pub(super) fn track_stop_for_all(&mut self) {
+        self.processes.track_stop_for_all();
+    }
+
+    /// Returns a signal that asked all processes of this ended job to stop, and not only its command.
+    pub(super) fn stop_for_all(&mut self) -> Option<Signal> {
+        self.processes.stop_for_all()
+    }
+
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.
     pub(super) fn may_be_cut_short(&self) -> bool {
         self.stop_signal.is_none() && self.had_background_work()

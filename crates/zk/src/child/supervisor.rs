@@ -12,9 +12,10 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, PipeReader, PipeWriter, Write as _};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -22,7 +23,7 @@ use zkcells::{Error, ErrorKind, Moment};
 use zkcells_os::since_boot;
 
 use super::job::{Awaited, Job, MAX_TICK};
-use super::signals::Signals;
+use super::signals::{self, Signals};
 use crate::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
 use crate::input::args::RunArgs;
 use crate::sys::signals::{Signal, SignalSource};
@@ -43,8 +44,20 @@ pub(crate) struct SuperviseArgs {
     kill_after: Duration,
     #[arg(long)]
     leave_daemons: bool,
+    /// See `AfterStop::Fail`
+    #[arg(long)]
+    fail_after_stop: bool,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
+}
+
+/// What the exit code 0 means after all processes of a job were asked to stop.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AfterStop {
+    /// A clean shutdown.
+    Succeed,
+    /// Nothing, so the job fails: a script's trap may exit with 0 although the signal has killed its worker.
+    Fail,
 }
 
 /// A line of JSON in the pipe.
@@ -75,12 +88,13 @@ impl Feed {
 }
 
 /// Returns the command that supervises the job of `args`. The job starts when it has been sent a deadline.
-pub(super) fn prepare(args: &RunArgs) -> io::Result<(Command, Feed)> {
+pub(super) fn prepare(args: &RunArgs, after_stop: AfterStop) -> io::Result<(Command, Feed)> {
     let (reader, writer) = io::pipe()?;
     let mut command = supervisor::command(&reader, &writer)?;
     command.arg(format!("--parent={}", std::process::id()));
     command.arg(format!("--kill-after={}", humantime::format_duration(args.kill_after)));
     command.args(args.leave_daemons.then_some("--leave-daemons"));
+    command.args((after_stop == AfterStop::Fail).then_some("--fail-after-stop"));
     command.args(log::is_json().then_some("--log-format=json"));
     command.arg("--").args(&args.command);
     Ok((command, Feed { writer, _reader: reader }))
@@ -97,7 +111,7 @@ pub(crate) fn run(args: SuperviseArgs) -> u8 {
 
 async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
     // A service manager signals every process, but this one must exit last.
-    let _ignored = Signals::for_jobs()?;
+    let mut own_signals = Signals::for_jobs()?;
     let mut messages = read_messages(File::open(&args.feed)?)?;
     let mut deadline = Duration::ZERO;
     while deadline <= since_boot() {
@@ -117,6 +131,28 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
         Err(err) => return Ok(report_spawn_error(program, err)),
     };
     job.detach();
+    if !args.fail_after_stop {
+        let status = wait(&mut job, deadline, &mut messages).await;
+        return Ok(job.exit_code(status));
+    }
+    job.track_stop_for_all();
+    // This process was in the job's group until the witnesses had started, so it got the signals that they missed.
+    // The runtime delivers them only while this task waits.
+    tokio::task::yield_now().await;
+    let early_stop = own_signals.recv().now_or_never();
+    let status = wait(&mut job, deadline, &mut messages).await;
+    Ok(match early_stop.or(job.stop_for_all()) {
+        Some(signal) if status.success() => signals::exit_code(signal),
+        _ => job.exit_code(status),
+    })
+}
+
+/// Waits until `job` has ended. Kills it when `messages` end, or do not extend `deadline` in time.
+async fn wait(
+    job: &mut Job,
+    mut deadline: Duration,
+    messages: &mut mpsc::UnboundedReceiver<Message>,
+) -> ExitStatus {
     while since_boot() < deadline || !messages.is_empty() {
         tokio::select! {
             biased;
@@ -126,25 +162,30 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
                 None => break,
             },
             status = job.wait() => {
-                // A signal to the whole group or service can end the job before `zk` forwards it. Only messages
-                // that were sent later show that there was none, and the first of them may overtake the signal.
-                let ended = since_boot();
-                let mut later = 0;
-                while later < 2 && job.may_be_cut_short() {
-                    match messages.recv().await {
-                        Some(Message::Forward(signal, source)) => job.forward(signal, source),
-                        Some(Message::Deadline { sent, .. }) => later += u8::from(sent > ended),
-                        None => break,
-                    }
-                }
-                return Ok(job.exit_code(status));
+                forward_late_signals(job, messages).await;
+                return status;
             }
             () = sleep(deadline.saturating_sub(since_boot()).min(MAX_TICK)) => {}
         }
     }
     job.kill_by(Moment::now());
-    let status = job.wait().await;
-    Ok(job.exit_code(status))
+    job.wait().await
+}
+
+/// Tells an ended `job` of the signals that `zk` got before that end, if they can change its exit code.
+///
+/// A signal to the whole group or service can end the job before `zk` forwards it. Only messages that were sent later
+/// show that there was none. Two are needed, because the first may overtake the signal.
+async fn forward_late_signals(job: &mut Job, messages: &mut mpsc::UnboundedReceiver<Message>) {
+    let ended = since_boot();
+    let mut later = 0;
+    while later < 2 && job.may_be_cut_short() {
+        match messages.recv().await {
+            Some(Message::Forward(signal, source)) => job.forward(signal, source),
+            Some(Message::Deadline { sent, .. }) => later += u8::from(sent > ended),
+            None => break,
+        }
+    }
 }
 
 /// Returns the messages of `feed`, which end when the parent has exited.

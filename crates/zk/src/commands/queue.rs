@@ -12,6 +12,7 @@ use zkcells_data::inspect::item::Item;
 use crate::child::guarded::{Ended, JobSpec};
 use crate::child::job::between_jobs;
 use crate::child::signals::Signals;
+use crate::child::supervisor::AfterStop;
 use crate::child::supervisor::report_spawn_error;
 use crate::child::{guarded, signals};
 use crate::context::Context;
@@ -175,9 +176,13 @@ That item is delivered again, as it is if zk is killed. So the command can run
 more than once for an item, even after it has succeeded.
 
 As under `zk lock`, the claim is held until all processes of the command have exited,
-and signals are forwarded. After HUP, INT or TERM, the item is removed if the command
-still exits with 0 and had left no process in the background, and otherwise released.
-Then zk exits. So a trap must not exit with 0 unless the item is done.
+and signals are forwarded. After HUP, INT or TERM, zk exits when the job has ended.
+
+For a graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The
+command gets TERM, and has --kill-after to finish. The item is removed if the command
+exits with 0 and leaves no process behind, so a trap must not exit with 0 unless the
+item is done. HUP, INT, and TERM to the process group reach all processes of the job.
+After them, the item is released whatever the exit code.
 
 Exit codes:
   0    --until-empty or --count was reached
@@ -556,7 +561,8 @@ async fn process(
         ("ZK_ATTEMPT", claim.attempt().map(|attempt| attempt.to_string()).unwrap_or_default()),
     ];
     let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
-    let job = JobSpec { args: &args.run, environment, input: Some(input) };
+    let job =
+        JobSpec { args: &args.run, environment, input: Some(input), after_stop: AfterStop::Fail };
     let Ended { code, lost, mut signal } =
         guarded::supervise(context, claim.path(), &claim, job, signals).await?;
     let name = display_name(claim.name());

@@ -32,6 +32,12 @@ impl Processes {
         false
     }
 
+    pub(crate) fn track_stop_for_all(&mut self) {}
+
+    pub(crate) fn stop_for_all(&mut self) -> Option<Signal> {
+        None
+    }
+
     pub(crate) fn have_exited(&mut self) -> bool {
         self.reap().is_some()
     }

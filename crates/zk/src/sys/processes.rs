@@ -42,6 +42,9 @@ pub(crate) struct Processes {
     has_children: bool,
     had_orphans: bool,
     has_stopped_orphan: bool,
+    /// A request to stop that went to all processes at once.
+    stop_for_all: Option<signals::Signal>,
+    tracks_stop_for_all: bool,
     exits: unix::Signal,
     witnesses: Vec<Witness>,
     pending: Vec<PendingSignal>,
@@ -93,6 +96,8 @@ impl Processes {
             has_children: true,
             had_orphans: false,
             has_stopped_orphan: false,
+            stop_for_all: None,
+            tracks_stop_for_all: false,
             exits,
             witnesses: Vec::new(),
             pending: Vec::new(),
@@ -138,7 +143,7 @@ impl Processes {
                 }
                 Ok(Some((pid, status))) => {
                     match self.witnesses.iter_mut().find(|it| it.has_pid(pid)) {
-                        Some(witness) => witness.mark_reaped(),
+                        Some(witness) => witness.mark_reaped(ExitStatus::from_raw(status.as_raw())),
                         // A signal to the whole group can end an orphan before `zk` reports that signal.
                         None => self.had_orphans |= self.status.is_some() || was_signalled(status),
                     }
@@ -162,6 +167,25 @@ impl Processes {
         self.has_stopped_orphan
     }
 
+    /// Makes the witnesses send their last reports before they go, which [`stop_for_all`](Self::stop_for_all) needs.
+    pub(crate) fn track_stop_for_all(&mut self) {
+        self.tracks_stop_for_all = true;
+    }
+
+    /// Returns a request to stop that went to all processes at once, from any sender. The job must have ended.
+    pub(crate) fn stop_for_all(&mut self) -> Option<signals::Signal> {
+        self.finish_witnesses();
+        self.stop_for_all
+    }
+
+    fn finish_witnesses(&mut self) {
+        for witness in self.witnesses.drain(..) {
+            if self.tracks_stop_for_all {
+                self.stop_for_all = self.stop_for_all.or(witness.finish());
+            }
+        }
+    }
+
     /// Whether all processes have exited, including those that may not be signalled.
     pub(crate) fn have_exited(&mut self) -> bool {
         // Witnesses are children, too. So they must go before the kernel can confirm that no child is left.
@@ -169,7 +193,7 @@ impl Processes {
             if self.reap().is_none() || !self.list().is_empty() {
                 return false;
             }
-            self.witnesses.clear();
+            self.finish_witnesses();
         }
         if self.reap().is_none() {
             false
@@ -223,6 +247,9 @@ impl Processes {
             let all = self.list();
             let targets = if next.reach == Reach::Command { self.running_command() } else { all };
             let spares_others = next.reach == Reach::CommandFirst && self.status.is_none();
+            if next.reach == Reach::All {
+                self.stop_for_all = Some(next.signal);
+            }
             let orphans = self.orphans();
             let reached = self.already_reached(&next);
             for pid in targets {
