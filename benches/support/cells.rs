@@ -6,22 +6,14 @@ use std::process::{Command, Stdio, exit};
 
 /// Returns if `ZK_CLIENT_CONFIG` names cells. Otherwise runs this binary again, on cells that
 /// `cells/up` starts for it and that stop with it, and exits with its code.
-#[allow(dead_code, reason = "a benchmark uses one of the two functions")]
 pub(crate) fn provide() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    provide_with(&[])
-}
-
-/// Like [`provide`], with these variables for the servers.
-pub(crate) fn provide_with(
-    variables: &[(&str, &str)],
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     if std::env::var_os("ZK_CLIENT_CONFIG").is_some_and(|config| !config.is_empty()) {
         return Ok(());
     }
     let run = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("cells-{}", std::process::id()));
     let script = |name: &str| {
         let mut script = Command::new(format!("{}/cells/{name}", env!("ZKCELLS_REPOSITORY")));
-        script.env("ZKCELLS_RUN", &run).envs(variables.iter().copied());
+        script.env("ZKCELLS_RUN", &run);
         script
     };
     // It stops the cells when its input closes, which happens when this process exits or is killed.
