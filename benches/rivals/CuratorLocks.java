@@ -4,12 +4,11 @@
 //
 // Commands are lines of words, and replies are lines of JSON:
 //
-//     version · cycles PATH N · handover PATH CLIENTS N · rwlock PATH READERS WRITERS N|SECONDSs · barrier PATH PARTIES ·
+//     version · cycles PATH N · handover PATH CLIENTS N · exists PATH ·
 //     meet PATH PARTIES · set|unset|wait PATH · contend PATH N FILE [lock|latch|read|write] [PATTERN…] ·
-//     hold PATH [lock|latch|read|write] [PATTERN…] · permit PATH LIMIT · permits PATH LIMIT N HOLD_MS ·
-//     cache PATH · exists PATH
+//     hold PATH [lock|latch|read|write] [PATTERN…] · permit PATH LIMIT · permits PATH LIMIT N HOLD_MS
 //
-// `kazoo_locks.py` describes the commands. Only Kazoo has `pause-writer`. Curator's own order of
+// `kazoo_locks.py` describes the commands. Curator's own order of
 // children counts every child of the directory, so a PATTERN needs another order. `latch`, which is a
 // LeaderLatch, `read` and `write` accept no PATTERN. `install` compiles this file, and prints how to
 // start it.
@@ -27,7 +26,6 @@ import java.util.Collections;
 import java.util.List;
 import java.util.Properties;
 import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.CyclicBarrier;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
@@ -39,8 +37,6 @@ import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.framework.recipes.barriers.DistributedBarrier;
 import org.apache.curator.framework.recipes.barriers.DistributedDoubleBarrier;
-import org.apache.curator.framework.recipes.cache.CuratorCache;
-import org.apache.curator.framework.recipes.cache.CuratorCacheListener;
 import org.apache.curator.framework.recipes.leader.LeaderLatch;
 import org.apache.curator.framework.recipes.locks.InterProcessLock;
 import org.apache.curator.framework.recipes.locks.InterProcessMutex;
@@ -109,10 +105,6 @@ public final class CuratorLocks {
                 return cycles(args[0], Integer.parseInt(args[1]));
             case "handover":
                 return handover(args[0], Integer.parseInt(args[1]), Integer.parseInt(args[2]));
-            case "rwlock":
-                return rwlock(args[0], Integer.parseInt(args[1]), Integer.parseInt(args[2]), args[3]);
-            case "barrier":
-                return barrier(args[0], Integer.parseInt(args[1]));
             case "meet":
                 return meet(args[0], Integer.parseInt(args[1]));
             case "set":
@@ -129,8 +121,6 @@ public final class CuratorLocks {
                 return permit(args[0], Integer.parseInt(args[1]));
             case "permits":
                 return permits(args[0], Integer.parseInt(args[1]), Integer.parseInt(args[2]), Integer.parseInt(args[3]));
-            case "cache":
-                return cache(args[0]);
             default:
                 return CuratorQueues.run(sessions(1).get(0), name, args);
         }
@@ -195,7 +185,6 @@ public final class CuratorLocks {
     }
 
     private static Object[] handover(String path, int members, int count) throws Exception {
-        Inside inside = new Inside();
         // Both are protected by the lock, which also makes writes visible to other threads.
         List<Long> took = Collections.synchronizedList(new ArrayList<>(count));
         AtomicLong released = new AtomicLong();
@@ -207,104 +196,18 @@ public final class CuratorLocks {
                 while (!over) {
                     lock.acquire();
                     long now = System.nanoTime();
-                    inside.enter(true);
                     over = took.size() >= count;
                     if (!over && released.get() != 0) {
                         took.add(now - released.get());
                     }
-                    inside.exit(true);
                     released.set(System.nanoTime());
                     lock.release();
                 }
             });
         }
-        double seconds = together(tasks);
+        together(tasks);
         Collections.sort(took);
-        double mean = took.stream().mapToLong(Long::longValue).average().orElse(0);
-        return new Object[] {
-            "p50_us", us(rank(took, 0.5)), "p99_us", us(rank(took, 0.99)), "mean_us", us(mean),
-            "max_us", us(took.get(took.size() - 1)), "seconds", seconds, "per_second", count / seconds,
-            "overlaps", inside.overlaps,
-        };
-    }
-
-    private static Object[] cache(String path) throws Exception {
-        CountDownLatch complete = new CountDownLatch(1);
-        try (CuratorCache nodes = CuratorCache.build(sessions(1).get(0), path)) {
-            nodes.listenable().addListener(CuratorCacheListener.builder().forInitialized(complete::countDown).build());
-            long start = System.nanoTime();
-            nodes.start();
-            if (!complete.await(PATIENCE_S, TimeUnit.SECONDS)) {
-                throw new Stuck("not complete after " + PATIENCE_S + " s");
-            }
-            return new Object[] {"seconds", seconds(start)};
-        }
-    }
-
-    private static Object[] rwlock(String path, int readers, int writers, String limit) throws Exception {
-        List<CuratorFramework> all = sessions(readers + writers);
-        // A time limit, or a number of acquisitions.
-        boolean timed = limit.endsWith("s");
-        double time = timed ? Double.parseDouble(limit.substring(0, limit.length() - 1)) : PATIENCE_S;
-        long most = timed ? Long.MAX_VALUE : Long.parseLong(limit);
-        Inside inside = new Inside();
-        AtomicLong reads = new AtomicLong(), writes = new AtomicLong();
-        AtomicLong longestRead = new AtomicLong(), longestWrite = new AtomicLong();
-        long begin = System.nanoTime();
-        List<Task> tasks = new ArrayList<>();
-        for (int n = 0; n < all.size(); n++) {
-            boolean isWriter = n >= readers;
-            InterProcessReadWriteLock both = new InterProcessReadWriteLock(all.get(n), path);
-            InterProcessLock lock = isWriter ? both.writeLock() : both.readLock();
-            tasks.add(() -> {
-                while (seconds(begin) < time && reads.get() + writes.get() < most) {
-                    long start = System.nanoTime();
-                    lock.acquire();
-                    long waited = System.nanoTime() - start;
-                    inside.enter(isWriter);
-                    (isWriter ? writes : reads).incrementAndGet();
-                    (isWriter ? longestWrite : longestRead).accumulateAndGet(waited, Math::max);
-                    inside.exit(isWriter);
-                    lock.release();
-                }
-            });
-        }
-        double seconds = together(tasks);
-        return new Object[] {
-            "seconds", seconds, "reads_per_second", reads.get() / seconds, "writes_per_second", writes.get() / seconds,
-            "reads", reads.get(), "writes", writes.get(), "max_read_wait_us", us(longestRead.get()),
-            "max_write_wait_us", us(longestWrite.get()), "overlaps", inside.overlaps,
-        };
-    }
-
-    private static Object[] barrier(String path, int parties) throws Exception {
-        List<Long> enter = Collections.synchronizedList(new ArrayList<>());
-        List<Long> entered = Collections.synchronizedList(new ArrayList<>());
-        List<Long> leave = Collections.synchronizedList(new ArrayList<>());
-        List<Long> left = Collections.synchronizedList(new ArrayList<>());
-        // No party leaves before all have entered. Otherwise, a party that counts the members later
-        // would wait forever.
-        CyclicBarrier allIn = new CyclicBarrier(parties);
-        List<Task> tasks = new ArrayList<>();
-        for (CuratorFramework client : sessions(parties)) {
-            DistributedDoubleBarrier barrier = new DistributedDoubleBarrier(client, path, parties);
-            tasks.add(() -> {
-                enter.add(System.nanoTime());
-                barrier.enter();
-                entered.add(System.nanoTime());
-                allIn.await();
-                leave.add(System.nanoTime());
-                barrier.leave();
-                left.add(System.nanoTime());
-            });
-        }
-        double seconds = together(tasks);
-        long lastCall = Collections.max(enter);
-        return new Object[] {
-            "enter_us", us(Collections.max(entered) - Collections.min(enter)),
-            "leave_us", us(Collections.max(left) - Collections.min(leave)),
-            "seconds", seconds, "early", entered.stream().filter(moment -> moment < lastCall).count(),
-        };
+        return new Object[] {"p50_us", us(took.get(took.size() / 2))};
     }
 
     private static Object[] meet(String path, int parties) throws Exception {
@@ -451,31 +354,6 @@ public final class CuratorLocks {
         }
     }
 
-    /** The clients that hold the lock now, by the clock of this process. */
-    private static final class Inside {
-        private int readers, writers;
-        private int overlaps;
-
-        synchronized void enter(boolean writes) {
-            if (writers > 0 || (writes && readers > 0)) {
-                overlaps++;
-            }
-            if (writes) {
-                writers++;
-            } else {
-                readers++;
-            }
-        }
-
-        synchronized void exit(boolean writes) {
-            if (writes) {
-                writers--;
-            } else {
-                readers--;
-            }
-        }
-    }
-
     /** Returns the requested number of this process's clients. Missing clients connect concurrently. */
     private static List<CuratorFramework> sessions(int count) throws Exception {
         List<CuratorFramework> started = new ArrayList<>();
@@ -494,8 +372,8 @@ public final class CuratorLocks {
         return clients.subList(0, count);
     }
 
-    /** Runs each task in its own thread, all starting together. Returns the slowest task's time in seconds. */
-    private static double together(List<Task> tasks) throws Exception {
+    /** Runs each task in its own thread, all starting together. */
+    private static void together(List<Task> tasks) throws Exception {
         CountDownLatch gate = new CountDownLatch(1);
         LinkedBlockingQueue<String> done = new LinkedBlockingQueue<>();
         for (Task task : tasks) {
@@ -524,7 +402,6 @@ public final class CuratorLocks {
                 throw new Stuck(failure);
             }
         }
-        return seconds(start);
     }
 
     private static String kind(String[] args, int at) {
@@ -550,10 +427,6 @@ public final class CuratorLocks {
 
     private static double us(double ns) {
         return Math.round(ns / 100) / 10.0;
-    }
-
-    private static long rank(List<Long> ordered, double part) {
-        return ordered.get(Math.max(0, (int) Math.ceil(part * ordered.size()) - 1));
     }
 
     private static void respond(String did, Object[] rest) {
