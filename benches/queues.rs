@@ -9,7 +9,7 @@
 
 #[path = "support/cells.rs"]
 mod cells;
-#[path = "rivals/side.rs"]
+#[path = "support/side.rs"]
 mod side;
 
 use std::sync::Arc;

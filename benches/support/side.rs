@@ -27,7 +27,7 @@ pub struct Side {
 impl Side {
     /// Installs the other libraries, and starts a process of Kazoo and one of Curator.
     pub async fn both(servers: &str) -> Result<[Side; 2], Failure> {
-        let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("benches/rivals/install");
+        let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/rivals/install");
         let output = Command::new(&script)
             .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).join(".."))
             .stdin(Stdio::null())
