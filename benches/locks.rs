@@ -1,6 +1,6 @@
 //! Locks and semaphores of this crate, of Kazoo and of Curator, on the same server.
 //!
-//! `cargo bench --bench locks`
+//! `cargo bench -p zkcells --bench locks`
 //!
 //! The rounds of the three libraries alternate, and the results are medians. The benchmark also counts
 //! the packets for a cycle and for a held lock.

@@ -1,6 +1,6 @@
 //! Work queues of this crate, of Kazoo (`LockingQueue`) and of Curator (with a lock path), on the same server.
 //!
-//! `cargo bench --bench queues`, or with `-- waste` for only the second part
+//! `cargo bench -p zkcells --bench queues`, or with `-- waste` for only the second part
 //!
 //! One worker takes and acknowledges items of a queue that is refilled between measurements. The rounds of the
 //! three libraries alternate, and the results are medians. Then 20 workers, each with a session, share a queue.
