@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use futures::future::{Either, TryFutureExt as _};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use zkcells::{Cells, Conn as _, ConnExt as _, MetaConn, Mode, ScopedConn, Version, ZkPath, tree};
+use zkcells::{Cells, Conn as _, ConnExt as _, MetaConn, Mode, Version, ZkPath, tree};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 
 const NODES: usize = 20_000;
-const ROUNDS: usize = 7;
+const ROUNDS: usize = 3;
 const ROUND_TRIP: Duration = Duration::from_millis(50);
 const DATA: &str = "a value such as configuration has, some forty bytes";
 
@@ -40,13 +40,12 @@ impl Row {
     }
 }
 
-const ROWS: [Row; 7] = [
+const ROWS: [Row; 6] = [
     Row { name: "get-local-64", in_flight: 64, calls: 40_000 },
     Row { name: "get-local-1", in_flight: 1, calls: 3000 },
     Row { name: "get-far-2000", in_flight: 2000, calls: 40_000 },
     Row { name: "get-far-64", in_flight: 64, calls: 1280 },
     Row { name: "set-far-2000", in_flight: 2000, calls: 20_000 },
-    Row { name: "idempotent-set-far-2000", in_flight: 2000, calls: 10_000 },
     Row { name: "get-and-set-far-2000", in_flight: 2000, calls: 10_000 },
 ];
 
@@ -97,10 +96,7 @@ async fn connect(address: &str) -> Result<MetaConn, Failure> {
 }
 
 async fn with_zkcells(row: Row, address: String, paths: Arc<[String]>) -> Result<f64, Failure> {
-    let mut conn = ScopedConn::new(connect(&address).await?);
-    if row.name.contains("idempotent") {
-        conn = conn.with_idempotence();
-    }
+    let conn = connect(&address).await?;
     let set = |n: usize| conn.set(&paths[n], DATA, Version::Any).map_ok(drop);
     let rate = rate(row, |n| conn.get(&paths[n]).map_ok(drop), set).await?;
     conn.close().await?;

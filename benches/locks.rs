@@ -2,8 +2,7 @@
 //!
 //! `cargo bench -p zkcells --bench locks`
 //!
-//! The rounds of the three libraries alternate, and the results are medians. The benchmark also counts
-//! the packets for a cycle and for a held lock.
+//! The rounds of the three libraries alternate, and the results are medians.
 
 #[path = "support/cells.rs"]
 mod cells;
@@ -13,19 +12,15 @@ mod side;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use side::{Failure, Side, median, packets};
-use zkcells::recipes::{Guard, Lock, Semaphore};
-use zkcells::{
-    Cells, Conn as _, ConnExt as _, Mode, SessionOptions, Version, ZkConn, ZkPath, tree,
-};
+use side::{Failure, Side, median, print_header, print_row};
+use zkcells::recipes::{Lock, Semaphore};
+use zkcells::{Cells, Conn as _, ConnExt as _, Mode, SessionOptions, ZkConn, ZkPath, tree};
 
-const ROUNDS: usize = 7;
+const ROUNDS: usize = 5;
 const CYCLES: usize = 500;
 const PERMITS: u32 = 3;
 const CLIENTS: usize = 10;
 const HAND_OVERS: usize = 500;
-/// How long locks are held to measure the cost.
-const HELD: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -56,132 +51,72 @@ async fn connect(server: &str) -> Result<Arc<ZkConn>, Failure> {
 
 async fn compare(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failure> {
     let mut sides = Side::both(server).await?;
-    println!(
-        "zkcells against Kazoo {} and Curator {}, medians of {ROUNDS} rounds",
-        sides[0].version, sides[1].version
-    );
-    println!("{:44} {:>9} {:>9} {:>9} {:>9}", "", "zkcells", "Kazoo", "Curator", "ratio");
-
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         clients.push(connect(server).await?);
     }
-    let mut figures: [[Vec<f64>; 3]; 2] = Default::default();
-    let mut per_cycle: [Vec<f64>; 3] = Default::default();
-    let mut dropped = Vec::new();
-    let mut floor = Vec::new();
-    // The first round warms up.
+    let mut lock_rates: [Vec<f64>; 3] = Default::default();
+    let mut hand_over_times: [Vec<f64>; 3] = Default::default();
+    let mut permit_rates: [Vec<f64>; 3] = Default::default();
     for round in 0..=ROUNDS {
         for turn in 0..3 {
             let library = (round + turn) % 3;
-            let cycled = format!("{root}/c{library}");
-            let passed = format!("{root}/h{library}");
-            let before = packets(server).await?;
-            let cycled_per_second = match library {
-                0 => cycles(conn, &cycled, Release::Awaited).await?,
-                _ => {
-                    let command = format!("cycles {cycled} {CYCLES}");
-                    sides[library - 1].measure(&command, "per_second").await?
-                }
-            };
-            let packets = (packets(server).await? - before) / CYCLES as f64;
-            if library == 0 && round > 0 {
-                dropped.push(cycles(conn, &cycled, Release::Dropped).await?);
-                floor.push(bare(conn, &format!("{root}/bare")).await?);
-            }
-            let handover = match library {
-                0 => hand_overs(&clients, &passed).await?,
-                _ => {
-                    let command = format!("handover {passed} {CLIENTS} {HAND_OVERS}");
-                    sides[library - 1].measure(&command, "p50_us").await?
-                }
-            };
-            if round > 0 {
-                figures[0][library].push(cycled_per_second);
-                figures[1][library].push(handover);
-                per_cycle[library].push(packets);
-            }
-        }
-    }
-    let show = |what: &str, of: [Vec<f64>; 3], higher: bool, goal: &str| {
-        let [ours, kazoo, curator] = of.map(median);
-        let ratio = if higher { ours / curator } else { curator / ours };
-        println!("{what:44} {ours:>9.1} {kazoo:>9.1} {curator:>9.1} {ratio:>8.2}x  {goal}");
-    };
-    let [cycles, handover] = figures;
-    let [_, kazoo, curator] = cycles.clone();
-    show("cycles a second, uncontended", cycles, true, "goal 1.8 x Curator's");
-    show("the same, our guards dropped, not awaited", [dropped, kazoo, curator], true, "");
-    println!("{:44} {:>9.1}", "the same, a node made and deleted, no lock", median(floor));
-    show("hand-over among 10 clients, median, us", handover, false, "goal above 1");
-    show("packets to the server for a cycle", per_cycle, false, "");
-    drop(clients);
-    let [rates, requests] = permits(conn, server, root, &mut sides).await?;
-    show("semaphore: permits a second, uncontended", rates, true, "goal 2 x Curator's");
-    show("semaphore: packets for a permit", requests, false, "goal at most 3");
-    held(conn, server, root).await
-}
-
-/// Permits per second and packets per permit, of each library in each round.
-async fn permits(
-    conn: &Arc<ZkConn>,
-    server: &str,
-    root: &str,
-    sides: &mut [Side; 2],
-) -> Result<[[Vec<f64>; 3]; 2], Failure> {
-    let mut figures: [[Vec<f64>; 3]; 2] = Default::default();
-    // The first round warms up.
-    for round in 0..=ROUNDS {
-        for turn in 0..3 {
-            let library = (round + turn) % 3;
-            let path = format!("{root}/s{library}");
-            let before = packets(server).await?;
-            let per_second = if library == 0 {
-                let semaphore = Semaphore::new(conn.clone(), path, PERMITS);
-                let start = Instant::now();
-                for _ in 0..CYCLES {
-                    semaphore.acquire().await?.release().await;
-                }
-                CYCLES as f64 / start.elapsed().as_secs_f64()
+            let lock = format!("{root}/lock-{library}");
+            let contended = format!("{root}/contended-{library}");
+            let semaphore = format!("{root}/semaphore-{library}");
+            let [lock_rate, hand_over_time, permit_rate] = if library == 0 {
+                [
+                    cycles(conn, &lock).await?,
+                    hand_overs(&clients, &contended).await?,
+                    permits(conn, &semaphore).await?,
+                ]
             } else {
-                let command = format!("permits {path} {PERMITS} {CYCLES} 0");
-                sides[library - 1].measure(&command, "per_second").await?
+                let side = &mut sides[library - 1];
+                [
+                    side.measure(&format!("cycles {lock} {CYCLES}"), "per_second").await?,
+                    side.measure(&format!("handover {contended} {CLIENTS} {HAND_OVERS}"), "p50_us")
+                        .await?,
+                    side.measure(
+                        &format!("permits {semaphore} {PERMITS} {CYCLES} 0"),
+                        "per_second",
+                    )
+                    .await?,
+                ]
             };
+            // The first round warms up.
             if round > 0 {
-                figures[0][library].push(per_second);
-                figures[1][library].push((packets(server).await? - before) / CYCLES as f64);
+                lock_rates[library].push(lock_rate);
+                hand_over_times[library].push(hand_over_time);
+                permit_rates[library].push(permit_rate);
             }
         }
     }
-    Ok(figures)
+    print_header(&sides);
+    print_row("lock cycles per second, uncontended", lock_rates.map(median));
+    print_row(
+        &format!("lock hand-over among {CLIENTS} clients, microseconds"),
+        hand_over_times.map(median),
+    );
+    print_row("semaphore cycles per second, uncontended", permit_rates.map(median));
+    Ok(())
 }
 
-/// How a guard is released.
-#[derive(Clone, Copy, PartialEq)]
-enum Release {
-    Awaited,
-    Dropped,
-}
-
-/// Cycles per second.
-async fn cycles(conn: &Arc<ZkConn>, path: &str, release: Release) -> Result<f64, Failure> {
+/// Returns how often per second one client acquires and releases a lock.
+async fn cycles(conn: &Arc<ZkConn>, path: &str) -> Result<f64, Failure> {
     let lock = Lock::new(conn.clone(), path);
     let start = Instant::now();
     for _ in 0..CYCLES {
-        let guard = lock.acquire().await?;
-        if release == Release::Awaited {
-            guard.release().await;
-        }
+        lock.acquire().await?.release().await;
     }
     Ok(CYCLES as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Two sequential writes, the least that a cycle can cost.
-async fn bare(conn: &Arc<ZkConn>, path: &str) -> Result<f64, Failure> {
+/// Returns how often per second one client acquires and releases a permit.
+async fn permits(conn: &Arc<ZkConn>, path: &str) -> Result<f64, Failure> {
+    let semaphore = Semaphore::new(conn.clone(), path, PERMITS);
     let start = Instant::now();
     for _ in 0..CYCLES {
-        let (node, _) = conn.create(path, "", Mode::EphemeralSequential).await?;
-        conn.delete(node, Version::Any).await?;
+        semaphore.acquire().await?.release().await;
     }
     Ok(CYCLES as f64 / start.elapsed().as_secs_f64())
 }
@@ -220,26 +155,4 @@ async fn hand_overs(clients: &[Arc<ZkConn>], path: &str) -> Result<f64, Failure>
     }
     let shared = shared.lock().map_err(|_| "another failed")?;
     Ok(median(shared.took.clone()))
-}
-
-/// The cost of holding locks.
-async fn held(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Failure> {
-    println!("\nholding, session timeout {TIMEOUT:?}:");
-    let mut guards: Vec<Guard> = Vec::new();
-    for count in [0, 1, 100] {
-        while guards.len() < count {
-            let path = format!("{root}/held-{}", guards.len());
-            guards.push(Lock::new(conn.clone(), path).acquire().await?);
-        }
-        let before = packets(server).await?;
-        tokio::time::sleep(HELD).await;
-        let packets = (packets(server).await? - before) / HELD.as_secs_f64();
-        println!("{count:>4} locks held: {packets:.2} packets a second to the server");
-        for guard in &guards {
-            if !guard.is_valid() {
-                return Err(format!("{guard:?} was lost: {:?}", guard.lost().await).into());
-            }
-        }
-    }
-    Ok(())
 }

@@ -1,24 +1,22 @@
-//! A process of another library that runs benchmarks on command. `kazoo_locks.py` describes the commands.
-#![allow(dead_code, unreachable_pub, reason = "each benchmark uses a part of it")]
+//! A process of another library that runs benchmarks on command. `tests/rivals/kazoo_locks.py` describes the commands.
 
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 /// The time limit for a command.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-pub type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// A process of another library.
-pub struct Side {
-    pub name: &'static str,
-    pub version: String,
+pub(crate) struct Side {
+    pub(crate) name: &'static str,
+    version: String,
     _child: Child,
     words: ChildStdin,
     replies: Lines<BufReader<ChildStdout>>,
@@ -26,7 +24,7 @@ pub struct Side {
 
 impl Side {
     /// Installs the other libraries, and starts a process of Kazoo and one of Curator.
-    pub async fn both(servers: &str) -> Result<[Side; 2], Failure> {
+    pub(crate) async fn both(servers: &str) -> Result<[Side; 2], Failure> {
         let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/rivals/install");
         let output = Command::new(&script)
             .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).join(".."))
@@ -65,7 +63,7 @@ impl Side {
     }
 
     /// Runs `command`, and returns the reply.
-    pub async fn ask(&mut self, command: &str) -> Result<Value, Failure> {
+    async fn ask(&mut self, command: &str) -> Result<Value, Failure> {
         self.words.write_all(format!("{command}\n").as_bytes()).await?;
         let line = tokio::time::timeout(PATIENCE, self.replies.next_line()).await??;
         let line = line.ok_or_else(|| format!("{} exited", self.name))?;
@@ -77,23 +75,28 @@ impl Side {
     }
 
     /// Runs `command`, and returns a number from the reply.
-    pub async fn measure(&mut self, command: &str, what: &str) -> Result<f64, Failure> {
+    pub(crate) async fn measure(&mut self, command: &str, what: &str) -> Result<f64, Failure> {
         let reply = self.ask(command).await?;
         reply[what].as_f64().ok_or_else(|| format!("no {what} in {reply}").into())
     }
 }
 
-/// The number of packets that `server` has received.
-pub async fn packets(server: &str) -> Result<f64, Failure> {
-    let mut stream = TcpStream::connect(server).await?;
-    stream.write_all(b"srvr").await?;
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply).await?;
-    let received = reply.lines().find_map(|line| line.strip_prefix("Received: "));
-    Ok(received.ok_or("the server does not report its packets")?.parse()?)
+/// Prints the versions of `sides`, and the column titles for [`print_row`].
+pub(crate) fn print_header([kazoo, curator]: &[Side; 2]) {
+    println!(
+        "Kazoo {}, Curator {}. A ratio is zkcells divided by the other library.",
+        kazoo.version, curator.version
+    );
+    println!("{:48}   zkcells     Kazoo   Curator   x Kazoo x Curator", "");
 }
 
-pub fn median(mut values: Vec<f64>) -> f64 {
+/// Prints the figures of zkcells, Kazoo and Curator, and their ratios.
+pub(crate) fn print_row(task: &str, [ours, kazoo, curator]: [f64; 3]) {
+    let ratios = format!("{:9.2} {:9.2}", ours / kazoo, ours / curator);
+    println!("{task:48} {ours:9.0} {kazoo:9.0} {curator:9.0} {ratios}");
+}
+
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
