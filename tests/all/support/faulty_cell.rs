@@ -1,6 +1,4 @@
 //! One tree over three cells, one of which fails.
-#![allow(dead_code, reason = "each binary uses a part of it")]
-#![allow(unreachable_pub, clippy::unwrap_used, reason = "tests")]
 
 use std::fmt;
 use std::time::Duration;
@@ -24,9 +22,6 @@ pub enum CellFault {
 }
 
 impl CellFault {
-    pub const ALL: [CellFault; 4] =
-        [CellFault::BlackHoled, CellFault::Stopped, CellFault::Refusing, CellFault::Slow];
-
     /// Whether calls to the cell get no reply for 5 s at least.
     pub fn is_silent(self) -> bool {
         self != CellFault::Refusing
@@ -110,7 +105,7 @@ impl FaultyCells {
     }
 
     /// Ends the fault.
-    pub fn end_fault(&self) {
+    fn end_fault(&self) {
         if let Some(ensemble) = &self.ensemble {
             ensemble.cont(1);
         }
