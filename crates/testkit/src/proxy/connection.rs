@@ -3,18 +3,21 @@
 //! The `Interceptor` chooses an action for each frame. One `DeliveryQueue` per direction then
 //! writes the frames.
 
+use std::future::pending;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::watch;
 use zkcells_wire::{Hidden, frame};
 
 use super::faults::{Direction, ProxyState};
+use super::hooks::{Greeting, Route};
 use super::interceptor::{FrameAction, Interceptor, Payload};
 use super::queue::{CountedFault, DeliveryQueue, QueueItem, Sender};
 
@@ -25,6 +28,8 @@ pub(super) enum BreakKind {
     Close,
     /// As when a host restarts.
     Reset,
+    /// As when a firewall forgets the connection: the sockets stay open.
+    Stall,
 }
 
 /// A handle to an open connection.
@@ -65,7 +70,7 @@ impl Live {
 }
 
 /// Serves one client until either side or a fault closes the connection.
-pub(super) async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<ProxyState>) {
+pub(super) async fn serve(mut client: TcpStream, server: SocketAddr, shared: Arc<ProxyState>) {
     // The sender lives as long as `shared`.
     let _ = shared.faults.subscribe().wait_for(|faults| !faults.waiting).await;
     if shared.faults.borrow().refusing {
@@ -78,13 +83,55 @@ pub(super) async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Pro
     let number = shared.open(live.clone());
     tokio::select! {
         biased;
-        _ = live.killed() => reset(&client),
-        server = TcpStream::connect(server) => match server {
-            Ok(server) => relay(client, server, &shared, &live, number).await,
+        end = live.killed() => match end {
+            Some(BreakKind::Stall) => pending::<()>().await,
+            _ => reset(&client),
+        },
+        server = follow_route(&mut client, server, &shared) => match server {
+            Ok(Some(server)) => relay(client, server, &shared, &live, number).await,
+            Ok(None) => {}
             Err(_) => reset(&client),
         },
     }
     shared.closed(number);
+}
+
+/// Connects to the server for `client`. Returns `None` if the proxy itself has replied.
+async fn follow_route(
+    client: &mut TcpStream,
+    server: SocketAddr,
+    shared: &ProxyState,
+) -> io::Result<Option<TcpStream>> {
+    let target = match choose_route(client, shared).await {
+        Route::Forward => server,
+        Route::ForwardAfter(delay) => {
+            tokio::time::sleep(delay).await;
+            server
+        }
+        Route::ForwardTo(other) => other,
+        Route::Ignore => return pending().await,
+        Route::Reply(text) => {
+            // Closing with the word unread would reset the connection.
+            client.read_u32().await?;
+            client.write_all(text.as_bytes()).await?;
+            return Ok(None);
+        }
+    };
+    TcpStream::connect(target).await.map(Some)
+}
+
+async fn choose_route(client: &TcpStream, shared: &ProxyState) -> Route {
+    if shared.hooks.lock().router.is_none() {
+        return Route::Forward;
+    }
+    let mut first = [0_u8];
+    let peeked = client.peek(&mut first).await;
+    let greeting = match (peeked, first) {
+        (Ok(0) | Err(_), _) => Greeting::Empty,
+        (_, [b'a'..=b'z']) => Greeting::FourLetterWord,
+        _ => Greeting::Handshake,
+    };
+    shared.hooks.lock().router.as_mut().map_or(Route::Forward, |router| router(greeting))
 }
 
 /// Makes closing `stream` send a reset, if possible.
@@ -122,9 +169,14 @@ async fn relay(
         end = live.killed() => end,
         _ = passing => None,
     };
-    if end == Some(BreakKind::Reset) {
-        reset(from_client.as_ref());
-        reset(from_server.as_ref());
+    match end {
+        Some(BreakKind::Reset) => {
+            reset(from_client.as_ref());
+            reset(from_server.as_ref());
+        }
+        // The read halves keep both sockets open.
+        Some(BreakKind::Stall) => pending::<()>().await,
+        Some(BreakKind::Close) | None => {}
     }
 }
 
@@ -141,8 +193,11 @@ async fn read_client(
         if frame::four_letter_word(&bytes).is_some() {
             interceptor.is_raw();
         }
-        while let Some(payload) = interceptor.next(&mut bytes) {
+        while let Some(payload) = interceptor.next(Direction::ToServer, &mut bytes) {
             match payload {
+                Payload::Rejected => {
+                    return put(&server, QueueItem::Break(CountedFault::Dropped)).await;
+                }
                 Payload::Raw(bytes) => put(&server, QueueItem::Frame(bytes, None)).await,
                 Payload::Frame(payload) => match interceptor.client(&payload) {
                     FrameAction::Pass => put(&server, QueueItem::frame(&payload)).await,
@@ -168,8 +223,11 @@ async fn read_client(
 async fn read_server(input: &mut OwnedReadHalf, interceptor: &Interceptor, client: Sender) {
     let mut bytes = BytesMut::new();
     while matches!(input.read_buf(&mut bytes).await, Ok(1..)) {
-        while let Some(payload) = interceptor.next(&mut bytes) {
+        while let Some(payload) = interceptor.next(Direction::ToClient, &mut bytes) {
             match payload {
+                Payload::Rejected => {
+                    return put(&client, QueueItem::Break(CountedFault::Swallowed)).await;
+                }
                 Payload::Raw(bytes) => put(&client, QueueItem::Frame(bytes, None)).await,
                 Payload::Frame(payload) => match interceptor.server(&payload) {
                     FrameAction::Break(fault) => put(&client, QueueItem::Break(fault)).await,

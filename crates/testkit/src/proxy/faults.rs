@@ -9,6 +9,7 @@ use zkcells::fault::{FaultCounts, OpKind, Target};
 use zkcells_wire::Request;
 
 use super::connection::{BreakKind, Live};
+use super::hooks::Hooks;
 use super::log::Log;
 
 /// A direction of traffic.
@@ -57,6 +58,7 @@ impl ProxyFaults {
 pub(super) struct ProxyState {
     pub(super) faults: watch::Sender<ProxyFaults>,
     pub(super) counts: watch::Sender<FaultCounts>,
+    pub(super) hooks: Mutex<Hooks>,
     log: Mutex<Log>,
     live: Mutex<(u64, BTreeMap<u64, Live>)>,
 }
@@ -66,6 +68,7 @@ impl ProxyState {
         ProxyState {
             faults: watch::Sender::default(),
             counts: watch::Sender::default(),
+            hooks: Mutex::default(),
             log: Mutex::default(),
             live: Mutex::default(),
         }

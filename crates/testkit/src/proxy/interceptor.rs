@@ -14,6 +14,7 @@ use zkcells_wire::{
 
 use super::connection::Live;
 use super::faults::{Direction, ProxyState, kind_of};
+use super::hooks::Rewriter;
 use super::log::{Fate, LogEntry};
 use super::queue::CountedFault;
 
@@ -23,6 +24,8 @@ pub(super) enum Payload {
     Frame(Bytes),
     /// Bytes that are not frames.
     Raw(Bytes),
+    /// A frame at which the rewriter breaks the connection.
+    Rejected,
 }
 
 /// The proxy's decision about one frame.
@@ -53,6 +56,7 @@ struct ParserState {
     raw: bool,
     /// Whether the client got a false report that its session has expired.
     over: bool,
+    rewriter: Option<Rewriter>,
     dialogue: Dialogue,
     asked: HashMap<i32, Asked>,
 }
@@ -67,7 +71,9 @@ struct Asked {
 
 impl Interceptor {
     pub(super) fn new(shared: Arc<ProxyState>, live: Live, number: u64) -> Self {
-        Interceptor { state: Mutex::default(), shared, live, number }
+        let rewriter = shared.hooks.lock().new_rewriter.as_ref().map(|new| new());
+        let state = Mutex::new(ParserState { rewriter, ..ParserState::default() });
+        Interceptor { state, shared, live, number }
     }
 
     /// Stops parsing frames on this connection.
@@ -75,12 +81,19 @@ impl Interceptor {
         self.state.lock().raw = true;
     }
 
-    /// Removes the next complete piece from `bytes`.
-    pub(super) fn next(&self, bytes: &mut BytesMut) -> Option<Payload> {
+    /// Removes the next complete piece from `bytes`, and rewrites it if it is a frame.
+    pub(super) fn next(&self, direction: Direction, bytes: &mut BytesMut) -> Option<Payload> {
         let mut state = self.state.lock();
         if !state.raw {
             match frame::next(bytes, frame::FROM_SERVER) {
-                Ok(payload) => return payload.map(Payload::Frame),
+                Ok(None) => return None,
+                Ok(Some(payload)) => {
+                    let rewritten = match &mut state.rewriter {
+                        Some(rewrite) => rewrite(direction, payload),
+                        None => Some(payload),
+                    };
+                    return Some(rewritten.map_or(Payload::Rejected, Payload::Frame));
+                }
                 // The server handles invalid frames.
                 Err(_) => state.raw = true,
             }

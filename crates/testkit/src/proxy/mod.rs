@@ -40,10 +40,14 @@
 //!
 //! Four-letter words pass, too. Only faults of whole connections affect them, and only `refused`
 //! counts them.
+//!
+//! Only the proxy has [`stall`](FaultProxy::stall), [`route`](FaultProxy::route) and
+//! [`rewrite`](FaultProxy::rewrite), which imitate firewalls, load balancers and unusual servers.
 
 mod connection;
 mod end_sessions;
 mod faults;
+mod hooks;
 mod interceptor;
 mod log;
 mod queue;
@@ -54,8 +58,11 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use bytes::Bytes;
 pub use faults::Direction;
 use faults::ProxyState;
+use hooks::Rewriter;
+pub use hooks::{Greeting, Route};
 pub use log::{Fate, LogEntry};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -87,6 +94,23 @@ impl FaultProxy {
     ///
     /// `Config` if `server` has no address, or if no port or thread is available.
     pub async fn start(server: &str) -> Result<FaultProxy, Error> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").map_err(|err| {
+            Error::new("proxy", server, ErrorKind::Config)
+                .with_detail("cannot listen")
+                .with_cause(err)
+        })?;
+        Self::start_on(listener, server).await
+    }
+
+    /// Like [`start`](Self::start), on a port that the caller has chosen.
+    ///
+    /// # Errors
+    ///
+    /// `Config` if `server` has no address, or if no thread is available.
+    pub async fn start_on(
+        listener: std::net::TcpListener,
+        server: &str,
+    ) -> Result<FaultProxy, Error> {
         let wrong = |why, err| {
             Error::new("proxy", server, ErrorKind::Config).with_detail(why).with_cause(err)
         };
@@ -97,7 +121,6 @@ impl FaultProxy {
         })?;
         let shared = Arc::new(ProxyState::new());
         let start = || {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
             listener.set_nonblocking(true)?;
             let addr = listener.local_addr()?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -194,6 +217,20 @@ impl FaultProxy {
         self.shared.cut(connection::BreakKind::Reset);
     }
 
+    /// Like [`cut`](Self::cut), but neither side is notified, as when a firewall forgets its connections.
+    ///
+    /// The sockets stay open until the proxy is dropped.
+    pub fn stall(&self) {
+        self.shared.cut(connection::BreakKind::Stall);
+    }
+
+    /// Lets `router` decide what happens to each new connection. Replaces the previous router.
+    ///
+    /// It runs on the proxy's thread, when the client sends its first byte or closes the connection.
+    pub fn route(&self, router: impl FnMut(Greeting) -> Route + Send + 'static) {
+        self.shared.hooks.lock().router = Some(Box::new(router));
+    }
+
     /// Breaks new connections at once, until [`accept`](Self::accept). Open connections continue; see
     /// [`down`](Self::down).
     pub fn refuse(&self) {
@@ -251,6 +288,19 @@ impl FaultProxy {
     }
 
     // --- requests
+
+    /// Passes the frames of each new connection through a closure that `new_rewriter` returns for it.
+    ///
+    /// The closure runs on the proxy's thread. It gets each payload before the log and other faults
+    /// do, and returns the payload to pass on. `None` breaks the connection instead, which counts as
+    /// a dropped request or a swallowed reply.
+    pub fn rewrite<R>(&self, new_rewriter: impl Fn() -> R + Send + 'static)
+    where
+        R: FnMut(Direction, Bytes) -> Option<Bytes> + Send + 'static,
+    {
+        let boxed = move || -> Rewriter { Box::new(new_rewriter()) };
+        self.shared.hooks.lock().new_rewriter = Some(Box::new(boxed));
+    }
 
     /// Passes the next matching request on, discards its reply, and breaks the connection.
     ///
