@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
@@ -14,7 +12,7 @@ use zkcells::{
     ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::{Direction, Fate, FaultProxy, LogEntry, OpKind};
+use zkcells_testkit::proxy::{Direction, Fate, FaultProxy, Greeting, LogEntry, OpKind, Route};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::random::{random, rounds};
@@ -189,14 +187,6 @@ fn most_dials(outage: Duration) -> u64 {
     2 * dials
 }
 
-/// A proxy that can be silent. Connections that are accepted then stay silent forever, as if a host on
-/// the way had failed.
-struct SilentProxy {
-    addr: String,
-    silence: watch::Sender<Option<Silence>>,
-    silenced: watch::Receiver<usize>,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Silence {
     /// There is no reply to anything.
@@ -205,59 +195,25 @@ enum Silence {
     Sessions,
 }
 
-impl SilentProxy {
-    async fn to(server: String) -> SilentProxy {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addr().unwrap().to_string();
-        let (silence, state) = watch::channel(None);
-        let (count, silenced) = watch::channel(0);
-        tokio::spawn(async move {
-            let mut kept = Vec::new();
-            while let Ok((mut client, _)) = listener.accept().await {
-                let now = *state.borrow();
-                let mut word = [0; 4];
-                let asks = now == Some(Silence::Sessions)
-                    && client.peek(&mut word).await.is_ok()
-                    && &word == b"srvr";
-                if now.is_some() && !asks {
-                    kept.push(client);
-                    count.send_modify(|count| *count += 1);
-                    continue;
-                }
-                let server = server.clone();
-                let mut state = state.clone();
-                tokio::spawn(async move {
-                    let Ok(mut server) = TcpStream::connect(server).await else { return };
-                    let passing = tokio::io::copy_bidirectional(&mut client, &mut server);
-                    tokio::select! {
-                        // The task exits when either side closes the connection.
-                        _ = passing => {}
-                        _ = state.wait_for(|state| state.is_some() && !asks) => {}
-                    }
-                });
-            }
-        });
-        SilentProxy { addr, silence, silenced }
-    }
+/// Leaves new connections silent forever, as if a host on the way had failed. Returns their count.
+fn ignore_connections(proxy: &FaultProxy, silence: Silence) -> watch::Receiver<usize> {
+    let (count, silenced) = watch::channel(0_usize);
+    proxy.route(move |greeting| {
+        if silence == Silence::Sessions && greeting == Greeting::FourLetterWord {
+            return Route::Forward;
+        }
+        count.send_modify(|count| *count += 1);
+        Route::Ignore
+    });
+    silenced
 }
 
-/// The address of a server that has no quorum at the first probe, and serves afterwards.
-async fn electing_server() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        let (mut probe, _) = listener.accept().await.unwrap();
-        probe.read_u32().await.unwrap();
-        probe.write_all(b"not currently serving requests").await.unwrap();
-        drop(probe);
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut server = TcpStream::connect(nyc()).await.unwrap();
-            tokio::spawn(
-                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
-            );
-        }
-    });
-    addr
+/// Returns a server that has no quorum at the first probe, and serves afterwards.
+async fn electing_server() -> FaultProxy {
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
+    let mut first = Some(Route::Reply("not currently serving requests".into()));
+    proxy.route(move |_| first.take().unwrap_or(Route::Forward));
+    proxy
 }
 
 mod real_time {
@@ -388,14 +344,14 @@ mod real_time {
     #[tokio::test]
     async fn a_silent_connection_delays_the_reconnect_by_one_attempt() {
         for silence in [Silence::All, Silence::Sessions] {
-            let proxy = SilentProxy::to(nyc()).await;
-            let conn = ZkConn::connect(&proxy.addr, SessionOptions::default()).await.unwrap();
+            let proxy = FaultProxy::start(&nyc()).await.unwrap();
+            let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
             let session = conn.session("/").await.unwrap();
-            proxy.silence.send_replace(Some(silence));
+            let mut silenced = ignore_connections(&proxy, silence);
+            proxy.cut();
             broken(&session).await;
-            let mut silenced = proxy.silenced.clone();
             soon("a silent connection", silenced.wait_for(|count| *count > 0)).await.unwrap();
-            proxy.silence.send_replace(None);
+            proxy.route(|_| Route::Forward);
             let back = Instant::now();
             soon("service", conn.sync("/").start()).await.unwrap();
             let took = back.elapsed();
@@ -434,9 +390,10 @@ mod real_time {
     #[tokio::test]
     async fn a_dead_or_isolated_leader_does_not_hide_the_end_of_an_election() {
         let failures = [Silence::All, Silence::Sessions].map(|silence| async move {
-            let leader = SilentProxy::to(nyc()).await;
-            leader.silence.send_replace(Some(silence));
-            let addrs = format!("{},{}", leader.addr, electing_server().await);
+            let leader = FaultProxy::start(&nyc()).await.unwrap();
+            ignore_connections(&leader, silence);
+            let electing = electing_server().await;
+            let addrs = format!("{},{}", leader.addr(), electing.addr());
             // A third of this is the longest wait for one server.
             let options = SessionOptions::default().with_session_timeout(Duration::from_secs(8));
             let connected = ZkConn::connect(&addrs, options).await;

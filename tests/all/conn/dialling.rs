@@ -2,56 +2,31 @@
 
 use std::io::ErrorKind::WouldBlock;
 use std::io::Read as _;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use bytes::Bytes;
 use serde_json::json;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use zkcells::internal::servers::Servers;
 use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, Mode, Multi, MultiReply, ScopedConn,
     Secret, SessionOptions, ZkConn,
 };
 use zkcells_server::{Server, ServerBuilder};
+use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 
 use crate::support::command::Workdir;
 use crate::support::{LIMIT, soon, until};
 
-/// A proxy that passes each connection on after a delay.
-struct Front {
-    address: String,
-    server: Arc<Mutex<SocketAddr>>,
-    opened: Arc<AtomicU64>,
+async fn proxy_to(server: &Server) -> FaultProxy {
+    FaultProxy::start(&server.address().to_string()).await.unwrap()
 }
 
-impl Front {
-    async fn start(server: &Server, delay: Duration) -> Front {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let front = Front {
-            address: listener.local_addr().unwrap().to_string(),
-            server: Arc::new(Mutex::new(server.address())),
-            opened: Arc::default(),
-        };
-        let server = front.server.clone();
-        let opened = front.opened.clone();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                opened.fetch_add(1, Ordering::SeqCst);
-                tokio::spawn(relay(client, *server.lock(), delay));
-            }
-        });
-        front
-    }
-}
-
-async fn relay(mut client: TcpStream, server: SocketAddr, delay: Duration) -> std::io::Result<()> {
-    tokio::time::sleep(delay).await;
-    let mut server = TcpStream::connect(server).await?;
-    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+/// Returns a proxy that passes each connection on after `delay`.
+async fn slow_proxy_to(server: &Server, delay: Duration) -> FaultProxy {
+    let proxy = proxy_to(server).await;
+    proxy.route(move |_| Route::ForwardAfter(delay));
+    proxy
 }
 
 async fn bind(builder: ServerBuilder) -> Server {
@@ -67,38 +42,21 @@ async fn rotate(server: &Server) -> Server {
     bind(Server::builder(server.ensemble().clone()).with_sasl_user(Secret::new("alice:new"))).await
 }
 
-/// Returns the address of a member of `server` that knows its sessions, but not the user `alice`.
-async fn rejecting_member(server: &Server) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let server = server.address();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(misspell_user(client, server));
-        }
-    });
-    address
+/// Returns a member of `server` that knows its sessions, but not the user `alice`.
+async fn rejecting_member(server: &Server) -> FaultProxy {
+    let proxy = proxy_to(server).await;
+    proxy.rewrite(|| misspell_user);
+    proxy
 }
 
-async fn misspell_user(mut client: TcpStream, server: SocketAddr) -> std::io::Result<()> {
-    let mut server = TcpStream::connect(server).await?;
-    let (mut requests, mut to_client) = client.split();
-    let (mut replies, mut to_server) = server.split();
-    let mut bytes = Vec::with_capacity(4096);
-    let misspell = async {
-        while requests.read_buf(&mut bytes).await? > 0 {
-            if let Some(at) = bytes.windows(5).position(|word| word == b"alice") {
-                bytes[at] = b'e';
-            }
-            to_server.write_all(&bytes).await?;
-            bytes.clear();
-        }
-        Ok(())
-    };
-    tokio::select! {
-        sent = misspell => sent,
-        received = tokio::io::copy(&mut replies, &mut to_client) => received.map(drop),
+fn misspell_user(direction: Direction, payload: Bytes) -> Option<Bytes> {
+    let mut bytes = payload.to_vec();
+    if direction == Direction::ToServer
+        && let Some(at) = bytes.windows(5).position(|word| word == b"alice")
+    {
+        bytes[at] = b'e';
     }
+    Some(bytes.into())
 }
 
 fn alice(hosts: &str, password: &str) -> ScopedConn<ZkConn> {
@@ -174,16 +132,18 @@ async fn a_slow_handshake_is_awaited_on_one_connection() {
     // At a break, the client crate opens a connection and sends nothing. A tunnel, as for TLS, keeps that back.
     let check = async |options: SessionOptions, empty: u64| {
         let server = bind(Server::memory()).await;
-        let front = Front::start(&server, Duration::from_secs(2)).await;
+        let front = slow_proxy_to(&server, Duration::from_secs(2)).await;
         let conn =
-            ScopedConn::new(ZkConn::new(&front.address, options).unwrap()).with_timeout(LIMIT);
+            ScopedConn::new(ZkConn::new(&front.addr(), options).unwrap()).with_timeout(LIMIT);
+        let mut counted = 0;
         for expected in [1, 1 + empty] {
             let start = Instant::now();
             server.cut();
             conn.exists("/").await.unwrap();
             // A busy machine may use up an attempt, which lasts 4 s.
             let allowed = expected + 4 * (start.elapsed().as_secs() / 4);
-            let opened = front.opened.swap(0, Ordering::SeqCst);
+            let opened = front.opened() - counted;
+            counted += opened;
             assert!(opened <= allowed, "{opened} connections instead of {expected}");
         }
     };
@@ -195,19 +155,20 @@ async fn a_slow_handshake_is_awaited_on_one_connection() {
 async fn a_distant_member_serves_if_the_nearest_rejects_the_credentials() {
     let rejecting = with_password("other").await;
     let accepting = with_password("right").await;
-    let distant = Front::start(&accepting, Duration::from_millis(1500)).await;
-    let hosts = format!("{},{}", rejecting.address(), distant.address);
+    let distant = slow_proxy_to(&accepting, Duration::from_millis(1500)).await;
+    let hosts = format!("{},{}", rejecting.address(), distant.addr());
     alice(&hosts, "right").exists("/").await.unwrap();
     let err = alice(&hosts, "wrong").exists("/").await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::AuthFailed);
-    assert!(err.to_string().contains(&distant.address), "{err}");
+    assert!(err.to_string().contains(&distant.addr()), "{err}");
 }
 
 #[tokio::test]
 async fn a_session_survives_reconnects_beside_a_rejecting_member() {
     let accepting = with_password("right").await;
-    let distant = Front::start(&accepting, Duration::from_millis(200)).await;
-    let hosts = format!("{},{}", rejecting_member(&accepting).await, distant.address);
+    let distant = slow_proxy_to(&accepting, Duration::from_millis(200)).await;
+    let rejecting = rejecting_member(&accepting).await;
+    let hosts = format!("{},{}", rejecting.addr(), distant.addr());
     let conn = alice(&hosts, "right");
     let session = conn.session("/").await.unwrap().id();
     for _ in 0..5 {
@@ -220,12 +181,12 @@ async fn a_session_survives_reconnects_beside_a_rejecting_member() {
 #[tokio::test]
 async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credentials() {
     let rejecting = with_password("other").await;
-    let front = Front::start(&rejecting, Duration::ZERO).await;
+    let front = proxy_to(&rejecting).await;
     let accepting = with_password("right").await;
     accepting.stop().await;
-    let conn = alice(&format!("{},{}", front.address, accepting.address()), "right");
+    let conn = alice(&format!("{},{}", front.addr(), accepting.address()), "right");
     let call = conn.exists("/").start();
-    let has_failed = || async { front.opened.load(Ordering::SeqCst) >= 4 };
+    let has_failed = || async { front.opened() >= 4 };
     until("a probe and a rejection in each of two dials", has_failed).await;
     accepting.start().await.unwrap();
     call.await.unwrap();
@@ -234,23 +195,18 @@ async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credenti
 #[tokio::test]
 async fn calls_survive_one_rejecting_server_behind_a_load_balancer() {
     let accepting = with_password("right").await;
-    let good = accepting.address();
-    let bad: SocketAddr = rejecting_member(&accepting).await.parse().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let conn = alice(&listener.local_addr().unwrap().to_string(), "right");
-    let to_bad = Arc::new(AtomicU64::new(0));
-    let left = to_bad.clone();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let taken = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
-            tokio::spawn(relay(client, if taken.is_ok() { bad } else { good }, Duration::ZERO));
-        }
-    });
+    let rejecting = rejecting_member(&accepting).await;
+    let balancer = proxy_to(&accepting).await;
+    let conn = alice(&balancer.addr(), "right");
     let session = conn.session("/").await.unwrap().id();
-    // The client crate may open an empty connection first.
-    to_bad.store(2, Ordering::SeqCst);
-    accepting.cut();
+    let mut next = Some(Route::ForwardTo(rejecting.addr().parse().unwrap()));
+    balancer.route(move |greeting| match greeting {
+        Greeting::Handshake => next.take().unwrap_or(Route::Forward),
+        _ => Route::Forward,
+    });
+    balancer.cut();
     conn.exists("/").await.unwrap();
+    assert_eq!(rejecting.opened(), 1);
     assert_eq!(conn.session("/").await.unwrap().id(), session);
 }
 
@@ -263,9 +219,9 @@ async fn a_wrong_password_is_named_although_a_member_is_down() {
 }
 
 /// Returns a connection to `front` whose credentials are in the file `secret` of the directory.
-fn with_file(front: &Front, scheme: &str, content: &str) -> (Workdir, ScopedConn<MetaConn>) {
+fn with_file(front: &FaultProxy, scheme: &str, content: &str) -> (Workdir, ScopedConn<MetaConn>) {
     let auth = json!([{"scheme": scheme, "file": "secret"}]);
-    let config = json!({"nyc": {"addrs": front.address, "root": "/", "auth": auth}});
+    let config = json!({"nyc": {"addrs": front.addr(), "root": "/", "auth": auth}});
     let files = Workdir::new(&config.to_string());
     std::fs::write(files.dir.join("secret"), content).unwrap();
     let cells = Cells::load(files.dir.join("cells.json")).unwrap();
@@ -277,7 +233,7 @@ async fn a_password_file_is_read_again_after_a_rejection() {
     let jaas = "Client { DigestLoginModule required username=alice password=PASSWORD; };";
     for (scheme, template) in [("sasl", "alice:PASSWORD"), ("jaas", jaas)] {
         let old = with_password("old").await;
-        let front = Front::start(&old, Duration::ZERO).await;
+        let front = proxy_to(&old).await;
         let (files, conn) = with_file(&front, scheme, &template.replace("PASSWORD", "old"));
         conn.exists("/zk/nyc").await.unwrap();
         std::fs::write(files.dir.join("secret"), template.replace("PASSWORD", "new")).unwrap();
@@ -294,7 +250,7 @@ async fn a_password_file_is_read_again_after_a_rejection() {
 #[tokio::test]
 async fn a_digest_file_is_read_again_for_each_connection() {
     let server = bind(Server::memory()).await;
-    let front = Front::start(&server, Duration::ZERO).await;
+    let front = proxy_to(&server).await;
     let (files, conn) = with_file(&front, "digest", "alice:old");
     conn.exists("/zk/nyc").await.unwrap();
     std::fs::write(files.dir.join("secret"), "bob:new").unwrap();
@@ -306,7 +262,7 @@ async fn a_digest_file_is_read_again_for_each_connection() {
 #[tokio::test]
 async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
     let old = with_password("old").await;
-    let front = Front::start(&old, Duration::ZERO).await;
+    let front = proxy_to(&old).await;
     let (files, _) = with_file(&front, "sasl", "alice:old");
     let path = files.dir.join("output");
     let output = std::fs::File::create(&path).unwrap();
@@ -317,11 +273,12 @@ async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
         until(text, || async { std::fs::read_to_string(&path).unwrap().contains(text) }).await;
     };
     printed("live").await;
-    *front.server.lock() = ([127, 0, 0, 1], 1).into();
-    old.cut();
+    front.down();
     printed("cell lost").await;
     let new = rotate(&old).await;
-    *front.server.lock() = new.address();
+    let address = new.address();
+    front.route(move |_| Route::ForwardTo(address));
+    front.accept();
     printed("rejected the credentials").await;
     printed("zookeeper.fips-mode=false").await;
 }
@@ -358,14 +315,14 @@ mod real_time {
     async fn sessions_and_links_choose_the_nearest_server() {
         let server = bind(Server::memory()).await;
         // A survey still waits for a server at this distance.
-        let far = Front::start(&server, Duration::from_millis(70)).await;
-        let hosts = format!("{},{}", far.address, server.address());
+        let far = slow_proxy_to(&server, Duration::from_millis(70)).await;
+        let hosts = format!("{},{}", far.addr(), server.address());
         for _ in 0..20 {
             let conn = ZkConn::new(&hosts, SessionOptions::default()).unwrap();
             conn.exists("/").await.unwrap();
         }
         // Each dial has also sent one probe.
-        let sessions = far.opened.load(Ordering::SeqCst).saturating_sub(20);
+        let sessions = far.opened().saturating_sub(20);
         let mut links = 0;
         for _ in 0..20 {
             let servers = Servers::new(&hosts.parse().unwrap(), None);
@@ -381,8 +338,8 @@ mod real_time {
         let server = bind(Server::memory()).await;
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = async |others: String| {
-            let front = Front::start(&server, Duration::ZERO).await;
-            let hosts = format!("{}{others}", front.address);
+            let front = proxy_to(&server).await;
+            let hosts = format!("{}{others}", front.addr());
             let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
             let conn = ZkConn::new(&hosts, options).unwrap();
             let session = conn.session("/").await.unwrap().id();
@@ -396,10 +353,10 @@ mod real_time {
         let lock = zkcells::recipes::Lock::new(clients[2].1.clone(), "/lock");
         let _guard = lock.acquire().await.unwrap();
         let count_for = async |seconds: u64| {
+            let before = clients.each_ref().map(|(front, ..)| (front, front.opened()));
             tokio::time::sleep(Duration::from_secs(seconds)).await;
-            clients.each_ref().map(|(front, ..)| front.opened.swap(0, Ordering::SeqCst))
+            before.map(|(front, opened)| front.opened() - opened)
         };
-        count_for(0).await;
         server.lose_quorum();
         let election = count_for(5).await;
         // The lease lasts for half of the session timeout.

@@ -4,9 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Notify;
 use zkcells::{ConnExt as _, Mode, Pending, ScopedConn, SessionOptions, Stat, Version, ZkConn};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -38,29 +35,6 @@ async fn a_call_on_a_silent_connection_fails_over_to_another_server() {
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());
 }
 
-/// Starts a proxy to `server`. Returns its address, and a signal that stalls the connections that are open then.
-async fn stalling_proxy(server: String) -> (String, Arc<Notify>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let stall = Arc::new(Notify::new());
-    let signal = stall.clone();
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut server = TcpStream::connect(&server).await.unwrap();
-            let stall = stall.clone();
-            tokio::spawn(async move {
-                tokio::select! {
-                    biased;
-                    () = stall.notified() => std::future::pending().await,
-                    // The task exits when either side closes the connection.
-                    _ = copy_bidirectional(&mut client, &mut server) => {}
-                }
-            });
-        }
-    });
-    (address, signal)
-}
-
 /// Sends a call whose deadline is so early that a silent connection is replaced as soon as possible.
 fn impatient_call(conn: &ZkConn) -> Pending<Option<Stat>> {
     ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(1)).exists("/").start()
@@ -69,10 +43,10 @@ fn impatient_call(conn: &ZkConn) -> Pending<Option<Stat>> {
 #[tokio::test]
 async fn a_dead_connection_to_a_healthy_server_is_replaced_in_time_for_a_second_attempt() {
     let server = server().await;
-    let (address, stall) = stalling_proxy(server.address().to_string()).await;
+    let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
     let options = SessionOptions::default().with_session_timeout(LONG);
-    let conn = ZkConn::connect(&address, options).await.unwrap();
-    stall.notify_waiters();
+    let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
+    proxy.stall();
     let conn = ScopedConn::new(conn).with_timeout(Duration::from_secs(20));
     conn.create("/once", "", Mode::Persistent).await.unwrap();
 }
@@ -218,11 +192,11 @@ mod real_time {
 
     #[tokio::test]
     async fn a_write_with_the_default_timeout_survives_a_dead_connection() {
-        let (address, stall) = stalling_proxy(nyc()).await;
-        let conn = ZkConn::connect(&address, SessionOptions::default()).await.unwrap();
+        let proxy = FaultProxy::start(&nyc()).await.unwrap();
+        let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
         let path = format!("/{}", fresh_root());
         conn.create(&path, "", Mode::Ephemeral).await.unwrap();
-        stall.notify_waiters();
+        proxy.stall();
         tokio::try_join!(conn.set(&path, "new", Version::Any).start(), conn.get(&path).start())
             .unwrap();
     }

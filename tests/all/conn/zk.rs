@@ -3,14 +3,13 @@
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zkcells::conn::plumbing::{LeaveWatch, Op, Request};
 use zkcells::{
     Auth, Conn as _, ConnExt as _, ErrorKind, EventKind, Loss, Mode, Multi, ScopedConn,
     SessionOptions, SessionState, TreeEvent, TreeWatch, Version, ZkConn, ZkPath,
 };
 use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 use zkcells_wire::OpCode;
 
 use crate::support::servers::addrs;
@@ -86,20 +85,6 @@ async fn error_with(conn: &ZkConn, reason: &str) -> zkcells::Error {
     .await
 }
 
-/// Starts a proxy for a server at `port`.
-fn start_at(port: tokio::net::TcpSocket) {
-    let listener = port.listen(128).unwrap();
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            tokio::spawn(async move {
-                let mut server = tokio::net::TcpStream::connect(addrs("nyc")).await.unwrap();
-                // The task exits when either side closes the connection.
-                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
-            });
-        }
-    });
-}
-
 #[tokio::test]
 async fn a_client_can_start_before_its_servers() {
     // The port refuses connections, and no other test can take it.
@@ -110,7 +95,8 @@ async fn a_client_can_start_before_its_servers() {
     let early = conn.exists("/").start();
     let ready = conn.until_ready("/", Duration::from_secs(20));
     error_with(&conn, "connection refused").await;
-    start_at(port);
+    let listener = port.listen(128).unwrap().into_std().unwrap();
+    let _proxy = FaultProxy::start_on(listener, &addrs("nyc")).await.unwrap();
     early.await.unwrap();
     ready.await.unwrap();
 }
@@ -156,34 +142,15 @@ async fn a_call_to_a_silent_ensemble_fails_at_its_deadline() {
     assert!(start.elapsed() < Duration::from_secs(8), "{:?}", start.elapsed());
 }
 
-/// Starts a server that supports no four-letter words.
-async fn reserved(server: String) -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let server = server.clone();
-            tokio::spawn(async move {
-                let mut word = [0; 4];
-                let asked = client.peek(&mut word).await.is_ok() && &word == b"srvr";
-                if asked {
-                    client.read_exact(&mut word).await.unwrap();
-                    client.write_all(b"srvr is not in the whitelist.").await.unwrap();
-                } else if let Ok(mut server) = tokio::net::TcpStream::connect(server).await {
-                    // The task exits when either side closes the connection.
-                    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
-                }
-            });
-        }
-    });
-    addr
-}
-
 #[tokio::test]
 async fn a_silent_host_is_skipped_without_four_letter_words() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let good = reserved(addrs("nyc")).await;
-    let conn = connect(&format!("{},{good}", silent.local_addr().unwrap())).await;
+    let good = FaultProxy::start(&addrs("nyc")).await.unwrap();
+    good.route(|greeting| match greeting {
+        Greeting::FourLetterWord => Route::Reply("srvr is not in the whitelist.".into()),
+        _ => Route::Forward,
+    });
+    let conn = connect(&format!("{},{}", silent.local_addr().unwrap(), good.addr())).await;
     conn.exists("/").await.unwrap();
     conn.close().await.unwrap();
 }

@@ -4,46 +4,33 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use zkcells::recipes::Queue;
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, ScopedConn, SessionOptions, ZkConn};
 use zkcells_server::Server;
+use zkcells_testkit::proxy::{FaultProxy, Greeting, Route};
 
 use super::{gateway, serve};
 use crate::support::LIMIT;
 
-/// Returns the address of a load balancer that gives connections in turn to `server` and to a silent server.
+/// Returns a load balancer that gives connections in turn to `server` and to a silent server.
 ///
 /// Probes always reach `server`, and the next connection does not. That is the worst case of a round robin.
-async fn half_silent(server: &Server) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let server = server.address();
-    tokio::spawn(async move {
-        let mut ignored = Vec::new();
-        let mut was_silent = false;
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut start = [0];
-            let is_probe = client.peek(&mut start).await.is_ok() && start != [0];
-            was_silent = !was_silent && !is_probe;
-            if was_silent {
-                ignored.push(client);
-                continue;
-            }
-            let mut upstream = TcpStream::connect(server).await.unwrap();
-            tokio::spawn(
-                async move { tokio::io::copy_bidirectional(&mut client, &mut upstream).await },
-            );
-        }
+async fn half_silent(server: &Server) -> FaultProxy {
+    let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
+    let mut was_silent = false;
+    proxy.route(move |greeting| {
+        was_silent = !was_silent && greeting != Greeting::FourLetterWord;
+        if was_silent { Route::Ignore } else { Route::Forward }
     });
-    address
+    proxy
 }
 
 #[tokio::test]
 async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
     let (server, _) = serve(Server::memory()).await;
-    let conn = ZkConn::new(&half_silent(&server).await, SessionOptions::default()).unwrap();
+    let balancer = half_silent(&server).await;
+    let conn = ZkConn::new(&balancer.addr(), SessionOptions::default()).unwrap();
     conn.children("/").await.unwrap();
     server.cut();
     conn.children("/").await.unwrap();
@@ -52,7 +39,8 @@ async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
 #[tokio::test]
 async fn a_gateway_gets_past_a_silent_server_behind_a_load_balancer() {
     let (server, _) = serve(Server::memory()).await;
-    let (gateway, cell_port) = gateway(half_silent(&server).await).await;
+    let balancer = half_silent(&server).await;
+    let (gateway, cell_port) = gateway(balancer.addr()).await;
     let connect = |port: &str| {
         ScopedConn::new(ZkConn::new(port, SessionOptions::default()).unwrap()).with_timeout(LIMIT)
     };
