@@ -1,15 +1,15 @@
 //! Frames of real clients and servers: decoding and encoding returns the same bytes.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use zkcells::{Auth, ConnExt as _, Mode, Multi, Read, SessionOptions, Version, ZkConn};
 use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{
     Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, OpCode, Request, Response,
     ServerFrame, frame,
@@ -18,44 +18,22 @@ use zkcells_wire::{
 use crate::support::servers::nyc;
 use crate::support::soon;
 
-/// The bytes of one connection: the client's and the server's.
-type Recording = Arc<[Mutex<Vec<u8>>; 2]>;
+/// The payloads of one connection, in order.
+type Recording = Arc<Mutex<Vec<(Direction, Bytes)>>>;
 
-/// Starts a proxy for `server` that records all bytes.
-async fn recorder(server: String) -> (SocketAddr, Arc<Mutex<Vec<Recording>>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap();
+/// Records the frames of each new connection through `proxy`.
+fn record(proxy: &FaultProxy) -> Arc<Mutex<Vec<Recording>>> {
     let recordings = Arc::new(Mutex::new(Vec::new()));
     let all = recordings.clone();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let recording = Recording::default();
-            all.lock().unwrap().push(recording.clone());
-            let server = TcpStream::connect(&server).await.unwrap();
-            let (from_client, to_client) = client.into_split();
-            let (from_server, to_server) = server.into_split();
-            tokio::spawn(record(from_client, to_server, recording.clone(), 0));
-            tokio::spawn(record(from_server, to_client, recording, 1));
+    proxy.rewrite(move || {
+        let recording = Recording::default();
+        all.lock().unwrap().push(recording.clone());
+        move |direction: Direction, payload: Bytes| {
+            recording.lock().unwrap().push((direction, payload.clone()));
+            Some(payload)
         }
     });
-    (addr, recordings)
-}
-
-async fn record(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    recording: Recording,
-    side: usize,
-) {
-    let mut piece = vec![0; 65536];
-    while let Ok(count @ 1..) = from.read(&mut piece).await {
-        recording[side].lock().unwrap().extend(&piece[..count]);
-        if to.write_all(&piece[..count]).await.is_err() {
-            return;
-        }
-    }
-    // The other side may have closed the connection first.
-    let _ = to.shutdown().await;
+    recordings
 }
 
 /// Sends all operations of `ZkConn`, and the requests of a reconnect.
@@ -119,38 +97,32 @@ async fn use_everything(recorded: &str) {
 
 /// Decodes a recording. Returns its operations and the number of frames.
 fn reread(recording: &Recording) -> (BTreeSet<OpCode>, usize) {
-    let [client, server] = [0, 1].map(|side| recording[side].lock().unwrap().clone());
-    if frame::four_letter_word(&client).is_some() {
-        return Default::default();
-    }
+    let frames = recording.lock().unwrap().clone();
     let mut dialogue = Dialogue::new();
     let mut ops = BTreeSet::new();
-    let mut frames = 0;
-    let mut client = BytesMut::from(&client[..]);
-    while let Some(payload) = frame::next(&mut client, frame::FROM_CLIENT).unwrap() {
-        let read = dialogue.client(payload.clone());
-        let read = read.unwrap_or_else(|err| panic!("{err}: {payload:?}"));
-        assert_eq!(read.encode(), payload, "{read:?}");
-        assert_eq!(frame::framed(&payload)[4..], payload);
-        if let ClientFrame::Request { request, .. } = &read {
-            ops.insert(request.op());
+    for (direction, payload) in frames.iter().cloned() {
+        if direction == Direction::ToServer {
+            let read = dialogue.client(payload.clone());
+            let read = read.unwrap_or_else(|err| panic!("{err}: {payload:?}"));
+            assert_eq!(read.encode(), payload, "{read:?}");
+            assert_eq!(frame::framed(&payload)[4..], payload);
+            if let ClientFrame::Request { request, .. } = &read {
+                ops.insert(request.op());
+            }
+        } else {
+            let read = dialogue.server(payload.clone());
+            let read = read.unwrap_or_else(|err| panic!("{err}: {payload:?}"));
+            assert_eq!(read.encode(), payload, "{read:?}");
         }
-        frames += 1;
     }
-    let mut server = BytesMut::from(&server[..]);
-    while let Some(payload) = frame::next(&mut server, frame::FROM_SERVER).unwrap() {
-        let read = dialogue.server(payload.clone());
-        let read = read.unwrap_or_else(|err| panic!("{err}: {payload:?}"));
-        assert_eq!(read.encode(), payload, "{read:?}");
-        frames += 1;
-    }
-    (ops, frames)
+    (ops, frames.len())
 }
 
 #[tokio::test]
 async fn real_frames_are_decoded_and_encoded_without_a_change() {
-    let (addr, recordings) = recorder(nyc()).await;
-    use_everything(&addr.to_string()).await;
+    let proxy = FaultProxy::start(&nyc()).await.unwrap();
+    let recordings = record(&proxy);
+    use_everything(&proxy.addr()).await;
     let recordings = std::mem::take(&mut *recordings.lock().unwrap());
     let mut ops = BTreeSet::new();
     let mut frames = 0;

@@ -9,12 +9,14 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 use zkcells::{ConnExt as _, Mode, Secret};
 use zkcells_server::Server;
 use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_wire::ConnectResponse;
 
 use crate::support::command::{Outcome, Workdir, outcome, signal};
 use crate::support::own_process::in_own_process;
@@ -30,50 +32,33 @@ const TOKEN: &str = "canary-token";
 const HTTP_PASSWORD: &str = "eve:canary-http";
 const WRONG_PASSWORD: &str = "canary-wrong:canary-wrong";
 
-/// A TCP relay to a server, which learns the passwords of all sessions.
+/// A proxy to a server, which learns the passwords of all sessions.
 struct Relay {
-    address: SocketAddr,
+    proxy: FaultProxy,
     passwords: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 impl Relay {
-    /// It runs until the runtime shuts down.
     async fn to(server: String) -> Relay {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let relay = Relay { address: listener.local_addr().unwrap(), passwords: Arc::default() };
+        let proxy = FaultProxy::start(&server).await.unwrap();
+        let relay = Relay { proxy, passwords: Arc::default() };
         let passwords = relay.passwords.clone();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let server = TcpStream::connect(&server).await.unwrap();
-                tokio::spawn(Relay::forward(client, server, passwords.clone()));
+        relay.proxy.rewrite(move || {
+            let passwords = passwords.clone();
+            let mut is_connected = false;
+            move |direction: Direction, payload: Bytes| {
+                if direction == Direction::ToClient && !is_connected {
+                    is_connected = true;
+                    let response = ConnectResponse::decode(payload.clone()).unwrap();
+                    let password = response.passwd.0.as_deref().unwrap_or_default();
+                    if password.iter().any(|byte| *byte != 0) {
+                        passwords.lock().unwrap().push(password.to_vec());
+                    }
+                }
+                Some(payload)
             }
         });
         relay
-    }
-
-    async fn forward(
-        mut client: TcpStream,
-        mut server: TcpStream,
-        passwords: Arc<Mutex<Vec<Vec<u8>>>>,
-    ) -> std::io::Result<()> {
-        let (mut requests, mut to_client) = client.split();
-        let (mut replies, mut to_server) = server.split();
-        let back = async {
-            // The start of a handshake reply: length, version, timeout, session id, and 16 bytes with their length.
-            let mut start = Vec::new();
-            (&mut replies).take(40).read_to_end(&mut start).await?;
-            if let Some([0, 0, 0, 16, password @ ..]) = start.get(20..)
-                && password.iter().any(|byte| *byte != 0)
-            {
-                passwords.lock().unwrap().push(password.to_vec());
-            }
-            to_client.write_all(&start).await?;
-            tokio::io::copy(&mut replies, &mut to_client).await
-        };
-        tokio::select! {
-            done = tokio::io::copy(&mut requests, &mut to_server) => done.map(drop),
-            done = back => done.map(drop),
-        }
     }
 
     /// Returns the secrets that `log` contains: as text, as a list of bytes, escaped, in hexadecimal or in Base64.
@@ -100,7 +85,8 @@ impl Relay {
 
 /// Returns a directory with the secret files, and with the cell `nyc` behind `relay`.
 fn site(relay: &Relay) -> Workdir {
-    let site = Workdir::new(&json!({"nyc": {"addrs": relay.address, "root": "/"}}).to_string());
+    let site =
+        Workdir::new(&json!({"nyc": {"addrs": relay.proxy.addr(), "root": "/"}}).to_string());
     for (file, text) in [
         ("digest", DIGEST),
         ("sasl", SASL),
@@ -145,7 +131,8 @@ fn records(log: &str) -> Vec<Value> {
 
 #[tokio::test]
 async fn each_v_shows_more_and_a_command_is_quiet_without_it() {
-    let site = site(&Relay::to(nyc()).await);
+    let relay = Relay::to(nyc()).await;
+    let site = site(&relay);
     let ls = "ls /zk/nyc/zookeeper";
     for rust_log in ["", "other=trace"] {
         assert_eq!(run(&site, rust_log, ls).await.2, "");
@@ -188,7 +175,7 @@ fn zookeeper_client_0_11_2_logs_no_session_password_and_a_leak_is_caught() {
         let site = site(&relay);
         let file = Mutex::new(std::fs::File::create(site.dir.join("log")).unwrap());
         tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).with_writer(file).init();
-        let address = relay.address.to_string();
+        let address = relay.proxy.addr();
         let _client = soon("a session", zookeeper_client::Client::connect(&address)).await.unwrap();
         let log = || std::fs::read_to_string(site.dir.join("log")).unwrap();
         assert!(log().contains("connect response") && relay.leaks(&log()).is_empty(), "{}", log());

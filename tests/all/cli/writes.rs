@@ -1,13 +1,13 @@
 //! The `zk` subcommands that write: the same transcripts in memory and on real servers, and faults.
 
-use std::io;
-use std::io::Read as _;
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use zkcells_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::proxy::{Direction, FaultProxy, Route};
 
 use crate::support::command::{Workdir, done, outcome, signal};
 use crate::support::random::{random, rounds};
@@ -78,26 +78,40 @@ fn servers_delete_containers_and_nodes_with_a_ttl() {
     assert_eq!(zk.run(&["wait", "--gone", "--timeout=60s", "/zk/nyc/a"]), done(""));
 }
 
-/// Runs `command` until `server` has received `bytes` from it. Then interrupts it, or cuts it off.
+/// Runs `command` until it has sent `bytes` to `server`. Then interrupts it, or cuts it off.
 fn stop_after(
     mut command: Command,
     server: &str,
     bytes: usize,
-    by: Option<&str>,
+    by: Option<&'static str>,
 ) -> (Option<i32>, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    command.arg(format!("--server={}", listener.local_addr().unwrap()));
-    let child = command.stderr(Stdio::piped()).spawn().unwrap();
-    let client = listener.accept().unwrap().0;
-    let server = TcpStream::connect(server).unwrap();
-    // The listener stays: `zk` dials again, and another test could get its port.
-    std::thread::scope(|scope| {
-        scope.spawn(|| io::copy(&mut &server, &mut &client));
-        io::copy(&mut (&client).take(bytes as u64), &mut &server).unwrap();
-        by.inspect(|name| signal(child.id(), name));
-        server.shutdown(Shutdown::Both).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let proxy = runtime.block_on(FaultProxy::start(server)).unwrap();
+    // `zk` dials again, and must not get through.
+    let mut first = Some(Route::Forward);
+    proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
+    let pid = Arc::new(OnceLock::<u32>::new());
+    let shared_pid = pid.clone();
+    proxy.rewrite(move || {
+        let pid = shared_pid.clone();
+        let mut sent = 0;
+        move |direction: Direction, payload: Bytes| {
+            if direction == Direction::ToClient {
+                return Some(payload);
+            }
+            sent += size_of::<i32>() + payload.len();
+            if sent <= bytes {
+                return Some(payload);
+            }
+            if let Some(name) = by {
+                signal(*pid.wait(), name);
+            }
+            None
+        }
     });
-    drop(client);
+    command.arg(format!("--server={}", proxy.addr()));
+    let child = command.stderr(Stdio::piped()).spawn().unwrap();
+    pid.set(child.id()).unwrap();
     let (code, _, errors) = outcome(child.wait_with_output().unwrap());
     (code, errors)
 }

@@ -1,19 +1,16 @@
 //! A write is applied on members of all versions, and an unusual reply fails only its call, with a true error.
 
-use std::io;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use bytes::Bytes;
 use zkcells::recipes::Lock;
 use zkcells::{
     ConnExt as _, ErrorKind, Mode, Multi, MultiReply, Read, ScopedConn, SessionOptions, Version,
     ZkConn, ZkPath,
 };
 use zkcells_server::Server;
-use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame, frame};
+use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
+use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame};
 
 use crate::support::command::{Workdir, outcome};
 use crate::support::keeper::{Flag, Keeper};
@@ -34,7 +31,7 @@ const REPLY_HEADER: usize = 16;
 /// Proxies for one test server, which pose as members of an ensemble.
 struct Members {
     server: Server,
-    hosts: String,
+    proxies: Vec<FaultProxy>,
     seen: Arc<Mutex<Seen>>,
 }
 
@@ -50,24 +47,29 @@ impl Members {
     async fn start(versions: &[&'static str]) -> Members {
         let server = Server::memory().with_version([3, 9, 5]).bind("127.0.0.1:0").await.unwrap();
         server.ensemble().connect().create("/a", "", Mode::Persistent).await.unwrap();
-        let upstream = server.address();
+        let upstream = server.address().to_string();
         let seen = Arc::new(Mutex::new(Seen::default()));
-        let mut hosts = Vec::new();
+        let mut proxies = Vec::new();
         for &version in versions {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            hosts.push(listener.local_addr().unwrap().to_string());
-            let seen = seen.clone();
-            tokio::spawn(async move {
-                while let Ok((client, _)) = listener.accept().await {
-                    tokio::spawn(relay(client, upstream, version, seen.clone()));
-                }
+            let proxy = FaultProxy::start(&upstream).await.unwrap();
+            proxy.route(move |greeting| match greeting {
+                Greeting::FourLetterWord => Route::Reply(probe_reply(version)),
+                _ => Route::Forward,
             });
+            let seen = seen.clone();
+            proxy.rewrite(move || rewriter(seen.clone()));
+            proxies.push(proxy);
         }
-        Members { server, hosts: hosts.join(","), seen }
+        Members { server, proxies, seen }
+    }
+
+    fn hosts(&self) -> String {
+        self.proxies.iter().map(FaultProxy::addr).collect::<Vec<_>>().join(",")
     }
 
     async fn connect(&self, options: SessionOptions) -> Arc<dyn zkcells::Conn> {
-        let conn = ScopedConn::new(ZkConn::new(&self.hosts, options).unwrap()).with_timeout(LIMIT);
+        let conn =
+            ScopedConn::new(ZkConn::new(&self.hosts(), options).unwrap()).with_timeout(LIMIT);
         conn.session("/").await.unwrap();
         Arc::new(conn)
     }
@@ -88,55 +90,33 @@ impl Members {
     }
 }
 
-async fn relay(
-    mut client: TcpStream,
-    upstream: SocketAddr,
-    version: &'static str,
-    seen: Arc<Mutex<Seen>>,
-) -> io::Result<()> {
-    let mut start = [0_u8; 4];
-    client.read_exact(&mut start).await?;
-    if frame::four_letter_word(&start).is_some() {
-        let reply = match version {
-            JOINING => "This ZooKeeper instance is not currently serving requests\n".to_string(),
-            FULL => String::new(),
-            READ_ONLY => "Mode: read-only\n".to_string(),
-            _ => format!("Zookeeper version: {version}\nMode: follower\nNode count: 5\n"),
-        };
-        return client.write_all(reply.as_bytes()).await;
+fn probe_reply(version: &str) -> String {
+    match version {
+        JOINING => "This ZooKeeper instance is not currently serving requests\n".to_string(),
+        FULL => String::new(),
+        READ_ONLY => "Mode: read-only\n".to_string(),
+        _ => format!("Zookeeper version: {version}\nMode: follower\nNode count: 5\n"),
     }
-    seen.lock().unwrap().handshakes += 1;
-    let mut server = TcpStream::connect(upstream).await?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
+}
+
+/// Records the requests of one connection in `seen`, and applies its `next_body`.
+fn rewriter(seen: Arc<Mutex<Seen>>) -> impl FnMut(Direction, Bytes) -> Option<Bytes> {
     let mut dialogue = Dialogue::new();
-    let mut requests = BytesMut::from(&start[..]);
-    let mut replies = BytesMut::new();
-    loop {
-        let read = tokio::select! {
-            read = client.read_buf(&mut requests) => read?,
-            read = server.read_buf(&mut replies) => read?,
-        };
-        if read == 0 {
-            return Ok(());
-        }
-        while let Some(payload) = frame::next(&mut requests, frame::FROM_CLIENT).unwrap() {
-            if let Ok(ClientFrame::Request { request, .. }) = dialogue.client(payload.clone()) {
-                seen.lock().unwrap().requests.push(request);
+    move |direction, payload| {
+        let mut seen = seen.lock().unwrap();
+        if direction == Direction::ToServer {
+            match dialogue.client(payload.clone()) {
+                Ok(ClientFrame::Connect(_)) => seen.handshakes += 1,
+                Ok(ClientFrame::Request { request, .. }) => seen.requests.push(request),
+                Err(_) => {}
             }
-            server.write_all(&frame::framed(&payload)).await?;
+        } else if let Ok(ServerFrame::Reply { result: Ok(reply), .. }) =
+            dialogue.server(payload.clone())
+            && let Some((_, body)) = seen.next_body.take_if(|(op, _)| *op == reply.op())
+        {
+            return Some(Bytes::from([&payload[..REPLY_HEADER], body].concat()));
         }
-        while let Some(mut payload) = frame::next(&mut replies, frame::FROM_SERVER).unwrap() {
-            if let Ok(ServerFrame::Reply { result: Ok(reply), .. }) =
-                dialogue.server(payload.clone())
-            {
-                let next = seen.lock().unwrap().next_body.take_if(|(op, _)| *op == reply.op());
-                if let Some((_, body)) = next {
-                    payload = Bytes::from([&payload[..REPLY_HEADER], body].concat());
-                }
-            }
-            client.write_all(&frame::framed(&payload)).await?;
-        }
+        Some(payload)
     }
 }
 
@@ -192,7 +172,7 @@ async fn the_command_never_sends_create2_in_a_multi() {
         "elect /a/b -- true",
     ] {
         let members = Members::start(&[NEWER]).await;
-        let mut command = dir.zk(&["--server", &members.hosts]);
+        let mut command = dir.zk(&["--server", &members.hosts()]);
         command.args(words.split(' '));
         let output = tokio::task::spawn_blocking(move || command.output()).await;
         let (code, _, messages) = outcome(output.unwrap().unwrap());

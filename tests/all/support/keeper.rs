@@ -9,17 +9,14 @@
 //! - Setting a node raises the `cversion` of its parent.
 
 use std::collections::HashMap;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::net::{TcpListener, TcpStream};
+use bytes::Bytes;
 use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, SessionOptions, Version, ZkConn};
 use zkcells_server::Server;
-use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame, frame};
+use zkcells_testkit::proxy::{Direction, FaultProxy};
+use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame};
 
 /// A feature flag, with its number in Keeper.
 #[derive(Clone, Copy, PartialEq)]
@@ -31,7 +28,7 @@ pub enum Flag {
 
 pub struct Keeper {
     server: Server,
-    address: SocketAddr,
+    proxy: FaultProxy,
     state: Arc<Mutex<State>>,
 }
 
@@ -61,25 +58,19 @@ impl Keeper {
             admin.create(path, data, Mode::Persistent).await.unwrap();
         }
         admin.set_acl("/keeper", vec![Acl::world(Perms::READ)], Version::Any).await.unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let upstream = server.address();
+        let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
         let state = Arc::new(Mutex::new(State { flags: flags.to_vec(), ..State::default() }));
         let shared = state.clone();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(relay(client, upstream, shared.clone()));
-            }
-        });
-        Keeper { server, address, state }
+        proxy.rewrite(move || rewriter(shared.clone()));
+        Keeper { server, proxy, state }
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.proxy.addr().parse().unwrap()
     }
 
     pub async fn connect(&self) -> Arc<ZkConn> {
-        let conn = ZkConn::connect(&self.address.to_string(), SessionOptions::default()).await;
+        let conn = ZkConn::connect(&self.proxy.addr(), SessionOptions::default()).await;
         Arc::new(conn.unwrap())
     }
 
@@ -94,79 +85,58 @@ impl Keeper {
     }
 }
 
-async fn relay(
-    mut client: TcpStream,
-    upstream: SocketAddr,
-    state: Arc<Mutex<State>>,
-) -> io::Result<()> {
-    let mut server = TcpStream::connect(upstream).await?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let mut start = [0; 4];
-    client.peek(&mut start).await?;
-    if frame::four_letter_word(&start).is_some() {
-        return tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop);
-    }
-    let (from_client, to_client) = client.split();
-    let (from_server, to_server) = server.split();
-    let dialogue = Mutex::new(Dialogue::new());
-    let pending = Mutex::new(HashMap::new());
-    let requests = forward(from_client, to_server, |payload| {
-        let mut frame = dialogue.lock().unwrap().client(payload).unwrap();
+/// Translates the frames of one connection.
+fn rewriter(state: Arc<Mutex<State>>) -> impl FnMut(Direction, Bytes) -> Option<Bytes> {
+    let mut dialogue = Dialogue::new();
+    let mut pending = HashMap::new();
+    move |direction, payload| {
         let mut state = state.lock().unwrap();
-        match &mut frame {
-            ClientFrame::Connect(connect) if connect.session_id != 0 => {
-                connect.session_id |= state.id_prefix;
-            }
-            ClientFrame::Request { request, .. } if !state.has(request) => {
-                state.refused.push(request.op());
-                return None;
-            }
-            ClientFrame::Request { xid, request } => {
-                pending.lock().unwrap().insert(*xid, request.clone());
-            }
-            _ => {}
-        }
-        Some(frame.encode())
-    });
-    let replies = forward(from_server, to_client, |payload| {
-        let mut frame = dialogue.lock().unwrap().server(payload).unwrap();
-        let mut state = state.lock().unwrap();
-        match &mut frame {
-            ServerFrame::Connected(connected) if connected.session_id != 0 => {
-                state.id_prefix = connected.session_id & !ID_MASK;
-                connected.session_id &= ID_MASK;
-            }
-            ServerFrame::Reply { xid, result: Ok(response), .. } => {
-                state.change(&pending.lock().unwrap()[xid], response);
-            }
-            _ => {}
-        }
-        Some(frame.encode())
-    });
-    tokio::select! {
-        ended = requests => ended,
-        ended = replies => ended,
-    }
-}
-
-/// Forwards frames until `change` returns `None`.
-async fn forward(
-    mut from: ReadHalf<'_>,
-    mut to: WriteHalf<'_>,
-    change: impl Fn(Bytes) -> Option<Bytes>,
-) -> io::Result<()> {
-    let mut input = BytesMut::new();
-    while from.read_buf(&mut input).await? > 0 {
-        while let Some(payload) = frame::next(&mut input, frame::FROM_SERVER).unwrap() {
-            let Some(payload) = change(payload) else { return Ok(()) };
-            to.write_all(&frame::framed(&payload)).await?;
+        if direction == Direction::ToServer {
+            state.client_frame(dialogue.client(payload).unwrap(), &mut pending)
+        } else {
+            Some(state.server_frame(dialogue.server(payload).unwrap(), &pending))
         }
     }
-    Ok(())
 }
 
 impl State {
+    /// Returns the payload for the server, or `None` if Keeper would close the connection.
+    fn client_frame(
+        &mut self,
+        mut frame: ClientFrame,
+        pending: &mut HashMap<i32, Request>,
+    ) -> Option<Bytes> {
+        match &mut frame {
+            ClientFrame::Connect(connect) if connect.session_id != 0 => {
+                connect.session_id |= self.id_prefix;
+            }
+            ClientFrame::Request { request, .. } if !self.has(request) => {
+                self.refused.push(request.op());
+                return None;
+            }
+            ClientFrame::Request { xid, request } => {
+                pending.insert(*xid, request.clone());
+            }
+            _ => {}
+        }
+        Some(frame.encode())
+    }
+
+    /// Returns the payload for the client.
+    fn server_frame(&mut self, mut frame: ServerFrame, pending: &HashMap<i32, Request>) -> Bytes {
+        match &mut frame {
+            ServerFrame::Connected(connected) if connected.session_id != 0 => {
+                self.id_prefix = connected.session_id & !ID_MASK;
+                connected.session_id &= ID_MASK;
+            }
+            ServerFrame::Reply { xid, result: Ok(response), .. } => {
+                self.change(&pending[xid], response);
+            }
+            _ => {}
+        }
+        frame.encode()
+    }
+
     fn has(&self, request: &Request) -> bool {
         match request {
             Request::Multi { ops } => ops.0.iter().all(|op| self.has(op)),
