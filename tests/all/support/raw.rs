@@ -52,6 +52,11 @@ impl RawClient {
     }
 
     pub async fn connect_with_timeout(addr: &str, timeout: Duration) -> RawClient {
+        Self::connect_on(TcpStream::connect(addr).await.unwrap(), timeout).await
+    }
+
+    /// Opens a session on a stream that is already connected.
+    pub async fn connect_on(stream: TcpStream, timeout: Duration) -> RawClient {
         let request = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: 0,
@@ -60,7 +65,7 @@ impl RawClient {
             passwd: Hidden::from(&[0; 16][..]),
             read_only: Some(false),
         };
-        Self::handshake(addr, &request).await.unwrap()
+        Self::handshake_on(stream, &request).await.unwrap()
     }
 
     /// Resumes `session`. Tries again while the server closes without a reply.
@@ -77,7 +82,13 @@ impl RawClient {
     }
 
     pub async fn handshake(addr: &str, request: &ConnectRequest) -> Result<RawClient, Refusal> {
-        let stream = TcpStream::connect(addr).await.unwrap();
+        Self::handshake_on(TcpStream::connect(addr).await.unwrap(), request).await
+    }
+
+    async fn handshake_on(
+        stream: TcpStream,
+        request: &ConnectRequest,
+    ) -> Result<RawClient, Refusal> {
         stream.set_nodelay(true).unwrap();
         let mut client = RawClient {
             stream,

@@ -3,8 +3,6 @@
 use std::net::IpAddr;
 
 use tempfile::TempDir;
-use tokio::io::copy_bidirectional;
-use tokio::net::TcpListener;
 use zkcells_server::Limits;
 
 use super::*;
@@ -44,18 +42,11 @@ async fn start(options: GatewayBuilder) -> (Running, String) {
     (Running { gateway, read_port, cell_port, http }, metrics)
 }
 
-/// Returns the address of a load balancer that passes one connection to `port`, after `header`.
-async fn balancer(port: &str, header: impl AsRef<[u8]>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let mut gateway = TcpStream::connect(port).await.unwrap();
-    gateway.write_all(header.as_ref()).await.unwrap();
-    tokio::spawn(async move {
-        let (mut client, _) = listener.accept().await.unwrap();
-        // Either side may reset its connection.
-        let _ = copy_bidirectional(&mut client, &mut gateway).await;
-    });
-    address
+/// Opens a session at `port` after sending `header`, as a load balancer does.
+async fn proxied_client(port: &str, header: impl AsRef<[u8]>) -> RawClient {
+    let mut stream = TcpStream::connect(port).await.unwrap();
+    stream.write_all(header.as_ref()).await.unwrap();
+    RawClient::connect_on(stream, LIMIT).await
 }
 
 /// Sends `request` in one piece, and returns the reply. It is empty if the connection is refused.
@@ -73,9 +64,9 @@ async fn the_audit_log_has_the_proxied_address_on_all_ports() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("audit");
     let (running, _) = start(behind_balancer().with_audit_log(&file)).await;
-    let mut reader = RawClient::connect(&balancer(&running.read_port, v1("192.0.2.1")).await).await;
+    let mut reader = proxied_client(&running.read_port, v1("192.0.2.1")).await;
     reader.call(create("/zk/nyc/rejected")).await.unwrap_err();
-    let mut cell = RawClient::connect(&balancer(&running.cell_port, v2()).await).await;
+    let mut cell = proxied_client(&running.cell_port, v2()).await;
     cell.call(create("/cell")).await.unwrap();
     let put = "PUT /v1/zk/nyc/http HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
     running.gateway.shutdown().await;
@@ -100,7 +91,7 @@ async fn the_audit_log_has_the_proxied_address_on_all_ports() {
 #[tokio::test]
 async fn the_limit_per_address_applies_to_the_proxied_address() {
     let (running, _) = start(behind_balancer().with_max_per_address(1)).await;
-    let _first = RawClient::connect(&balancer(&running.read_port, v1("192.0.2.1")).await).await;
+    let _first = proxied_client(&running.read_port, v1("192.0.2.1")).await;
     assert_eq!(exchange(&running.read_port, v1("192.0.2.1") + "ruok").await, "");
     assert_eq!(exchange(&running.read_port, v1("192.0.2.2") + "ruok").await, "imok");
 }
