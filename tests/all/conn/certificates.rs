@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
@@ -24,6 +22,7 @@ use zkcells_server::dns::{Answer, Kind, Zone, ZoneOptions};
 
 use crate::support::command::zk;
 use crate::support::secured::Authority;
+use crate::support::tls_front::tls_front;
 use crate::support::{soon, until};
 
 /// An in-memory server behind TLS, and a client that has not connected yet.
@@ -48,20 +47,7 @@ impl Site {
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key);
-        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let plain = server.address();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let handshake = acceptor.accept(client);
-                tokio::spawn(async move {
-                    let (mut client, mut server) =
-                        tokio::try_join!(handshake, TcpStream::connect(plain))?;
-                    tokio::io::copy_bidirectional(&mut client, &mut server).await
-                });
-            }
-        });
+        let address = tls_front(server.address(), config.unwrap()).await;
         let tls = Tls::default().with_ca(authority.file("ca.pem"));
         let conn = ZkConn::new(&address.to_string(), SessionOptions::default().with_tls(tls));
         Site { server, authority, address, conn: Arc::new(conn.unwrap()) }

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -15,6 +13,7 @@ use zkcells_server::Server;
 use crate::support::command::{outcome, zk};
 use crate::support::pki::{Pki, STORE_PASSWORD};
 use crate::support::secured::Secured;
+use crate::support::tls_front::tls_front;
 
 /// Connects, and returns the reason of a refusal.
 pub(crate) async fn refusal(address: &str, tls: Tls) -> Option<String> {
@@ -56,21 +55,7 @@ async fn front(
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-    let acceptor = TlsAcceptor::from(Arc::new(config));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let plain = server.address();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let handshake = acceptor.accept(client);
-            tokio::spawn(async move {
-                let (mut client, mut server) =
-                    tokio::try_join!(handshake, TcpStream::connect(plain))?;
-                tokio::io::copy_bidirectional(&mut client, &mut server).await
-            });
-        }
-    });
-    address.to_string()
+    tls_front(server.address(), config).await.to_string()
 }
 
 #[tokio::test]

@@ -32,6 +32,7 @@ pub mod secured;
 pub mod servers;
 pub mod shared;
 pub mod stalls;
+pub mod tls_front;
 pub mod transcript;
 
 use std::collections::HashSet;
