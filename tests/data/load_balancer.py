@@ -11,6 +11,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from outages.relay import Relay
+
 BALANCER = "127.0.0.10"
 GATEWAYS = ["127.0.0.11", "127.0.0.12", "127.0.0.13"]
 SESSION_TIMEOUT = 18
@@ -114,32 +116,6 @@ class Client:
                         await asyncio.sleep(0.5)
 
 
-class Route:
-    """The network between one gateway and nyc."""
-
-    async def start(self, target):
-        self.target = target
-        self.writers = []
-        self.server = await asyncio.start_server(self.relay, "127.0.0.1", 0)
-        return f"127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
-
-    async def relay(self, reader, writer):
-        far_reader, far_writer = await asyncio.open_connection(*self.target)
-        await asyncio.gather(self.copy(reader, far_writer), self.copy(far_reader, writer))
-
-    async def copy(self, reader, writer):
-        self.writers.append(writer)
-        with contextlib.suppress(OSError):
-            while data := await reader.read(65536):
-                writer.write(data)
-        writer.close()
-
-    def cut(self):
-        self.server.close()
-        for writer in self.writers:
-            writer.close()
-
-
 async def start(stack, *command, **options):
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, **options)
     stack.push_async_callback(process.wait)
@@ -172,10 +148,10 @@ async def drill(name, config):
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         ports = free_ports()
         nyc = await start_zk(stack, "test-server --port 0")
-        routes = [Route() for _ in GATEWAYS]
+        routes = [Relay(f"{nyc[0]}:{nyc[1]}") for _ in GATEWAYS]
         for host, route in zip(GATEWAYS, routes):
-            cell = {"addrs": await route.start(nyc), "root": "/", "gateway_port": ports[2182]}
-            stack.callback(route.cut)
+            cell = {"addrs": route.address, "root": "/", "gateway_port": ports[2182]}
+            stack.callback(route.close)
             file = directory / f"{host}.json"
             file.write_text(json.dumps({"nyc": cell, "sjc": "memory:"}))
             arguments = f"gateway --address {host} --port {ports[2181]} --metrics {host}:{ports[9090]}"
@@ -190,7 +166,7 @@ async def drill(name, config):
         for path, holder in holders.items():
             await holder.lock(path)
             stack.callback(asyncio.create_task(holder.keep_alive(turn)).cancel)
-        routes[0].cut()
+        routes[0].close()
         await asyncio.sleep(SESSION_TIMEOUT + 5)
 
         direct = await connected(stack, nyc)
