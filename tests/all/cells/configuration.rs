@@ -12,6 +12,7 @@ use zkcells::{
     ErrorKind, MemoryConn, MetaConn, Mode, Tls, tree, wildcard,
 };
 
+use crate::support::table::Table;
 use crate::support::{soon, until};
 
 /// Replaces `file` atomically by a private file.
@@ -27,20 +28,17 @@ fn two_cells(local: &str) -> CellsBuilder {
 
 #[tokio::test]
 async fn a_search_reports_global_if_this_site_cannot_reach_it() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (local, is_complete) in [("nyc", true), ("sjc", false), ("ams", false)] {
         let conn = MetaConn::new(two_cells(local).cell("nyc-global", "memory:").build().unwrap());
         let found = wildcard::resolve(&conn, "/zk/*/app").await.unwrap();
-        if found.failed.is_empty() != is_complete {
-            wrong.push(local);
-        }
+        table.check(local, found.failed.is_empty(), is_complete);
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[test]
 fn an_override_keeps_security_and_drops_the_read_server_or_is_refused() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (key, value) in [
         ("tls", json!(true)),
         ("auth", json!([{ "scheme": "kerberos" }])),
@@ -65,19 +63,16 @@ fn an_override_keeps_security_and_drops_the_read_server_or_is_refused() {
             let name = CellName::new(name).unwrap();
             let mut expected = before.cell(&name).unwrap();
             expected.address = zkcells::Address::Zk("new".parse().unwrap());
-            let is_right = match builder.build() {
+            match builder.build() {
                 Ok(cells) => {
-                    cells.cell(&name).unwrap() == expected
-                        && cells.read_server_of(&name).unwrap().is_none()
+                    table.check((row, key), cells.cell(&name).unwrap(), expected);
+                    table.check((row, key), cells.read_server_of(&name).unwrap(), None);
                 }
-                Err(err) => may_refuse && err.kind() == ErrorKind::Config,
-            };
-            if !is_right {
-                wrong.push((row, key));
+                Err(err) if may_refuse => table.check((row, key), err.kind(), ErrorKind::Config),
+                Err(err) => table.fail((row, key), err, "a valid configuration"),
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[test]
@@ -87,7 +82,7 @@ fn a_subprocess_is_refused_if_it_would_lose_settings() {
     let text = r#"{"nyc": {"addrs": "a", "tls": true}}"#;
     write(&file, text);
     let from_file = || Cells::builder().config_file(&file);
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (row, builder, is_refused) in [
         ("file", from_file(), false),
         (
@@ -108,11 +103,8 @@ fn a_subprocess_is_refused_if_it_would_lose_settings() {
         ("text", Cells::builder().config_json(text), true),
     ] {
         let child = format!("{:?}", builder.build().unwrap().subprocess());
-        if child.starts_with("Err") != is_refused {
-            wrong.push(row);
-        }
+        table.check((row, &child), child.starts_with("Err"), is_refused);
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]
@@ -147,7 +139,7 @@ async fn a_reload_ends_only_the_sessions_that_it_must() {
             .build()
             .unwrap()
     };
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (row, node, next, stays) in [
         ("no change", "/zk/local/me", cells("a", "old", "nyc"), true),
         ("another password", "/zk/local/me", cells("a", "new", "nyc"), true),
@@ -159,17 +151,14 @@ async fn a_reload_ends_only_the_sessions_that_it_must() {
         tree::create_all(&conn, node, "", Mode::Ephemeral).await.unwrap();
         let _watched = conn.watch_tree("/zk/local").await.unwrap();
         conn.replace(next);
-        if conn.exists("/zk/nyc/me").await.unwrap().is_some() != stays {
-            wrong.push(row);
-        }
+        table.check(row, conn.exists("/zk/nyc/me").await.unwrap().is_some(), stays);
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]
 async fn a_reload_fires_exactly_the_watches_whose_paths_lead_elsewhere() {
     let other_root = r#"{"nyc": {"addrs": "memory:", "root": "/"}}"#;
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (row, path, next, fires) in [
         ("no change", "/zk/local/a", two_cells("nyc"), false),
         ("another local cell", "/zk/local/a", two_cells("sjc"), true),
@@ -193,13 +182,10 @@ async fn a_reload_fires_exactly_the_watches_whose_paths_lead_elsewhere() {
             ];
             pool.replace(next.clone().build().unwrap());
             for (kind, watch) in watches {
-                if watch.now_or_never().is_some() != fires {
-                    wrong.push((row, kind, is_supplied));
-                }
+                table.check((row, kind, is_supplied), watch.now_or_never().is_some(), fires);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

@@ -15,13 +15,14 @@ use zkcells_server::{Gateway, Server};
 use zkcells_testkit::UntilStalled as _;
 
 use crate::support::command::Workdir;
+use crate::support::table::Table;
 use crate::support::{soon, until};
 use crate::tree::permissions::{CALLS, as_cell, call};
 
 #[tokio::test]
 async fn helpers_and_recipes_create_a_root_only_on_an_empty_ensemble() {
     let refused = Err(ErrorKind::NoCellRoot);
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for name in CALLS.into_iter().chain(["ShardLock"]) {
         for (other, expected) in [("/zk", Ok(())), ("/zk/sjc", refused), ("/kafka", refused)] {
             // What the connection has seen earlier must not matter.
@@ -41,19 +42,20 @@ async fn helpers_and_recipes_create_a_root_only_on_an_empty_ensemble() {
                 let result =
                     call(name, conn, "/zk/nyc/a", Vec::new()).await.map_err(|err| err.kind());
                 let has_root = admin.exists("/zk/nyc").await.unwrap().is_some();
-                if result != expected || has_root != expected.is_ok() {
-                    wrong.push(format!("{name} beside {other}, having seen {earlier}: {result:?}"));
-                }
+                table.check(
+                    (name, other, earlier),
+                    (result, has_root),
+                    (expected, expected.is_ok()),
+                );
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 /// To a client, an ensemble that was replaced looks like an expiry and a missing root.
 #[tokio::test(start_paused = true)]
 async fn a_root_counts_as_seen_only_in_the_session_that_saw_it() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for top in ["/zk/nyc", ""] {
         for (deleted, expected) in [("/zk/nyc/a", Ok(())), ("/zk", Err(ErrorKind::NoCellRoot))] {
             let admin =
@@ -80,13 +82,10 @@ async fn a_root_counts_as_seen_only_in_the_session_that_saw_it() {
                 ("watch_tree", conn.watch_tree(path).await.map(drop)),
             ] {
                 let result = result.map_err(|err| err.kind());
-                if result != expected {
-                    wrong.push(format!("{name} at {path} without {deleted}: {result:?}"));
-                }
+                table.check((name, path, deleted), result, expected);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
@@ -133,16 +132,16 @@ async fn the_check_costs_one_request_per_session_and_no_round_trip() {
 
 #[tokio::test]
 async fn a_recipe_at_a_missing_root_does_not_create_it() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     let recipes = CALLS.into_iter().filter(|name| name.starts_with(char::is_uppercase));
     for name in recipes.chain(["ShardLock"]) {
         let admin = MemoryEnsemble::from_json(r#"{"/kafka": ""}"#).unwrap().connect();
         let result = call(name, as_cell(admin.ensemble().connect()), "/zk/nyc", Vec::new()).await;
-        if result.is_ok() || admin.exists("/zk").await.unwrap().is_some() {
-            wrong.push(format!("{name}: {result:?}"));
+        let top = admin.exists("/zk").await.unwrap();
+        if result.is_ok() || top.is_some() {
+            table.fail(name, (result, top), "an error, and no /zk");
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
@@ -223,7 +222,7 @@ async fn a_cell_port_creates_a_root_only_while_the_ensemble_is_empty() {
 /// Older followers can skip a create in a `multi`. Bulk creates need batches, with or without parents.
 #[tokio::test]
 async fn parents_are_not_created_in_a_multi() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for name in CALLS.into_iter().filter(|name| !name.ends_with("_many")) {
         let is_in_multi = Arc::new(AtomicBool::new(false));
         let seen = is_in_multi.clone();
@@ -233,11 +232,8 @@ async fn parents_are_not_created_in_a_multi() {
             None
         });
         call(name, conn, "/a/b/c", Vec::new()).await.unwrap();
-        if is_in_multi.load(Ordering::Relaxed) {
-            wrong.push(name);
-        }
+        table.check(name, is_in_multi.load(Ordering::Relaxed), false);
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use serde_json::json;
 use zkcells_server::Server;
 
 use crate::support::command::{Workdir, outcome};
+use crate::support::table::Table;
 
 const APPLY: &str = "apply this plan? [y/N] ";
 
@@ -69,7 +70,7 @@ async fn a_prompt_shows_a_loss_or_how_much_it_hides_and_a_dry_run_shows_all() {
     let list: String = (100..160).map(|number| format!("{number},")).collect();
     let word = "w".repeat(200);
     let binary = "\0".repeat(300);
-    let mut failed = Vec::new();
+    let mut table = Table::default();
     for (old, new, expected) in [
         (
             format!(r#"{{"a":[{list}"lost",1]}}"#),
@@ -86,16 +87,17 @@ async fn a_prompt_shows_a_loss_or_how_much_it_hides_and_a_dry_run_shows_all() {
         fleet.set("a", &old);
         fleet.write("new", &new);
         let copy = "zk cp new '/zk/a*/app/x'";
-        if !fleet.on_terminal(copy, &[(APPLY, "n\n")]).contains(expected) {
-            failed.push(("prompt", expected));
+        let prompt = fleet.on_terminal(copy, &[(APPLY, "n\n")]);
+        if !prompt.contains(expected) {
+            table.fail(("prompt", expected), prompt, expected);
         }
         for flags in ["--dry-run", "--dry-run --json"] {
-            if !fleet.ok(&format!("{copy} {flags}")).contains("lost") {
-                failed.push((flags, expected));
+            let plan = fleet.ok(&format!("{copy} {flags}"));
+            if !plan.contains("lost") {
+                table.fail((flags, expected), plan, "lost");
             }
         }
     }
-    assert!(failed.is_empty(), "{failed:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +126,7 @@ async fn data_under_a_private_acl_is_shown_only_on_request() {
         zk set /zk/a/app/x {} --save plan; echo 'set /zk/a/app/x {}' > ops
         zk zip /zk/a/app app.zip; zk sync --no-acl /zk/a/app /zk/b/new --save bare"#,
     );
-    let mut failed = Vec::new();
+    let mut table = Table::default();
     for command in [
         "set -n /zk/a/app/x {}",
         "set -n /zk/a/app/x {} --json",
@@ -157,11 +159,10 @@ async fn data_under_a_private_acl_is_shown_only_on_request() {
         for (flag, is_shown) in [("", false), ("--show-secrets", true)] {
             let (_, shown) = fleet.sh(&format!("zk {command} {flag}"));
             if shown.contains("canary") != is_shown {
-                failed.push((command, flag, shown));
+                table.fail((command, flag), shown, if is_shown { "canary" } else { "no canary" });
             }
         }
     }
-    assert!(failed.is_empty(), "{failed:#?}");
     assert!(fleet.ok("zk set -n /zk/b/app/x canary").contains("1 -> canary"));
 }
 
@@ -170,7 +171,7 @@ async fn a_rollout_asks_between_waves_on_a_terminal() {
     let fleet = Fleet::start().await;
     fleet.ok("zk set '/zk/*/app/x' 2 --waves 1,2 --save plan");
     let yes = (APPLY, "y\n");
-    let mut failed = Vec::new();
+    let mut table = Table::default();
     for (command, keys, expected) in [
         ("apply plan", vec![yes, ("with b c? [y/N] ", "y\n")], "222"),
         ("set '/zk/*/app/x' 3 --first b", vec![yes, ("with a? [y/N] ", "n\n")], "222"),
@@ -181,18 +182,15 @@ async fn a_rollout_asks_between_waves_on_a_terminal() {
     ] {
         let shown = fleet.on_terminal(&format!("timeout --foreground 120 zk {command}"), &keys);
         let values = fleet.ok("zk cat '/zk/*/app/x'").replace(|c: char| !c.is_ascii_digit(), "");
-        if values != expected {
-            failed.push((command, values, shown));
-        }
+        table.check((command, shown), values.as_str(), expected);
     }
-    assert!(failed.is_empty(), "{failed:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_difference_is_drift_unless_its_field_is_ignored() {
     let fleet = Fleet::start().await;
     let binary = "\0".repeat(300) + "@";
-    let mut failed = Vec::new();
+    let mut table = Table::default();
     for (form, values, field, other_field) in [
         (r#"{"pool":@}"#, ["10", "11", "500"], "pool", "poo"),
         (r#"{"db":{"pool":@}}"#, ["10", "10", "500"], "db", "pool"),
@@ -210,11 +208,8 @@ async fn every_difference_is_drift_unless_its_field_is_ignored() {
         let flags =
             [String::new(), format!("--ignore '{other_field}'"), format!("--ignore '{field}'")];
         let codes = flags.map(|flags| fleet.sh(&format!("zk diff -r '/zk/*/app' {flags}")).0);
-        if codes != [Some(3), Some(3), Some(0)] {
-            failed.push((field, codes));
-        }
+        table.check(field, codes, [Some(3), Some(3), Some(0)]);
     }
-    assert!(failed.is_empty(), "{failed:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

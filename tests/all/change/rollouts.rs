@@ -8,6 +8,7 @@ use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Outcome, Workdir, outcome, with_change_ids};
+use crate::support::table::Table;
 
 /// The cells `a`, `b` and `c`, each with `/app/config`. `down.json` also has the unreachable cell `d`.
 struct Fleet(Workdir);
@@ -487,7 +488,7 @@ fn a_symbolic_link_never_loses_a_stated_acl() {
         "other/alias",
     ];
     let copied = ["tree/inside/key", "whole/sub/key", "map/key", "map/..data/key", "-r map/sub"];
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (row, source) in refused.iter().chain(&copied).enumerate() {
         let node = format!("/zk/a/app/row{row}");
         let output =
@@ -498,10 +499,10 @@ fn a_symbolic_link_never_loses_a_stated_acl() {
             output.contains("rwdc") && !output.contains("rwdca")
         };
         if !is_right {
-            wrong.push(format!("{source}: {output}"));
+            let expected = if refused.contains(source) { "a refusal" } else { "a copy with rwdc" };
+            table.fail(source, output, expected);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
@@ -583,7 +584,7 @@ async fn deleted_nodes_are_restored_only_from_the_history_of_their_own_ensemble(
         "zk rm /zk/a/cl/early/conf; for n in $(seq 12); do zk set /zk/a/cl/deep/below/conf own$n; done
         zk rm /zk/a/cl/late/conf /zk/a/cl/deep/below/conf; cp -r '{data}' own"
     ));
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (before, words, is_accepted) in [
         ("true", "clone /zk/a/cl/early/conf", false),
         ("true", "clone /zk/a/cl/late/conf", false),
@@ -594,11 +595,9 @@ async fn deleted_nodes_are_restored_only_from_the_history_of_their_own_ensemble(
         ("zk rm /zk/a/cl/early; zk touch /zk/a/cl/early", "own /zk/a/cl/early/conf", true),
     ] {
         let (code, _, stderr) = fleet.sh(&format!("{before}; zk restore {words} --deleted -n"));
-        if (code == Some(0)) != is_accepted || stderr.contains("its ensemble") == is_accepted {
-            wrong.push(format!("{words}: {stderr}"));
-        }
+        let found = (code == Some(0), stderr.contains("its ensemble"));
+        table.check((words, stderr), found, (is_accepted, !is_accepted));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

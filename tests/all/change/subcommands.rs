@@ -12,6 +12,7 @@ use zkcells_testkit::proxy::FaultProxy;
 use crate::support::command::{
     Outcome, Workdir, mask_change_tags, outcome, signal, with_change_ids, with_default_signals,
 };
+use crate::support::table::Table;
 use crate::support::until;
 
 /// How a subcommand writes.
@@ -116,16 +117,13 @@ impl Fleet {
 
     /// Checks that each script exits with its code, and prints its message to standard error.
     fn assert_all(&self, rows: &[(&str, i32, &str)]) {
-        let mut wrong = Vec::new();
+        let mut table = Table::default();
         for (script, expected, message) in rows {
             let (code, _, stderr) = self.sh(script);
             if code != Some(*expected) || !stderr.contains(message) {
-                wrong.push(format!(
-                    "{script}: expected {expected} {message:?}, found {code:?} {stderr}"
-                ));
+                table.fail(script, (code, stderr), format!("exit code {expected} and {message:?}"));
             }
         }
-        assert!(wrong.is_empty(), "{wrong:#?}");
     }
 
     /// Whether the cell `a` has its first nodes, data, ACLs and quotas.
@@ -572,19 +570,14 @@ async fn the_id_of_a_change_is_not_valid_in_another_journal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_routine_write_proceeds_if_no_journal_can_be_created() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (change, writes) in CHANGES {
         let fleet = Fleet::start().await;
         let (code, _, stderr) = fleet.sh(&format!("ZK_JOURNAL=ops/journal zk {change} --yes"));
         let stops = writes != Writes::Routine;
-        if code != Some(i32::from(stops))
-            || fleet.is_unchanged() != stops
-            || !stderr.contains("--no-undo")
-        {
-            wrong.push(format!("{change}: {code:?} {stderr}"));
-        }
+        let found = (code, fleet.is_unchanged(), stderr.contains("--no-undo"));
+        table.check((change, stderr), found, (Some(i32::from(stops)), stops, true));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -611,7 +604,7 @@ async fn a_saved_plan_remembers_no_undo_and_that_it_is_partial() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routine_writes_do_not_evict_a_delete() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (delete, routine) in [
         ("rm /zk/a/app/config", "set /zk/b/app/config []"),
         ("rm /zk/a/app/config", "rm /zk/b/app/config --no-undo"),
@@ -624,11 +617,8 @@ async fn routine_writes_do_not_evict_a_delete() {
             std::fs::copy(file(2), file(number)).unwrap();
         }
         let (_, _, stderr) = fleet.sh("zk touch /zk/b/app; zk undo 1 --yes");
-        if !fleet.is_unchanged() || file(2).exists() {
-            wrong.push(format!("{routine}: {stderr}"));
-        }
+        table.check((routine, stderr), (fleet.is_unchanged(), file(2).exists()), (true, false));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -644,7 +634,7 @@ async fn undo_restores_the_children_of_a_recreated_parent_and_shows_its_old_data
 #[tokio::test(flavor = "multi_thread")]
 async fn undo_goes_by_the_present_state_of_a_node() {
     const PROTECT: &str = "acl set auth::cdrwa $old";
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (change, rival, is_reverted) in [
         ("set $old new", "zk set $old data", true),
         ("set $old new", "zk set $old other; zk set $old new", true),
@@ -674,17 +664,15 @@ async fn undo_goes_by_the_present_state_of_a_node() {
             zk {change} > /dev/null; (export ZK_JOURNAL=off; {rival}) > /dev/null; zk backup /zk/a/app -o rival.zst
             zk undo 1 --yes || {{ echo $?; zk diff rival.zst /zk/a/app; }}"
         ));
-        if stdout != if is_reverted { "" } else { "3\n" } || fleet.is_unchanged() != is_reverted {
-            wrong.push(format!("{change}; {rival}: {stdout}{stderr}"));
-        }
+        let expected = (if is_reverted { "" } else { "3\n" }, is_reverted);
+        table.check((change, rival, stderr), (stdout.as_str(), fleet.is_unchanged()), expected);
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn undo_knows_its_tree_even_if_the_only_top_node_is_gone() {
     let fleet = Fleet::start().await;
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for change in ["rm -r --force-top /app", "mv /app /new"] {
         // What another ensemble at the same address has done. `None` is the control.
         for other in [None, Some("ls /"), Some("touch /app"), Some("touch /theirs")] {
@@ -698,15 +686,11 @@ async fn undo_knows_its_tree_even_if_the_only_top_node_is_gone() {
                 fleet.ok(&format!("{zk} {words}"));
             }
             let (code, _, stderr) = fleet.sh(&format!("{zk} undo 2 --yes; {zk} stat /app/flag"));
-            if (code == Some(0)) != other.is_none()
-                || stderr.contains("another tree") != other.is_some()
-            {
-                wrong.push(format!("{change}, {other:?}: {stderr}"));
-            }
+            let found = (code == Some(0), stderr.contains("another tree"));
+            table.check((change, other, stderr), found, (other.is_none(), other.is_some()));
             drop(server);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -722,7 +706,7 @@ async fn deleted_nodes_are_not_restored_from_the_files_of_another_ensemble() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_change_can_be_undone_after_a_power_loss_has_left_only_its_plan() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     // Only a record has the name of a sequential node.
     for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
         let fleet = Fleet::start().await;
@@ -730,11 +714,8 @@ async fn each_change_can_be_undone_after_a_power_loss_has_left_only_its_plan() {
             "zk {change} --yes; zk undo 1 -n | grep -c unconfirmed: | grep -x 0
             sed -Ei '/^..(event|end)/s/.*/damaged/' journal/1.jsonl; zk undo 1 -n | grep unconfirmed:; zk undo 1 --yes"
         ));
-        if code != Some(0) || !fleet.is_unchanged() {
-            wrong.push(format!("{change}: {stderr}"));
-        }
+        table.check((change, stderr), (code, fleet.is_unchanged()), (Some(0), true));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -832,7 +813,7 @@ async fn a_name_in_braces_is_handled_or_reported_by_each_subcommand() {
         "quota set --nodes 9 @ -y",
         "quota remove @ -y",
     ];
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (pattern, missing) in [
         ("'/zk/{a,c}/app/config'", "/zk/c/app/config"),
         ("'/zk/{a*,c}/app/config'", "/zk/c/app/config"),
@@ -848,25 +829,22 @@ async fn a_name_in_braces_is_handled_or_reported_by_each_subcommand() {
             let is_named = stderr.contains(&format!("{missing}: no such node"))
                 || stderr.contains("create /zk/c");
             if code == Some(0) || !is_named {
-                wrong.push(format!("{line}, {pattern}: {code:?} {stderr}"));
+                table.fail((line, pattern), (code, stderr), format!("an error about {missing}"));
             }
         }
-        if !fleet.is_unchanged() {
-            wrong.push(format!("{pattern}: a failed change has written"));
-        }
+        table.check((pattern, "is unchanged"), fleet.is_unchanged(), true);
         fleet.ok("zk set -c /zk/a/app/config '' --allow-invalid-json");
         for line in creating {
             let (_, stdout, stderr) =
                 fleet.sh(&format!("zk {} -n --json", line.replace('@', pattern)));
             if !stdout.contains(missing) {
-                wrong.push(format!("{line}, {pattern}: {stdout}{stderr}"));
+                table.fail((line, pattern), (stdout, stderr), format!("a plan with {missing}"));
             }
         }
         fleet.ok(&format!(
             "zk rm -f {pattern} -y; zk sync dir:files {pattern} -y; zk stat {missing}/leaf"
         ));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1009,7 +987,7 @@ mod real_time {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_plain_undo_reverts_a_change_that_a_signal_has_stopped() {
-        let mut wrong = Vec::new();
+        let mut table = Table::default();
         for (change, name, wanted) in [
             ("cp -r /zk/b/app/dir /zk/a/app/new", "-INT", 130),
             ("edit /zk/a/app/config", "-TERM", 143),
@@ -1025,10 +1003,11 @@ mod real_time {
                 tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
             fleet.proxy.round_trip(Duration::ZERO);
             let (_, _, undone) = fleet.sh("zk --config slow.json undo 1 --yes");
-            if code != Some(wanted) || !fleet.is_unchanged() {
-                wrong.push(format!("{change}: {code:?}: {stderr}{undone}"));
-            }
+            table.check(
+                (change, stderr, undone),
+                (code, fleet.is_unchanged()),
+                (Some(wanted), true),
+            );
         }
-        assert!(wrong.is_empty(), "{wrong:#?}");
     }
 }

@@ -15,6 +15,7 @@ use zkcells_wire::OpCode;
 
 use crate::support::command::{Outcome, Workdir, done, outcome, silent};
 use crate::support::servers::nyc;
+use crate::support::table::Table;
 use crate::support::{command, until};
 
 /// The cells `nyc` and `sjc`, and a directory with their configuration.
@@ -262,18 +263,18 @@ fn touch_waits_only_once_for_a_dead_ensemble() {
 fn only_a_refusal_and_never_a_timeout_makes_a_cell_down() {
     let (_listener, address) = silent();
     let zk = Workdir::new(&format!(r#"{{"nyc": "{address}", "sjc": "127.0.0.1:1"}}"#));
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for subcommand in ["status", "doctor"] {
         for (cell, wait, verdict, expected) in
             [("nyc", "100ms", "unknown", 3), ("sjc", "60s", "down", 1)]
         {
             let (code, output, _) = zk.run(&[subcommand, cell, "--probe-timeout", wait]);
             if code != Some(expected) || !output.starts_with(&format!("{cell}: {verdict}: ")) {
-                wrong.push((subcommand, code, output));
+                let expected = format!("exit code {expected} and the verdict {verdict}");
+                table.fail((subcommand, cell), (code, output), expected);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]

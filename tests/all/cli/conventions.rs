@@ -105,7 +105,7 @@ impl Fleet {
     fn mismatch(&self, words: &str, code: i32, message: &str) -> Option<String> {
         let outcome = self.run(words);
         let is_expected = outcome.0 == Some(code) && outcome.2.contains(message);
-        (!is_expected).then(|| format!("{words}: {outcome:?}"))
+        (!is_expected).then(|| format!("{words}: expected {code} {message:?}, found {outcome:?}"))
     }
 
     fn last_change(&self) -> String {
@@ -445,7 +445,7 @@ async fn an_exported_file_keeps_its_acl_however_it_is_copied_back() {
         wrong.extend(fleet.mismatch(&format!("cp {source} {node}"), 0, ""));
         let acl = fleet.run(&format!("acl get {node}")).1;
         if !acl.starts_with(expected) {
-            wrong.push(format!("{source}: {acl}"));
+            wrong.push(format!("{source}: expected {expected}, found {acl}"));
         }
     }
     wrong.extend(fleet.mismatch("cp out/config /zk/sjc/app/config", 1, "allows more"));

@@ -15,6 +15,7 @@ use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::support::command::{Outcome, Workdir, done, outcome, signal, silent};
+use crate::support::table::Table;
 
 /// A script that continues after TERM, with a child that ignores it.
 const STUBBORN: &str = "trap '' TERM; sleep 1000 & trap 'echo TERM' TERM; echo up
@@ -612,7 +613,7 @@ fn once_per_refuses_names_whose_clients_its_record_would_block() {
 
 #[test]
 fn once_per_refuses_a_lock_that_such_clients_use() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     // The record does not block Kazoo, so that contender waits.
     for (names, timeout, expected) in [
         ("curator", "20s", 1),
@@ -626,13 +627,11 @@ fn once_per_refuses_a_lock_that_such_clients_use() {
         // Without --names, the lock itself would refuse some of these holders.
         let (code, _, errors) =
             zk.lock(&["--once-per", "1h", "--names", "vitess", "--timeout", timeout], "true");
-        if code != Some(expected) || errors.contains("can block") != (expected == 1) {
-            wrong.push((names, code, errors));
-        }
+        let found = (code, errors.contains("can block"));
+        table.check((names, timeout, errors), found, (Some(expected), expected == 1));
         holder.signal("-TERM");
         holder.ended();
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
@@ -914,7 +913,7 @@ fn three_hosts_run_a_job_once_per_period() {
 fn a_closed_pipe_does_not_cut_a_change_short() {
     let zk = Site::new();
     let queue = zk.path("q");
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (words, state) in [
         ("--json queue put Q a b c", "ready"),
         ("queue work --max-attempts 1 --until-empty Q -- false", "set-aside"),
@@ -928,10 +927,9 @@ fn a_closed_pipe_does_not_cut_a_change_short() {
         zk.zk(&line.split(' ').collect::<Vec<_>>()).stdout(writer).output().unwrap();
         let (_, items, _) = zk.run(&["queue", "ls", &queue]);
         if items.lines().filter(|item| item.starts_with(state)).count() != 3 {
-            wrong.push((words, items));
+            table.fail(words, items, format!("3 items that are {state}"));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
@@ -955,6 +953,8 @@ fn an_outage_is_not_reported_as_another_holder() {
         workdir.zk(&line.split(' ').collect::<Vec<_>>()).stderr(Stdio::piped()).spawn().unwrap()
     });
     let outcomes = running.map(|child| outcome(child.wait_with_output().unwrap()));
-    let wrong: Vec<_> = rows.iter().zip(outcomes).filter(|(_, it)| it.0 != Some(1)).collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    let mut table = Table::default();
+    for (row, (code, _, errors)) in rows.iter().zip(outcomes) {
+        table.check((row, errors), code, Some(1));
+    }
 }

@@ -6,6 +6,8 @@ use zkcells::{
     SessionOptions, Version,
 };
 
+use crate::support::table::Table;
+
 const ID: &str = "order-1";
 const MODES: [Mode; 4] =
     [Mode::Persistent, Mode::PersistentSequential, Mode::Ephemeral, Mode::EphemeralSequential];
@@ -56,7 +58,7 @@ impl Create {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_consumed_is_not_created_again() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for create in Create::all() {
         for (is_consumed, is_expired) in [(false, false), (true, false), (true, true)] {
             let (conn, worker) = clients();
@@ -75,19 +77,14 @@ async fn a_node_that_was_consumed_is_not_created_again() {
             let seen = (result, worker.children("/jobs").await.unwrap().names.len());
             let expected =
                 if is_consumed { (Err(ErrorKind::OutcomeUnknown), 0) } else { (Ok(()), 1) };
-            if seen != expected {
-                wrong.push(format!(
-                    "{create:?}, consumed: {is_consumed}, expired: {is_expired}: {seen:?}"
-                ));
-            }
+            table.check((create, is_consumed, is_expired), seen, expected);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_id_matches_neither_an_older_node_nor_a_longer_id() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for create in Create::all() {
         for is_older in [true, false] {
             let (conn, other) = clients();
@@ -104,10 +101,9 @@ async fn an_id_matches_neither_an_older_node_nor_a_longer_id() {
                 other.create(longer(create.path), longer(create.data), create.mode).await.unwrap();
             }
             conn.accept();
-            if created.await.is_ok() {
-                wrong.push(format!("{create:?}, older: {is_older}"));
+            if let result @ Ok(()) = created.await {
+                table.fail((create, is_older), result, "an error");
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }

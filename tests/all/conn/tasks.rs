@@ -12,6 +12,7 @@ use zkcells_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind};
 use zkcells_wire::OpCode;
 
+use crate::support::table::Table;
 use crate::support::{LIMIT, disconnect, soon, until};
 
 const TREE: &str = r#"{"/a/child": "", "/b": "", "/turns/first": ""}"#;
@@ -137,7 +138,7 @@ async fn a_missed_deadline_stops_only_the_writes_of_its_task() {
             .delete("/b", Version::Any)
             .start()
     };
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (name, write) in writes {
         for caller in CALLERS {
             for rig in Rig::both().await {
@@ -147,13 +148,11 @@ async fn a_missed_deadline_stops_only_the_writes_of_its_task() {
                 assert_eq!(failure(late.await), Some(ErrorKind::NotSent));
                 rig.accept();
                 let seen = failure(written.await);
-                if seen != (caller == Caller::SameTask).then_some(ErrorKind::NotSent) {
-                    wrong.push(format!("{name}, {caller:?}, {}: {seen:?}", rig.conn));
-                }
+                let expected = (caller == Caller::SameTask).then_some(ErrorKind::NotSent);
+                table.check((name, caller, rig.conn.to_string()), seen, expected);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
@@ -166,7 +165,7 @@ async fn a_read_is_resent_unless_its_own_task_has_overwritten_it() {
         ("get_watch", |conn| done(conn.get_watch("/a").start())),
         ("watch_tree", |conn| done(conn.watch_tree("/a").start())),
     ];
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for caller in CALLERS {
         for (name, read) in reads {
             for rig in Rig::both().await {
@@ -179,18 +178,16 @@ async fn a_read_is_resent_unless_its_own_task_has_overwritten_it() {
                 rig.disconnect().await;
                 rig.accept();
                 let seen = failure(reply.await);
-                if seen != (caller == Caller::SameTask).then_some(ErrorKind::ConnectionLoss) {
-                    wrong.push(format!("{name}, {caller:?}, {}: {seen:?}", rig.conn));
-                }
+                let expected = (caller == Caller::SameTask).then_some(ErrorKind::ConnectionLoss);
+                table.check((name, caller, rig.conn.to_string()), seen, expected);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
 async fn a_throttled_write_fails_only_behind_its_own_task_or_a_release() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for caller in CALLERS {
         for mode in [Mode::Persistent, Mode::Ephemeral] {
             let rig = Rig::network().await;
@@ -205,12 +202,9 @@ async fn a_throttled_write_fails_only_behind_its_own_task_or_a_release() {
             proxy.heal();
             let seen = failure(throttled.await);
             let is_ordered = caller == Caller::SameTask || mode.is_ephemeral();
-            if seen != is_ordered.then_some(ErrorKind::NotSent) {
-                wrong.push(format!("{caller:?}, {mode:?}: {seen:?}"));
-            }
+            table.check((caller, mode), seen, is_ordered.then_some(ErrorKind::NotSent));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 const RECIPES: [&str; 5] = ["lock", "reader", "semaphore", "election", "persistent queue lock"];
@@ -228,7 +222,7 @@ async fn acquire(recipe: &str, conn: Arc<dyn Conn>) -> Guard {
 
 #[tokio::test]
 async fn a_write_is_not_resent_after_another_task_has_released_the_guard() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for recipe in RECIPES {
         for is_released in [true, false] {
             for rig in Rig::both().await {
@@ -250,19 +244,16 @@ async fn a_write_is_not_resent_after_another_task_has_released_the_guard() {
                 rig.witness.delete("/a/child", Version::Any).await.unwrap();
                 rig.accept();
                 let seen = failure(deleted.await);
-                if seen != is_released.then_some(ErrorKind::NotSent) {
-                    wrong
-                        .push(format!("{recipe}, released: {is_released}, {}: {seen:?}", rig.conn));
-                }
+                let expected = is_released.then_some(ErrorKind::NotSent);
+                table.check((recipe, is_released, rig.conn.to_string()), seen, expected);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_fenced_write_is_resent_ahead_of_the_release_but_not_after_its_lease() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for recipe in RECIPES {
         for has_lapsed in [true, false] {
             let rig = Rig::memory();
@@ -278,10 +269,11 @@ async fn a_fenced_write_is_resent_ahead_of_the_release_but_not_after_its_lease()
             drop(guard);
             rig.accept();
             let seen = failure(written.await);
-            if seen != has_lapsed.then_some(ErrorKind::SessionExpired) {
-                wrong.push(format!("{recipe}, lapsed: {has_lapsed}: {seen:?}"));
-            }
+            table.check(
+                (recipe, has_lapsed),
+                seen,
+                has_lapsed.then_some(ErrorKind::SessionExpired),
+            );
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }

@@ -14,6 +14,7 @@ use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame};
 
 use crate::support::command::{Workdir, outcome};
 use crate::support::keeper::{Flag, Keeper};
+use crate::support::table::Table;
 use crate::support::{LIMIT, soon, until};
 
 const OLDER: &str = "3.8.0";
@@ -132,7 +133,7 @@ async fn the_library_sends_plain_creates_if_a_member_could_skip_others() {
         ("a quorum after the probes", vec![READ_ONLY, JOINING], default(), OpCode::Create),
         ("a tunnel for null data", vec![NEWER], default().with_null_data(), OpCode::Create),
     ];
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for (name, versions, options, create) in rows {
         let members = Members::start(&versions).await;
         let conn = members.connect(options).await;
@@ -145,22 +146,19 @@ async fn the_library_sends_plain_creates_if_a_member_could_skip_others() {
             let MultiReply::Created { path, stat } = reply else { continue };
             let actual = conn.exists(&path).await.unwrap();
             if actual.is_none() || (stat.is_some() && stat != actual) {
-                failures.push(format!("{name}: {path} has {actual:?}, not {stat:?}"));
+                table.fail((name, path), actual, format!("a node with {stat:?}"));
             }
         }
         let sent = members.writes_in_multis();
-        if sent != [create, OpCode::SetData, create, OpCode::CreateContainer] {
-            failures.push(format!("{name}: {sent:?}"));
-        }
+        table.check(name, sent, vec![create, OpCode::SetData, create, OpCode::CreateContainer]);
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test]
 async fn the_command_never_sends_create2_in_a_multi() {
     let dir = Workdir::new("{}");
     std::fs::write(dir.dir.join("steps"), "set /a 50\ncreate /receipt paid\n").unwrap();
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for words in [
         "multi steps",
         "create -p /a/b/c/d x",
@@ -178,10 +176,9 @@ async fn the_command_never_sends_create2_in_a_multi() {
         let (code, _, messages) = outcome(output.unwrap().unwrap());
         let sent = members.writes_in_multis();
         if code != Some(0) || sent.contains(&OpCode::Create2) {
-            failures.push(format!("{words}: {code:?} {sent:?} {messages}"));
+            table.fail(words, (code, sent, messages), "exit code 0, and no Create2");
         }
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 const TOO_SHORT: &[u8] = &[0];
@@ -192,7 +189,7 @@ const UNKNOWN_RESULT: &[u8] = &[0, 0, 0, 9, 0, 0, 0, 0, 0];
 
 #[tokio::test]
 async fn an_undecodable_reply_fails_only_its_call_with_a_true_error() {
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for (op, body, expected) in [
         (OpCode::GetChildren2, TOO_SHORT, ErrorKind::Unexpected),
         (OpCode::MultiRead, NO_RESULTS, ErrorKind::Unexpected),
@@ -216,12 +213,9 @@ async fn an_undecodable_reply_fails_only_its_call_with_a_true_error() {
         let error = call().await.err().map(|err| err.kind());
         let control = call().await;
         let reconnects = members.seen.lock().unwrap().handshakes;
-        if error != Some(expected) || control.is_err() || reconnects > 0 || members.count(op) != 2 {
-            failures
-                .push(format!("{op:?} {body:?}: {error:?}, {control:?}, {reconnects} reconnects"));
-        }
+        let found = (error, control.map_err(|err| err.kind()), reconnects, members.count(op));
+        table.check((op, body), found, (Some(expected), Ok(()), 0, 2));
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test]

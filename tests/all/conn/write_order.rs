@@ -17,6 +17,7 @@ use zkcells_testkit::history::{Fault, History};
 use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind};
 
 use crate::support::clients::{PATIENT, connect};
+use crate::support::table::Table;
 use crate::support::{LIMIT, disconnect, soon, until};
 
 /// A connection through a proxy to one of three real servers, below a new node with `/data` and `/ready`.
@@ -526,7 +527,7 @@ async fn a_release_waits_for_idempotent_writes_without_stalling_other_tasks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_release_waits_for_the_writes_of_helpers_unless_they_are_dropped() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for helper in ["retry_change", "ensure_path", "remove_all"] {
         for is_dropped in [false, true] {
             let memory = in_memory().await;
@@ -555,15 +556,13 @@ async fn a_release_waits_for_the_writes_of_helpers_unless_they_are_dropped() {
                 writer.await.unwrap_err();
             }
             drop(guard);
-            if other.exists(&node).await.unwrap().is_none() != is_dropped {
-                wrong.push((helper, is_dropped));
-            }
+            let is_released = other.exists(&node).await.unwrap().is_none();
+            table.check((helper, is_dropped), is_released, is_dropped);
             memory.delay(Duration::ZERO);
             memory.cut();
             until("the release", || async { other.exists(&node).await.unwrap().is_none() }).await;
         }
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -619,18 +618,16 @@ async fn pipelined_idempotent_writes_to_one_node_end_as_without_a_fault() {
         let failures = [failure(earlier.await), failure(later.await)];
         (failures, conn.get(path).await.ok().map(|node| node.data))
     };
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for first in WRITES {
         for second in WRITES {
             for is_declared in [true, false] {
                 let seen = run(first, second, is_declared, LIMIT).await;
-                if seen != run(first, second, is_declared, Duration::ZERO).await {
-                    wrong.push(format!("{first}, {second}, {is_declared}: {seen:?}"));
-                }
+                let expected = run(first, second, is_declared, Duration::ZERO).await;
+                table.check((first, second, is_declared), seen, expected);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(start_paused = true)]

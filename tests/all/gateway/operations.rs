@@ -19,6 +19,7 @@ use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
 use crate::support::raw::{RawClient, Refusal, acl, add_auth, create, get, set, sync};
 use crate::support::servers::ask;
+use crate::support::table::Table;
 use crate::support::{LIMIT, soon, until};
 
 const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
@@ -162,7 +163,7 @@ async fn readiness_is_per_cell() {
     let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "127.0.0.1:1");
     let options = Gateway::builder(cells.local_cell("nyc").build().unwrap());
     let running = Running::start(options.with_tick(LIMIT / 10)).await;
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (query, status) in [
         ("", "200"),
         ("?cell=nyc", "200"),
@@ -175,10 +176,9 @@ async fn readiness_is_per_cell() {
     ] {
         let reply = fetch(&running.http, &format!("/readyz{query}")).await;
         if reply.split(' ').nth(1) != Some(status) {
-            wrong.push((query, reply));
+            table.fail(query, reply, status);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 /// Kazoo 2.11 would stay suspended forever, because servers close the connection of a client that is ahead of them.
@@ -268,7 +268,7 @@ async fn a_harmless_reload_disconnects_nobody_and_takes_effect() {
     write(&nyc);
     let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
     let running = Running::start(options).await;
-    let mut disconnected = Vec::new();
+    let mut table = Table::default();
     for (key, value) in [
         ("session_timeout", json!("25s")),
         ("acl", json!("creator")),
@@ -291,20 +291,20 @@ async fn a_harmless_reload_disconnects_nobody_and_takes_effect() {
         running.gateway.reload().unwrap();
         for (mut client, path) in clients {
             client.send(&[get(&path)]).await;
-            if !matches!(client.reply().await, Some(Ok(_))) {
-                disconnected.push((key, path));
+            let reply = client.reply().await;
+            if !matches!(reply, Some(Ok(_))) {
+                table.fail((key, path), reply, "a successful reply");
             }
         }
     }
     std::fs::remove_file(&file).unwrap();
-    assert!(disconnected.is_empty(), "{disconnected:?}");
     old.refuse();
     RawClient::connect(&running.cell_port).await.call(get("/a")).await.unwrap();
 }
 
 #[tokio::test]
 async fn no_link_stays_on_a_server_that_reloads_have_removed() {
-    let mut stayed = Vec::new();
+    let mut table = Table::default();
     for is_same_ensemble in [true, false] {
         let (server, old, _direct) = cell().await;
         let other = Server::memory().with_tree(r#"{"/a": "2"}"#).unwrap();
@@ -335,8 +335,8 @@ async fn no_link_stays_on_a_server_that_reloads_have_removed() {
         }
         for (client, path) in [(&mut holder, "/a"), (&mut dedicated, "/zk/nyc/a")] {
             client.send(&[get(path)]).await;
-            if client.reply().await.is_some() {
-                stayed.push((is_same_ensemble, path));
+            if let Some(reply) = client.reply().await {
+                table.fail((is_same_ensemble, path), reply, "a closed connection");
             }
         }
         until("the data of the listed server", || async {
@@ -352,7 +352,6 @@ async fn no_link_stays_on_a_server_that_reloads_have_removed() {
             holder.call(get("/lock")).await.unwrap();
         }
     }
-    assert!(stayed.is_empty(), "{stayed:?}");
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use zkcells::{Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Per
 use zkcells_testkit::UntilStalled as _;
 
 use crate::support::soon;
+use crate::support::table::Table;
 
 /// Each call, a node that it might write, and whether it works although that node has foreign data.
 const CALLS: &[(&str, &str, bool)] = &[
@@ -101,10 +102,10 @@ async fn run_without_guard(call: &str, conn: Arc<MemoryConn>) -> Result<()> {
 
 #[tokio::test]
 async fn every_recipe_keeps_foreign_data() {
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for &(call, node, works) in CALLS {
         if let Err(err) = soon(call, run(call, Arc::new(MemoryConn::new()))).await {
-            failures.push(format!("{call} fails without foreign data: {err}"));
+            table.fail(call, err, "success without foreign data");
         }
         for data in ["precious", r#"{"port":80}"#, r#"["db",5432]"#] {
             let conn = Arc::new(MemoryConn::new());
@@ -112,17 +113,17 @@ async fn every_recipe_keeps_foreign_data() {
             let result = soon(call, run(call, conn.clone())).await;
             let left = conn.get(node).await.map(|node| node.data);
             if result.is_ok() != works || !left.as_ref().is_ok_and(|left| *left == data) {
-                failures.push(format!("{call}, {data} in {node}: {result:?}, leaving {left:?}"));
+                let outcome = if works { "success" } else { "an error" };
+                table.fail((call, node), (result, left), format!("{outcome}, leaving {data}"));
             }
         }
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test]
 async fn every_recipe_keeps_the_acl_of_its_directory() {
     let acl = vec![Acl::world(Perms::READ | Perms::WRITE | Perms::CREATE | Perms::DELETE)];
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for &(call, ..) in CALLS.iter().filter(|row| row.2) {
         let conn = Arc::new(MemoryConn::new());
         let options = CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
@@ -130,10 +131,9 @@ async fn every_recipe_keeps_the_acl_of_its_directory() {
         let result = soon(call, run(call, conn.clone())).await;
         let left = conn.acl("/p").await.ok().map(|(acl, _)| acl);
         if result.is_err() || left.as_ref() != Some(&acl) {
-            failures.push(format!("{call}: {result:?}, leaving {left:?}"));
+            table.fail(call, (result, left), format!("success, leaving {acl:?}"));
         }
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn every_lock_refuses_a_semaphore_but_not_similar_nodes() {
         ("", &["/p/locks"], false),
         ("", &["/p/leases/car", "/p/locks/door"], false),
     ];
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for (data, nodes, is_semaphore) in trees {
         for call in ["lock", "curator lock", "read", "write", "latch"] {
             let conn = Arc::new(MemoryConn::new());
@@ -167,12 +167,13 @@ async fn every_lock_refuses_a_semaphore_but_not_similar_nodes() {
                 tree::ensure_path(&conn, node).await.unwrap();
             }
             let error = soon(call, run(call, conn)).await.err().map(|err| err.kind());
-            if error != is_semaphore.then_some(ErrorKind::BadArguments) {
-                failures.push(format!("{call} with {data:?} and {nodes:?}: {error:?}"));
-            }
+            table.check(
+                (call, data, nodes),
+                error,
+                is_semaphore.then_some(ErrorKind::BadArguments),
+            );
         }
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test]

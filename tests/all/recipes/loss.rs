@@ -22,6 +22,7 @@ use zkcells::{
 };
 use zkcells_testkit::UntilStalled as _;
 
+use crate::support::table::Table;
 use crate::support::{LIMIT, soon, until};
 
 const LEASE: Duration = Duration::from_secs(5);
@@ -119,7 +120,7 @@ impl Client {
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_guard_does_not_delete_a_later_node_of_its_name() {
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for recipe in ["claim", "lock", "double barrier"] {
         for is_replaced in [false, true] {
             let conn = Arc::new(MemoryConn::new());
@@ -146,12 +147,10 @@ async fn an_expired_guard_does_not_delete_a_later_node_of_its_name() {
             sleep(Duration::from_secs(1)).await;
             drop(guard);
             sleep(Duration::from_secs(1)).await;
-            if other.exists(&path).await.unwrap().is_some() != is_replaced {
-                failures.push((recipe, is_replaced));
-            }
+            let exists = other.exists(&path).await.unwrap().is_some();
+            table.check((recipe, is_replaced), exists, is_replaced);
         }
     }
-    assert!(failures.is_empty(), "{failures:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +165,7 @@ async fn no_run_returns_the_result_of_work_that_ended_after_a_loss() {
         "election",
         "shard lock",
     ];
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for recipe in recipes {
         for (fault, on_loss) in [
             (Fault::None, Ok(Some(true))),
@@ -180,12 +179,9 @@ async fn no_run_returns_the_result_of_work_that_ended_after_a_loss() {
             let client = Client::new(fault).await;
             let result =
                 soon(recipe, client.run(recipe).boxed_local()).await.map_err(|err| err.kind());
-            if result != expected {
-                failures.push(format!("{recipe}, {fault:?}: {result:?}"));
-            }
+            table.check((recipe, fault), result, expected);
         }
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 /// Polls `signal` once, as a `select!` does after a branch that has used up the task's budget.
@@ -198,7 +194,7 @@ async fn fires_without_budget(signal: impl Future<Output = ()>) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn every_loss_signal_fires_in_a_busy_task() {
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for fault in [Fault::None, Fault::Expiry, Fault::Stall] {
         let client = Client::new(fault).await;
         let conn = || client.conn.clone();
@@ -233,12 +229,9 @@ async fn every_loss_signal_fires_in_a_busy_task() {
         // The task of the PID node gives up meanwhile.
         sleep(LEASE).await;
         for (name, signal) in signals {
-            if fires_without_budget(signal).await != (fault != Fault::None) {
-                failures.push(format!("{name}, {fault:?}"));
-            }
+            table.check((name, fault), fires_without_budget(signal).await, fault != Fault::None);
         }
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -264,7 +257,7 @@ async fn stops_while_busy<F: Future<Output = ()>>(stopped: impl Fn() -> F) -> bo
 
 #[tokio::test(start_paused = true)]
 async fn a_busy_task_of_a_run_is_told_to_stop() {
-    let mut failures = Vec::new();
+    let mut table = Table::default();
     for fault in [Fault::None, Fault::Shutdown] {
         let client = &Client::new(fault).await;
         let was_told = &Cell::new(false);
@@ -278,9 +271,7 @@ async fn a_busy_task_of_a_run_is_told_to_stop() {
             Ok(ControlFlow::Break(()))
         });
         let result = soon("the end of the run", run).await;
-        if was_told.get() != (fault != Fault::None) {
-            failures.push(format!("election, {fault:?}: {result:?}"));
-        }
+        table.check(("election", fault, result), was_told.get(), fault != Fault::None);
     }
     for (fault, expected) in [(Fault::None, Some(false)), (Fault::Shutdown, None)] {
         let client = &Client::new(fault).await;
@@ -291,11 +282,8 @@ async fn a_busy_task_of_a_run_is_told_to_stop() {
             Ok(ControlFlow::Break(is_stopped))
         });
         let result = soon("the end of the run", run).await.unwrap();
-        if result != expected {
-            failures.push(format!("shard lock, {fault:?}: {result:?}"));
-        }
+        table.check(("shard lock", fault), result, expected);
     }
-    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -79,8 +79,12 @@ fn table<T: Fn()>(
             }
         };
         if !has_passed {
+            let expected = match control_signal {
+                Some(signal) if row == "control" => format!("signal {signal}"),
+                _ => "1 passed test".to_owned(),
+            };
             failures.push(format!(
-                "{row}: {}\n{}",
+                "{row}: expected {expected}, found {}\n{}",
                 output.status,
                 String::from_utf8_lossy(&output.stderr)
             ));

@@ -15,6 +15,7 @@ use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, 
 use zkcells_server::{CellsOption, Gateway, Server};
 
 use crate::support::raw::ALICE;
+use crate::support::table::Table;
 use crate::support::{soon, until};
 
 /// A gateway to `nyc` with three servers, and to `sjc`. Both have `/app/config` and `/old/child`.
@@ -301,16 +302,13 @@ async fn drift_leaves_out_the_ignored_fields() {
 #[tokio::test]
 async fn a_misspelled_cell_is_not_left_out() {
     let fleet = Fleet::new().await;
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for route in ["match", "drift", "locks", "search", "usage", "changes"] {
         for (cells, expected) in [("nyc,sjc", 200), ("nyc,scj", 404), ("n*,scj", 404)] {
             let target = format!("/v1/{route}?pattern=/zk/%7B{cells}%7D/app");
-            if fleet.get(&target).await.status != expected {
-                wrong.push(target);
-            }
+            table.check(&target, fleet.get(&target).await.status, expected);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

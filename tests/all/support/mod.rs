@@ -32,6 +32,7 @@ pub mod secured;
 pub mod servers;
 pub mod shared;
 pub mod stalls;
+pub mod table;
 pub mod tls_front;
 pub mod transcript;
 
@@ -44,7 +45,7 @@ use std::time::{Duration, Instant};
 use zkcells::{ConnExt as _, Session, SessionState, ZkConn};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpKind};
 
-/// The time limit foreverything that tests do not delay. A busy machine needs some seconds.
+/// The time limit for everything that tests do not delay. A busy machine needs some seconds.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// Fails the test if `future` takes longer than a minute.

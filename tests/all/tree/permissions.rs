@@ -17,6 +17,7 @@ use zkcells_server::Server;
 
 use crate::support::command::Workdir;
 use crate::support::soon;
+use crate::support::table::Table;
 
 /// The calls that create all missing parents. `ShardLock` creates only the root of a cell.
 pub(crate) const CALLS: [&str; 17] = [
@@ -99,18 +100,17 @@ async fn acl_of(ensemble: &MemoryEnsemble, path: &str) -> Option<Vec<Acl>> {
 
 #[tokio::test]
 async fn a_reader_gains_no_permission_on_any_new_node() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for name in CALLS {
         let ensemble = MemoryEnsemble::new();
         call(name, ensemble.connect_with(ann()), "/a/b/c", protected()).await.unwrap();
         let below = tree::walk(&ensemble.connect(), "/a").await.unwrap();
         for path in below.iter().map(|path| path.as_str()).chain(["/a"]) {
-            if let Some(acl) = acl_of(&ensemble, path).await.filter(|acl| *acl != protected()) {
-                wrong.push(format!("{name}: {path} has {acl:?}"));
+            if let Some(acl) = acl_of(&ensemble, path).await {
+                table.check((name, path), acl, protected());
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn a_new_limit_is_protected_even_after_a_lost_create() {
 
 #[tokio::test]
 async fn a_worker_without_an_acl_keeps_moved_items_protected() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for name in ["retry_after", "postpone", "set_aside", "requeue"] {
         let ensemble = MemoryEnsemble::new();
         call("Queue", ensemble.connect_with(ann()), "/q", protected()).await.unwrap();
@@ -144,12 +144,9 @@ async fn a_worker_without_an_acl_keeps_moved_items_protected() {
         }
         let item = worker.list().await.unwrap().remove(0).path;
         for path in [item.parent().unwrap(), item] {
-            if acl_of(&ensemble, path.as_str()).await != Some(protected()) {
-                wrong.push(format!("{name}: {path}"));
-            }
+            table.check((name, &path), acl_of(&ensemble, path.as_str()).await, Some(protected()));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
@@ -170,22 +167,20 @@ async fn a_worker_that_sees_no_digest_hashes_keeps_moved_items_protected() {
 
 #[tokio::test]
 async fn an_acl_without_a_writer_creates_no_parent() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for name in CALLS {
         let ensemble = MemoryEnsemble::new();
         let result = call(name, ensemble.connect(), "/a/b/c", vec![Acl::world(Perms::READ)]).await;
         let result = result.map_err(|err| err.kind());
-        if result != Err(ErrorKind::InvalidAcl) || acl_of(&ensemble, "/a").await.is_some() {
-            wrong.push(format!("{name}: {result:?}"));
-        }
+        let acl = acl_of(&ensemble, "/a").await;
+        table.check(name, (result, acl), (Err(ErrorKind::InvalidAcl), None));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
 async fn a_protected_node_creates_a_root_only_with_a_private_acl_of_the_cell() {
     let private = vec![Acl::digest(Perms::ALL, "ann", "secret")];
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for name in CALLS.into_iter().chain(["ShardLock"]) {
         for (of_cell, expected) in
             [(Acl::open(), Err(ErrorKind::NoCellRoot)), (private.clone(), Ok(()))]
@@ -195,13 +190,11 @@ async fn a_protected_node_creates_a_root_only_with_a_private_acl_of_the_cell() {
             let result = call(name, conn, "/zk/nyc/a", protected()).await.map_err(|err| err.kind());
             for path in ["/zk", "/zk/nyc"] {
                 let acl = acl_of(&ensemble, path).await;
-                if result != expected || acl != expected.is_ok().then(|| of_cell.clone()) {
-                    wrong.push(format!("{name}: {result:?}, and {path} has {acl:?}"));
-                }
+                let expected_acl = expected.is_ok().then(|| of_cell.clone());
+                table.check((name, path), (result, acl), (expected, expected_acl));
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 /// A server, and a directory in which `zk` uses all of it as the cell `nyc`.
@@ -252,16 +245,13 @@ async fn plans_protect_the_parents_of_protected_nodes() {
         ("bob", "restore saved".into()),
         ("ann", "mv /zk/nyc/app/key".into()),
     ];
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (number, (user, command)) in commands.iter().enumerate() {
         site.zk(user, &format!("{command} /zk/nyc/{number}/new/key --yes"));
         for path in [format!("/{number}"), format!("/{number}/new")] {
-            if !site.is_protected(&path).await {
-                wrong.push(format!("{command}, as {user}: {path}"));
-            }
+            table.check((command, user, &path), site.is_protected(&path).await, true);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -280,17 +270,15 @@ async fn sources_with_different_acls_share_no_new_parent() {
         }
     }
     let admin = site.server.ensemble().connect_as_superuser();
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (number, (command, is_allowed)) in commands.into_iter().enumerate() {
         let command = command.replace("NEW", &number.to_string());
         let line = format!("--timeout 60s --auth digest:ann {command} --yes");
         let (_, _, errors) = site.dir.run(&Vec::from_iter(line.split(' ')));
         let is_created = admin.exists(format!("/{number}")).await.unwrap().is_some();
-        if is_created != is_allowed || errors.contains("ACLs differ") == is_allowed {
-            wrong.push(format!("{command}: {errors}"));
-        }
+        let found = (is_created, errors.contains("ACLs differ"));
+        table.check((command, errors), found, (is_allowed, !is_allowed));
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

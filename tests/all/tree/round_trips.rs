@@ -22,6 +22,7 @@ use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_data::inspect::who::WhoReport;
 
 use crate::support::changes::{apply, sync};
+use crate::support::table::Table;
 
 const ROUND_TRIP: Duration = Duration::from_millis(50);
 /// More than one page of a plan.
@@ -106,7 +107,7 @@ async fn bulk_work_takes_few_round_trips_and_downloads_no_data_twice() {
     let near = Arc::new(MemoryConn::new());
     let downloaded = Arc::new(AtomicUsize::new(0));
     let far = distant(near.clone(), downloaded.clone());
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     // Each row works on the trees that the earlier rows have left.
     for (name, max_round_trips, max_bytes) in [
         ("create_many", 10, 0),
@@ -124,12 +125,10 @@ async fn bulk_work_takes_few_round_trips_and_downloads_no_data_twice() {
         let round_trips = start.elapsed().as_millis() / ROUND_TRIP.as_millis();
         let bytes = downloaded.swap(0, Ordering::SeqCst);
         if result.is_err() || round_trips > max_round_trips || bytes > max_bytes {
-            wrong.push(format!(
-                "{name}: {result:?} after {round_trips} round trips and {bytes} bytes"
-            ));
+            let expected = format!("Ok within {max_round_trips} round trips and {max_bytes} bytes");
+            table.fail(name, (result, round_trips, bytes), expected);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(start_paused = true)]

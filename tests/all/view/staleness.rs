@@ -23,6 +23,7 @@ use zkcells_testkit::proxy::{Direction, FaultProxy};
 use crate::support::clients::{PATIENT, connect};
 use crate::support::command::Workdir;
 use crate::support::servers::nyc;
+use crate::support::table::Table;
 use crate::support::{LIMIT, broken, disconnect, soon};
 
 fn unreadable() -> Vec<Acl> {
@@ -84,7 +85,7 @@ async fn every_reader_of_a_view_learns_what_it_lacks() {
         ("unknown cell in braces", meta.clone(), "/zk/{nyc,typo}/web", unknown),
         ("unknown cell beside a star", meta, "/zk/{n*,typo}/web", unknown),
     ];
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (case, conn, dir, expected) in cases {
         let all = view::watch(conn.clone(), format!("{dir}/*"), ViewOptions::default()).unwrap();
         let ready = match soon("the view", all.ready()).await {
@@ -105,12 +106,9 @@ async fn every_reader_of_a_view_learns_what_it_lacks() {
         let kinds: Vec<_> = members.get().failed.iter().map(|it| it.error.kind()).collect();
         seen.push(("group", kinds.into_iter().find(|kind| *kind != ErrorKind::BadArguments)));
         for (reader, kind) in seen {
-            if kind != expected {
-                wrong.push(format!("{case}, {reader}: {kind:?}"));
-            }
+            table.check((case, reader), kind, expected);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,17 +135,14 @@ async fn a_pattern_covers_each_cell_that_it_names() {
     for path in ["/zk/nyc/a", "/zk/sjc/a"] {
         tree::create_all(&conn, path, "", Mode::Persistent).await.unwrap();
     }
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for pattern in ["/zk/*/a", "/zk/{local,sjc}/a", "/zk/{local,s*}/a", "/zk/{nyc,*}/a"] {
         let view = view::watch(conn.clone(), pattern, ViewOptions::default()).unwrap();
         view.ready().await.unwrap();
         let resolved = wildcard::resolve(&conn, pattern).await.unwrap();
         let counts = [view.nodes().found.len(), resolved.found.len()];
-        if counts != [2, 2] {
-            wrong.push((pattern, counts));
-        }
+        table.check(pattern, counts, [2, 2]);
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 
     let view = view::watch(conn.clone(), "/zk/{ams,nyc}/a", ViewOptions::default()).unwrap();
     assert_eq!(view.ready().await.unwrap().len(), 1);
@@ -171,7 +166,7 @@ async fn a_view_resumes_when_its_cell_is_configured_again() {
 
 #[tokio::test]
 async fn dns_does_not_deny_a_name_that_it_may_not_read() {
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (private, name, expected) in [
         (None, "x.a.zk", Answer::NoRecords),
         (Some("/web"), "b.zk", Answer::Unknown),
@@ -190,11 +185,8 @@ async fn dns_does_not_deny_a_name_that_it_may_not_read() {
         let zone = Zone::new(conn, &cells(&["nyc"]), "zk", "/web", ZoneOptions::default()).unwrap();
         soon("the zone", zone.ready()).await;
         let answer = zone.answer(name, Kind::A);
-        if answer != expected {
-            wrong.push((private, name, answer));
-        }
+        table.check((private, name), answer, expected);
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]
@@ -217,7 +209,7 @@ async fn an_unreadable_node_hides_dns_names_only_in_its_cell() {
 async fn zk_watch_does_not_run_its_command_on_an_incomplete_list() {
     let conn = connect(&nyc(), PATIENT).await;
     let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for private in [None, Some(""), Some("/a")] {
         let root = format!("/zk/nyc/{}", fresh_root());
         tree::create_all(&conn, format!("{root}/a"), "", Mode::Persistent).await.unwrap();
@@ -228,14 +220,12 @@ async fn zk_watch_does_not_run_its_command_on_an_incomplete_list() {
         let (code, output, errors) =
             workdir.run(&["watch", &format!("{root}/*"), "--", "sh", "-c", script]);
         let is_refused = code == Some(1) && errors.contains("permission denied");
-        if is_refused != private.is_some() || output.contains("RAN") == private.is_some() {
-            wrong.push((private, code, output, errors));
-        }
+        let found = (is_refused, output.contains("RAN"));
+        table.check((private, code, output, errors), found, (private.is_some(), private.is_none()));
         if let Some(below) = private {
             conn.set_acl(format!("{root}{below}"), Acl::open(), Version::Any).await.unwrap();
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]
@@ -284,7 +274,7 @@ async fn ages_count_from_the_last_reply() {
     checks.push(("an unread tree view", tree.age() == Duration::MAX));
     checks.push(("an unread wildcard view", all.age() == Duration::MAX));
     checks.retain(|(_, holds)| !holds);
-    assert!(checks.is_empty(), "{checks:?}");
+    assert!(checks.is_empty(), "expected true, found {checks:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +293,7 @@ async fn a_view_ages_while_it_has_not_read_a_change() {
 async fn a_child_watch_beside_a_tree_watch_reports_an_unreadable_child() {
     let proxy = FaultProxy::start(&nyc()).await.unwrap();
     let conn = connect(&proxy.addr(), PATIENT).await;
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for steps in [
         "children",
         "tree children",
@@ -335,9 +325,7 @@ async fn a_child_watch_beside_a_tree_watch_reports_an_unreadable_child() {
         // An event comes before the reply that shows its change.
         conn.children(&root).await.unwrap();
         let kind = unconstrained(children).now_or_never().map(|event| event.kind);
-        if kind != Some(EventKind::ChildrenChanged) {
-            wrong.push(steps);
-        }
+        table.check(steps, kind, Some(EventKind::ChildrenChanged));
         conn.delete(format!("{root}/private"), Version::Any).await.unwrap();
         let (open, _) = conn.create(format!("{root}/open"), "", Mode::Persistent).await.unwrap();
         for mut tree in trees {
@@ -345,7 +333,6 @@ async fn a_child_watch_beside_a_tree_watch_reports_an_unreadable_child() {
             while !is_open(soon(steps, tree.next()).await.unwrap()) {}
         }
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

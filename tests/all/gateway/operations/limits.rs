@@ -4,6 +4,7 @@ use zkcells::ErrorKind;
 use zkcells_server::Limits;
 
 use super::*;
+use crate::support::table::Table;
 
 const LARGE: usize = 256 << 10;
 
@@ -266,7 +267,7 @@ async fn resuming_sessions_displace_readers_at_each_limit_of_the_gateway() {
     let mut limits = Limits::default();
     limits.connections = SLOTS;
     let options = gateway_to(whole(&proxy.addr()));
-    let mut wrong = Vec::new();
+    let mut table = Table::default();
     for (limit, options) in [
         ("total", options.clone().with_limits(limits)),
         ("per address", options.with_max_per_address(SLOTS)),
@@ -288,7 +289,7 @@ async fn resuming_sessions_displace_readers_at_each_limit_of_the_gateway() {
         }
         // The last session is the control: it finds no reader, and displaces no writer.
         if holders.len() != SLOTS {
-            wrong.push((limit, holders.len()));
+            table.fail(limit, holders.len(), SLOTS);
             continue;
         }
         for reader in &mut readers {
@@ -299,7 +300,6 @@ async fn resuming_sessions_displace_readers_at_each_limit_of_the_gateway() {
             holder.call(get("/a")).await.unwrap();
         }
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 mod real_time {
