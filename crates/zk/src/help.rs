@@ -249,7 +249,7 @@ mod tests {
                     && arg.get_id().as_str().trim_start_matches('_') != *id
                     && !exceptions.split(' ').any(|it| it == name)
                 {
-                    wrong.push(format!("{name} -{short} is {}", arg.get_id()));
+                    wrong.push(format!("{name} -{short}: expected {id}, found {}", arg.get_id()));
                 }
                 if let Some(long) = arg.get_long().filter(|long| !HOMONYMS.contains(long)) {
                     let value = arg.get_value_names().filter(|_| arg.get_action().takes_values());

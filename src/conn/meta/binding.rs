@@ -168,7 +168,6 @@ mod tests {
     #[tokio::test]
     async fn an_operation_does_not_follow_a_name_to_another_cell() {
         const PATH: &str = "/zk/local/n";
-        let mut failures = Vec::new();
         for call in ["change", "change once", "add", "remove_all"] {
             for local in ["nyc", "sjc"] {
                 let pool = ConnCache::new(cells_in("nyc"));
@@ -190,12 +189,11 @@ mod tests {
                     _ => conn.retry_change(PATH, options, |_| Ok(Some("2"))).await.map(drop),
                 };
                 let is_intact = tree.get("/zk/sjc/n").await.is_ok_and(|node| node.data == "1");
-                if !is_intact || result.is_ok() != (local == "nyc") {
-                    failures.push(format!("{call} with {local} as the local cell: {result:?}"));
-                }
+                let row = format!("{call} with {local} as the local cell");
+                assert!(is_intact, "{row}: the node in sjc has changed");
+                assert_eq!(result.is_ok(), local == "nyc", "{row}: {result:?}");
             }
         }
-        assert!(failures.is_empty(), "{failures:#?}");
     }
 
     #[tokio::test]

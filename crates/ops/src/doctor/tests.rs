@@ -154,7 +154,6 @@ async fn compared(one: &dyn Conn, other: &dyn Conn) -> Comparison {
 async fn a_busy_node_is_equal_only_if_both_members_show_one_history() {
     let differs = |how| Comparison::Differs("/busy".parse().unwrap(), how);
     let unchecked = "/busy is deleted and created too often to be compared";
-    let mut wrong = Vec::new();
     for (members, expected) in [
         (["idle", "written"], Comparison::Equal),
         (["written", "written"], Comparison::Equal),
@@ -177,11 +176,8 @@ async fn a_busy_node_is_equal_only_if_both_members_show_one_history() {
             })
         });
         let found = compared(&one, &other).await;
-        if found != expected {
-            wrong.push((members, found));
-        }
+        assert_eq!(found, expected, "{members:?}");
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test]

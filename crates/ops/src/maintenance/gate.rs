@@ -562,7 +562,6 @@ mod tests {
     #[test]
     fn the_tree_of_a_voter_that_does_not_commit_is_unchecked() {
         let options = GateOptions { is_strict: true, ..GateOptions::default() };
-        let mut wrong = Vec::new();
         for fault in ["ok", "looking", "slow", "silent", "throttled", "off", "stopped"] {
             let survey = with_faults([fault, "ok", "ok"]);
             let mut proof = Proof::of(Surveyed { survey, probers: Vec::new() }, &options).unwrap();
@@ -570,11 +569,8 @@ mod tests {
             let in_report =
                 proof.report.unchecked().iter().any(|it| it.check == Check::TreesDiffer);
             let is_refused = Permit::new("1", &proof, &options).is_err();
-            if [in_report, is_refused] != [fault != "ok"; 2] {
-                wrong.push((fault, in_report, is_refused));
-            }
+            assert_eq!([in_report, is_refused], [fault != "ok"; 2], "{fault}");
         }
-        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]
@@ -600,7 +596,6 @@ mod tests {
         let following = survey.servers[0].srvr.clone();
         let surveyed = Surveyed { survey, probers: Vec::new() };
         let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
-        let mut wrong = Vec::new();
         for (reply, expected) in [
             (same, "Ok"),
             (following, "election"),
@@ -611,11 +606,8 @@ mod tests {
             (WordReply::HungUp, "did not reply"),
         ] {
             let found = format!("{:?}", proof.check_no_election(&reply));
-            if !found.contains(expected) {
-                wrong.push((reply, found));
-            }
+            assert!(found.contains(expected), "{reply:?}: expected {expected:?}, found {found}");
         }
-        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]
@@ -643,16 +635,12 @@ mod tests {
 
     #[test]
     fn a_leader_that_fails_this_client_may_still_lead() {
-        let mut wrong = Vec::new();
         for fault in ["ok", "slow", "throttled", "silent", "off", "stopped"] {
             let surveyed =
                 Surveyed { survey: with_faults(["ok", "ok", fault]), probers: Vec::new() };
             let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
-            if [1, 2, 3].map(|id| proof.may_lead(id)) != [false, false, true] {
-                wrong.push(fault);
-            }
+            assert_eq!([1, 2, 3].map(|id| proof.may_lead(id)), [false, false, true], "{fault}");
         }
-        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]
@@ -762,7 +750,6 @@ mod tests {
         let surveyed = Surveyed { survey, probers: Vec::new() };
         let proof = Proof::of(surveyed, &GateOptions::default()).unwrap();
         let same = run_of(&proof, 1);
-        let mut wrong = Vec::new();
         // The reserved process, what each survey has shown, and the true age of the reservation.
         for (run, surveys, millis, is_cleared) in [
             (same, "refused, reserved", 1000, false),
@@ -783,12 +770,10 @@ mod tests {
                         ..Survey::default()
                     });
                 }
-                if check_restart(&proof, 1, &all, millis, &seen).is_ok() != is_cleared {
-                    wrong.push((surveys, millis, age));
-                }
+                let result = check_restart(&proof, 1, &all, millis, &seen);
+                assert_eq!(result.is_ok(), is_cleared, "{surveys}, {millis} ms, {age:?}");
             }
         }
-        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]

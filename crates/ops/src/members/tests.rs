@@ -62,7 +62,6 @@ pub(crate) fn with_faults(faults: [&str; 3]) -> Survey {
 
 #[test]
 fn a_timeout_or_a_failed_session_is_not_a_diagnosis() {
-    let mut wrong = Vec::new();
     for (faults, expected) in [
         (["ok", "ok", "ok"], "healthy: ok ok ok"),
         (["slow", "ok", "ok"], "degraded: slow ok ok"),
@@ -79,16 +78,12 @@ fn a_timeout_or_a_failed_session_is_not_a_diagnosis() {
         let report = with_faults(faults).judge(&CheckOptions::default());
         let states: Vec<_> = report.members.iter().map(|it| it.state.to_string()).collect();
         let found = format!("{}: {}", report.verdict, states.join(" "));
-        if found != expected {
-            wrong.push((faults, found));
-        }
+        assert_eq!(found, expected, "{faults:?}");
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
 fn a_listed_address_whose_sessions_fail_is_shown_although_its_member_works() {
-    let mut wrong = Vec::new();
     for fault in ["slow", "throttled"] {
         for (source, position) in
             [(Source::Membership, 0), (Source::ConnectString, 0), (Source::ConnectString, 3)]
@@ -102,12 +97,10 @@ fn a_listed_address_whose_sessions_fail_is_shown_although_its_member_works() {
             survey.servers.insert(position, alias);
             let report = survey.judge(&CheckOptions::default());
             let is_shown = report.members.iter().any(|it| it.host() == Some("alias"));
-            if !is_shown || (report.verdict == Verdict::Healthy && report.findings.is_empty()) {
-                wrong.push((fault, source, position));
-            }
+            let is_healthy = report.verdict == Verdict::Healthy && report.findings.is_empty();
+            assert_eq!((is_shown, is_healthy), (true, false), "{fault}, {source:?}, {position}");
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
@@ -120,7 +113,6 @@ fn a_voter_that_may_be_off_leaves_none_to_spare_unless_the_leader_counts_it() {
 
 #[test]
 fn a_leader_that_once_was_alone_is_the_reference() {
-    let mut wrong = Vec::new();
     for (config, has_mntr, has_resumed) in [
         ("", true, true),
         ("", false, true),
@@ -137,11 +129,9 @@ fn a_leader_that_once_was_alone_is_the_reference() {
         let report = survey.judge(&CheckOptions::default());
         let is_unchecked = report.unchecked().iter().any(|it| it.check == Check::ConfigsDiffer);
         let found = (survey.reference(), report.voters, is_unchecked);
-        if found != (Some(2), Some(3), config.is_empty()) {
-            wrong.push((config, has_mntr, has_resumed, found));
-        }
+        let expected = (Some(2), Some(3), config.is_empty());
+        assert_eq!(found, expected, "{config:?}, mntr: {has_mntr}, resumed: {has_resumed}");
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[test]

@@ -267,16 +267,12 @@ mod tests {
     /// A byte that is held back makes a slow server look dead, and an added byte makes a dead server look alive.
     #[tokio::test]
     async fn a_tunnel_neither_holds_back_nor_adds_bytes_of_replies() {
-        let mut failed = Vec::new();
         for (has_null_data, null_length) in [(false, 0), (true, -1)] {
             for step in [1, 7, BUFFER_SIZE] {
                 let relaying = relayed(has_null_data, step);
                 let received = tokio::time::timeout(Duration::from_secs(60), relaying).await;
-                if received != Ok(replies(null_length)) {
-                    failed.push((has_null_data, step));
-                }
+                assert_eq!(received, Ok(replies(null_length)), "{has_null_data}, step {step}");
             }
         }
-        assert!(failed.is_empty(), "{failed:?}");
     }
 }

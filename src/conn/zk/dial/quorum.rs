@@ -82,7 +82,6 @@ mod tests {
 
     #[test]
     fn pauses_grow_only_in_a_long_outage_and_fit_the_session() {
-        let mut wrong = Vec::new();
         for (result, seconds, timeout, longest_millis) in [
             (ProbeResult::NoQuorum, 4, Some(30), 0),
             (ProbeResult::NoQuorum, 10, Some(30), 2000),
@@ -94,11 +93,10 @@ mod tests {
         ] {
             let (backoff, now) = after(&result, seconds, timeout);
             let pause = backoff.pause(now).as_millis();
-            if !(longest_millis / 2..=longest_millis).contains(&pause) {
-                wrong.push((result, seconds, timeout, pause));
-            }
+            let row = (result, seconds, timeout);
+            let expected = longest_millis / 2..=longest_millis;
+            assert!(expected.contains(&pause), "{row:?}: expected {expected:?}, found {pause}");
         }
-        assert!(wrong.is_empty(), "{wrong:?}");
     }
 
     #[test]

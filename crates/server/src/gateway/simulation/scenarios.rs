@@ -438,7 +438,6 @@ mod outages {
 
     #[test]
     fn a_pause_of_the_leader_delays_only_the_client_that_syncs() {
-        let mut failures = Vec::new();
         // Each row has the client's earlier requests, and the request that needs the leader.
         for (earlier, request) in [
             (vec![], get("/zk/nyc/a")),
@@ -467,12 +466,11 @@ mod outages {
                     longest
                 };
                 let (has_waited, longest) = tokio::join!(control, reading);
-                if !has_waited || longest > ROUND_TRIP * 3 {
-                    failures.push((request.clone(), has_waited, longest));
-                }
+                assert!(has_waited, "{request:?} failed, or did not wait for the leader");
+                let limit = ROUND_TRIP * 3;
+                assert!(longest <= limit, "{request:?}: a read took {longest:?}, over {limit:?}");
             });
         }
-        assert!(failures.is_empty(), "{failures:?}");
     }
 
     #[test]

@@ -563,7 +563,6 @@ mod tests {
             job.detect_release(|_| kind == "ack");
             (job, reply)
         };
-        let mut wrong = Vec::new();
         // Three tasks make these calls each. A bar separates the round trips.
         for (kinds, expected) in [
             ("guard idempotent", "[1, 2, 4, 6]|[3, 5]"),
@@ -594,11 +593,9 @@ mod tests {
                     succeed(&mut calls, seq);
                 }
             }
-            if trips.join("|") != expected || !calls.awaited.is_empty() {
-                wrong.push((kinds, trips));
-            }
+            assert_eq!(trips.join("|"), expected, "{kinds}");
+            assert!(calls.awaited.is_empty(), "{kinds}: a call is still awaited");
         }
-        assert!(wrong.is_empty(), "{wrong:#?}");
     }
 
     #[test]

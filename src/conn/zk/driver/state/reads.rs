@@ -847,7 +847,6 @@ mod tests {
 
     #[test]
     fn lists_and_known_sizes_fill_the_link_at_any_distance() {
-        let mut failures = Vec::new();
         let lone_list = || Op::ReadMany(vec![Read::Children(ZkPath::root())]);
         for (distance, op, num_children, name_length, size, expected) in [
             (FAR, lone_list(), 199, 8, None, 32),
@@ -868,11 +867,8 @@ mod tests {
             let node_size = size.map(|bytes| SizeEstimate { bytes, at: rig.now });
             rig.push(Request { node_size, ..bulk(op) }, 100);
             let sent: usize = rig.send().iter().sum();
-            if sent != expected {
-                failures.push((distance, num_children, name_length, size, sent));
-            }
+            assert_eq!(sent, expected, "{:?}", (distance, num_children, name_length, size));
         }
-        assert!(failures.is_empty(), "{failures:?}");
     }
 
     #[test]
