@@ -85,7 +85,7 @@ class Script:
 
     def exits_with(self, code):
         self.until("the exit", lambda: self.shell.poll() is not None)
-        assert self.shell.returncode == code, f"exit code {self.shell.returncode}: {self.shown!r}"
+        assert self.shell.returncode == code, f"expected exit code {code}, found {self.shell.returncode}: {self.shown!r}"
 
 
 def the_next_holder_finds_the_work_done(runner, job):
@@ -104,7 +104,7 @@ def a_daemon_is_left(runner):
 
 def a_refusal_is_explained(line, advice):
     with Script(f"chmod +x job; {line}", "echo job-has-run") as script:
-        assert script.expect(f"{advice}|job-has-run")[0] == advice, script.shown
+        assert script.expect(f"{advice}|job-has-run")[0] == advice, f"expected {advice!r}, found {script.shown!r}"
 
 
 def wrappers():
@@ -153,7 +153,7 @@ def ctrl_c_arrives_once_and_may_be_survived():
         script.expect("SIGINT")
         script.shell.send_signal(signal.SIGUSR1)
         script.expect("SIGUSR1")
-        assert script.shown.count("SIGINT") == 1, script.shown
+        assert script.shown.count("SIGINT") == 1, f"expected one SIGINT, found {script.shown!r}"
 
 
 def terminals():
@@ -246,7 +246,7 @@ def a_service_ends_with_its_command(sent):
         script.exits_with(7)
         (script.dir / "exited").touch()
         script.expect("survived")
-        assert "hangup" not in script.shown, script.shown
+        assert "hangup" not in script.shown, f"expected no hangup, found {script.shown!r}"
 
 
 def kill_ends_all_processes(victim):
@@ -265,7 +265,7 @@ def ignored_signals_stay_ignored(runner, names):
         for pid, own in [(job, set()), (script.shell.pid, {signal.SIGPIPE})]:
             mask = int(status(pid, "SigIgn"), 16)
             ignored = {number for number in range(1, 32) if mask >> (number - 1) & 1}
-            assert ignored - own == expected, ignored
+            assert ignored - own == expected, f"process {pid}: expected {expected}, found {ignored - own}"
 
 
 def signals():

@@ -37,14 +37,15 @@ for options, recipe in [([], client.Lock), (["--write"], client.Lock), (["--shar
     first = recipe(path)
     first.acquire()
     output, errors = zk("lock", *options, path, "--", "echo", "held").communicate(timeout=60)
-    assert output == "" and "the kazoo layout" in errors and "--names" in errors, errors
+    assert output == "" and "the kazoo layout" in errors and "--names" in errors, (options, output, errors)
     job = zk("lock", "--names", "kazoo", *options, path, "--", "sh", "-c", "echo held; cat")
     until_queued(first)
     first.release()
-    assert job.stdout.readline() == "held\n"
+    first_line = job.stdout.readline()
+    assert first_line == "held\n", f"{options}: expected 'held', found {first_line!r}"
     assert not recipe(path).acquire(blocking=False), f"Kazoo holds beside zk lock {options}"
     _, errors = job.communicate(timeout=60)
-    assert job.returncode == 0, errors
+    assert job.returncode == 0, f"{options}: expected exit code 0, found {job.returncode}: {errors}"
 
 
 def lead():

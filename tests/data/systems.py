@@ -83,7 +83,8 @@ def subcommands_read_and_write():
     equal(json.loads(zk("--json", "stat", "/app/a"))[0]["path"], "/app/a")
     assert b"/app/a" in zk("grep", "one", "/app")
     for subcommand in ["tree", "find", "du"]:
-        assert b"app" in zk(subcommand, "/app")
+        output = zk(subcommand, "/app")
+        assert b"app" in output, f"{subcommand}: expected 'app', found {output}"
     zk("mv", "/app/b", "/app/c")
     zk("rm", "-r", "--force-top", "/app")
     equal(kazoo.exists("/app"), None)
@@ -151,7 +152,7 @@ def commands_run_under_a_lock_except_on_windows():
     if IS_WINDOWS:
         for line in ["lock /l -- x", "elect /l -- x", "queue work /q -- x", "gateway"]:
             (message,) = zk(*line.split(), code=2).splitlines()
-            assert b"is not supported on Windows" in message, message
+            assert b"is not supported on Windows" in message, f"{line}: expected a refusal, found {message}"
         return
     zk("lock", "/lock", "--", "sh", "-c", "exit 7", code=7)
     zk("lock", "/lock", "--", "sh", "-c", "sleep 1 & exit 7", code=7)

@@ -9,7 +9,7 @@ import shutil
 import time
 
 from servers import ALL_WORDS, CLASS_PATH, DEBIAN, RECONFIG, REPOSITORY, SUPERUSER, Ensemble, SlowLink, until
-from support import Load, client, doctor, evidence, found, main, offline, sized, test, unchecked, zk
+from support import Load, assert_prints, assert_row, client, doctor, evidence, found, main, offline, sized, test, unchecked, zk
 
 LAST = 2**31 - 1
 
@@ -53,7 +53,7 @@ def members_that_are_down_or_frozen():
     expect("frozen", ensemble.address, "degraded", [("member-slow", one.id)])
     one.kill()
     expect("down-and-not-listed", leader.address, "degraded", [("member-down", one.id)])
-    assert "degraded" in zk(ensemble.address, "cells", code=3)
+    assert_prints("degraded", ensemble.address, "cells", code=3)
     other.freeze()
     findings = [("member-down", one.id), ("member-slow", other.id), ("member-slow", leader.id)]
     expect("leader-without-followers", ensemble.address, "unknown", findings)
@@ -67,7 +67,7 @@ def a_slow_server_is_not_down():
     link.delay = 1.2
     address = f"127.0.0.1:{link.port}"
     assert "--probe-timeout" in expect(None, address, "unknown", [("member-slow", None)])["summary"]
-    assert " slow " in zk(address, "cells", code=3)
+    assert_prints(" slow ", address, "cells", code=3)
     zk(address, "status", "--probe-timeout", "20s")
 
 
@@ -128,7 +128,7 @@ def a_lagging_follower_and_a_deposed_leader():
 def servers_that_are_not_one_ensemble():
     one, other = Ensemble(ids=(1,)).start(), Ensemble(ids=(1,)).start()
     expect("two-standalone", f"{one.address},{other.address}", "failing", [("not-one-ensemble", None)])
-    assert "not one ensemble" in zk(f"{one.address},{other.address}", "cells", code=3)
+    assert_prints("not one ensemble", f"{one.address},{other.address}", "cells", code=3)
     alias = SlowLink(one.servers[0].port)
     expect("one-standalone-twice", f"{one.address},127.0.0.1:{alias.port}", "healthy", [])
     ensemble = Ensemble().start()
@@ -175,7 +175,7 @@ def a_wrong_address_of_a_peer_keeps_the_leader_from_stopping():
     ensemble.leader()
     other.start()
     expect("addresses-differ", ensemble.until_all_serve().address, "healthy", [("addresses-differ", None)])
-    assert "may not elect" in zk(ensemble.address, "member", "can-stop", leader.id, code=5)
+    assert_prints("may not elect", ensemble.address, "member", "can-stop", leader.id, code=5)
     zk(ensemble.address, "member", "can-stop", odd.id)
 
 
@@ -187,7 +187,7 @@ def a_balancer_does_not_stand_in_for_a_member():
     for verdict, findings in ("healthy", []), ("failing", [("disk-stalled", leader.id)]):
         for _ in range(sized(3, 10)):
             report = expect(f"balancer-{verdict}", f"127.0.0.1:{balancer.port}", verdict, findings)
-            assert [member["address"] for member in report["members"]] == ensemble.address.split(",")
+            assert_row(verdict, [member["address"] for member in report["members"]], ensemble.address.split(","))
         leader.stall_disk()
 
 
@@ -217,9 +217,9 @@ def different_trees():
             assert "trees-differ" in unchecked(doctor(ensemble.address))
         arguments = [] if settings else ["--compare"]
         report = expect("trees-differ" if settings else None, ensemble.address, "failing", [("trees-differ", 1)], *arguments)
-        assert "/app/b has other data" in evidence(report, "trees-differ")
+        assert "/app/b has other data" in evidence(report, "trees-differ"), (settings, report)
         if settings:
-            assert "trees-differ" in zk(ensemble.address, "member", "can-stop", 3, code=5)
+            assert_prints("trees-differ", ensemble.address, "member", "can-stop", 3, code=5)
             zk(ensemble.address, "member", "can-stop", 1)
         load.stop()
 
@@ -235,9 +235,9 @@ def a_leader_that_lists_the_members_of_a_restored_snapshot_does_not_mislead():
         ensemble = Ensemble(settings=settings)
         for server in ensemble.servers:
             shutil.copytree(source.leader().data / "version-2", server.data / "version-2")
-        assert "server.7" in zk(ensemble.start().leader().address, "cat", "/zookeeper/config")
+        assert_prints("server.7", ensemble.start().leader().address, "cat", "/zookeeper/config")
         report = expect(name, ensemble.address, "healthy", findings)
-        assert [member["address"] for member in report["members"]] == ensemble.address.split(",")
+        assert_row(name, [member["address"] for member in report["members"]], ensemble.address.split(","))
 
 
 @test
@@ -280,7 +280,7 @@ def sizes_locks_and_quotas():
         checks = ["ephemerals-near-limit", "listing-near-limit", "mixed-lock-names", "quota-near-limit"]
         checks += [] if is_enforced else ["quota-not-enforced"]
         expect(None, ensemble.address, "healthy", [(check, None) for check in checks], "--warn-at", "1")
-        assert zk(ensemble.address, "ls", "-lR", "/") == before
+        assert_row(is_enforced, zk(ensemble.address, "ls", "-lR", "/"), before)
 
 
 @test

@@ -8,7 +8,7 @@ import time
 
 from kazoo.security import make_digest_acl
 from servers import ALL_WORDS, MNTR, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
-from support import Load, background, client, command, doctor, evidence, found, hide_names, main, offline
+from support import Load, assert_prints, assert_row, background, client, command, doctor, evidence, found, hide_names, main, offline
 from support import reconfig, replace_member, restarter, sized, test, tls_options, unchecked, zk
 
 
@@ -31,13 +31,13 @@ def no_gate_lets_another_tree_replace_confirmed_writes():
     restart, restarted = restarter(ensemble)
     for words in ["can-stop", 3], ["can-stop", 2], ["restart", "--only", "2,3", "--yes"]:
         more = ["--", *restart] if "restart" in words else []
-        assert "/owner has other data" in zk(ensemble.address, "member", *words, *more, code=5)
+        assert_prints("/owner has other data", ensemble.address, "member", *words, *more, code=5)
     assert not restarted
     # A tree that cannot be read is no proof either.
     client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
     zk(ensemble.address, "set", "/owner", "newer")
-    assert "permission denied" in zk(ensemble.address, "member", "can-stop", 3, "--strict", code=1)
-    assert "unchecked: trees-differ: /a-private-node" in zk(ensemble.address, "member", "can-stop", 3)
+    assert_prints("permission denied", ensemble.address, "member", "can-stop", 3, "--strict", code=1)
+    assert_prints("unchecked: trees-differ: /a-private-node", ensemble.address, "member", "can-stop", 3)
 
 
 @test
@@ -50,9 +50,9 @@ def mntr_alone_does_not_show_that_busy_trees_are_equal():
     load = Load(start_with_last_as_leader(ensemble).leader().address)
     until("the node is written", lambda: load.confirmed)
     for words in ["can-stop", 2, "--strict"], ["can-stop", 3], ["wait", 1, "--timeout", "1s"]:
-        assert "trees-differ: the node" in zk(ensemble.address, "member", *words, code=5)
+        assert_prints("trees-differ: the node", ensemble.address, "member", *words, code=5)
     assert "trees-differ" in unchecked(doctor(ensemble.address))
-    assert "trees-differ: the node" in zk(ensemble.address, "member", "can-stop", 1)
+    assert_prints("trees-differ: the node", ensemble.address, "member", "can-stop", 1)
 
 
 @test
@@ -66,7 +66,7 @@ def an_ensemble_grown_from_a_standalone_server_passes_the_gates():
     for server in ensemble.servers:
         output = zk(ensemble.address, "member", "can-stop", server.id)
         # A gate relies only on the members that stay.
-        assert ("unchecked: configs-differ" in output) == (server is not leader), output
+        assert_row((server.id, output), "unchecked: configs-differ" in output, server is not leader)
         zk(ensemble.address, "member", "release", server.id)
         zk(ensemble.address, "--timeout", "30s", "member", "wait", server.id)
 
@@ -83,7 +83,7 @@ def the_tree_of_a_voter_that_cannot_join_is_unchecked():
     survivor.start()
     until("it runs", lambda: "not currently serving" in survivor.ask("srvr"))
     assert "trees-differ" in unchecked(doctor(ensemble.address, "--compare"))
-    assert "its tree was not compared" in zk(ensemble.address, "member", "can-stop", 3, "--strict", code=1)
+    assert_prints("its tree was not compared", ensemble.address, "member", "can-stop", 3, "--strict", code=1)
 
 
 @test
@@ -96,7 +96,7 @@ def a_voter_that_cannot_be_reached_is_not_taken_for_dead():
     start_with_last_as_leader(ensemble)
     address = f"{second.address},{leader.address}"
     assert doctor(address)["verdict"] == "unknown"
-    assert "list its address" in zk(address, "member", "can-stop", 2, "--allow-degraded", code=5)
+    assert_prints("list its address", address, "member", "can-stop", 2, "--allow-degraded", code=5)
 
 
 @test
@@ -113,7 +113,7 @@ def a_dead_voter_does_not_excuse_a_broken_port_forward():
     for fault in dead.freeze, dead.kill:
         fault()
         until("the leader drops it", lambda: "zk_synced_followers\t3" in ensemble.leader().ask("mntr"))
-        assert "member 1" in zk(address, "member", "can-stop", ensemble.leader().id, "--allow-degraded", code=5)
+        assert_prints("member 1", address, "member", "can-stop", ensemble.leader().id, "--allow-degraded", code=5)
 
 
 @test
@@ -127,8 +127,8 @@ def members_behind_a_load_balancer_or_one_port_forward_are_unknown():
         report = doctor(address)
         assert (report["verdict"], found(report)) == ("unknown", []) and advice in report["summary"], report
         assert "node-near-limit" not in unchecked(report), report
-        assert advice in zk(address, "member", "can-stop", follower.id, "--skip", "trees-differ", code=5)
-        assert advice in zk(address, "top", "--once", code=1)
+        assert_prints(advice, address, "member", "can-stop", follower.id, "--skip", "trees-differ", code=5)
+        assert_prints(advice, address, "top", "--once", code=1)
 
 
 @test
@@ -149,14 +149,14 @@ def faults_that_only_the_next_leader_or_a_missing_permission_hides_are_not_healt
     ensemble = start_with_last_as_leader(Ensemble(settings={**RECONFIG, **MNTR}))
     first, second, leader = ensemble.servers
     with socket.create_server(("127.0.0.1", second.quorum_port)):
-        assert "listens on its quorum port" in zk(ensemble.address, "member", "can-stop", 3, code=5)
+        assert_prints("listens on its quorum port", ensemble.address, "member", "can-stop", 3, code=5)
     first.kill()
     assert doctor(leader.address, "--skip", "member-down")["verdict"] == "degraded"
     admin = client(leader.address)
     admin.add_auth("digest", SUPERUSER)
     admin.set_acls("/zookeeper/config", [make_digest_acl("ops", "secret", all=True)])
     assert doctor(leader.address)["verdict"] == "unknown"
-    assert "--auth" in zk(leader.address, "status", "--member-of", "1,2,3", code=1)
+    assert_prints("--auth", leader.address, "status", "--member-of", "1,2,3", code=1)
     assert "no gate is needed" not in zk(first.address, "member", "can-stop", 2, code=5)
 
 
@@ -180,7 +180,7 @@ def the_leader_stops_only_after_the_checks_that_are_possible():
     port = ("127.0.0.1", proxy.port)
     with socket.create_server(port, backlog=0), socket.create_connection(port, timeout=10):
         assert "its election port cannot be reached" in can_stop(code=5)
-        assert "its election port cannot be reached" in zk(ensemble.address, "member", "can-stop", 1, code=5)
+        assert_prints("its election port cannot be reached", ensemble.address, "member", "can-stop", 1, code=5)
         plan = zk(ensemble.address, "member", "restart", "--dry-run", "--", "true")
         assert plan.index("restart member 2") < plan.index("restart member 1"), plan
 
@@ -191,7 +191,7 @@ def a_wildcard_in_the_dynamic_configuration_closes_the_gate():
     ensemble.configure(lambda it: it.line().replace("server.1=127.0.0.1", "server.1=0.0.0.0")).start()
     assert ["addresses-differ", 1] in found(doctor(ensemble.address))
     for server in ensemble.servers:
-        assert "0.0.0.0 for member 1" in zk(ensemble.address, "member", "can-stop", server.id, code=5)
+        assert_prints("0.0.0.0 for member 1", ensemble.address, "member", "can-stop", server.id, code=5)
 
 
 @test
@@ -205,12 +205,12 @@ def wait_names_the_member_to_start_when_no_quorum_returns():
     for proxy in proxies.values():
         proxy.close()
         proxy.abandon()
-    assert "unchecked: next-election" in zk(ensemble.address, "member", "can-stop", 3, "--skip", "addresses-differ,peer-port")
+    assert_prints("unchecked: next-election", ensemble.address, "member", "can-stop", 3, "--skip", "addresses-differ,peer-port")
     leader.kill()
     waiting = background(*command(ensemble.address, "--timeout", "120s", "member", "wait", 3))
     start = time.monotonic()
     assert "start it again now" in waiting.stdout.readline() and 15 < time.monotonic() - start < 40
-    assert "no gate is needed" in zk(ensemble.address, "member", "can-stop", 1, code=5)
+    assert_prints("no gate is needed", ensemble.address, "member", "can-stop", 1, code=5)
     leader.start()
     assert waiting.wait(120) == 0, waiting.stdout.read()
 
@@ -226,7 +226,7 @@ def dead_members_are_removed_and_replaced_as_the_guide_says():
     for server in dead:
         reconfig(leader, "-remove", server.id)
         ensemble.servers.remove(server)
-    assert "3 of 3 voters ok" in zk(ensemble.address, "status")
+    assert_prints("3 of 3 voters ok", ensemble.address, "status")
     last.kill()
     replace_member(ensemble, last, 6)
     load.check()
@@ -248,12 +248,12 @@ def a_member_that_has_lost_its_data_is_blamed_and_not_ready():
     for address in ensemble.address, second.address:
         report = doctor(address)
         foreign = [it["address"] for it in report["members"] if it["state"] == "foreign"]
-        assert (report["verdict"], foreign) == ("failing", [wiped.address]), report
-        assert f"change it to {wiped.address}" not in json.dumps(report)
+        assert_row((address, report), (report["verdict"], foreign), ("failing", [wiped.address]))
+        assert f"change it to {wiped.address}" not in json.dumps(report), (address, report)
     second.kill()
     until("the pair has no quorum", lambda: not third.mode())
     assert "change it to" not in zk(ensemble.address, "doctor", code=3)
-    assert "lost its data" in zk(ensemble.address, "member", "can-stop", 2, code=5)
+    assert_prints("lost its data", ensemble.address, "member", "can-stop", 2, code=5)
 
 
 @test
@@ -265,7 +265,7 @@ def a_lost_quorum_is_recovered_as_the_guide_says():
         server.kill()
     assert "after 0x1" in offline(survivor.directory / "zoo.cfg")["summary"]
     until("it serves", survivor.configure([survivor.line()]).start().mode)
-    assert "leave only those" in zk(ensemble.address, "member", "can-stop", 1, code=5)
+    assert_prints("leave only those", ensemble.address, "member", "can-stop", 1, code=5)
     ensemble.servers = [survivor]
     for number in 4, 5:
         new = ensemble.newcomer(number)
@@ -286,11 +286,11 @@ def a_member_with_another_tree_is_resynced_as_the_guide_says():
     for saved in odd.directory / "tree.zst", odd.data:
         # An absolute path would name a node.
         files = map(os.path.relpath, [saved, other.directory / "tree.zst"])
-        assert "owner" in zk(ensemble.address, "diff", *files, code=None)
+        assert_prints("owner", ensemble.address, "diff", *files, code=None)
     odd.kill()
     (odd.data / "version-2").rename(odd.directory / "kept")
     until("it serves", odd.start().mode)
-    assert "healthy" in zk(ensemble.address, "doctor", "--compare")
+    assert_prints("healthy", ensemble.address, "doctor", "--compare")
     assert zk(odd.address, "cat", "/owner") == "new"
 
 
@@ -304,13 +304,14 @@ def the_doctor_explains_why_a_server_does_not_start():
         other.kill()
     for name in server.data, server.directory / "zoo.cfg":
         report = offline(name)
-        assert (found(report), unchecked(report)) == ([], set()), report
+        assert_row((name, report), (found(report), unchecked(report)), ([], set()))
     for name, text in ("version-2/currentEpoch", "0"), ("version-2/acceptedEpoch", "0"), ("myid", "7"), ("myid", "1 "):
         file = server.data / name
         before = file.read_text()
         file.write_text(text)
-        assert name in evidence(offline(server.data), "will-not-start")
-        assert server.start().process.wait(60) != 0
+        reason = evidence(offline(server.data), "will-not-start")
+        assert name in reason, f"expected {name!r}, found {reason!r}"
+        assert server.start().process.wait(60) != 0, f"{name}: the server exited with 0"
         file.write_text(before)
     for snapshot in server.data.glob("version-2/snapshot.*"):
         snapshot.unlink()
@@ -351,8 +352,8 @@ def frequent_elections_and_different_settings_are_found():
         until("another server leads", lambda: "leader" in [server.mode() for server in others])
         leader.thaw()
         until("it follows", lambda: leader.mode() == "follower")
-    assert "frequent-elections" in zk(ensemble.until_all_serve().address, "doctor", code=3)
-    assert "frequent-elections" in zk(ensemble.address, "member", "can-stop", leader.id, code=5)
+    assert_prints("frequent-elections", ensemble.until_all_serve().address, "doctor", code=3)
+    assert_prints("frequent-elections", ensemble.address, "member", "can-stop", leader.id, code=5)
 
 
 @test
@@ -369,8 +370,8 @@ def quota_set_warns_when_the_quota_is_not_enforced():
         ensemble = Ensemble(ids=(1,), settings={"enforceQuota": str(is_enforced).lower()}).start()
         zk(ensemble.address, "create", "/app")
         output = zk(ensemble.address, "quota", "set", "--nodes", 3, "/app")
-        assert ("is not enforced" in output, "warning" in output) == (not is_enforced, not is_enforced), output
-        assert zk(ensemble.address, "ls", "/zookeeper/quota").split() == ["app"]
+        assert_row((is_enforced, output), ("is not enforced" in output, "warning" in output), (not is_enforced, not is_enforced))
+        assert_row(is_enforced, zk(ensemble.address, "ls", "/zookeeper/quota").split(), ["app"])
 
 
 @test

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from servers import ALL_WORDS, MNTR, RECONFIG, WORK, Ensemble, free_port, until
-from support import Load, background, client, command, main, replace_member, restarter, sized, test, zk
+from support import Load, assert_prints, assert_row, background, client, command, main, replace_member, restarter, sized, test, zk
 
 
 def configuration(address, **settings):
@@ -34,7 +34,7 @@ def a_rolling_restart_loses_no_session_and_causes_one_election():
         output = zk(ensemble.address, "member", "restart", "--yes", "--", *restart)
         assert not any(alarm in output for alarm in ("disk-stalled", "trees-differ", "start it again")), output
         assert sorted(restarted) == [1, 2, 3, 4] and restarted[-1] == leader.id, restarted
-        assert ensemble.epoch() == epoch + 1
+        assert_row(settings, ensemble.epoch(), epoch + 1)
         load.check()
         assert load.kazoo.client_id[0] == load.session and all(holder.poll() is None for holder in holders)
         for holder in holders:
@@ -50,10 +50,10 @@ def a_restart_stops_at_the_first_problem():
     ensemble = Ensemble(settings=ALL_WORDS).start()
     first = ensemble.followers()[0].id
     for restart, code, text in ("false", 1, "stays reserved"), ("true", 5, "it will not be stopped"):
-        assert text in zk(ensemble.address, "--timeout", "2s", "member", "restart", "--yes", "--", restart, code=code)
-        assert "reservation" in zk(ensemble.address, "status")
+        assert_prints(text, ensemble.address, "--timeout", "2s", "member", "restart", "--yes", "--", restart, code=code)
+        assert_prints("reservation", ensemble.address, "status")
         zk(ensemble.address, "member", "restart", "--dry-run", "--", restart, code=5)
-        assert "no longer reserved" in zk(ensemble.address, "member", "release", first)
+        assert_prints("no longer reserved", ensemble.address, "member", "release", first)
 
 
 @test
@@ -68,7 +68,7 @@ def the_old_process_does_not_clear_a_reservation_when_it_rejoins():
         time.sleep(7)
         member.thaw()
         ensemble.until_all_serve()
-        assert "cannot determine" in zk(ensemble.address, "--timeout", "5s", "member", "wait", member.id, code=5)
+        assert_prints("cannot determine", ensemble.address, "--timeout", "5s", "member", "wait", member.id, code=5)
         member.kill()
         member.start()
         zk(ensemble.address, "--timeout", "30s", "member", "wait", member.id)
@@ -79,12 +79,12 @@ def the_gate_refuses_a_second_member():
     ensemble = Ensemble(ids=(1, 2, 3, 4, 5), settings=ALL_WORDS).start()
     one, other, third, _ = ensemble.followers()
     one.kill()
-    assert f"member {one.id}" in zk(ensemble.address, "member", "can-stop", other.id, code=5)
-    assert "a majority is in sync now" in zk(ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
+    assert_prints(f"member {one.id}", ensemble.address, "member", "can-stop", other.id, code=5)
+    assert_prints("a majority is in sync now", ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
     other.kill()
     zk(ensemble.address, "member", "release", other.id)
-    assert "only 2 would be certain to remain" in zk(ensemble.address, "member", "can-stop", third.id, "--allow-degraded", code=5)
-    assert "its tree was not compared" in zk(ensemble.address, "member", "can-stop", one.id)
+    assert_prints("only 2 would be certain to remain", ensemble.address, "member", "can-stop", third.id, "--allow-degraded", code=5)
+    assert_prints("its tree was not compared", ensemble.address, "member", "can-stop", one.id)
     zk(ensemble.address, "--timeout", "1s", "member", "wait", one.id, code=5)
     one.start()
     zk(ensemble.address, "member", "wait", one.id)
@@ -95,17 +95,17 @@ def gates_refuse_without_mntr_until_the_first_restart_of_the_guide():
     ensemble = Ensemble().start()
     load = Load(ensemble.address)
     for words in ["can-stop", 1], ["wait", 1], ["restart", "--yes", "--", "false"]:
-        assert "4lw.commands.whitelist" in zk(ensemble.address, "member", *words, code=1)
-    assert "was not reserved" in zk(ensemble.address, "member", "release", ensemble.servers[0].address)
+        assert_prints("4lw.commands.whitelist", ensemble.address, "member", *words, code=1)
+    assert_prints("was not reserved", ensemble.address, "member", "release", ensemble.servers[0].address)
     for server in ensemble.servers:
         server.settings["4lw.commands.whitelist"] = "srvr,mntr,conf,cons,hash,dump,wchc"
     order = [*ensemble.configure().followers(), ensemble.leader()]
     for server in order:
-        assert "healthy: 3 of 3 voters ok, 1 to spare" in zk(ensemble.address, "doctor", "--compare", code=None)
+        assert_prints("healthy: 3 of 3 voters ok, 1 to spare", ensemble.address, "doctor", "--compare", code=None)
         server.restart()
         until("all members work", lambda: ": healthy: " in zk(ensemble.address, "status", code=None))
         if server is not order[-1]:
-            assert "4lw.commands.whitelist" in zk(ensemble.address, "member", "can-stop", server.id, code=5)
+            assert_prints("4lw.commands.whitelist", ensemble.address, "member", "can-stop", server.id, code=5)
     zk(ensemble.address, "--timeout", "90s", "member", "can-stop", order[0].id)
     load.check()
     assert load.kazoo.client_id[0] == load.session
@@ -132,10 +132,10 @@ def a_stalled_disk_closes_the_gate():
     one, other = ensemble.followers()
     for stalled in one, ensemble.leader():
         stalled.stall_disk()
-        assert f"member {stalled.id}" in zk(ensemble.address, "member", "can-stop", other.id, code=5)
+        assert_prints(f"member {stalled.id}", ensemble.address, "member", "can-stop", other.id, code=5)
         stalled.mend_disk()
         zk(ensemble.address, "member", "wait", stalled.id)
-    assert "the others are in sync now" in zk(ensemble.address, "member", "can-stop", other.id, "--strict")
+    assert_prints("the others are in sync now", ensemble.address, "member", "can-stop", other.id, "--strict")
 
 
 @test

@@ -38,8 +38,18 @@ def zk(address, *arguments, code=0):
     done = subprocess.run(command(address, *arguments), capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=400)
     if os.environ.get("VERBOSE"):
         print("$ zk", *arguments, f"\n{done.stdout[:3000]}{done.stderr}", flush=True)
-    assert code in (None, done.returncode), f"zk {arguments} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    assert code in (None, done.returncode), f"zk {arguments} exited with {done.returncode}, not {code}:\n{done.stdout}{done.stderr}"
     return done.stdout + done.stderr
+
+
+def assert_prints(text, address, *arguments, code=0):
+    """Runs `zk`, and checks that its output contains `text`."""
+    output = zk(address, *arguments, code=code)
+    assert text in output, f"zk {arguments} at {address}: expected {text!r}, found:\n{output}"
+
+
+def assert_row(row, actual, expected):
+    assert actual == expected, f"{row}: expected {expected!r}, found {actual!r}"
 
 
 def hide_names(ensemble, only=None):
