@@ -48,7 +48,7 @@ macro_rules! transcripts {
     };
 }
 
-transcripts! { addresses protected backup sync versions zip chmod create directories edit multi mv queue quota wait }
+transcripts! { addresses protected backup sync versions zip chmod create directories dns edit multi mv queue quota wait }
 
 #[test]
 fn servers_count_and_enforce_a_quota_below_a_chroot() {

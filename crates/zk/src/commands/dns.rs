@@ -164,7 +164,7 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
             for target in target::resolve(context, &nodes).await {
                 let below = zkcells::tree::walk(&*context.conn, &target.path).await;
                 let Some(below) = context.check(target.missing, below) else { continue };
-                for path in below.into_iter().skip(1) {
+                for path in below {
                     print_entries(context, &path, true).await?;
                 }
             }
