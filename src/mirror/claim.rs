@@ -404,7 +404,7 @@ pub(super) struct Claim {
     pub(super) since: i64,
     /// The zxid on the target of the last write of earlier holders, or a later one.
     pub(super) handover: i64,
-    /// Why the source's top node cannot be copied. The holder may then only close the copy.
+    /// Why the source's top node cannot be copied. The holder may then only revoke access to the copy.
     pub(super) denial: Option<Error>,
     pub(super) acls: CopyAcls,
     /// The data and the version that `state` had after the lock was taken.

@@ -23,34 +23,48 @@
 //!   identities may write. Without credentials on the target, only world-readable nodes are copied, and anyone can write
 //!   the copy.
 //!
+//! # Skipped nodes
+//!
+//! A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
+//! readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is ephemeral.
+//!
+//! The older copy of a skipped node stays. If that copy is public but the source no longer is, the mirror revokes read
+//! access to it and its descendants. A mirror without credentials deletes it instead, or empties it if it is the top
+//! node. **A private copy keeps its readers**, because a denial could also mean that the mirror has a wrong password.
+//!
 //! # Limits
 //!
-//! - A new ACL has no event, so it waits for the node's next change or the next comparison of both trees. The pause
-//!   between comparisons is about 30 s, or 20 times as long as they read if that is longer. They read the data of a
-//!   node only if its stat has changed, if it or a descendant is skipped, or after a start or a reconnect.
-//! - A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
-//!   readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is
-//!   ephemeral. Since ZooKeeper 3.8.4 and 3.9.2, it triggers no events, so it may go unnoticed until the next comparison.
-//! - The older copy of a skipped node stays. If that copy is public but the source no longer is, it is closed to all
-//!   readers with its descendants. Without credentials, it is deleted instead, or emptied if it is the top node.
-//!   **A private copy keeps its readers**, because a denial could also mean that the mirror has a wrong password.
-//! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source.
+//! ## Changes that arrive late
+//!
+//! A periodic *comparison* of both trees finds the changes that trigger no event. The pause between comparisons is
+//! about 30 s, or 20 times as long as they read if that is longer. They read the data of a node only if its stat has
+//! changed, if it or a descendant is skipped, or after a start or a reconnect.
+//!
+//! - A new ACL has no event, so it waits for the node's next change or the next comparison.
+//! - Since ZooKeeper 3.8.4 and 3.9.2, an unreadable node has no events, so it may go unnoticed until the next comparison.
 //! - During a catch-up, a node that has become readable can still list children that were deleted while it was private.
+//!
+//! ## Operations
+//!
+//! - There is no failover. Write and lock at the source.
 //! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
 //!   A recursive delete removes that node last, so it can empty the copy first.
+//! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source.
+//! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.
+//!
+//! ## Security
+//!
 //! - Clients that may create or delete below the copy's parent are trusted, so protect that parent. They could put
 //!   their own nodes in place of a copy that is missing or empty.
 //! - Clients with `CREATE` on `wait` can add requests; that permission is copied once from the copy's parent. A request
 //!   never chooses what is written, but its round costs the source a `sync`, so a flood stalls the mirror.
 //! - A former mirror's new ACL can arrive after a takeover, if the lock was deleted by hand or the target's servers have
 //!   local sessions. Its version then makes it fail, unless the node's copy was deleted and created again meanwhile.
-//! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.
-//! - There is no failover. Write and lock at the source.
 
 // `claim` checks the target and takes its lock. Then three loops run until one fails: `compare` and `requests` put
-// paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. `revoke` closes what a round
-// has skipped. After a failure, all of this starts again, so
-// nothing that was known before a gap or a lost reply is trusted.
+// paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. `revoke` removes read access
+// to skipped nodes that are no longer public. After a failure, all of this starts again, so nothing that was known
+// before a gap or a lost reply is trusted.
 mod acl;
 mod claim;
 mod compare;
@@ -279,7 +293,8 @@ impl History {
             BadArguments | BadData | BadPath | Config | NoCellRoot | UnknownCell | Unsupported => {
                 true
             }
-            // The next attempt closes the copy of a revoked top node, and a later one may find it readable again.
+            // After a successful start, the ACL of the source's top node may have changed. The next attempt then
+            // revokes access to a public copy, and a later one may find the node readable again.
             NoAuth => !self.has_held_lock && !self.has_stood_by,
             // A ticket or a certificate that has worked will probably be renewed.
             AuthFailed => !self.has_connected,
@@ -323,10 +338,7 @@ impl MirrorTask {
         let claim = Claim::acquire(&trees, || self.enter(State::Standby)).await?;
         let inbox = Arc::new(Inbox::default());
         if let Some(denial) = &claim.denial {
-            let mut writer = Writer::new(&trees, &claim, &inbox.ledger);
-            writer.record.skipped = 1;
-            writer.commit(Vec::new(), writer.record.clone()).await?;
-            revoke::apply(&trees, &claim.acls, &mut writer, &trees.settings.scope.roots).await?;
+            skip_top_node(&trees, &claim, &inbox).await?;
             return Err(denial.clone());
         }
         if claim.acls.is_anonymous() && !history.has_held_lock {
@@ -370,4 +382,16 @@ impl MirrorTask {
         }
         self.state.send_replace(state);
     }
+}
+
+/// Treats the source's top node as skipped, because the mirror may not copy it.
+///
+/// No round can run without that node, but its copy must not stay public if the source has become private.
+async fn skip_top_node(trees: &Trees, claim: &Claim, inbox: &Inbox) -> Result<()> {
+    let mut writer = Writer::new(trees, claim, &inbox.ledger);
+    // `Status::skipped` does not count descendants. It is published first, because `revoke` may write nothing.
+    writer.record.skipped = 1;
+    writer.commit_record().await?;
+    revoke::apply(trees, &claim.acls, &mut writer, &trees.settings.scope.roots).await?;
+    Ok(())
 }

@@ -23,8 +23,9 @@ use crate::tree::scan::{Entry, ScanOptions, scan_all};
 /// How many ACLs of the source are requested at once.
 const MAX_IN_FLIGHT: usize = 1000;
 
-/// Closes the revoked nodes in the source's subtrees `skipped` with their descendants, or deletes them if the mirror has
-/// no credentials. The other nodes of these subtrees keep their readers, but follow a change of the mirror's identities.
+/// Removes all readers from the copies of the revoked nodes in the source's subtrees `skipped`, and from their
+/// descendants. A mirror without credentials deletes those copies instead. The other nodes of these subtrees keep their
+/// readers, but follow a change of the mirror's identities.
 ///
 /// Returns the source's paths of the copies that stay public, which must be checked again.
 pub(super) async fn apply(
@@ -46,22 +47,23 @@ pub(super) async fn apply(
     let mut changed = Vec::new();
     let mut public = Vec::new();
     for Entry { path, acl: old, stat, .. } in nodes.into_iter().rev() {
-        let top = with_ancestors(&path).filter(|it| revoked.contains(it)).last();
-        if top.is_none() && is_public(&old) {
+        let revoked_top = with_ancestors(&path).filter(|it| revoked.contains(it)).last();
+        if revoked_top.is_none() && is_public(&old) {
             public.push(path.clone());
         }
-        let plan = if top.as_ref() == Some(&path) { &mut tops } else { &mut descendants };
+        let plan = if revoked_top.as_ref() == Some(&path) { &mut tops } else { &mut descendants };
         if !acls.is_anonymous() {
-            let acl = acls.for_skipped(if top.is_some() { &[] } else { &old });
+            let acl = acls.for_skipped(if revoked_top.is_some() { &[] } else { &old });
             if is_same(&acl, &old) {
                 continue;
             }
             let change = AclChange { path: path.clone(), acl, version: stat.aversion };
             plan.narrow.push((path.clone(), change));
-        } else if top.is_some() && path != trees.paths.copy {
+        } else if revoked_top.is_some() && path != trees.paths.copy {
             let delete = MultiOp::Delete { path: path.clone(), version: Version::Any };
             plan.ops.push((path.clone(), delete));
-        } else if top.is_some() && stat.data_length > 0 {
+        } else if revoked_top.is_some() && stat.data_length > 0 {
+            // The top node must stay, because its creation proves that a mirror owns the copy.
             let set = MultiOp::Set {
                 path: path.clone(),
                 data: Default::default(),
@@ -72,7 +74,7 @@ pub(super) async fn apply(
             continue;
         }
         writer.ledger.lock().note_skipped(&path);
-        changed.extend(top.map(|_| path));
+        changed.extend(revoked_top.map(|_| path));
     }
 
     // `consistent` does not cover skipped nodes.

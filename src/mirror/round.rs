@@ -235,7 +235,7 @@ impl<'a> Rounds<'a> {
         let Some(why) = why else { return Ok(()) };
         let stopped = self.trees.stopped(&why);
         self.writer.record.stopped = Some(why);
-        self.writer.commit(Vec::new(), self.writer.record.clone()).await?;
+        self.writer.commit_record().await?;
         Err(stopped)
     }
 

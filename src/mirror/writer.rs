@@ -58,7 +58,7 @@ impl<'a> Writer<'a> {
         }
         // A `multi` cannot set ACLs.
         self.record.consistent = false;
-        self.commit(Vec::new(), self.record.clone()).await?;
+        self.commit_record().await?;
         self.set_acls(take(&mut plan.narrow), plan).await?;
         self.write_ops(plan, &|_, _| {}).await?;
         self.set_acls(take(&mut plan.widen), plan).await?;
@@ -134,6 +134,11 @@ impl<'a> Writer<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Writes `self.record` to `state`, without a change to the copy.
+    pub(super) async fn commit_record(&mut self) -> Result<()> {
+        self.commit(Vec::new(), self.record.clone()).await
     }
 
     /// Writes `ops` and `record` in one transaction, unless another client has written `state`, or deleted the lock
