@@ -34,19 +34,23 @@ enum Depth {
 }
 
 /// One side of a comparison.
-struct Side<'a>(Subtree<'a>, Depth);
+struct Side<'a> {
+    subtree: Subtree<'a>,
+    depth: Depth,
+}
 
 impl Source for Side<'_> {
     fn scope(&self) -> &Scope {
-        self.0.scope()
+        self.subtree.scope()
     }
 
     fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
-        self.0.entries(roots, ScanOptions { only_stats: self.1 == Depth::Stats, ..options })
+        self.subtree
+            .entries(roots, ScanOptions { only_stats: self.depth == Depth::Stats, ..options })
     }
 
     fn conn(&self) -> Option<&dyn Conn> {
-        self.0.conn()
+        self.subtree.conn()
     }
 }
 
@@ -69,11 +73,12 @@ pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result
 
 /// Adds all possible differences to `inbox`. Returns how long it has read, without its waits for rounds.
 async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) -> Result<Duration> {
-    let source = Side(Subtree { conn: &trees.source, scope: trees.settings.scope.clone() }, depth);
-    let target = Side(Subtree::at(&trees.target, &trees.paths.copy)?, depth);
+    let scope = trees.settings.scope.clone();
+    let source = Side { subtree: Subtree { conn: &trees.source, scope }, depth };
+    let target = Side { subtree: Subtree::at(&trees.target, &trees.paths.copy)?, depth };
     let to_source = trees.to_copy.inverse();
     let mut skipped = inbox.skipped.lock().clone();
-    let mut newest = 0;
+    let mut newest_zxid = 0;
     let mut read_time = Duration::ZERO;
     let mut pairs = pairs(&source, &target, Aspects { counters: false, ..Aspects::default() });
     loop {
@@ -83,7 +88,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
         match pair {
             Ok(mut pair) => {
                 let stat = pair.source.as_ref().map(|entry| entry.stat).unwrap_or_default();
-                newest = newest.max(last_change(&stat));
+                newest_zxid = newest_zxid.max(last_change(&stat));
                 pair.source.take_if(|entry| trees.leaves_out(entry));
                 if may_differ(&pair, acls, inbox, depth)
                     && let Some(path) = to_source.apply(&pair.path)
@@ -118,7 +123,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
     for path in &trees.settings.scope.excluded {
         inbox.add_difference(path.clone(), 0).await;
     }
-    inbox.end_comparison(newest);
+    inbox.end_comparison(newest_zxid);
     Ok(read_time)
 }
 

@@ -57,18 +57,19 @@ impl<'a> Rounds<'a> {
         claim: &'a Claim,
         inbox: &'a Arc<Inbox>,
     ) -> Result<Self> {
-        let mut tracker = Tracker::new(trees.settings.scope.clone(), true);
+        let with_acl = true;
+        let mut tracker = Tracker::new(trees.settings.scope.clone(), with_acl);
         tracker.limit_rounds(MAX_CUT_TRIES);
         tracker.keep_acls(MAX_REMEMBERED_ACLS);
         tracker.mark(trees.top().clone());
-        let mut record = tracker.recorder();
+        let mut record_event = tracker.recorder();
         let woken = inbox.clone();
         let mut watch = trees.source.watch_tree(trees.top()).await?;
         let settings = trees.settings.clone();
         watch.deliver_to(move |event| {
             let is_excluded =
                 matches!(&event, TreeEvent::Changed(it) if !settings.scope.contains(&it.path));
-            record(event);
+            record_event(event);
             if !is_excluded {
                 woken.wake();
             }
@@ -123,11 +124,12 @@ impl<'a> Rounds<'a> {
         let Rounds { trees, claim, inbox, .. } = *self;
         // This is read before any await, because a comparison that ends later has added paths for the next round.
         let knew_all_differences = inbox.knows_all_differences();
-        let start = self.sync().await?;
+        let as_of = self.sync().await?;
         if self.tracker.check_events().is_err() {
             return Err(trees.error(ErrorKind::ConnectionLoss, "events of the source were missed"));
         }
         let (Changes { zxid, mut nodes }, is_cut) = match self.tracker.cut(&trees.source).await {
+            // A busy source must not stall the copy, which is marked as inconsistent instead.
             Err(err) if err.kind() == ErrorKind::Contended => {
                 (self.tracker.read_without_cut(&trees.source).await?, false)
             }
@@ -156,10 +158,11 @@ impl<'a> Rounds<'a> {
 
         self.writer.record.position = position.max(zxid).max(work.newest.unwrap_or_default());
         let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
+        // The target can reject nodes during the write, so only then is it known whether the round is complete.
         let finish = |plan: &Plan, record: &mut Record| {
             let skipped = skipped_elsewhere + plan.skipped.len();
             if is_complete && !resumes_subtree(plan) && !plan.is_skipped(trees.top()) {
-                record.as_of_ms = start.as_millis().try_into().ok();
+                record.as_of_ms = as_of.as_millis().try_into().ok();
                 record.consistent = is_cut;
                 record.skipped = skipped;
             } else {
@@ -173,7 +176,8 @@ impl<'a> Rounds<'a> {
         }
         self.note_copied(&plan);
         let mut skipped = self.note_skipped(&plan);
-        if work.newest.is_some() {
+        let has_comparison_ended = work.newest.is_some();
+        if has_comparison_ended {
             // A comparison does not look into skipped subtrees.
             skipped.extend(self.public_skipped.drain(..).filter(|path| inbox.is_skipped(path)));
         }
@@ -184,11 +188,7 @@ impl<'a> Rounds<'a> {
             return Ok(false);
         }
         if is_complete {
-            let copy = trees.paths.copy.to_string();
-            contain(|| {
-                metrics::gauge!("zkcells_mirror_as_of_timestamp_seconds", "copy" => copy)
-                    .set(start);
-            });
+            export_as_of(&trees.paths.copy, as_of);
         }
         Ok(is_complete)
     }
@@ -276,4 +276,12 @@ impl<'a> Rounds<'a> {
         }
         new
     }
+}
+
+/// Sets the metric for the time, since 1970, up to which `copy` has all writes.
+fn export_as_of(copy: &ZkPath, as_of: Duration) {
+    let copy = copy.to_string();
+    contain(|| {
+        metrics::gauge!("zkcells_mirror_as_of_timestamp_seconds", "copy" => copy).set(as_of);
+    });
 }
