@@ -1,10 +1,45 @@
 //! The keys and values that `CachedConn` stores, and their conversion from and to replies.
 
 use std::mem::size_of;
+use std::sync::Arc;
+use std::time::Duration;
 
+use super::options::CacheOptions;
+use super::ticket::Ticket;
 use crate::model::{
-    Children, Error, ErrorKind, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
+    Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
 };
+
+pub(super) type Entries = moka::sync::Cache<Key, Arc<CacheEntry>>;
+
+/// The cap on the lifetime of entries, because `moka` panics on extreme durations.
+const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
+pub(super) fn empty_entries(options: &CacheOptions) -> Entries {
+    Entries::builder()
+        .max_capacity(options.max_bytes)
+        .weigher(|key, entry| entry.size(key))
+        .eviction_policy(moka::policy::EvictionPolicy::lru())
+        .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
+        .build()
+}
+
+/// A cached value, with the `Ticket` that shows whether the value is still valid.
+#[derive(Debug)]
+pub(super) struct CacheEntry {
+    pub(super) value: CachedValue,
+    pub(super) ticket: Ticket,
+    /// When the request was sent.
+    pub(super) sent: Moment,
+}
+
+impl CacheEntry {
+    /// Estimates the size of this entry and its `key`, in bytes.
+    pub(super) fn size(&self, key: &Key) -> u32 {
+        let size = key.path.as_str().len() + self.value.size() + 200;
+        size.try_into().unwrap_or(u32::MAX)
+    }
+}
 
 /// The kind of a cached read: `get`, `exists` or `children`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

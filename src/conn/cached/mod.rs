@@ -14,6 +14,7 @@ mod order;
 mod preload;
 mod stamps;
 pub(crate) mod subtree;
+mod ticket;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -27,9 +28,10 @@ use parking_lot::Mutex;
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::Listener;
 
-use self::entry::{CachedValue, Key, ReadKind};
+use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
-use self::subtree::{CacheEntry, Subtrees, Ticket, WatchedSubtree};
+use self::subtree::{Subtrees, WatchedSubtree};
+use self::ticket::Ticket;
 use super::{Call, Conn, ConnExt as _, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,

@@ -4,23 +4,23 @@
 //! ticket becomes invalid when the path changes or the watch may have missed events.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use super::entry::{CachedValue, Key};
+use super::entry::{Entries, empty_entries};
 use super::options::CacheOptions;
 use super::order::{Callers, InFlightCount};
-use super::stamps::{PathStamp, Stamps};
+use super::stamps::Stamps;
+use super::ticket::{Period, Ticket};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::panics::contain;
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Request, Result, Session,
-    SessionState, TreeEvent, TreeWatch, ZkPath,
+    Error, ErrorKind, Event, EventKind, MultiOp, Op, Request, Result, Session, TreeEvent,
+    TreeWatch, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 use crate::runtime::backoff::Backoff;
@@ -88,79 +88,6 @@ enum WatchStatus {
     Unwatchable,
 }
 
-/// An interval in which the watch of a subtree missed no change.
-#[derive(Debug)]
-pub(super) struct Period {
-    session: Session,
-    stamps: Arc<Stamps>,
-    is_over: AtomicBool,
-    /// The number of finished syncs.
-    syncs: AtomicU64,
-}
-
-/// The watch period and the path's stamp from before a read. The reply is valid while both are current.
-#[derive(Clone, Debug)]
-pub(super) struct Ticket {
-    period: Arc<Period>,
-    stamp: PathStamp,
-    /// The number of syncs that had finished in the period.
-    syncs: u64,
-}
-
-pub(super) type Entries = moka::sync::Cache<Key, Arc<CacheEntry>>;
-
-/// The cap on the lifetime of entries, because `moka` panics on extreme durations.
-const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
-
-fn empty_entries(options: &CacheOptions) -> Entries {
-    Entries::builder()
-        .max_capacity(options.max_bytes)
-        .weigher(|key, entry| entry.size(key))
-        .eviction_policy(moka::policy::EvictionPolicy::lru())
-        .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
-        .build()
-}
-
-/// A cached value, with the `Ticket` that shows whether the value is still valid.
-#[derive(Debug)]
-pub(super) struct CacheEntry {
-    pub(super) value: CachedValue,
-    pub(super) ticket: Ticket,
-    /// When the request was sent.
-    pub(super) sent: Moment,
-}
-
-impl CacheEntry {
-    /// Estimates the size of this entry and its `key`, in bytes.
-    pub(super) fn size(&self, key: &Key) -> u32 {
-        let size = key.path.as_str().len() + self.value.size() + 200;
-        size.try_into().unwrap_or(u32::MAX)
-    }
-}
-
-impl Ticket {
-    /// Whether nothing has changed since this ticket.
-    pub(super) fn is_current(&self) -> bool {
-        self.period.stamps.is_current(self.stamp) && !self.period.is_over.load(Ordering::SeqCst)
-    }
-
-    /// Whether a sync has finished since this ticket. Changes without an event must be visible after it.
-    pub(super) fn predates_sync(&self) -> bool {
-        self.syncs != self.period.syncs.load(Ordering::SeqCst)
-    }
-
-    /// Returns `Some(None)` while connected, and the time since the last reply while disconnected.
-    ///
-    /// Returns `None` if the session has ended: then other reads may have seen a newer state.
-    pub(super) fn outage(&self) -> Option<Option<Duration>> {
-        match self.period.session.state() {
-            SessionState::Connected => Some(None),
-            SessionState::Disconnected => Some(Some(self.period.session.last_contact().elapsed())),
-            _ => None,
-        }
-    }
-}
-
 impl Subtrees {
     pub(super) fn new(
         conn: Arc<dyn Conn>,
@@ -182,8 +109,7 @@ impl Subtrees {
     pub(super) fn ticket(&self, path: &ZkPath) -> Option<Ticket> {
         let subtree = self.of(path.as_str())?;
         let WatchStatus::Watched(period) = &*subtree.status.borrow() else { return None };
-        let stamp = period.stamps.now(subtree.relative(path.as_str()));
-        Some(Ticket { period: period.clone(), stamp, syncs: period.syncs.load(Ordering::SeqCst) })
+        Some(period.ticket(subtree.relative(path.as_str())))
     }
 
     /// Waits until reads of `path` can be cached, or never can.
@@ -400,7 +326,7 @@ impl WatchedSubtree {
     /// Notes that a sync has finished.
     pub(super) fn synced(&self) {
         if let Some(period) = self.period() {
-            period.syncs.fetch_add(1, Ordering::SeqCst);
+            period.synced();
         }
     }
 
@@ -416,18 +342,13 @@ impl WatchedSubtree {
 
     /// Starts a period. All earlier entries are outdated.
     fn start_period(&self, session: &Session) {
-        let session = session.clone();
-        self.set(WatchStatus::Watched(Arc::new(Period {
-            session,
-            stamps: self.stamps.get_or_init(|| Arc::new(Stamps::new())).clone(),
-            is_over: AtomicBool::new(false),
-            syncs: AtomicU64::new(0),
-        })));
+        let stamps = self.stamps.get_or_init(|| Arc::new(Stamps::new())).clone();
+        self.set(WatchStatus::Watched(Arc::new(Period::new(session.clone(), stamps))));
     }
 
     fn set(&self, status: WatchStatus) {
         if let WatchStatus::Watched(period) = self.status.send_replace(status) {
-            period.is_over.store(true, Ordering::SeqCst);
+            period.end();
         }
     }
 }
