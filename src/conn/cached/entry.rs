@@ -12,6 +12,8 @@ use crate::model::{
 
 pub(super) type Entries = moka::sync::Cache<Key, Arc<CacheEntry>>;
 
+/// The estimated bytes of an entry besides its path and its value.
+const ENTRY_OVERHEAD: usize = 200;
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -36,7 +38,7 @@ pub(super) struct CacheEntry {
 impl CacheEntry {
     /// Estimates the size of this entry and its `key`, in bytes.
     pub(super) fn size(&self, key: &Key) -> u32 {
-        let size = key.path.as_str().len() + self.value.size() + 200;
+        let size = key.path.as_str().len() + self.value.size() + ENTRY_OVERHEAD;
         size.try_into().unwrap_or(u32::MAX)
     }
 }

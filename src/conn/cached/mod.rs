@@ -31,7 +31,7 @@ pub(crate) use self::subtree::Listener;
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
 use self::order::Callers;
 use self::subtree::{Subtrees, WatchedSubtree};
-use self::ticket::Ticket;
+use self::ticket::{Connectivity, Ticket};
 use super::{Call, Conn, ConnExt as _, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,
@@ -171,7 +171,8 @@ impl CachedConn {
     /// Whether changes of `path` are watched now, on a session that is connected.
     #[doc(hidden)]
     pub fn is_watched(&self, path: &ZkPath) -> bool {
-        self.0.subtrees.ticket(path).is_some_and(|ticket| ticket.outage() == Some(None))
+        let ticket = self.0.subtrees.ticket(path);
+        ticket.is_some_and(|ticket| ticket.connectivity() == Connectivity::Connected)
     }
 
     /// Returns the size of the entries of a cache with a listener, as [`CacheOptions::with_max_bytes`] counts it.
@@ -210,17 +211,16 @@ impl CachedConn {
         let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone())
             .with_chosen_deadline(deadline);
         let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);
-        let origin = |hit: &Hit| (hit.age, hit.is_reachable);
-        let origins: Vec<_> = hits.iter().map(|hit| hit.as_ref().map(origin)).collect();
+        let freshness: Vec<_> = hits
+            .iter()
+            .map(|hit| hit.as_ref().map_or(Freshness::FROM_SERVER, Hit::freshness))
+            .collect();
         self.0.fetch_missing(&request, reads, hits).and_then(move |reply| {
             let Reply::Many(replies) = reply else {
                 return Err(Error::unexpected_reply(request.op.name(), &request.path));
             };
-            let replies = replies.into_iter().zip(origins).map(|(reply, origin)| {
-                let (age, is_reachable) = origin.unwrap_or((Duration::ZERO, true));
-                Ok(CachedReply { reply: reply?, is_cached: origin.is_some(), age, is_reachable })
-            });
-            Ok(replies.collect())
+            let replies = replies.into_iter().zip(freshness);
+            Ok(replies.map(|(reply, freshness)| Ok(freshness.attach_to(reply?))).collect())
         })
     }
 
@@ -267,6 +267,29 @@ struct Hit {
     is_reachable: bool,
 }
 
+impl Hit {
+    fn freshness(&self) -> Freshness {
+        Freshness { is_cached: true, age: self.age, is_reachable: self.is_reachable }
+    }
+}
+
+/// The fields of a [`CachedReply`] that are known before the reply itself.
+#[derive(Clone, Copy)]
+struct Freshness {
+    is_cached: bool,
+    age: Duration,
+    is_reachable: bool,
+}
+
+impl Freshness {
+    const FROM_SERVER: Self = Self { is_cached: false, age: Duration::ZERO, is_reachable: true };
+
+    fn attach_to(self, reply: ReadReply) -> CachedReply {
+        let Freshness { is_cached, age, is_reachable } = self;
+        CachedReply { reply, is_cached, age, is_reachable }
+    }
+}
+
 /// Where the reply to a read comes from.
 enum ReplySource {
     Memory(Hit),
@@ -275,15 +298,11 @@ enum ReplySource {
 
 impl ReplySource {
     fn into_reply(self, read: Read) -> Pending<CachedReply> {
-        let (reply, is_cached, age, is_reachable) = match self {
-            ReplySource::Memory(hit) => {
-                (Pending::ready(hit.reply), true, hit.age, hit.is_reachable)
-            }
-            ReplySource::Servers(reply) => (reply, false, Duration::ZERO, true),
+        let (freshness, reply) = match self {
+            ReplySource::Memory(hit) => (hit.freshness(), Pending::ready(hit.reply)),
+            ReplySource::Servers(reply) => (Freshness::FROM_SERVER, reply),
         };
-        reply.and_then(move |reply| {
-            Ok(CachedReply { reply: read.reply(reply)?, is_cached, age, is_reachable })
-        })
+        reply.and_then(move |reply| Ok(freshness.attach_to(read.reply(reply)?)))
     }
 }
 
@@ -384,11 +403,11 @@ impl CacheState {
         kind.sources().iter().find_map(|source| {
             let entry = subtree.entries.get(&Key { path: request.path.clone(), kind: *source })?;
             let age = entry.sent.elapsed();
-            let is_reachable = match entry.ticket.outage()? {
-                None if age <= max_age && !entry.ticket.predates_sync() => true,
+            let is_reachable = match entry.ticket.connectivity() {
+                Connectivity::Connected if age <= max_age && !entry.ticket.predates_sync() => true,
                 // During an outage, use only entries that were fresh when it began: the ACL of an older entry
                 // may have changed.
-                Some(outage)
+                Connectivity::Outage(outage)
                     if outage < self.options.max_stale && age.saturating_sub(outage) <= max_age =>
                 {
                     false
@@ -508,6 +527,7 @@ impl CacheState {
             match hit {
                 Some(found) => replies.push(found.reply.and_then(|reply| read.reply(reply))),
                 None => {
+                    // A placeholder, which remains only if the response has too few results.
                     replies.push(Err(Error::unexpected_reply(read.name(), read.path())));
                     missing.push((index, self.subtrees.ticket(read.path()), read));
                 }
@@ -522,6 +542,7 @@ impl CacheState {
         let sent = Moment::now();
         pending.and_then(move |response| {
             let Reply::Many(found) = response else { return Ok(response) };
+            // A listing has no stat here, so it can be cached only after a `Get` of the same node.
             let mut last_node: Option<(ZkPath, Stat)> = None;
             for ((index, ticket, read), reply) in missing.into_iter().zip(found) {
                 let stat = last_node.take().filter(|(path, _)| path == read.path());

@@ -88,6 +88,14 @@ enum WatchStatus {
     Unwatchable,
 }
 
+/// Whose entries a change makes outdated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Affected {
+    Node,
+    /// A creation or deletion also changes the parent's children and stat.
+    NodeAndParent,
+}
+
 impl Subtrees {
     pub(super) fn new(
         conn: Arc<dyn Conn>,
@@ -146,18 +154,23 @@ impl Subtrees {
     /// Invalidates the entries of the nodes that `request` writes, also under an alias such as `/zk/local`.
     pub(super) fn invalidate_written(&self, request: &Request) {
         let aliases = self.with_aliases(&request.path);
-        let written = |path: &ZkPath, is_created_or_deleted| {
+        let invalidate = |path: &ZkPath, affected| {
             let Some(own) = self.of(path.as_str()) else { return };
             for subtree in &aliases {
-                subtree.changed(own.relative(path.as_str()), is_created_or_deleted);
+                subtree.invalidate(own.relative(path.as_str()), affected);
             }
         };
         match &request.op {
-            Op::Create { .. } | Op::Delete { .. } => written(&request.path, true),
-            Op::Set { .. } | Op::SetAcl { .. } => written(&request.path, false),
+            Op::Create { .. } | Op::Delete { .. } => {
+                invalidate(&request.path, Affected::NodeAndParent)
+            }
+            Op::Set { .. } | Op::SetAcl { .. } => invalidate(&request.path, Affected::Node),
             Op::Multi(ops) => {
                 for op in ops {
-                    written(op.path(), !matches!(op, MultiOp::Set { .. }));
+                    match op {
+                        MultiOp::Set { .. } => invalidate(op.path(), Affected::Node),
+                        _ => invalidate(op.path(), Affected::NodeAndParent),
+                    }
                 }
             }
             _ => {}
@@ -230,7 +243,7 @@ impl WatchConsumer for Invalidator<'_> {
 
     async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
         let is_first_attempt = std::mem::take(&mut self.is_first_attempt);
-        self.subtree.set(WatchStatus::Unwatched);
+        self.subtree.set_status(WatchStatus::Unwatched);
         // `moka` frees expired entries only when it is used, which a removed cell no longer is.
         self.subtree.entries.run_pending_tasks();
         let last_status = match err.as_ref().map(Error::kind) {
@@ -243,7 +256,7 @@ impl WatchConsumer for Invalidator<'_> {
             }
             _ => return Rewatch::AfterBackoff,
         };
-        self.subtree.set(last_status);
+        self.subtree.set_status(last_status);
         Rewatch::Never
     }
 }
@@ -286,8 +299,12 @@ impl SubtreeTable {
         let top = root.clone();
         tree.deliver_to(move |event| match event {
             TreeEvent::Changed(event) => {
-                let is_set = event.kind == EventKind::DataChanged;
-                watched.changed(watched.relative(event.path.as_str()), !is_set);
+                let affected = match event.kind {
+                    EventKind::DataChanged => Affected::Node,
+                    _ => Affected::NodeAndParent,
+                };
+                watched.invalidate(watched.relative(event.path.as_str()), affected);
+                // No `contain`: `deliver_to` turns a panic into a gap, so the listener learns that it missed a change.
                 (table.listener)(Notification::Changed(&event));
             }
             _ => {
@@ -314,11 +331,13 @@ impl WatchedSubtree {
         periods.is_none_or(|(own, other)| own.session.cell() == other.session.cell())
     }
 
-    /// Invalidates the entries of the relative `path`. A creation or deletion also invalidates the parent's.
-    fn changed(&self, path: &str, is_created_or_deleted: bool) {
+    /// Invalidates the entries that a change of the relative `path` affects.
+    fn invalidate(&self, path: &str, affected: Affected) {
         let Some(stamps) = self.stamps.get() else { return };
         stamps.changed(path);
-        if is_created_or_deleted && let Some((parent, _)) = path.rsplit_once('/') {
+        if affected == Affected::NodeAndParent
+            && let Some((parent, _)) = path.rsplit_once('/')
+        {
             stamps.changed(parent);
         }
     }
@@ -343,10 +362,10 @@ impl WatchedSubtree {
     /// Starts a period. All earlier entries are outdated.
     fn start_period(&self, session: &Session) {
         let stamps = self.stamps.get_or_init(|| Arc::new(Stamps::new())).clone();
-        self.set(WatchStatus::Watched(Arc::new(Period::new(session.clone(), stamps))));
+        self.set_status(WatchStatus::Watched(Arc::new(Period::new(session.clone(), stamps))));
     }
 
-    fn set(&self, status: WatchStatus) {
+    fn set_status(&self, status: WatchStatus) {
         if let WatchStatus::Watched(period) = self.status.send_replace(status) {
             period.end();
         }

@@ -59,14 +59,22 @@ impl Ticket {
         self.syncs != self.period.syncs.load(Ordering::SeqCst)
     }
 
-    /// Returns `Some(None)` while connected, and the time since the last reply while disconnected.
-    ///
-    /// Returns `None` if the session has ended: then other reads may have seen a newer state.
-    pub(super) fn outage(&self) -> Option<Option<Duration>> {
-        match self.period.session.state() {
-            SessionState::Connected => Some(None),
-            SessionState::Disconnected => Some(Some(self.period.session.last_contact().elapsed())),
-            _ => None,
+    pub(super) fn connectivity(&self) -> Connectivity {
+        let session = &self.period.session;
+        match session.state() {
+            SessionState::Connected => Connectivity::Connected,
+            SessionState::Disconnected => Connectivity::Outage(session.last_contact().elapsed()),
+            _ => Connectivity::SessionEnded,
         }
     }
+}
+
+/// The state of the session whose watch has issued a `Ticket`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Connectivity {
+    Connected,
+    /// Disconnected, with the time since the last reply.
+    Outage(Duration),
+    /// No entry may be used, because other reads may have seen a newer state.
+    SessionEnded,
 }
