@@ -50,7 +50,7 @@ pub struct Servers {
     /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
     pub(super) accepted: Mutex<Option<Vec<Auth>>>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
-    last: tokio::sync::Mutex<Option<Arc<ProbedEnsemble>>>,
+    last_survey: tokio::sync::Mutex<Option<Arc<ProbedEnsemble>>>,
 }
 
 /// The results of all probes.
@@ -80,22 +80,22 @@ impl ProbeSummary {
             results.iter().any(|(_, result)| matches!(result, ProbeResult::Serves(..)));
         let is_listening = results.iter().any(|(_, result)| *result == ProbeResult::Listens);
         let hung_up = results.iter().filter(|(_, result)| *result == ProbeResult::HungUp);
-        let hung_up = hung_up.map(|(found, _)| found.host.clone()).collect();
+        let hung_up = hung_up.map(|(server, _)| server.host.clone()).collect();
         let mut candidates = Vec::new();
         let mut versions = Vec::new();
-        for (found, result) in results {
+        for (server, result) in results {
             match result {
                 ProbeResult::Serves(version, kind) => {
-                    candidates.push(ProbedServer { kind, ..found });
+                    candidates.push(ProbedServer { kind, ..server });
                     versions.extend(version);
                 }
-                ProbeResult::Listens if !is_serving => candidates.push(found),
+                ProbeResult::Listens if !is_serving => candidates.push(server),
                 ProbeResult::ReadOnly if !is_serving => {
-                    candidates.push(ProbedServer { is_read_only: true, ..found });
+                    candidates.push(ProbedServer { is_read_only: true, ..server });
                 }
                 // Some proxies do not forward the probe.
-                ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(found),
-                result => failures.add(&found.host, result),
+                ProbeResult::HungUp if !is_serving && !is_listening => candidates.push(server),
+                result => failures.add(&server.host, result),
             }
         }
         versions.sort_unstable();
@@ -105,7 +105,7 @@ impl ProbeSummary {
     }
 }
 
-/// A survey that callers share.
+/// The result of a survey that callers share: a `ProbeSummary` with the read-only servers set apart.
 pub struct ProbedEnsemble {
     finished: Moment,
     /// The servers worth connecting to.
@@ -135,7 +135,7 @@ impl Servers {
             backoff: Mutex::default(),
             versions: Arc::default(),
             accepted: Mutex::default(),
-            last: tokio::sync::Mutex::default(),
+            last_survey: tokio::sync::Mutex::default(),
         }
     }
 
@@ -159,7 +159,8 @@ impl Servers {
 
     /// Returns a survey that finished after `since`. If there is none, probes all servers for up to `wait`.
     pub async fn survey(&self, since: Moment, wait: Duration) -> Arc<ProbedEnsemble> {
-        let mut last = self.last.lock().await;
+        // The lock is held during the probes, so that concurrent callers wait for this survey.
+        let mut last = self.last_survey.lock().await;
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
         }
@@ -200,6 +201,7 @@ impl Servers {
                 .with_first_wait(handshakes.session_wait());
         while let Some(step) = rounds.next_step() {
             let DialStep::Attempt { server, wait } = step else {
+                // The next round needs a newer survey, which another caller may have made by now.
                 survey_wait = survey_wait.saturating_mul(2);
                 survey = self.survey(in_use_since, survey_wait).await;
                 in_use_since = Moment::now();
@@ -243,8 +245,8 @@ impl Servers {
 
     /// Resolves all hosts, and leaves out those without an address. It has no deadline of its own.
     pub async fn addresses(&self) -> Vec<SocketAddr> {
-        let found = futures::future::join_all(self.resolver.addresses().await).await;
-        found.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
+        let resolved = futures::future::join_all(self.resolver.addresses().await).await;
+        resolved.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
     }
 
     /// Returns each address of each host without probing it, or why a host has none.
@@ -256,9 +258,9 @@ impl Servers {
     ) -> Result<Vec<(String, Result<ProbedServer, String>)>, String> {
         let encryption = super::encryption(self).await.map_err(|err| err.why)?;
         let lookups = async { futures::future::join_all(self.resolver.addresses().await).await };
-        let found = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
+        let resolved = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
         let mut all = Vec::new();
-        for (host, addresses) in found {
+        for (host, addresses) in resolved {
             let server = |address| ProbedServer::new(host.clone(), address, encryption.clone());
             match addresses {
                 Ok(addresses) => {
@@ -283,19 +285,19 @@ impl Servers {
         let loaded = timeout(wait, self.encryption()).await;
         let encryption = loaded.map_err(|_| "reading the TLS files has timed out")??;
         let left = wait.saturating_sub(start.elapsed());
-        let mut found = self.probe_all(encryption.as_ref(), &Avoided::default(), &[], left).await;
+        let mut summary = self.probe_all(encryption.as_ref(), &Avoided::default(), &[], left).await;
         // A session of a read-only server cannot move to a writable one, so a dial does not use it.
-        let read_only: Vec<_> = found.candidates.extract_if(.., |it| it.is_read_only).collect();
+        let read_only: Vec<_> = summary.candidates.extract_if(.., |it| it.is_read_only).collect();
         for server in &read_only {
-            found.failures.add(&server.host, ProbeResult::ReadOnly);
+            summary.failures.add(&server.host, ProbeResult::ReadOnly);
         }
         Ok(ProbedEnsemble {
             finished: Moment::now(),
-            servers: found.candidates,
+            servers: summary.candidates,
             read_only,
-            full: found.hung_up,
-            failures: found.failures.to_string(),
-            version: found.version,
+            full: summary.hung_up,
+            failures: summary.failures.to_string(),
+            version: summary.version,
         })
     }
 
@@ -313,7 +315,7 @@ impl Servers {
     ) -> ProbeSummary {
         let has_rejected = |server: &ProbedServer| self.handshakes.with(server).has_rejected();
         self.resolver.survey_started();
-        // Unlike a sum, this cannot overflow.
+        // Unlike `Instant::now() + limit`, this cannot overflow.
         let deadline = sleep(limit).deadline();
         // A response shortens the wait, so that a silent address does not delay the dial.
         let mut stop_at = deadline;
@@ -328,9 +330,9 @@ impl Servers {
         // Each host moves from `lookups` to `resolved`, and each of its addresses from `probes` to `results`.
         // An address that is down also enters `retries`. Those may never finish, so they do not keep the loop going.
         while !(lookups.is_empty() && probes.is_empty()) {
-            let (found, result): (ProbedServer, ProbeResult) = tokio::select! {
-                Some((host, found)) = lookups.next() => {
-                    let addresses = found.unwrap_or_else(|why| {
+            let (server, result): (ProbedServer, ProbeResult) = tokio::select! {
+                Some((host, lookup)) = lookups.next() => {
+                    let addresses = lookup.unwrap_or_else(|why| {
                         failures.add(&host, ProbeResult::Refused(why));
                         Vec::new()
                     });
@@ -338,7 +340,8 @@ impl Servers {
                         // Several names may have the same address, but not the same certificate.
                         let endpoint = (address, encryption.map(|_| host.clone()));
                         if !skipped.contains(&address) && probed_endpoints.insert(endpoint) {
-                            probes.push(self.probe_server(ProbedServer::new(host.clone(), address, encryption.cloned())));
+                            let server = ProbedServer::new(host.clone(), address, encryption.cloned());
+                            probes.push(self.probe_server(server));
                         }
                     }
                     resolved.push((host, addresses));
@@ -349,10 +352,10 @@ impl Servers {
                 () = sleep_until(stop_at) => break,
             };
             if matches!(result, ProbeResult::Serves(..) | ProbeResult::NoQuorum) {
-                self.resolver.responded(&found.host);
+                self.resolver.responded(&server.host);
             }
             match result {
-                ProbeResult::Serves(..) if !avoided.contains(&found) && !has_rejected(&found) => {
+                ProbeResult::Serves(..) if !avoided.contains(&server) && !has_rejected(&server) => {
                     stop_at = deadline.min(Instant::now() + SERVING_GRACE);
                 }
                 ProbeResult::Serves(..)
@@ -362,24 +365,18 @@ impl Servers {
                     stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
                 }
                 ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                    retries.push(self.probe_until_up(found.clone()));
+                    retries.push(self.probe_until_up(server.clone()));
                 }
                 _ => {}
             }
             // The result of a retry replaces the earlier failure.
-            results.retain(|(old, _)| old.address != found.address || old.host != found.host);
-            results.push((found, result));
+            results.retain(|(old, _)| old.address != server.address || old.host != server.host);
+            results.push((server, result));
         }
         // Before the deadline, a host without a result may only be far away.
         if Instant::now() >= deadline {
-            let is_done = |address: &SocketAddr| {
-                skipped.contains(address)
-                    || results.iter().any(|(found, _)| found.address == *address)
-            };
-            for host in self.resolver.hosts() {
-                if !resolved.iter().any(|(name, all)| *name == host && all.iter().all(is_done)) {
-                    failures.add(&host, ProbeResult::Silent);
-                }
+            for host in self.silent_hosts(&resolved, &results, skipped) {
+                failures.add(&host, ProbeResult::Silent);
             }
         }
         let mut hosts: Vec<_> = resolved.into_iter().map(|(_, addresses)| addresses).collect();
@@ -387,24 +384,45 @@ impl Servers {
         hosts.extend(vec![Vec::<SocketAddr>::new(); lookups.len()]);
         let mix = self
             .versions
-            .update(&hosts, results.iter().map(|(found, result)| (found.address, result)));
+            .update(&hosts, results.iter().map(|(server, result)| (server.address, result)));
         let mut summary = ProbeSummary::new(results, failures, mix);
         self.preference.sort(&mut summary.candidates);
-        summary.candidates.sort_by_cached_key(|found| (has_rejected(found), avoided.rank(found)));
+        // This sort is stable, so the preference still decides among equals.
+        summary
+            .candidates
+            .sort_by_cached_key(|server| (has_rejected(server), avoided.rank(server)));
         summary
     }
 
+    /// Returns the hosts that are not `resolved`, or have an address that was probed but is not in `results`.
+    fn silent_hosts(
+        &self,
+        resolved: &[(String, Vec<SocketAddr>)],
+        results: &[(ProbedServer, ProbeResult)],
+        skipped: &[SocketAddr],
+    ) -> Vec<String> {
+        let is_done = |address: &SocketAddr| {
+            skipped.contains(address)
+                || results.iter().any(|(server, _)| server.address == *address)
+        };
+        let mut hosts = self.resolver.hosts();
+        hosts.retain(|host| {
+            !resolved.iter().any(|(name, addresses)| name == host && addresses.iter().all(is_done))
+        });
+        hosts
+    }
+
     /// Probes an address until its server has started, or has joined a quorum.
-    async fn probe_until_up(&self, found: ProbedServer) -> (ProbedServer, ProbeResult) {
+    async fn probe_until_up(&self, server: ProbedServer) -> (ProbedServer, ProbeResult) {
         loop {
             let pause = self.backoff.lock().pause(Moment::now());
             sleep(pause.max(PROBE_INTERVAL)).await;
-            let (found, result) = self.probe_server(found.clone()).await;
+            let (server, result) = self.probe_server(server.clone()).await;
             if matches!(
                 result,
                 ProbeResult::Serves(..) | ProbeResult::Listens | ProbeResult::ReadOnly
             ) {
-                return (found, result);
+                return (server, result);
             }
         }
     }
