@@ -120,6 +120,14 @@ async fn run_until_break(
     }
 }
 
+/// Whether SASL has given a session an identity.
+pub(crate) enum SaslIdentity {
+    Present,
+    Missing,
+    /// A server before 3.7 has no `whoAmI`, and closes the connection when it is asked.
+    Unknown,
+}
+
 impl Transport {
     /// Connects to `server`, directly or through `tunnel`, and opens or resumes a session. Makes one attempt.
     pub(crate) async fn connect(
@@ -186,14 +194,13 @@ impl Transport {
     }
 
     /// Asks whether the session has a SASL identity, as part of a dial.
-    ///
-    /// Returns `None` for a server before 3.7, which has no `whoAmI` and closes the connection.
-    pub(crate) async fn has_sasl_identity(&mut self) -> Result<Option<bool>, ConnectError> {
+    pub(crate) async fn sasl_identity(&mut self) -> Result<SaslIdentity, ConnectError> {
         tokio::select! {
             biased;
             users = until_admitted(|| self.client.client.list_auth_users()) => match users {
-                Ok(users) => Ok(Some(users.iter().any(|user| user.scheme() == "sasl"))),
-                Err(zk::Error::Unimplemented) => Ok(None),
+                Ok(users) if users.iter().any(|user| user.scheme() == "sasl") => Ok(SaslIdentity::Present),
+                Ok(_) => Ok(SaslIdentity::Missing),
+                Err(zk::Error::Unimplemented) => Ok(SaslIdentity::Unknown),
                 Err(err) => Err(connect_error(err)),
             },
             _ = self.states.changed() => Err(connect_error(zk::Error::ConnectionLoss)),

@@ -26,7 +26,8 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::client::{
-    ClientHandle, ConnectError, Handshake, ResumeToken, Sasl, Transport, Tunnel, Unprepared,
+    ClientHandle, ConnectError, Handshake, ResumeToken, Sasl, SaslIdentity, Transport, Tunnel,
+    Unprepared,
 };
 use super::keeper::Keeper;
 use crate::conn::options::SessionOptions;
@@ -56,8 +57,12 @@ const REJECTIONS_OF_ONLY_ADDRESS: u32 = 4;
 const NEW_SESSION_WAIT: Duration = Duration::from_secs(3);
 /// How long to probe the servers of a silent connection.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time between two searches for a writable server, and the limit for each.
-const WRITABLE_SEARCH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+/// The time between two searches for a writable server.
+const WRITABLE_SEARCH_PAUSE: Duration = Duration::from_secs(1);
+/// How long each such search may take.
+const WRITABLE_SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
+/// How many attempts should fit into one session timeout.
+const ATTEMPTS_PER_TIMEOUT: u32 = 3;
 /// How long to wait for the versions of the servers.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -193,7 +198,7 @@ pub(super) async fn dial(
         let contact = servers.handshakes.with(&server);
         let wait = match dial.wanted {
             // A short session needs time for another connection.
-            WantedSession::Resume(_, granted) => contact.wait().min(granted / 3),
+            WantedSession::Resume(_, granted) => contact.wait().min(granted / ATTEMPTS_PER_TIMEOUT),
             WantedSession::First | WantedSession::Next => contact.wait(),
         };
         let start = Moment::now();
@@ -249,7 +254,8 @@ impl Dial<'_> {
                 continue;
             };
             // A short session needs time for other servers, unless attempts have been too short already.
-            let longest = (self.wanted.timeout(self.options) / 3).max(handshakes.session_wait());
+            let longest = (self.wanted.timeout(self.options) / ATTEMPTS_PER_TIMEOUT)
+                .max(handshakes.session_wait());
             let wait = (wait + server.round_trips()).min(longest);
             match self.attempt(&server, wait).await {
                 Ok(dialled) if is_serving => return Ok(dialled),
@@ -487,10 +493,9 @@ async fn survey_all(servers: &Servers, limit: Duration) -> ProbeSummary {
 
 /// Probes the servers until one of them has a quorum.
 pub(super) async fn until_writable(servers: &Servers) {
-    let (pause, limit) = WRITABLE_SEARCH;
     loop {
-        sleep(pause).await;
-        if survey_all(servers, limit).await.is_serving {
+        sleep(WRITABLE_SEARCH_PAUSE).await;
+        if survey_all(servers, WRITABLE_SEARCH_TIMEOUT).await.is_serving {
             return;
         }
     }
@@ -574,16 +579,17 @@ async fn open(
     let handshake = Handshake { timeout: wanted.timeout(options), resume, sasl, allow_read_only };
     let (mut transport, mut sent) = connect(server, options, handshake).await?;
     if sasl.is_some() && !wanted.is_shortened_by(&transport.client) {
-        match transport.has_sasl_identity().await? {
-            Some(true) => {}
-            Some(false) => {
+        match transport.sasl_identity().await? {
+            SaslIdentity::Present => {}
+            SaslIdentity::Missing => {
                 // A resumed session must stay alive for the other servers.
                 if resume.is_none() {
                     transport.close().await;
                 }
                 return Err(ConnectError::Anonymous);
             }
-            None => {
+            SaslIdentity::Unknown => {
+                // The server closes this connection. The session survives that, unless it is read-only.
                 let token = transport.client.resume_token();
                 let resume = (!transport.client.is_read_only()).then_some(&token);
                 drop(transport);
@@ -595,6 +601,7 @@ async fn open(
     let is_shortened = wanted.is_shortened_by(&transport.client);
     if !matches!(wanted, WantedSession::First) && !is_shortened && !transport.client.is_read_only()
     {
+        // After a commit, this server cannot show older data than the previous one did.
         sent = Moment::now();
         transport.commit().await?;
     }
