@@ -18,7 +18,9 @@ use crate::runtime::backoff::Backoff;
 use crate::tree::read::read_batch;
 
 use super::list::decode;
-use super::sequence_numbers::{ACK, GROUP, NODE, number_in, number_of_group, overflow_error};
+use super::sequence_numbers::{
+    ACK, GROUP, NODE, SequenceNumber, number_in, number_of_group, overflow_error,
+};
 
 /// The pauses after failed attempts to delete a group.
 const CLEANUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -68,7 +70,7 @@ impl GroupNodes {
         let mut nodes = GroupNodes::default();
         for name in names {
             if let Some(number) = number_in(name, NODE) {
-                let number = number.ok_or_else(|| overflow_error(&path.child(name)))?;
+                let number = number.valid().ok_or_else(|| overflow_error(&path.child(name)))?;
                 nodes.members.push((name.clone(), number));
             } else if number_in(name, ACK).is_some() {
                 nodes.acks.push(name.clone());
@@ -152,8 +154,8 @@ impl GroupsView {
             match number_of_group(name) {
                 None => {}
                 Some(_) if own == Some(&path) => {}
-                Some(Some(_)) => paths.push(path),
-                Some(None) => return Err(overflow_error(&path)),
+                Some(SequenceNumber::Valid(_)) => paths.push(path),
+                Some(SequenceNumber::Overflowed) => return Err(overflow_error(&path)),
             }
         }
         // The data is read first. No member joins after the publication, so a listed member that is not among
@@ -218,7 +220,8 @@ impl GroupsView {
         options: CreateOptions,
         tried_count: &mut Option<i32>,
     ) -> (ZkPath, Multi) {
-        let numbers = self.groups.iter().filter_map(|group| number_of_group(group.path.name())?);
+        let numbers =
+            self.groups.iter().filter_map(|group| number_of_group(group.path.name())?.valid());
         let taken: Vec<i32> = numbers.collect();
         let mut count = creations(&self.base);
         let is_negative = *tried_count == Some(count);

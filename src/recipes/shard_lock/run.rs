@@ -113,7 +113,8 @@ impl ShardLock {
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
     ) -> Result<Option<T>> {
         loop {
-            let Some((ended, was_signalled)) = run_work_once(&guard, work, stop.as_mut()).await
+            let Some(WorkOutcome { ended, was_signalled }) =
+                run_work_once(&guard, work, stop.as_mut()).await
             else {
                 return Ok(None);
             };
@@ -122,27 +123,42 @@ impl ShardLock {
                 Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
             let keeps_range = ended.is_continue() && !was_signalled;
-            let reshard = tokio::select! {
+            let next = tokio::select! {
                 biased;
-                () = std::future::ready(()), if stop.is_terminated() => None,
-                () = stop.as_mut() => None,
-                asked = guard.requested(), if keeps_range => Some(asked.map(|()| true)),
-                reshard = is_reshard_requested(&guard), if !keeps_range => Some(reshard),
+                // A fused future that has completed stays pending.
+                () = std::future::ready(()), if stop.is_terminated() => Ok(AfterWork::Stop),
+                () = stop.as_mut() => Ok(AfterWork::Stop),
+                asked = guard.requested(), if keeps_range => asked.map(|()| AfterWork::Reshard),
+                checked = check_for_reshard(&guard), if !keeps_range => checked,
             };
             // Without an ack, others take over what this work has left, even if this worker dies.
-            let (released, result) = match (reshard, ended) {
-                (Some(Ok(false)), ControlFlow::Break(result)) if !was_signalled => {
+            let (released, result) = match (next, ended) {
+                (Ok(AfterWork::NoReshard), ControlFlow::Break(result)) if !was_signalled => {
                     (guard.ack().await, Ok(Some(result)))
                 }
                 // A reshard is no longer requested, so the work continues on this range.
-                (Some(Ok(false)), _) => continue,
-                (Some(Ok(true)), _) if !was_signalled => (guard.ack().await, Ok(None)),
-                (Some(Ok(true)) | None, _) => (guard.release().await, Ok(None)),
-                (Some(Err(err)), _) => (guard.release().await, Err(err.with_op(OP))),
+                (Ok(AfterWork::NoReshard), _) => continue,
+                (Ok(AfterWork::Reshard), _) if !was_signalled => (guard.ack().await, Ok(None)),
+                (Ok(AfterWork::Reshard | AfterWork::Stop), _) => (guard.release().await, Ok(None)),
+                (Err(err), _) => (guard.release().await, Err(err.with_op(OP))),
             };
             return unless_lost(released, result);
         }
     }
+}
+
+/// How one call of the work has ended.
+struct WorkOutcome<T> {
+    ended: Result<ControlFlow<T>>,
+    /// Whether a shutdown or a reshard was signalled meanwhile, so that the work may be unfinished.
+    was_signalled: bool,
+}
+
+/// What is requested of a worker after its work has returned.
+enum AfterWork {
+    Stop,
+    Reshard,
+    NoReshard,
 }
 
 /// Discards `result` if the release has discovered a loss, which may have happened during the work.
@@ -150,13 +166,12 @@ fn unless_lost<T>(released: Released, result: Result<Option<T>>) -> Result<Optio
     if released == Released::WasLost { Ok(None) } else { result }
 }
 
-/// Does the work once. Returns its result, and whether a shutdown or a reshard was signalled meanwhile. `None`
-/// if the range was lost; then the work is dropped.
+/// Does the work once. Returns `None` if the range was lost; then the work is dropped.
 async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     guard: &ShardGuard,
     work: &mut impl FnMut(Shard) -> F,
     stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
-) -> Option<(Result<ControlFlow<T>>, bool)> {
+) -> Option<WorkOutcome<T>> {
     let signal = watch::Sender::new(false);
     let shard = guard.shard().with_signal(signal.clone());
     // The run watches for a reshard, because a busy loop drops each `Shard::stopped` before any reply arrives.
@@ -172,15 +187,17 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     let ended = signal_on_stop(must_stop, &signal, working).await.ok()?;
     let ended = work_result(ended, guard.lock_path(), &signal);
     // This also stops the tasks that the work has spawned.
-    Some((ended, signal.send_replace(true)))
+    Some(WorkOutcome { ended, was_signalled: signal.send_replace(true) })
 }
 
-/// Whether a reshard is requested. Transient errors do not end a range that is held.
-async fn is_reshard_requested(guard: &ShardGuard) -> Result<bool> {
+/// Checks whether a reshard is requested. Transient errors do not end a range that is held.
+async fn check_for_reshard(guard: &ShardGuard) -> Result<AfterWork> {
     loop {
         match guard.check().await {
             Err(err) if guard.is_valid() && err.is_transient() => sleep(RETRY_PAUSE).await,
-            checked => return checked,
+            Err(err) => return Err(err),
+            Ok(true) => return Ok(AfterWork::Reshard),
+            Ok(false) => return Ok(AfterWork::NoReshard),
         }
     }
 }

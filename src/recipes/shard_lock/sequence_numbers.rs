@@ -10,32 +10,50 @@ pub(super) const ACK: &str = "ack-";
 /// The prefix of names with an id, by which the owner finds its node after a lost reply.
 const PROTECTED_PREFIX: &str = "_c_";
 
-/// The number in the name of a member; `None` for other names, and after an overflow.
-pub(super) fn member_number(name: &str) -> Option<i32> {
-    number_in(name, NODE).flatten()
+/// The sequence number at the end of a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SequenceNumber {
+    Valid(i32),
+    /// It is negative or too large, so it no longer shows the order of creation.
+    Overflowed,
 }
 
-/// Parses the number in a group's name. `None` for other names, `Some(None)` if the counter has overflowed.
-pub(super) fn number_of_group(name: &str) -> Option<Option<i32>> {
+impl SequenceNumber {
+    pub(super) fn valid(self) -> Option<i32> {
+        match self {
+            SequenceNumber::Valid(number) => Some(number),
+            SequenceNumber::Overflowed => None,
+        }
+    }
+}
+
+/// The number in the name of a member; `None` for other names, and after an overflow.
+pub(super) fn member_number(name: &str) -> Option<i32> {
+    number_in(name, NODE)?.valid()
+}
+
+/// Parses the number in a group's name. `None` for other names.
+pub(super) fn number_of_group(name: &str) -> Option<SequenceNumber> {
     number_of(name.strip_prefix(GROUP)?)
 }
 
-/// Parses the number in `<stem>N` or `_c_<id>-<stem>N`. `None` for other names, `Some(None)` if the counter
-/// has overflowed.
-pub(super) fn number_in(name: &str, stem: &str) -> Option<Option<i32>> {
+/// Parses the number in `<stem>N` or `_c_<id>-<stem>N`. `None` for other names.
+pub(super) fn number_in(name: &str, stem: &str) -> Option<SequenceNumber> {
     let (before, text) = name.rsplit_once(stem)?;
     let id = before.strip_prefix(PROTECTED_PREFIX).and_then(|id| id.strip_suffix('-'));
     let is_valid_prefix = before.is_empty() || id.is_some_and(|id| !id.is_empty());
     is_valid_prefix.then(|| number_of(text)).flatten()
 }
 
-/// Parses a sequence number. `None` for other text, `Some(None)` if the counter has overflowed.
-fn number_of(text: &str) -> Option<Option<i32>> {
+/// Parses a sequence number. `None` for other text.
+fn number_of(text: &str) -> Option<SequenceNumber> {
+    // Servers print the number as `%010d`.
     let digits = text.strip_prefix('-').unwrap_or(text);
     if digits.len() < 10 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    Some(text.parse().ok().filter(|number| *number >= 0))
+    let number = text.parse::<i32>().ok().filter(|number| *number >= 0);
+    Some(number.map_or(SequenceNumber::Overflowed, SequenceNumber::Valid))
 }
 
 /// Returns the error for a sequence counter that has overflowed.
@@ -50,8 +68,8 @@ mod tests {
 
     #[test]
     fn plain_and_protected_names_are_parsed() {
-        assert_eq!(number_of_group("group-0000000007"), Some(Some(7)));
-        assert_eq!(number_of_group("group--2147483648"), Some(None));
+        assert_eq!(number_of_group("group-0000000007"), Some(SequenceNumber::Valid(7)));
+        assert_eq!(number_of_group("group--2147483648"), Some(SequenceNumber::Overflowed));
         for foreign in [
             "group-7",
             "group-",
