@@ -52,6 +52,7 @@ pub(super) struct Entrant<'a> {
 
 /// The directory and `ready` at one moment.
 struct EntryView {
+    /// `None` if the node is missing. It has no `Ready` data if another library has created it.
     ready: Option<(Stat, Option<Ready>)>,
     /// Reports the next change of `ready`.
     changed: Hint,
@@ -65,6 +66,15 @@ enum EntryStep {
     SteppedBack,
     ReadAgain,
     Wait,
+}
+
+/// What has ended the wait of an `Entrant`.
+enum Wakeup {
+    /// The node `ready` may have changed.
+    Ready(Option<EventKind>),
+    /// The list of members may have changed.
+    Members,
+    Timer,
 }
 
 impl<'a> Entrant<'a> {
@@ -82,7 +92,7 @@ impl<'a> Entrant<'a> {
         let session = barrier.conn.session(dir).await?;
         let conn = barrier.conn.clone().with_session(&session);
         let long_conn = with_long_timeout(&conn, &session);
-        let mut waited = false;
+        let mut has_awaited_deletion = false;
         let retry_until = Moment::after(session.timeout());
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
@@ -116,7 +126,7 @@ impl<'a> Entrant<'a> {
                 ErrorKind::OutcomeUnknown if !retry_until.is_past() => {}
                 ErrorKind::NodeExists => {
                     // It may belong to an earlier attempt of this process that was dropped.
-                    if waited || !is_deleted_soon(&conn, &session, own).await? {
+                    if has_awaited_deletion || !is_deleted_soon(&conn, &session, own).await? {
                         let node = conn.get(own).await;
                         let owner = node.ok().and_then(|node| Owner::parse(&node.data));
                         return Err(match owner {
@@ -124,7 +134,7 @@ impl<'a> Entrant<'a> {
                             None => err,
                         });
                     }
-                    waited = true;
+                    has_awaited_deletion = true;
                 }
                 _ => return Err(err),
             }
@@ -254,25 +264,28 @@ impl<'a> Entrant<'a> {
                 changed.due().await;
             }
         };
-        let (created, overdue) = tokio::select! {
+        let wakeup = tokio::select! {
             biased;
             err = self.waiter.lost() => return Err(err),
-            // `Created` proves that `ready` is newer than this party's node, even if it is deleted again.
-            event = changed.due() => (event == Some(EventKind::Created), false),
-            () = children_changed => (false, false),
-            () = sleep(recheck_interval(session)) => (false, true),
+            event = changed.due() => Wakeup::Ready(event),
+            () = children_changed => Wakeup::Members,
+            () = sleep(recheck_interval(session)) => Wakeup::Timer,
         };
-        self.was_ready |= created;
-        self.is_overdue |= overdue;
+        match wakeup {
+            // This proves that `ready` is newer than this party's node, even if it is deleted again.
+            Wakeup::Ready(Some(EventKind::Created)) => self.was_ready = true,
+            Wakeup::Ready(_) | Wakeup::Members => {}
+            Wakeup::Timer => self.is_overdue = true,
+        }
         Ok(())
     }
 
     /// Returns what to do next, and creates `ready` if all members are there.
     async fn decide(&mut self, view: &EntryView) -> Result<EntryStep> {
         let count = view.children.names.iter().filter(|name| *name != READY).count();
-        let own = self.waiter.stat.czxid;
+        let own_czxid = self.waiter.stat.czxid;
         match &view.ready {
-            Some((stat, ready)) if stat.czxid < own => {
+            Some((stat, ready)) if stat.czxid < own_czxid => {
                 return self.handle_old_ready(stat, ready.as_ref()).await;
             }
             Some((stat, Some(ready))) => return self.enter_by_ready(stat, ready),
@@ -282,33 +295,39 @@ impl<'a> Entrant<'a> {
             None if self.was_ready
                 && deletion_count(&view.children.stat)
                     != deletion_count(&self.first_listing(view).stat)
-                && may_have_missed_foreign_ready(own, self.first_listing(view), &view.children) =>
+                && may_have_missed_foreign_ready(
+                    own_czxid,
+                    self.first_listing(view),
+                    &view.children,
+                ) =>
             {
                 return self.enter_by_foreign_ready(view, None).await;
             }
             // A `ready` of this crate lists its members, and exists until the last of them has left.
             None => self.was_ready = false,
         }
-        let ours = self.barrier.parties;
-        if count < ours && (self.agreed || count == 1) {
+        let own_parties = self.barrier.parties;
+        if count < own_parties && (self.agreed || count == 1) {
             self.agreed = true;
             return Ok(EntryStep::Wait);
         }
-        let dir = (count >= ours).then(|| self.waiter.conn.get(self.dir).start());
+        let dir = (count >= own_parties).then(|| self.waiter.conn.get(self.dir).start());
         let mut members = members(&self.waiter.conn, self.dir, &view.children.names).await?;
         // The earlier members decide the number of parties. One of them alone may not know yet that others
         // disagree.
         let before = members.iter().filter(|member| member.czxid < self.waiter.stat.czxid);
         for parties in before.filter_map(|member| member.parties) {
-            if parties != ours {
+            if parties != own_parties {
                 return Err(self.disagreement_error(parties));
             }
         }
         self.agreed = true;
         // A later member that disagrees will leave.
-        members.retain(|member| member.parties.is_none_or(|parties| parties == ours));
-        let Some(dir) = dir.filter(|_| members.len() >= ours) else { return Ok(EntryStep::Wait) };
-        members.truncate(ours);
+        members.retain(|member| member.parties.is_none_or(|parties| parties == own_parties));
+        let Some(dir) = dir.filter(|_| members.len() >= own_parties) else {
+            return Ok(EntryStep::Wait);
+        };
+        members.truncate(own_parties);
         self.check_admitted(&members)?;
         // `ready` is created by the last member to arrive, or by the first by name. If it is overdue, any
         // member creates it.
