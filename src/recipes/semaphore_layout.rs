@@ -203,17 +203,18 @@ impl Semaphore {
             }
             return Err(err);
         }
-        let (leases, in_leases) =
+        let (leases, leases_wait) =
             self.queue_in(wait.path.child(CURATOR_LEASES), Layout::Curator, wait);
-        let dir = &in_leases.path;
+        let dir = &leases_wait.path;
         let stem = |id: &str| Ok(format!("_c_{id}-lease-"));
         let (mut waiter, first) =
-            leases.enter_as(&in_leases, stem, |conn| conn.children(dir).start()).await?;
+            leases.enter_as(&leases_wait, stem, |conn| conn.children(dir).start()).await?;
         let own = curator_lease_number(waiter.path.name()).unwrap_or(0);
         // Curator counts all children. A later lease counts this one, so the mutex is not needed for safety.
         let is_ahead = |name: &&String| {
             curator_lease_number(name).is_none_or(|other| distance(other, own) > 0)
         };
+        // The first listing has no watch, because a contender that finds a free permit needs none.
         let mut listing = first.map(|children| (children, None));
         loop {
             match listing {
@@ -230,6 +231,7 @@ impl Semaphore {
                     waiter.delete_node().await;
                     return Err(give_up(mutex, wait).await);
                 }
+                // It must wait, so it lists again with a watch.
                 Ok((_, None)) => {}
                 Ok((_, Some(hint))) => {
                     wait.set_wait_reason(format!("the limit of {} is reached", self.limit));
@@ -254,6 +256,7 @@ impl Semaphore {
         let mutex = self.acquire_mutex(wait, layout).await?;
         let conn = mutex.conn.clone();
         let session = mutex.session().clone();
+        // The first attempt sets no watch, because a contender that finds a free permit needs none.
         let mut is_watching = false;
         loop {
             if let Some(loss) = mutex.loss() {
@@ -273,7 +276,7 @@ impl Semaphore {
                     return Err(wait.error(ErrorKind::Revoked));
                 }
                 Some(Err(err)) => Some(err),
-                _ => match self.create_kazoo_lease(&mutex, wait).await {
+                None | Some(Ok(_)) => match self.create_kazoo_lease(&mutex, wait).await {
                     Ok(Some(waiter)) => return into_permit(waiter, mutex).await,
                     Ok(None) if !wait.may_wait => return Err(give_up(mutex, wait).await),
                     Ok(None) => None,
@@ -332,6 +335,7 @@ impl Semaphore {
                 None if kazoo_mutex(conn, wait).await?.is_some() => return Ok(found),
                 None => match store_first_limit(conn, wait, layout, self.limit, &found).await {
                     Err(err) if err.kind() != ErrorKind::OutcomeUnknown => return Err(err),
+                    // The next read shows which limit was stored, if any.
                     _ => {}
                 },
             }
@@ -356,9 +360,9 @@ impl Semaphore {
     /// holder of the mutex is then about to release it.
     async fn acquire_mutex(&self, wait: &WaitLimit, layout: Layout) -> Result<Guard> {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
-        let (queue, in_queue) = self.queue_in(dir, layout, wait);
+        let (queue, mutex_wait) = self.queue_in(dir, layout, wait);
         if wait.may_wait {
-            return queue.acquire(&in_queue).await;
+            return queue.acquire(&mutex_wait).await;
         }
         let leases = match layout {
             Layout::Curator => wait.path.child(CURATOR_LEASES),
@@ -368,7 +372,7 @@ impl Semaphore {
         let mut conflicts = 0;
         while !deadline.is_past() {
             // A failure that is recorded in `wait` would end it.
-            let mut once = WaitLimit::none(wait.op, in_queue.path.clone());
+            let mut once = WaitLimit::none(wait.op, mutex_wait.path.clone());
             once.may_wait = false;
             match queue.acquire(&once).await {
                 Err(_) if once.has_waited() => conflicts += 1,

@@ -91,7 +91,8 @@ impl<'a> ContenderName<'a> {
             let (before, sequence) =
                 if stem.is_empty() { ("", name) } else { name.rsplit_once(stem)? };
             let id = match head {
-                None => before.is_empty().then_some(None)?,
+                None if before.is_empty() => None,
+                None => return None,
                 Some(head) => Some(before.strip_prefix(head).filter(|id| !id.is_empty())?),
             };
             let names = *names;
@@ -110,10 +111,13 @@ pub(crate) fn sequence_of(text: &str) -> Option<i32> {
 /// The name of a contender's node without its number, with `id` if the system uses one. `None` if `role` is
 /// `Reader` or `Writer`, and the system has no read-write lock.
 pub(crate) fn stem(names: Layout, role: LockRole, id: &str) -> Option<String> {
-    let form = |role| FORMATS.iter().find(|form| (form.0, form.1) == (names, role));
+    let form =
+        |wanted| FORMATS.iter().find(|&&(layout, role, ..)| layout == names && role == wanted);
     let (.., head, stem) = match role {
         LockRole::Writer => {
-            form(LockRole::Reader).and(form(LockRole::Writer).or(form(LockRole::Lock)))?
+            // Only a system with readers has writers.
+            form(LockRole::Reader)?;
+            form(LockRole::Writer).or(form(LockRole::Lock))?
         }
         role => form(role)?,
     };
