@@ -123,6 +123,13 @@ impl PendingEvents {
     }
 }
 
+/// Which nodes a read has covered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadExtent {
+    ChangedNodes,
+    WholeSubtree,
+}
+
 impl Mirror {
     pub(super) fn new(conn: Arc<dyn Conn>, root: ZkPath, options: ViewOptions) -> Self {
         Mirror {
@@ -166,6 +173,7 @@ impl Mirror {
         let filter = self.filter.clone();
         let max_changed = self.options.max_nodes;
         tree.deliver_to(move |event| events.add(event, &filter, max_changed));
+        // The watch reports no earlier changes, so each session starts with a full read.
         pending.add(TreeEvent::Gap, &self.filter, max_changed);
         // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
         let conn = ScopedConn::new(self.conn.clone()).with_session(&session);
@@ -188,10 +196,11 @@ impl Mirror {
                 let found = found.await?;
                 let gains_access = self.nodes.read().gains_access(&found.nodes);
                 if gains_access {
+                    // No event reports the descendants of a node that has become readable.
                     pending.add(TreeEvent::Gap, &self.filter, max_changed);
                     continue;
                 }
-                self.update(found, false)?;
+                self.update(found, ReadExtent::ChangedNodes)?;
             }
             if next_reread.is_some_and(|due| due.is_past()) {
                 next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
@@ -226,7 +235,7 @@ impl Mirror {
     async fn reread(&self, conn: &dyn Conn) -> Result<Option<Moment>> {
         let mut found = read_all(conn, &self.filter, &self.options).await?;
         self.nodes.read().mark_missing_as_deleted(&mut found.nodes);
-        self.update(found, true)?;
+        self.update(found, ReadExtent::WholeSubtree)?;
         Ok(self.options.reread_every.map(Moment::after))
     }
 
@@ -241,10 +250,10 @@ impl Mirror {
         read.await
     }
 
-    /// Stores `found` and broadcasts the changes. `is_full_read` means that the whole subtree was read.
-    fn update(&self, found: FetchedNodes, is_full_read: bool) -> Result<()> {
+    /// Stores `found` and broadcasts the changes.
+    fn update(&self, found: FetchedNodes, extent: ReadExtent) -> Result<()> {
         let mut nodes = self.nodes.write();
-        if is_full_read {
+        if extent == ReadExtent::WholeSubtree {
             nodes.unreadable.clear();
         }
         nodes.unreadable.retain(|path, _| !has(&found.nodes, path));

@@ -172,8 +172,9 @@ struct ChangeReader {
     last: Option<ZkPath>,
     /// The state after these nodes.
     state: Option<State>,
-    /// The changes to report, and the number of those reported.
-    batch: (Arc<[Change]>, usize),
+    /// The changes to report.
+    batch: Arc<[Change]>,
+    next_in_batch: usize,
     receiver: broadcast::Receiver<Arc<[Change]>>,
     is_over: bool,
 }
@@ -186,14 +187,14 @@ impl ChangeReader {
         let state = Some(view.state());
         let receiver = view.0.mirror.changes.subscribe();
         drop(nodes);
-        let batch = (Arc::default(), 0);
         ChangeReader {
             view,
             is_started: false,
             snapshot,
             last: None,
             state,
-            batch,
+            batch: Arc::default(),
+            next_in_batch: 0,
             receiver,
             is_over: false,
         }
@@ -208,7 +209,10 @@ impl ChangeReader {
                 return None;
             }
             match self.receiver.recv().await {
-                Ok(batch) => self.batch = (batch, 0),
+                Ok(batch) => {
+                    self.batch = batch;
+                    self.next_in_batch = 0;
+                }
                 Err(broadcast::error::RecvError::Lagged(_)) => {
                     *self = ChangeReader::new(self.view.clone())
                 }
@@ -237,8 +241,8 @@ impl ChangeReader {
         if let Some(state) = self.state.take() {
             return Some(Change::State(self.view.0.mirror.filter.root.clone(), state));
         }
-        let change = self.batch.0.get(self.batch.1).cloned();
-        self.batch.1 += 1;
+        let change = self.batch.get(self.next_in_batch).cloned();
+        self.next_in_batch += 1;
         change
     }
 }
