@@ -183,6 +183,7 @@ impl Driver {
         for &(seq, mut load) in calls {
             let Some(job) = self.take_unsent(seq, now) else { continue };
             reads::merge(&job.request, &mut reads);
+            // The calls share one request, so only the first counts it.
             load.requests = usize::from(merged.is_empty());
             self.timer.schedule(job.request.deadline());
             self.calls.sent(seq, job, load, now);
@@ -194,7 +195,8 @@ impl Driver {
         let on_reply = move |result| {
             callback(move |driver| driver.on_merged_reply(&merged, &positions, now, result))
         };
-        self.await_reply(client.send(request, false, on_reply), now);
+        let watched = false;
+        self.await_reply(client.send(request, watched, on_reply), now);
     }
 
     fn await_reply(&mut self, reply: BoxFuture<'static, Signal>, now: Moment) {
@@ -251,6 +253,7 @@ impl Driver {
         let Some(watch_kind) = request.op.watch_kind() else { return Ok(false) };
         let id = OneShotId::new(path, watch_kind);
         if self.watches.reserve(&id) {
+            // A recursive watch that feeds this watch its events replaces the watch on the server.
             let is_fed = self.watches.is_fed(&id);
             if is_fed {
                 self.watches.feed_requested(path, seq);

@@ -167,16 +167,20 @@ impl Calls {
         // A task can have 1,000 idempotent writes in flight. Two conflict only on one node, and not if both overwrite it.
         // The index has the writes of all tasks, so a task with one call in flight is faster without it.
         if write.request.may_repeat() && !is_cautious && own.len() > 1 {
-            let rivals =
-                idempotent_keys(seq, &write.request).flat_map(|(path, only_overwrites, _)| {
-                    self.idempotent.range((path.clone(), false, 0)..(path, !only_overwrites, seq))
-                });
-            let earlier = rivals.filter(|(.., rival)| *rival < seq);
-            return earlier
-                .filter_map(|(.., rival)| self.in_flight.get(rival))
-                .any(|job| write.waits_for(job));
+            return self.waits_for_idempotent(seq, write);
         }
         (write.request.turn.is_some() || is_cautious) && waits_for_any(own)
+    }
+
+    /// Whether the idempotent `write`, the call `seq`, must wait for an earlier idempotent write to one of its nodes.
+    fn waits_for_idempotent(&self, seq: u64, write: &Job) -> bool {
+        let rivals = idempotent_keys(seq, &write.request).flat_map(|(path, only_overwrites, _)| {
+            // A node's overwrites sort last. The range ends before them if `write` is an overwrite, too.
+            let includes_overwrites = !only_overwrites;
+            self.idempotent.range((path.clone(), false, 0)..(path, includes_overwrites, seq))
+        });
+        let earlier = rivals.filter(|(.., rival)| *rival < seq);
+        earlier.filter_map(|(.., rival)| self.in_flight.get(rival)).any(|job| write.waits_for(job))
     }
 
     pub(crate) fn unsent(&self) -> &UnsentCalls<Sending> {

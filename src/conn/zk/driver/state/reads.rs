@@ -265,7 +265,7 @@ impl Reads {
 
     /// What is still known about the size of the reply to `job`.
     fn size(&self, job: &Job, now: Moment) -> ReplySize {
-        let holds = match job.state.size {
+        let is_valid = match job.state.size {
             ReplySize::Unknown => false,
             ReplySize::Requested(at) => at >= self.sizes_since,
             ReplySize::Known(SizeEstimate { at, .. }) => {
@@ -273,11 +273,12 @@ impl Reads {
                 at >= self.sizes_since && now <= at.plus(lifetime)
             }
         };
-        if holds {
+        if is_valid {
             job.state.size
         } else if self.multi_reads == MultiReads::BypassCache
             && !matches!(job.request.op, Op::ReadMany(_))
         {
+            // A gateway bounds the replies to single reads itself.
             ReplySize::Known(SizeEstimate { bytes: 0, at: now })
         } else {
             ReplySize::Unknown
@@ -342,6 +343,7 @@ impl Reads {
             if request.iter().map(|(_, load)| load.bytes).sum::<usize>() <= room {
                 return Some(request);
             }
+            // The other line must not take the room that this one waits for.
             room = 0;
         }
         None
@@ -629,10 +631,11 @@ pub(crate) fn join_stats(batch: &Request, stats: Vec<Result<Option<Stat>>>) -> R
 
 /// The bytes of `names` in a reply.
 fn list_bytes(names: &[String]) -> usize {
-    names.iter().map(|name| name.len() + 4).sum()
+    const LENGTH_PREFIX: usize = 4;
+    names.iter().map(|name| LENGTH_PREFIX + name.len()).sum()
 }
 
-/// The nodes that `reply` shows, and the bytes that a multi-read transfers for them; `None` unless it is from a read.
+/// The number of nodes that `reply` shows, and the bytes that a multi-read transfers for them; `None` unless it is from a read.
 fn measure(reply: &Reply) -> Option<(usize, usize)> {
     let of_result = |result: &ReadReply| match result {
         ReadReply::Node(node) => node.data.len(),
