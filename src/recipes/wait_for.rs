@@ -37,8 +37,8 @@ pub fn wait_for<'a>(
     Wait::new("wait", &path.into_path(), async move |limit| {
         loop {
             let err = match check_or_wait(&conn, &limit, &is_met).await {
-                Ok(Check::Met(node)) => return Ok(node),
-                Ok(Check::Again) => continue,
+                Ok(ConditionCheck::Met(node)) => return Ok(node),
+                Ok(ConditionCheck::Repeat) => continue,
                 Err(err) => err,
             };
             limit.set_timeout_error(err.clone().with_op(limit.op));
@@ -48,11 +48,11 @@ pub fn wait_for<'a>(
 }
 
 /// The result of `check_or_wait`.
-enum Check {
+enum ConditionCheck {
     /// The condition is met by this node, or by its absence.
     Met(Option<Node>),
     /// The node may have changed, so the caller must check again.
-    Again,
+    Repeat,
 }
 
 /// Reads the node and checks the condition. If it is not met, waits until the node may have changed.
@@ -60,7 +60,7 @@ async fn check_or_wait(
     conn: &dyn Conn,
     limit: &WaitLimit,
     is_met: &(impl Fn(Option<&Node>) -> bool + Sync),
-) -> Result<Check> {
+) -> Result<ConditionCheck> {
     let path = &limit.path;
     let (node, changed) = match watched_read::get(conn, path.clone()).await {
         Ok((node, changed)) => (Some(node), changed),
@@ -68,18 +68,18 @@ async fn check_or_wait(
             match watched_read::exists(conn, path.clone()).await? {
                 (None, changed) => (None, changed),
                 // It was created meanwhile.
-                (Some(_), _) => return Ok(Check::Again),
+                (Some(_), _) => return Ok(ConditionCheck::Repeat),
             }
         }
         Err(err) => return Err(err),
     };
     if is_met(node.as_ref()) {
-        return Ok(Check::Met(node));
+        return Ok(ConditionCheck::Met(node));
     }
     limit.set_wait_reason(match node {
         None => "the node does not exist".to_string(),
         Some(node) => format!("the node exists, with version {}", node.stat.version),
     });
     watched_read::wait_for_change(&conn.session(path).await?, [changed]).await;
-    Ok(Check::Again)
+    Ok(ConditionCheck::Repeat)
 }

@@ -213,7 +213,7 @@ impl CachedConn {
         let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);
         let freshness: Vec<_> = hits
             .iter()
-            .map(|hit| hit.as_ref().map_or(Freshness::FROM_SERVER, Hit::freshness))
+            .map(|hit| hit.as_ref().map_or(ReplyFreshness::FROM_SERVER, Hit::freshness))
             .collect();
         self.0.fetch_missing(&request, reads, hits).and_then(move |reply| {
             let Reply::Many(replies) = reply else {
@@ -268,24 +268,24 @@ struct Hit {
 }
 
 impl Hit {
-    fn freshness(&self) -> Freshness {
-        Freshness { is_cached: true, age: self.age, is_reachable: self.is_reachable }
+    fn freshness(&self) -> ReplyFreshness {
+        ReplyFreshness { is_cached: true, age: self.age, is_reachable: self.is_reachable }
     }
 }
 
 /// The fields of a [`CachedReply`] that are known before the reply itself.
 #[derive(Clone, Copy)]
-struct Freshness {
+struct ReplyFreshness {
     is_cached: bool,
     age: Duration,
     is_reachable: bool,
 }
 
-impl Freshness {
+impl ReplyFreshness {
     const FROM_SERVER: Self = Self { is_cached: false, age: Duration::ZERO, is_reachable: true };
 
     fn attach_to(self, reply: ReadReply) -> CachedReply {
-        let Freshness { is_cached, age, is_reachable } = self;
+        let ReplyFreshness { is_cached, age, is_reachable } = self;
         CachedReply { reply, is_cached, age, is_reachable }
     }
 }
@@ -300,7 +300,7 @@ impl ReplySource {
     fn into_reply(self, read: Read) -> Pending<CachedReply> {
         let (freshness, reply) = match self {
             ReplySource::Memory(hit) => (hit.freshness(), Pending::ready(hit.reply)),
-            ReplySource::Servers(reply) => (Freshness::FROM_SERVER, reply),
+            ReplySource::Servers(reply) => (ReplyFreshness::FROM_SERVER, reply),
         };
         reply.and_then(move |reply| Ok(freshness.attach_to(read.reply(reply)?)))
     }

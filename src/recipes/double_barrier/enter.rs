@@ -52,7 +52,7 @@ pub(super) struct Entrant<'a> {
 
 /// The directory and `ready` at one moment.
 struct EntryView {
-    /// `None` if the node is missing. It has no `Ready` data if another library has created it.
+    /// `None` if the node is missing. It has no `Ready` if its data is unreadable or another library's.
     ready: Option<(Stat, Option<Ready>)>,
     /// Reports the next change of `ready`.
     changed: Hint,

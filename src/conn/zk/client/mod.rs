@@ -49,6 +49,6 @@ pub(super) use adapter::{ClientHandle, ResumeToken, ServerReply};
 pub(super) use convert::{ConnectError, is_throttled};
 pub(super) use sasl::{Sasl, Unprepared};
 pub(super) use traffic::TrafficMark;
-pub(super) use transport::{BreakCause, Handshake, SaslIdentity, Transport};
+pub(super) use transport::{BreakCause, Handshake, SaslIdentityCheck, Transport};
 pub(super) use tunnel::Tunnel;
 pub(super) use watchers::{NodeEvent, PendingEvent, ServerWatch, TreeWatcher};

@@ -121,7 +121,7 @@ async fn run_until_break(
 }
 
 /// Whether SASL has given a session an identity.
-pub(crate) enum SaslIdentity {
+pub(crate) enum SaslIdentityCheck {
     Present,
     Missing,
     /// A server before 3.7 has no `whoAmI`, and closes the connection when it is asked.
@@ -194,13 +194,13 @@ impl Transport {
     }
 
     /// Asks whether the session has a SASL identity, as part of a dial.
-    pub(crate) async fn sasl_identity(&mut self) -> Result<SaslIdentity, ConnectError> {
+    pub(crate) async fn sasl_identity(&mut self) -> Result<SaslIdentityCheck, ConnectError> {
         tokio::select! {
             biased;
             users = until_admitted(|| self.client.client.list_auth_users()) => match users {
-                Ok(users) if users.iter().any(|user| user.scheme() == "sasl") => Ok(SaslIdentity::Present),
-                Ok(_) => Ok(SaslIdentity::Missing),
-                Err(zk::Error::Unimplemented) => Ok(SaslIdentity::Unknown),
+                Ok(users) if users.iter().any(|user| user.scheme() == "sasl") => Ok(SaslIdentityCheck::Present),
+                Ok(_) => Ok(SaslIdentityCheck::Missing),
+                Err(zk::Error::Unimplemented) => Ok(SaslIdentityCheck::Unknown),
                 Err(err) => Err(connect_error(err)),
             },
             _ = self.states.changed() => Err(connect_error(zk::Error::ConnectionLoss)),

@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::client::{
-    ClientHandle, ConnectError, Handshake, ResumeToken, Sasl, SaslIdentity, Transport, Tunnel,
+    ClientHandle, ConnectError, Handshake, ResumeToken, Sasl, SaslIdentityCheck, Transport, Tunnel,
     Unprepared,
 };
 use super::keeper::Keeper;
@@ -580,15 +580,15 @@ async fn open(
     let (mut transport, mut sent) = connect(server, options, handshake).await?;
     if sasl.is_some() && !wanted.is_shortened_by(&transport.client) {
         match transport.sasl_identity().await? {
-            SaslIdentity::Present => {}
-            SaslIdentity::Missing => {
+            SaslIdentityCheck::Present => {}
+            SaslIdentityCheck::Missing => {
                 // A resumed session must stay alive for the other servers.
                 if resume.is_none() {
                     transport.close().await;
                 }
                 return Err(ConnectError::Anonymous);
             }
-            SaslIdentity::Unknown => {
+            SaslIdentityCheck::Unknown => {
                 // The server closes this connection. The session survives that, unless it is read-only.
                 let token = transport.client.resume_token();
                 let resume = (!transport.client.is_read_only()).then_some(&token);
