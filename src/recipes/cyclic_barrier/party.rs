@@ -47,6 +47,14 @@ struct Arrived {
     is_confirmed: bool,
 }
 
+/// Why `break_if_gone` has not failed with `Broken`.
+enum SuspectCheck {
+    /// The suspect's node exists, or there is no suspect.
+    NobodyGone,
+    /// The caller must read the state again.
+    StateOutdated,
+}
+
 impl Party {
     pub(super) async fn new(barrier: &CyclicBarrier, limit: WaitLimit) -> Result<Self> {
         if barrier.parties == 0 {
@@ -68,7 +76,8 @@ impl Party {
     /// parties that were still missing after it.
     pub(super) async fn run(&mut self) -> Result<usize> {
         let passed = self.arrive_and_wait().await;
-        if passed.as_ref().map_or_else(|err| err.kind() == ErrorKind::Broken, |_| true) {
+        // A generation that has opened or is broken leaves nothing for `give_up` or `Drop` to break.
+        if passed.as_ref().err().is_none_or(|err| err.kind() == ErrorKind::Broken) {
             self.arrived = None;
         }
         passed
@@ -105,7 +114,10 @@ impl Party {
             }
             let Some(position) = state.position(&self.own.id) else {
                 match self.arrive(node, &state).await? {
-                    Some(next) => (written, conflicts) = (Some(next), 0),
+                    Some(next) => {
+                        written = Some(next);
+                        conflicts = 0;
+                    }
                     None => conflicts += 1,
                 }
                 continue;
@@ -113,17 +125,22 @@ impl Party {
             let barrier_id = state.id;
             let generation = state.generation;
             self.arrived = Some(Arrived { barrier_id, generation, position, is_confirmed: true });
-            let watched = async {
-                if let Some(gone) = self.watch(&state, position).await? {
-                    // If the generation has ended meanwhile, this only reads the new state.
-                    written = Some(self.break_generation(&gone.gone_reason()).await?);
-                }
-                Ok(())
-            };
-            if let Err(err) = watched.await {
-                self.pause_after(err).await?;
+            match self.watch_and_break(&state, position).await {
+                Ok(next) => written = next,
+                Err(err) => self.pause_after(err).await?,
             }
         }
+    }
+
+    /// Waits until something may have changed. If a party is gone, breaks the generation and returns the new state.
+    async fn watch_and_break(
+        &self,
+        state: &CyclicState,
+        position: usize,
+    ) -> Result<Option<(Node, CyclicState)>> {
+        let Some(gone) = self.watch(state, position).await? else { return Ok(None) };
+        // If the generation has ended meanwhile, this only reads the new state.
+        self.break_generation(&gone.gone_reason()).await.map(Some)
     }
 
     /// The index of this party's arrival if its generation has opened. `None` if the party waits or has not
@@ -178,10 +195,9 @@ impl Party {
             // Dead parties do not count for a disagreement. Checking the newest is enough: if it is alive, it
             // detects earlier deaths.
             let newest = state.arrived.last().filter(|_| !state.tolerate_failures);
-            return if self.break_if_gone(&node, state, newest).await? {
-                Ok(None)
-            } else {
-                Err(self.disagreement_error(state))
+            return match self.break_if_gone(&node, state, newest).await? {
+                SuspectCheck::StateOutdated => Ok(None),
+                SuspectCheck::NobodyGone => Err(self.disagreement_error(state)),
             };
         }
         let state = state.clone().with_settings_of(&self.barrier);
@@ -192,15 +208,18 @@ impl Party {
         let position = state.arrived.len();
         let arrived =
             Arrived { barrier_id, generation: state.generation, position, is_confirmed: false };
+        // This precedes the write, so that `Drop` cleans up if the wait is cancelled during it.
         let before = self.arrived.replace(arrived);
         let Err(err) = self.barrier.conn.multi(ops).await else {
             self.arrived = Some(Arrived { is_confirmed: true, ..arrived });
             return Ok(Some((node, next)));
         };
-        if err.index().is_some() || err.kind() == ErrorKind::NotSent {
+        let is_unapplied = err.index().is_some() || err.kind() == ErrorKind::NotSent;
+        if is_unapplied {
             self.arrived = before;
         }
         match (err.kind(), err.index()) {
+            // The first operation sets the state, which another client has changed or deleted.
             (ErrorKind::BadVersion | ErrorKind::NoNode, Some(0)) => {}
             // A party that had arrived is gone, and no other party has noticed it yet.
             (ErrorKind::NoNode, Some(index)) => {
@@ -254,24 +273,22 @@ impl Party {
     }
 
     /// Breaks the generation if the node of `suspect` is deleted, and then fails with `Broken`.
-    ///
-    /// Returns `false` if the node exists or there is no suspect, and `true` if the state must be read again.
     async fn break_if_gone(
         &self,
         node: &Node,
         state: &CyclicState,
         suspect: Option<&Arrival>,
-    ) -> Result<bool> {
-        let Some(suspect) = suspect else { return Ok(false) };
+    ) -> Result<SuspectCheck> {
+        let Some(suspect) = suspect else { return Ok(SuspectCheck::NobodyGone) };
         // The node existed at the version of `state`, so a missing node was deleted since.
         if self.barrier.conn.exists(self.party_path(suspect)).await?.is_some() {
-            return Ok(false);
+            return Ok(SuspectCheck::NobodyGone);
         }
         let why = suspect.gone_reason();
         if self.barrier.write(&self.limit.path, node, state, &state.to_broken(&why)).await? {
             Err(self.broken_error(&why))
         } else {
-            Ok(true)
+            Ok(SuspectCheck::StateOutdated)
         }
     }
 
@@ -363,17 +380,7 @@ impl Party {
         let why = format!("{} gave up", self.own.who);
         let mut pauses = ABANDON_BACKOFF;
         loop {
-            let ended = async {
-                match self.break_generation(&why).await {
-                    // After `BadData` or `NoAuth` the state cannot be written. The node is deleted anyway,
-                    // so that other parties see that this one is gone.
-                    Err(err) if !matches!(err.kind(), ErrorKind::BadData | ErrorKind::NoAuth) => {
-                        Err(err)
-                    }
-                    _ => self.barrier.conn.delete(self.party_path(&self.own), Version::Any).await,
-                }
-            };
-            match ended.await.map_err(|err| err.kind()) {
+            match self.break_and_leave(&why).await.map_err(|err| err.kind()) {
                 // If failures are tolerated, any session will do.
                 Err(ErrorKind::SessionExpired) if !self.barrier.tolerant => return,
                 Ok(())
@@ -386,6 +393,16 @@ impl Party {
                 ) => return,
                 Err(_) => sleep(pauses.next_delay()).await,
             }
+        }
+    }
+
+    /// One attempt of `abandon`.
+    async fn break_and_leave(&self, why: &str) -> Result<()> {
+        match self.break_generation(why).await {
+            // After `BadData` or `NoAuth` the state cannot be written. The node is deleted anyway,
+            // so that other parties see that this one is gone.
+            Err(err) if !matches!(err.kind(), ErrorKind::BadData | ErrorKind::NoAuth) => Err(err),
+            _ => self.barrier.conn.delete(self.party_path(&self.own), Version::Any).await,
         }
     }
 
