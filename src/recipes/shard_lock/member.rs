@@ -91,6 +91,15 @@ struct MemberList {
     members: Vec<i32>,
 }
 
+/// What the leader has read of its own group.
+enum OwnGroup {
+    /// The wait for more members is still to come.
+    NotRead,
+    /// Another leader has published it, and that list counts.
+    Published,
+    Unpublished(MemberList),
+}
+
 /// How long to wait for the deletion of this worker's node before the next join.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -171,8 +180,9 @@ impl<'a> GroupMember<'a> {
             Some(0) => self.lead().await,
             Some(position) => {
                 self.has_waited = false;
-                let before = self.group.child(&nodes.members[position - 1].0);
-                self.follow(&before, position).await
+                let (predecessor, _) = &nodes.members[position - 1];
+                let predecessor = self.group.child(predecessor);
+                self.follow(&predecessor, position).await
             }
         }
     }
@@ -266,11 +276,8 @@ impl GroupMember<'_> {
             }
             // The groups and the members are read in one round trip. The publication depends on both reads, so
             // a change in between makes it fail.
-            let member_list = async {
-                if self.has_waited { self.member_list().await.map(Some) } else { Ok(None) }
-            };
             let view = GroupsView::of(&self.waiter.conn, self.base(), Some(&self.group));
-            let (view, member_list) = tokio::try_join!(view, member_list)?;
+            let (view, own_group) = tokio::try_join!(view, self.read_own_group())?;
             let Some(view) = view else { return Err(self.waiter.why_missing().await) };
             if let Some(held) = view.held_group() {
                 self.older_ranges_ended = false;
@@ -281,22 +288,23 @@ impl GroupMember<'_> {
             if view.has_waiters_before(&self.group) {
                 return Ok(MemberStep::JoinEarlier);
             }
-            match member_list {
-                // Another leader has published the group.
-                Some(None) => return self.read_published().await,
-                Some(Some(member_list)) => return self.publish(&view, member_list).await,
+            match own_group {
+                OwnGroup::Published => return self.read_published().await,
+                OwnGroup::Unpublished(members) => return self.publish(&view, members).await,
                 // No older range is held, so the wait for more members can begin.
-                None => self.older_ranges_ended = true,
+                OwnGroup::NotRead => self.older_ranges_ended = true,
             }
         }
     }
 
-    /// Reads the live members of this worker's group. Returns `None` if the group is already published.
-    async fn member_list(&self) -> Result<Option<MemberList>> {
+    /// Reads the live members of this worker's group, once the wait for more members is over.
+    async fn read_own_group(&self) -> Result<OwnGroup> {
+        if !self.has_waited {
+            return Ok(OwnGroup::NotRead);
+        }
         let Children { names, stat } = self.waiter.conn.children(&self.group).await?;
-        // Another leader has published it: that list counts.
         if stat.data_length > 0 {
-            return Ok(None);
+            return Ok(OwnGroup::Published);
         }
         let mut nodes = GroupNodes::of(&self.group, &names)?.members;
         let paths = nodes.iter().map(|(name, _)| self.group.child(name));
@@ -313,7 +321,7 @@ impl GroupMember<'_> {
             }
         }
         nodes.retain(|(name, _)| !gone.contains(&name.as_str()));
-        Ok(Some(MemberList {
+        Ok(OwnGroup::Unpublished(MemberList {
             stat,
             members: nodes.into_iter().map(|(_, number)| number).collect(),
         }))
@@ -338,7 +346,7 @@ impl GroupMember<'_> {
     ) -> Result<MemberStep> {
         // Rewriting the path's data unchanged raises its version, so a publication based on an older read
         // fails.
-        let kept = match view.base.data_length {
+        let base_data = match view.base.data_length {
             0 => Bytes::new(),
             _ => {
                 let base = self.waiter.conn.get(self.base()).await?;
@@ -350,7 +358,7 @@ impl GroupMember<'_> {
         };
         let mut steps = Multi::new().check(&self.waiter.path, Version::Any).set(
             self.base(),
-            kept,
+            base_data,
             Version::Exact(view.base.version),
         );
         // The stat shows only 31 bits of the sequence counter. The counter is past this worker's number, so a
