@@ -26,6 +26,8 @@ use crate::runtime::backoff::{self, Backoff};
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// The pause before a member restores contents that another client has overwritten.
 const RESTORE_PAUSE: Duration = Duration::from_millis(100);
+/// How often a failed read of the contents is repeated in one session timeout.
+const READ_RETRIES_PER_TIMEOUT: u32 = 6;
 
 /// A request of the guard to set the contents. The task does the write, so that no later node has older contents.
 #[derive(Debug)]
@@ -40,8 +42,8 @@ pub(super) struct PidTask {
     path: ZkPath,
     /// The limit of the wait until the node exists for the first time.
     limit: WaitLimit,
-    /// The session id and the czxid of the node that this task created last.
-    own_node_id: Option<(i64, i64)>,
+    /// The node that this task created last.
+    own_node_id: Option<OwnNodeId>,
     /// The guard of the last node, which may still exist.
     guard: Option<Guard>,
     /// Whether the outcome of the last create is unknown. If it made a node, the connection deletes that.
@@ -50,6 +52,13 @@ pub(super) struct PidTask {
     waited: bool,
     /// When the node of a dead process must have expired. A node that lasts longer is in use.
     stale_node_deadline: Option<Moment>,
+}
+
+/// Distinguishes a node from earlier and later nodes at its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct OwnNodeId {
+    session: i64,
+    czxid: i64,
 }
 
 impl PidTask {
@@ -163,12 +172,13 @@ impl PidTask {
             guard.own_node_mut().disown();
         }
         let Some(node) = node else { return self.create_node(&conn, &session, None).await };
-        if self.own_node_id == Some((session.id(), node.stat.czxid)) {
+        if self.own_node_id == Some(OwnNodeId { session: session.id(), czxid: node.stat.czxid }) {
             return self.hold(Waiter::existing(&conn, &session, &self.limit, node.stat)).await;
         }
         let is_from_own_session =
-            self.own_node_id.is_some_and(|(id, _)| id == node.stat.ephemeral_owner);
+            self.own_node_id.is_some_and(|own| own.session == node.stat.ephemeral_owner);
         let stale_node_deadline = match self.node.policy {
+            // The node of an earlier session of this task expires by itself, so every policy waits for it.
             _ if is_from_own_session && !session.owns(&node.stat) => None,
             PidPolicy::Wait => None,
             // A persistent node is someone's data, not the node of a process.
@@ -211,12 +221,13 @@ impl PidTask {
 
     /// Whether `node` may belong to a process that has exited, so that its session expires soon.
     fn may_be_stale(&self, session: &Session, node: &Node) -> bool {
-        let runs = Owner::parse(&node.data).and_then(|owner| owner.is_running());
-        let is_same = node.data == self.node.contents;
+        let is_running = Owner::parse(&node.data).and_then(|owner| owner.is_running());
+        let has_live_owner = session.owns(&node.stat) || is_running == Some(true);
+        let is_taken_over = self.own_node_id.is_some() && node.data != self.node.contents;
+        // The connection deletes the node of an unconfirmed create, although its owner is alive.
         node.stat.is_ephemeral()
-            && (!session.owns(&node.stat) || self.is_create_unconfirmed)
-            && (runs != Some(true) || self.is_create_unconfirmed)
-            && (is_same || self.own_node_id.is_none())
+            && (!has_live_owner || self.is_create_unconfirmed)
+            && !is_taken_over
     }
 
     /// Does the `writes` of the guard, and follows the writes of other clients.
@@ -230,7 +241,7 @@ impl PidTask {
             let due = async {
                 match hint {
                     Some(hint) => drop(hint.due().await),
-                    None => sleep(held.session().timeout() / 6).await,
+                    None => sleep(held.session().timeout() / READ_RETRIES_PER_TIMEOUT).await,
                 }
             };
             let Write { contents, done } = tokio::select! {
@@ -287,7 +298,7 @@ impl PidTask {
     }
 
     fn is_own(&self, node: &Node) -> bool {
-        self.own_node_id.is_some_and(|(_, czxid)| czxid == node.stat.czxid)
+        self.own_node_id.is_some_and(|own| own.czxid == node.stat.czxid)
     }
 
     /// Creates the node. If there is an `other` node, the same transaction deletes that.
@@ -333,7 +344,8 @@ impl PidTask {
 
     /// Acquires a lease on the node of `waiter`, and stores its guard.
     async fn hold(&mut self, mut waiter: Waiter) -> Result<(), PidLoss> {
-        self.own_node_id = Some((waiter.session.id(), waiter.stat.czxid));
+        self.own_node_id =
+            Some(OwnNodeId { session: waiter.session.id(), czxid: waiter.stat.czxid });
         self.stale_node_deadline = None;
         self.is_create_unconfirmed = false;
         let lease = waiter.lease().await?;
