@@ -33,6 +33,10 @@ const RELIST_PAUSE_PER_ITEM: Duration = Duration::from_micros(20);
 const RECHECK_AFTER: Duration = Duration::from_secs(30);
 /// The most free items, or batches of them, among which racing workers choose.
 const MAX_SPREAD: usize = 64;
+/// The factor by which that number grows when a claim fails despite a probe.
+const SPREAD_GROWTH: usize = 4;
+/// The factor by which a probe grows when it has found no free item.
+const PROBE_GROWTH: usize = 4;
 /// About how many names can be listed for the cost of probing one item.
 const NAMES_PER_PROBE: usize = 16;
 /// The most reads that are sent as one request.
@@ -59,16 +63,26 @@ fn is_stale(listing: Option<&Stale>) -> bool {
 }
 
 /// What the clones of one `Queue` know without asking the servers.
+///
+/// It is in a `watch` channel. A change that need not wake waiting workers returns `false` to `send_if_modified`.
 #[derive(Debug, Default)]
 pub(super) struct Local {
-    /// For each name with a `Ticket`: the ticket's random id, and the lease of its claim once there is one.
-    reserved: HashMap<String, (u64, Option<Lease>)>,
+    /// The names that have a `Ticket`.
+    reserved: HashMap<String, ItemReservation>,
     /// The names that should have been set aside, and cannot be. They are not chosen again.
     pub(super) stuck: HashSet<String>,
     /// The items that were removed since the last choice.
     removed: Vec<ZkPath>,
     /// The lanes that got items since the last choice. Their watch events may still be on the way.
     pub(super) changed_lanes: HashSet<ZkPath>,
+}
+
+#[derive(Debug)]
+struct ItemReservation {
+    /// Keeps the drop of an old ticket from removing a newer reservation of the same item.
+    ticket_id: u64,
+    /// The lease of the claim, once there is one.
+    lease: Option<Lease>,
 }
 
 impl Local {
@@ -90,7 +104,8 @@ impl Ticket {
     fn new(item: ZkPath, local: &Arc<watch::Sender<Local>>) -> Self {
         let id = fastrand::u64(..);
         local.send_if_modified(|local| {
-            local.reserved.insert(item.name().to_owned(), (id, None));
+            let reservation = ItemReservation { ticket_id: id, lease: None };
+            local.reserved.insert(item.name().to_owned(), reservation);
             false
         });
         Ticket { item, id, local: local.clone() }
@@ -108,7 +123,8 @@ impl Ticket {
     /// Reserves the item only as long as `lease` is valid.
     pub(super) fn set_lease(&self, lease: &Lease) {
         self.local.send_modify(|local| {
-            local.reserved.insert(self.item.name().to_owned(), (self.id, Some(lease.clone())));
+            let reservation = ItemReservation { ticket_id: self.id, lease: Some(lease.clone()) };
+            local.reserved.insert(self.item.name().to_owned(), reservation);
         });
     }
 }
@@ -117,7 +133,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         self.local.send_if_modified(|local| {
             let name = self.item.name();
-            local.reserved.get(name).is_some_and(|(id, _)| *id == self.id)
+            local.reserved.get(name).is_some_and(|it| it.ticket_id == self.id)
                 && local.reserved.remove(name).is_some()
         });
     }
@@ -167,8 +183,11 @@ impl Backlog {
     pub(super) fn note_conflict(&mut self, was_probed: bool) {
         self.conflicts = self.conflicts.wrapping_add(1);
         let spread = self.contention.spread;
-        self.contention.spread =
-            if was_probed { (spread * 4).clamp(4, MAX_SPREAD) } else { spread.max(1) };
+        self.contention.spread = if was_probed {
+            (spread * SPREAD_GROWTH).clamp(SPREAD_GROWTH, MAX_SPREAD)
+        } else {
+            spread.max(1)
+        };
     }
 
     /// Returns a number that changes with each item that could have been taken.
@@ -225,22 +244,24 @@ impl Backlog {
     }
 
     fn apply_local_changes(&mut self, queue: &Queue) {
-        let (mut removed, mut changed) = Default::default();
+        let mut removed: Vec<ZkPath> = Vec::new();
+        let mut changed: HashSet<ZkPath> = HashSet::new();
         queue.shared.local.send_if_modified(|local| {
             // A claim that is lost reserves nothing.
-            local.reserved.retain(|_, (_, lease)| lease.as_ref().is_none_or(Lease::is_valid));
+            local.reserved.retain(|_, it| it.lease.as_ref().is_none_or(Lease::is_valid));
             removed = std::mem::take(&mut local.removed);
             changed = std::mem::take(&mut local.changed_lanes);
             false
         });
         for lane in &mut self.lanes {
-            for item in removed.iter().filter(|item: &&ZkPath| item.is_in(&lane.dir)) {
+            for item in removed.iter().filter(|item| item.is_in(&lane.dir)) {
                 lane.names.remove(&item.into());
             }
             if changed.remove(&lane.dir) {
                 lane.listing = None;
             }
         }
+        // The remaining lanes are not in the listing yet.
         if !changed.is_empty() {
             self.lanes_listing = None;
         }
@@ -302,12 +323,13 @@ impl Backlog {
         if !claimed.is_empty() {
             let (claims, hint) = watched_read::children(&queue.conn, dirs.claims.clone()).await?;
             if claimed.iter().any(|name| claims.names.binary_search(name).is_err()) {
+                // A claim was deleted before the watch was set, so the worker looks again at once.
                 reasons.push(async {}.boxed());
             }
             reasons.push(stale(Some(hint)).boxed());
         }
         let local = queue.shared.local.borrow();
-        let held = local.reserved.values().filter_map(|(_, lease)| lease.clone());
+        let held = local.reserved.values().filter_map(|it| it.lease.clone());
         reasons.extend(held.map(|lease| async move { _ = lease.lost().await }.boxed()));
         Ok(reasons)
     }
@@ -331,9 +353,10 @@ impl Lane {
         if spread == 0 {
             return Ok(self.first(queue, dirs, want));
         }
-        let mut reach = 2 * contention.behind + spread * want;
+        // The probe must get past the items that others have taken, which may be more than last time.
+        let mut probe_len = 2 * contention.behind + spread * want;
         loop {
-            let first = self.first(queue, dirs, reach);
+            let first = self.first(queue, dirs, probe_len);
             if first.is_empty() {
                 return Ok(first);
             }
@@ -347,6 +370,7 @@ impl Lane {
             if !free.is_empty() {
                 contention.behind = count - free.len();
                 contention.spread = match (spread, contention.behind) {
+                    // There is no sign of another worker, so probing stops.
                     (1, 0) if claimed.is_empty() && self.names.len() >= known => 0,
                     (1, _) => 1,
                     (_, 0) => spread / 2,
@@ -356,8 +380,8 @@ impl Lane {
                 let batch = fastrand::usize(..(free.len() / want).clamp(1, spread));
                 return Ok(free.into_iter().skip(batch * want).take(want).collect());
             }
-            if count == reach {
-                reach *= 4;
+            if count == probe_len {
+                probe_len *= PROBE_GROWTH;
             } else if is_fresh || !self.relist_if_stale(&queue.conn, dirs).await? {
                 claimed.extend(taken.iter().map(|item| item.name().to_owned()));
                 return Ok(free);

@@ -13,7 +13,7 @@ use crate::recipes::common::{loss_error, pause_after};
 /// How far the removal of a claim's item has come.
 pub(super) enum Removal {
     NotDone,
-    /// A transaction was sent, and its outcome is not known.
+    /// A transaction was sent, and its outcome is not known. A plain acknowledgement has no receipt.
     Unknown(Option<Receipt<'static>>),
     Done,
 }
@@ -50,8 +50,9 @@ async fn remove_with_retries(
         let mut ops = receipt.as_mut().map(|it| it.creation(&site.acl)).unwrap_or_default();
         ops.extend(claims.iter().flat_map(operations));
         let has_receipt = receipt.is_some();
-        let own = ops.len();
+        let first_extra = ops.len();
         ops.extend(extra.iter().cloned());
+        // This precedes the write, because the caller may cancel it. Only the first claim gets the receipt.
         for claim in claims.iter_mut() {
             claim.guard.removal = Removal::Unknown(receipt.take());
         }
@@ -68,7 +69,8 @@ async fn remove_with_retries(
             _ => claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone),
         }
         return Err(match (err.index(), err.kind()) {
-            (Some(index), _) if index >= own => err.with_index(index - own),
+            // The caller knows only the indexes in `extra`.
+            (Some(index), _) if index >= first_extra => err.with_index(index - first_extra),
             (Some(0), ErrorKind::NoNode) if has_receipt && !has_created_dir => {
                 has_created_dir = true;
                 create_if_missing(&site.conn, &site.dirs.receipts, &[], &site.acl).await?;
