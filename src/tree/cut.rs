@@ -53,6 +53,8 @@ const MAX_SLOW_SHRINKS: usize = 10;
 const MAX_ATOMIC_PATHS: usize = 4096;
 /// The most bytes of paths in the multi-read. It is half of the default `jute.maxbuffer`.
 const MAX_ATOMIC_REQUEST: usize = 512 << 10;
+/// The bytes of a read in the multi-read, without its path.
+const READ_OVERHEAD: usize = 16;
 /// The most bytes of data in a reply, by the last known sizes of the nodes. Servers hold it several times.
 const MAX_REPLY_BYTES: usize = 8 << 20;
 /// The most nodes that are read without asking for their sizes first.
@@ -467,7 +469,7 @@ impl Tracker {
     }
 
     async fn fits_one_request(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool> {
-        let request: usize = paths.iter().map(|path| path.as_str().len() + 16).sum();
+        let request: usize = paths.iter().map(|path| path.as_str().len() + READ_OVERHEAD).sum();
         // The sizes are checked last, because finding them may cost requests.
         Ok(paths.len() <= MAX_ATOMIC_PATHS
             && request <= MAX_ATOMIC_REQUEST
@@ -505,7 +507,7 @@ impl Tracker {
         Ok(sizes)
     }
 
-    /// Reads `paths` with ordinary requests. Returns the same as `with_acls`.
+    /// Reads `paths` with ordinary requests. A node is `None` if its ACL belongs to another time than its data.
     async fn read(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Option<Value>>> {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;

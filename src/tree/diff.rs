@@ -334,16 +334,18 @@ async fn open_pairs<'a>(
     target: &'a dyn Source,
     aspects: Aspects,
 ) -> Result<BoxStream<'a, Result<Pair>>> {
-    let only_data = [source.has_only_data(), target.has_only_data()];
+    let source_is_bare = source.has_only_data();
+    let target_is_bare = target.has_only_data();
     let mut aspects = aspects;
-    if only_data.contains(&true) {
+    if source_is_bare || target_is_bare {
+        // Plain files without ACLs are compared without them, whereas such a backup is an error.
         aspects.acl &= [source, target].iter().all(|tree| tree.has_acls() || !tree.has_only_data());
         aspects.counters = false;
     }
     if aspects.acl
-        && let Some(bare) = [source, target].into_iter().find(|tree| !tree.has_acls())
+        && let Some(tree) = [source, target].into_iter().find(|tree| !tree.has_acls())
     {
-        return Err(no_acls(&bare.scope().top()));
+        return Err(no_acls(&tree.scope().top()));
     }
     let (to_target, common) = common_scope(source.scope(), target.scope());
     let compared = compared_scope(source, target.scope());
@@ -354,11 +356,13 @@ async fn open_pairs<'a>(
     )?;
     let counters = aspects.counters.then(|| (Counters::of(source), Counters::of(target)));
     let options = |excluded| ScanOptions { acl: aspects.acl, excluded, ..ScanOptions::default() };
+    // Each side leaves out its own reserved nodes, and reports its nodes at the paths that the other side reserves.
     let excluded = [rebase_all(&common.excluded, &to_source), in_source.subtrees.clone()].concat();
     let source = source.entries(source.scope().roots.clone(), options(excluded));
     let source = refuse_reserved(source, rebase_all(&in_target.subtrees, &to_source));
     let target =
         target.entries(compared.roots, options([compared.excluded, in_target.subtrees].concat()));
+    // A root that the target lacks is a difference, not an error.
     let target =
         refuse_reserved(target, rebase_all(&in_source.subtrees, &to_target)).filter(|entry| {
             future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
@@ -368,7 +372,8 @@ async fn open_pairs<'a>(
         target: MergeSide { entries: Entries::new(target).fuse(), to_target: None, head: None },
         unreadable: None,
         counters,
-        only_data,
+        source_is_bare,
+        target_is_bare,
     };
     let pairs = stream::try_unfold(merge, |mut merge| async {
         Ok::<_, Error>(merge.next().await?.map(|pair| (pair, merge)))
@@ -384,8 +389,9 @@ struct Merge<'a> {
     unreadable: Option<ZkPath>,
     /// The sequence counters of source and target, if they are compared.
     counters: Option<(Counters<'a>, Counters<'a>)>,
-    /// Whether source and target have only names and data.
-    only_data: [bool; 2],
+    /// A bare tree has only names and data.
+    source_is_bare: bool,
+    target_is_bare: bool,
 }
 
 /// Gives `bare`, which has only a name and data, the rest of `other`, so that it does not differ in that.
@@ -399,6 +405,19 @@ fn complete(bare: &mut Entry, other: &Entry) {
 }
 
 impl Merge<'_> {
+    /// Fills in what the node of a bare tree does not state.
+    fn complete_bare_node(&self, pair: &mut Pair) {
+        match (&mut pair.source, &mut pair.target) {
+            (Some(source), Some(target)) if self.source_is_bare => complete(source, target),
+            (Some(source), Some(target)) if self.target_is_bare => complete(target, source),
+            // Null data is empty, too. Here it means "not stated", so a new node must not get it.
+            (Some(source), None) if self.source_is_bare && source.data.is_empty() => {
+                source.data = Bytes::new();
+            }
+            _ => {}
+        }
+    }
+
     /// Returns the next pair or unreadable subtree. The outer error aborts the comparison.
     async fn next(&mut self) -> Result<Option<Result<Pair>>> {
         let skip = self.unreadable.as_ref();
@@ -412,20 +431,13 @@ impl Merge<'_> {
                 order => (order, source),
             },
         };
+        // Only the side with the earlier path advances, or both if they have the same node.
         let source = self.source.head.take_if(|_| order.is_le()).map(|(_, entry)| entry);
         let target = self.target.head.take_if(|_| order.is_ge()).map(|(_, entry)| entry);
         Ok(Some(match (source.transpose(), target.transpose()) {
             (Ok(source), Ok(target)) => {
                 let mut pair = Pair { path, source, target };
-                match (&mut pair.source, &mut pair.target, self.only_data) {
-                    (Some(bare), Some(other), [true, _]) | (Some(other), Some(bare), [_, true]) => {
-                        complete(bare, other);
-                    }
-                    (Some(bare), None, [true, _]) if bare.data.is_empty() => {
-                        bare.data = Bytes::new()
-                    }
-                    _ => {}
-                }
+                self.complete_bare_node(&mut pair);
                 if let Some((source, target)) = &mut self.counters {
                     check_counters(&pair, source, target).await?;
                 }

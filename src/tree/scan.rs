@@ -35,6 +35,8 @@ const MAX_ROUND_LISTS: usize = 1000;
 const MAX_STEP_REQUESTS: usize = 2000;
 /// With this much data, a round without ACLs cancels its other reads.
 const MAX_ROUND_BYTES: usize = 2 * MAX_PENDING_BYTES;
+/// The window grows to at most this many times the nodes of the last round, because later nodes may be larger.
+const MAX_WINDOW_GROWTH: usize = 4;
 /// How many cells are read at the same time.
 const MAX_CONCURRENT_CELLS: usize = 64;
 /// If more cells than this are read, their rounds are smaller, so that they have no more nodes together.
@@ -215,9 +217,10 @@ fn scan_cells(
         .chunk_by(|one, other| Cells::cell_of(one).ok() == Cells::cell_of(other).ok())
         .map(<[ZkPath]>::to_vec)
         .collect();
-    let sharing = cells.len().min(MAX_CONCURRENT_CELLS).div_ceil(MAX_FULL_ROUNDS);
+    let round_divisor = cells.len().min(MAX_CONCURRENT_CELLS).div_ceil(MAX_FULL_ROUNDS);
     let scans = cells.into_iter().map(move |roots| {
-        let max_nodes = options.max_round.unwrap_or(usize::MAX).clamp(1, MAX_ROUND_NODES / sharing);
+        let max_nodes =
+            options.max_round.unwrap_or(usize::MAX).clamp(1, MAX_ROUND_NODES / round_divisor);
         let scan = Scan {
             conn,
             options: options.clone(),
@@ -226,7 +229,7 @@ fn scan_cells(
             window: if options.only_stats || options.acl {
                 max_nodes
             } else {
-                NODES_PER_ROUND_TRIP / sharing
+                NODES_PER_ROUND_TRIP / round_divisor
             },
             max_nodes,
         };
@@ -308,25 +311,26 @@ impl Scan<'_> {
                     entry => return entry,
                 }
             }
-            let work = self.queue.pop_front()?;
-            match work.state {
+            let item = self.queue.pop_front()?;
+            match item.state {
                 ItemState::Cells(roots) => {
                     self.cells =
-                        Some(scan_cells(self.conn, roots, work.depth + 1, self.options.clone()));
+                        Some(scan_cells(self.conn, roots, item.depth + 1, self.options.clone()));
                 }
                 ItemState::Done(Ok(entry)) => return Some(Ok(entry)),
                 ItemState::Names(ref names) if names.as_slice().is_empty() => {}
                 // Deleted since it was listed.
-                ItemState::Done(Err(err)) if err.kind() == ErrorKind::NoNode && work.depth > 0 => {}
+                ItemState::Done(Err(err)) if err.kind() == ErrorKind::NoNode && item.depth > 0 => {}
                 ItemState::Done(Err(err)) => {
+                    // The other nodes of this cell would fail in the same way.
                     if err.is_unavailable() || err.kind() == ErrorKind::Closed {
-                        let cell = Cells::cell_of(&work.path).ok();
+                        let cell = Cells::cell_of(&item.path).ok();
                         self.queue.retain(|other| Cells::cell_of(&other.path).ok() != cell);
                     }
-                    return Some(Err(err.with_op(OPERATION).at(work.path)));
+                    return Some(Err(err.with_op(OPERATION).at(item.path)));
                 }
                 _ => {
-                    self.queue.push_front(work);
+                    self.queue.push_front(item);
                     // Unboxed, this large future would be moved for each node.
                     Box::pin(self.run_round()).await;
                 }
@@ -337,70 +341,70 @@ impl Scan<'_> {
     async fn run_round(&mut self) {
         let mut front = self.take_front();
         let lists =
-            front.iter().filter(|work| matches!(work.state, ItemState::Listing(..))).count();
+            front.iter().filter(|item| matches!(item.state, ItemState::Listing(..))).count();
         let unread =
-            front.iter_mut().filter(|work| matches!(work.state, ItemState::Unread)).collect();
+            front.iter_mut().filter(|item| matches!(item.state, ItemState::Unread)).collect();
         self.read(unread, lists).await;
-        for mut work in front.into_iter().rev() {
-            match std::mem::replace(&mut work.state, ItemState::Unread) {
+        for mut item in front.into_iter().rev() {
+            match std::mem::replace(&mut item.state, ItemState::Unread) {
                 ItemState::Listing(entry, children) => match children.await {
-                    Ok(children) => self.add_children(&mut work, entry, children).await,
-                    Err(err) => work.state = ItemState::Done(Err(err)),
+                    Ok(children) => self.add_children(&mut item, entry, children).await,
+                    Err(err) => item.state = ItemState::Done(Err(err)),
                 },
-                state => work.state = state,
+                state => item.state = state,
             }
-            self.queue.push_front(work);
+            self.queue.push_front(item);
         }
     }
 
-    /// Completes `work`, and puts its `children` at the front of the queue.
-    async fn add_children(&mut self, work: &mut ScanItem, mut entry: Entry, children: Children) {
+    /// Completes `item`, and puts its `children` at the front of the queue.
+    async fn add_children(&mut self, item: &mut ScanItem, mut entry: Entry, children: Children) {
         let Children { names, stat } = children;
-        if self.options.acl && !has_kept_acl(self.conn, &work.path, entry.stat, stat).await {
-            return work.read_again();
+        if self.options.acl && !has_kept_acl(self.conn, &item.path, entry.stat, stat).await {
+            return item.read_again();
         }
-        let state = if work.path.as_str() == Cells::PREFIX && names.len() <= MAX_CELLS {
-            ItemState::Cells(names.iter().map(|name| work.path.child(name)).collect())
+        let state = if item.path.as_str() == Cells::PREFIX && names.len() <= MAX_CELLS {
+            ItemState::Cells(names.iter().map(|name| item.path.child(name)).collect())
         } else {
             ItemState::Names(names.into_iter())
         };
         self.queue
-            .push_front(ScanItem { state, ..ScanItem::unread(work.path.clone(), work.depth) });
+            .push_front(ScanItem { state, ..ScanItem::unread(item.path.clone(), item.depth) });
         // The sequence counter must not be older than the names.
         let Stat { cversion, num_children, pzxid, .. } = stat;
         entry.stat = Stat { cversion, num_children, pzxid, ..entry.stat };
-        work.state = ItemState::Done(Ok(entry));
+        item.state = ItemState::Done(Ok(entry));
     }
 
     /// Takes the work of one round from the queue, and asks for its lists of children.
     fn take_front(&mut self) -> Vec<ScanItem> {
         let mut front = Vec::new();
-        let mut listed = 0;
+        let mut listed_children = 0;
         let mut lists = 0;
-        while front.len() + listed < self.window
+        while front.len() + listed_children < self.window
             && lists < MAX_ROUND_LISTS
-            && let Some(mut work) = self.queue.pop_front()
+            && let Some(mut item) = self.queue.pop_front()
         {
-            match work.state {
+            match item.state {
                 ItemState::Names(ref mut names) => {
-                    for name in names.by_ref().take(self.window - front.len() - listed) {
-                        let path = work.path.child(&name);
+                    for name in names.by_ref().take(self.window - front.len() - listed_children) {
+                        let path = item.path.child(&name);
                         if !self.options.excludes(&path) {
-                            front.push(ScanItem::unread(path, work.depth + 1));
+                            front.push(ScanItem::unread(path, item.depth + 1));
                         }
                     }
                     if !names.as_slice().is_empty() {
-                        self.queue.push_front(work);
+                        self.queue.push_front(item);
                     }
                 }
                 ItemState::Unlisted(entry, at) => {
                     lists += 1;
                     let children = list(self.conn, &entry, at);
-                    listed += entry.stat.num_children.unsigned_abs() as usize;
+                    listed_children += entry.stat.num_children.unsigned_abs() as usize;
                     let state = ItemState::Listing(entry, children);
-                    front.push(ScanItem { state, ..work });
+                    front.push(ScanItem { state, ..item });
                 }
-                _ => front.push(work),
+                _ => front.push(item),
             }
         }
         front
@@ -408,7 +412,7 @@ impl Scan<'_> {
 
     /// Reads as many nodes of `unread` as fit into a round, which has requested so many `lists`.
     async fn read(&mut self, unread: Vec<&mut ScanItem>, lists: usize) {
-        let (nodes, bytes) = if self.options.acl {
+        let RoundSize { nodes, bytes } = if self.options.acl {
             self.read_with_acls(unread, MAX_STEP_REQUESTS - lists).await
         } else if self.options.only_stats {
             return read_stats(self.conn, unread, self.options.max_depth).await;
@@ -416,17 +420,17 @@ impl Scan<'_> {
             read_unsized(self.conn, unread, self.options.max_depth).await
         };
         if nodes > 0 {
-            let max_window = self.window.max(nodes * 4).min(self.max_nodes);
+            let max_window = self.window.max(nodes * MAX_WINDOW_GROWTH).min(self.max_nodes);
             self.window = nodes_that_fit(bytes.div_ceil(nodes)).min(max_window);
         }
     }
 
-    /// Reads `step_nodes` nodes at a time until the round is full. Returns their number, and the size of their data.
+    /// Reads `step_nodes` nodes at a time until the round is full.
     async fn read_with_acls(
         &mut self,
         mut unread: Vec<&mut ScanItem>,
         step_nodes: usize,
-    ) -> (usize, usize) {
+    ) -> RoundSize {
         let conn = self.conn;
         let mut room = if self.options.only_stats { usize::MAX } else { MAX_PENDING_BYTES };
         let mut nodes = 0;
@@ -441,7 +445,7 @@ impl Scan<'_> {
             bytes += read;
             // If the cell is down, each further step would cost another timeout.
             if next.is_empty() {
-                return (nodes, bytes);
+                return RoundSize { nodes, bytes };
             }
             chosen = next;
         }
@@ -450,43 +454,54 @@ impl Scan<'_> {
     /// Reads the `chosen` nodes, and returns the size of their data.
     async fn read_data(&mut self, chosen: Vec<Chosen<'_>>) -> usize {
         let replies: Vec<Result<ReadReply>> = if self.options.only_stats {
-            chosen.iter().map(|(_, _, stat)| Ok(ReadReply::Exists(Some(*stat)))).collect()
+            chosen.iter().map(|node| Ok(ReadReply::Exists(Some(node.stat)))).collect()
         } else {
             let mut reads = Vec::with_capacity(chosen.len());
-            for (work, _, stat) in &chosen {
-                reads.push((Read::Get(work.path.clone()), Some(stat.data_bytes())));
+            for Chosen { item, stat, .. } in &chosen {
+                reads.push((Read::Get(item.path.clone()), Some(stat.data_bytes())));
             }
             read_sized(self.conn, reads).await
         };
         let now = Moment::now();
         let mut bytes = 0;
-        for ((work, acl, stat), reply) in chosen.into_iter().zip(replies) {
-            let mut entry = entry_of(&work.path, reply);
+        for (Chosen { item, acl, stat }, reply) in chosen.into_iter().zip(replies) {
+            let mut entry = entry_of(&item.path, reply);
             if let Ok(entry) = &mut entry {
                 bytes += entry.data.len();
-                if !has_kept_acl(self.conn, &work.path, stat, entry.stat).await {
-                    work.read_again();
+                if !has_kept_acl(self.conn, &item.path, stat, entry.stat).await {
+                    item.read_again();
                     continue;
                 }
                 entry.acl = acl;
                 entry.stat.aversion = stat.aversion;
             }
-            work.accept(entry, self.options.max_depth, now);
+            item.accept(entry, self.options.max_depth, now);
         }
         bytes
     }
 }
 
 /// A node whose data is read next, with its ACL and the stat that came with it.
-type Chosen<'a> = (&'a mut ScanItem, Vec<Acl>, Stat);
+struct Chosen<'a> {
+    item: &'a mut ScanItem,
+    acl: Vec<Acl>,
+    stat: Stat,
+}
 
-/// Reads nodes of unknown size until the round is full. Returns their number, and the size of their data.
+/// How much a round has read, which decides the length of the next round.
+struct RoundSize {
+    nodes: usize,
+    /// The size of their data.
+    bytes: usize,
+}
+
+/// Reads nodes of unknown size until the round is full.
 async fn read_unsized(
     conn: &dyn Conn,
     mut unread: Vec<&mut ScanItem>,
     max_depth: Option<usize>,
-) -> (usize, usize) {
-    let reads = unread.iter().map(|work| Read::Get(work.path.clone())).collect();
+) -> RoundSize {
+    let reads = unread.iter().map(|item| Read::Get(item.path.clone())).collect();
     let allowance = Allowance::new(MAX_ROUND_BYTES);
     let mut reader = BatchReader::new(conn, reads, Window::DATA).with_allowance(&allowance);
     let mut nodes = 0;
@@ -495,34 +510,34 @@ async fn read_unsized(
     while !is_down && bytes < MAX_ROUND_BYTES {
         let Some(batch) = reader.next().await else { break };
         let now = Moment::now();
-        for (work, (path, reply)) in unread.iter_mut().skip(nodes).zip(batch.into_replies()) {
+        for (item, (path, reply)) in unread.iter_mut().skip(nodes).zip(batch.into_replies()) {
             let entry = entry_of(&path, reply);
             match &entry {
                 Ok(entry) => bytes += entry.data.len(),
                 // The next round reads the rest. It is shorter, even if later nodes have spent the allowance.
                 Err(err) if err.kind() == ErrorKind::TooLarge && allowance.is_spent() => {
-                    return (nodes.max(1), bytes.max(MAX_ROUND_BYTES));
+                    return RoundSize { nodes: nodes.max(1), bytes: bytes.max(MAX_ROUND_BYTES) };
                 }
                 Err(err) => is_down |= err.is_unavailable(),
             }
             nodes += 1;
-            work.accept(entry, max_depth, now);
+            item.accept(entry, max_depth, now);
         }
     }
-    (nodes, bytes)
+    RoundSize { nodes, bytes }
 }
 
 async fn read_stats(conn: &dyn Conn, unread: Vec<&mut ScanItem>, max_depth: Option<usize>) {
-    let paths: Vec<_> = unread.iter().map(|work| work.path.clone()).collect();
+    let paths: Vec<_> = unread.iter().map(|item| item.path.clone()).collect();
     let replies = stats(conn, &paths).await;
     let now = Moment::now();
-    for (work, mut reply) in unread.into_iter().zip(replies) {
+    for (item, mut reply) in unread.into_iter().zip(replies) {
         // Only an error can explain why the top is missing.
-        if work.depth == 0 && matches!(reply, Ok(ReadReply::Exists(None))) {
-            reply = conn.get(&work.path).await.map(ReadReply::Node);
+        if item.depth == 0 && matches!(reply, Ok(ReadReply::Exists(None))) {
+            reply = conn.get(&item.path).await.map(ReadReply::Node);
         }
-        let entry = entry_of(&work.path, reply);
-        work.accept(entry, max_depth, now);
+        let entry = entry_of(&item.path, reply);
+        item.accept(entry, max_depth, now);
     }
 }
 
@@ -552,7 +567,7 @@ async fn read_acls<'a>(
 ) -> Vec<Chosen<'a>> {
     let mut pending: Vec<_> = unread
         .iter()
-        .map(|work| conn.call(Request::new(Op::Acl, work.path.clone()).in_scan()))
+        .map(|item| conn.call(Request::new(Op::Acl, item.path.clone()).in_scan()))
         .collect();
     // Replies arrive in order, so waiting for the last one first saves a wakeup for each node.
     if let Some(last) = pending.pop() {
@@ -560,17 +575,17 @@ async fn read_acls<'a>(
         pending.push(Pending::ready(reply));
     }
     let mut chosen = Vec::new();
-    for (work, reply) in unread.into_iter().zip(pending) {
+    for (item, reply) in unread.into_iter().zip(pending) {
         match reply.await {
             Ok(Reply::Acl(acl, stat)) => {
                 *room = room.saturating_sub(stat.data_bytes());
                 if *room == 0 && !chosen.is_empty() {
                     break;
                 }
-                chosen.push((work, acl, stat));
+                chosen.push(Chosen { item, acl, stat });
             }
-            Ok(_) => work.state = ItemState::Done(Err(ErrorKind::Unexpected.into())),
-            Err(err) => work.state = ItemState::Done(Err(err)),
+            Ok(_) => item.state = ItemState::Done(Err(ErrorKind::Unexpected.into())),
+            Err(err) => item.state = ItemState::Done(Err(err)),
         }
     }
     chosen
