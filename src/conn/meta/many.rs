@@ -27,8 +27,15 @@ impl MetaConn {
         let mut parts: Vec<CellReads> = Vec::new();
         let unexpected = request.error(ErrorKind::Unexpected);
         for (index, read) in reads.into_iter().enumerate() {
-            let reply = self.assign(&mut parts, index, &read).err();
-            replies.push(reply.unwrap_or_else(|| Err(unexpected.clone())));
+            replies.push(if cell_list::is_cell_list(read.path()) {
+                self.read_cell_list(&read)
+            } else {
+                match self.assign(&mut parts, index, &read) {
+                    // A placeholder, which the reply of the cell replaces.
+                    Ok(()) => Err(unexpected.clone()),
+                    Err(err) => Err(err),
+                }
+            });
         }
         let responses: Vec<_> = parts
             .into_iter()
@@ -60,24 +67,15 @@ impl MetaConn {
         })
     }
 
-    /// Adds `read` to the part of its cell. `Err` holds the reply if no server is needed: an error, or a read
-    /// of `/zk`.
-    fn assign(
-        &self,
-        parts: &mut Vec<CellReads>,
-        index: usize,
-        read: &Read,
-    ) -> Result<(), Result<ReadReply>> {
-        if cell_list::is_cell_list(read.path()) {
-            return Err(self.read_cell_list(read));
-        }
+    /// Adds `read` to the part of its cell.
+    fn assign(&self, parts: &mut Vec<CellReads>, index: usize, read: &Read) -> Result<()> {
         // Most batches stay in one cell, and a lookup takes the lock of the pool.
         let route = match parts.last() {
             Some(part) if read.path().is_in(part.route.rebase.from()) => part.route.clone(),
-            _ => self.route(read.path()).map_err(|err| Err(err.with_op(read.name())))?,
+            _ => self.route(read.path()).map_err(|err| err.with_op(read.name()))?,
         };
         let Some(path) = route.rebase.apply(read.path()) else {
-            return Err(Err(Error::new(read.name(), read.path(), ErrorKind::BadPath)));
+            return Err(Error::new(read.name(), read.path(), ErrorKind::BadPath));
         };
         let place = (index, route.clone());
         match parts.iter_mut().find(|part| part.route.cell == route.cell) {
@@ -131,17 +129,17 @@ impl MetaConn {
             return Ok(Pending::ready(Ok(Reply::Multi(Vec::new()))));
         };
         let caller_paths: Vec<_> = ops.iter().map(|op| op.path().clone()).collect();
-        let mut moved = Vec::with_capacity(ops.len());
+        let mut rebased_ops = Vec::with_capacity(ops.len());
         for (op, route) in ops.iter().zip(&routes) {
             // The request passes only the binding of its first path.
             if op.creates_ephemeral() && !route.binding.admit_owned_node() {
                 return Err(reloaded("multi", op.path().as_str()));
             }
             let op = op.clone().rebased(&route.rebase);
-            moved.push(op.map_err(|path| Error::new("multi", &path, ErrorKind::BadPath))?);
+            rebased_ops.push(op.map_err(|path| Error::new("multi", &path, ErrorKind::BadPath))?);
         }
-        let path = moved.first().map_or_else(|| request.path.clone(), |op| op.path().clone());
-        let mut sent = request.subrequest(Op::Multi(moved), path);
+        let path = rebased_ops.first().map_or_else(|| request.path.clone(), |op| op.path().clone());
+        let mut sent = request.subrequest(Op::Multi(rebased_ops), path);
         sent.delete_if_abandoned = request.delete_if_abandoned;
         sent.retryable_prefix = request.retryable_prefix;
         let response = route.conn.call(sent);

@@ -65,6 +65,7 @@ pub(super) fn read_many(
             if request.has_timeout_per_reply && !reply.as_ref().is_err_and(Error::is_unavailable) {
                 request = request.with_timeout(timeout);
             }
+            // The reply is put back, so that the loop accepts all parts in their order.
             *last = Pending::ready(reply);
             for _ in 0..parts {
                 let Some((part, reply)) = call.sent.pop_front() else { break };
@@ -137,6 +138,7 @@ impl ReadMany {
     fn fill(&mut self, template: &Request) {
         let lengths = self.lengths(template);
         let window = if self.queue.is_crowded() {
+            // Only the minimum below remains, which leaves room for other calls.
             0
         } else if lengths.unknown > 1 && template.node_size.is_none() {
             UNSIZED_WINDOW
