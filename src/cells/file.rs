@@ -74,20 +74,10 @@ impl FileEntries {
             let is_replaced =
                 |old_key: &str| old_key == key.as_str() || (is_new && hides(key, old_key));
             for (old_key, old) in self.cells.iter().filter(|(old_key, _)| is_replaced(old_key)) {
-                let lost = if old.tls.is_some() && new.tls.is_none() {
-                    "tls"
-                } else if !old.auth.is_empty() && new.auth.is_empty() {
-                    "auth"
-                } else if old.acl.is_some() && new.acl.is_none() {
-                    "acl"
-                } else if key != old_key && old.root.is_some() && new.root.is_none() {
-                    "root"
-                } else {
-                    continue;
-                };
-                let own = if key == old_key { key } else { "<cell>-global" };
+                let Some(lost) = lost_setting(old_key, old, key, new) else { continue };
+                let advised_key = if key == old_key { key } else { "<cell>-global" };
                 return Err(format!(
-                    "\"{key}\" overrides \"{old_key}\", but lacks its \"{lost}\"; configure \"{own}\" \
+                    "\"{key}\" overrides \"{old_key}\", but lacks its \"{lost}\"; configure \"{advised_key}\" \
                      with \"{lost}\", or use a file without \"{old_key}\""
                 ));
             }
@@ -170,6 +160,26 @@ impl FileEntries {
             self.read_servers.remove(key);
         }
         Ok(())
+    }
+}
+
+/// Returns a setting of `old` that its override `new` lacks, and must not drop silently.
+fn lost_setting(
+    old_key: &str,
+    old: &CellConfig,
+    new_key: &str,
+    new: &CellConfig,
+) -> Option<&'static str> {
+    if old.tls.is_some() && new.tls.is_none() {
+        Some("tls")
+    } else if !old.auth.is_empty() && new.auth.is_empty() {
+        Some("auth")
+    } else if old.acl.is_some() && new.acl.is_none() {
+        Some("acl")
+    } else if new_key != old_key && old.root.is_some() && new.root.is_none() {
+        Some("root")
+    } else {
+        None
     }
 }
 

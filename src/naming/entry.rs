@@ -15,6 +15,9 @@ const MAX_LABEL_LEN: usize = 63;
 /// The longest text in a TXT record.
 const MAX_TXT_LEN: usize = 255;
 
+/// The name of the port that is used for all names without a port of their own.
+const FALLBACK_PORT: &str = "";
+
 /// The entries of one service name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -84,7 +87,7 @@ impl ServiceEntry {
 
     /// The port called `name`.
     pub fn port(&self, name: &str) -> Option<u16> {
-        self.ports.get(name).or_else(|| self.ports.get("")).copied()
+        self.ports.get(name).or_else(|| self.ports.get(FALLBACK_PORT)).copied()
     }
 }
 
@@ -110,18 +113,7 @@ impl Service {
             Ok(_) => return (service, vec!["expected a JSON object".into()]),
             Err(err) => return (service, vec![format!("expected JSON: {err}")]),
         };
-        let found: Vec<Result<Option<ServiceEntry>, String>> = match field(&value, "entries") {
-            Some(Value::Array(entries)) => {
-                entries.iter().map(|one| parse_zkns_entry(one).map(Some)).collect()
-            }
-            Some(Value::Null) => Vec::new(),
-            Some(_) => vec![Err("entries: expected a list".into())],
-            None if field(&value, "portmap").or(field(&value, "port_map")).is_some() => {
-                vec![parse_tablet(&value).map(Some)]
-            }
-            None if is_curator_instance(&value) => vec![parse_curator_instance(&value)],
-            None => vec![Err("expected the key entries".into())],
-        };
+        let found = parse_entries(&value);
         let count = found.len();
         for (index, entry) in found.into_iter().enumerate() {
             match entry {
@@ -155,6 +147,22 @@ impl Service {
             object
         });
         format!("{:#}\n", json!({ "entries": entries.collect::<Vec<_>>() }))
+    }
+}
+
+/// Detects the format of `object`, and parses each entry. An instance that is out of service is `None`.
+fn parse_entries(object: &Map<String, Value>) -> Vec<Result<Option<ServiceEntry>, String>> {
+    match field(object, "entries") {
+        Some(Value::Array(entries)) => {
+            entries.iter().map(|one| parse_zkns_entry(one).map(Some)).collect()
+        }
+        Some(Value::Null) => Vec::new(),
+        Some(_) => vec![Err("entries: expected a list".into())],
+        None if field(object, "portmap").or(field(object, "port_map")).is_some() => {
+            vec![parse_tablet(object).map(Some)]
+        }
+        None if is_curator_instance(object) => vec![parse_curator_instance(object)],
+        None => vec![Err("expected the key entries".into())],
     }
 }
 
@@ -258,7 +266,7 @@ fn parse_zkns_entry(value: &Value) -> Result<ServiceEntry, String> {
     if let Some(port) = u16_field(object, "port")?.filter(|port| *port > 0)
         && entry.ports.is_empty()
     {
-        entry.ports.insert(String::new(), port);
+        entry.ports.insert(FALLBACK_PORT.into(), port);
     }
     if entry.host.is_empty() && entry.ipv4.is_none() && entry.ipv6.is_none() && entry.txt.is_empty()
     {
@@ -307,7 +315,7 @@ fn parse_curator_instance(object: &Map<String, Value>) -> Result<Option<ServiceE
         Ok(ip) => ServiceEntry::address(ip),
         Err(_) => ServiceEntry::host(host(object, "address")?),
     };
-    for (key, name) in [("port", ""), ("sslPort", "_https")] {
+    for (key, name) in [("port", FALLBACK_PORT), ("sslPort", "_https")] {
         if let Some(port) = u16_field(object, key)?.filter(|port| *port > 0) {
             entry.ports.insert(name.into(), port);
         }
