@@ -148,11 +148,12 @@ async fn store(
     let mut creations = 0;
     // Bad items are refused before any wait.
     while !to_ops(queue, &dirs, &items)?.is_empty() {
-        let room = tokio::select! {
+        let room_check = tokio::select! {
             biased;
             room = wait_for_room(queue, &dirs, items.len(), conflicts, &limit) => room?,
             err = &mut end => return Err(err),
         };
+        // The operations are built again, so that delays start after the wait.
         let mut ops = to_ops(queue, &dirs, &items)?;
         let lanes: BTreeSet<ZkPath> = ops.iter().filter_map(|op| op.path().parent()).collect();
         tokio::select! {
@@ -161,7 +162,7 @@ async fn store(
             err = &mut end => return Err(err),
             checked = try_join_all(lanes.iter().map(|lane| ensure_numbers(queue, lane))) => checked?,
         };
-        ops.extend(room);
+        ops.extend(room_check);
         let first_replaced = ops.len();
         let replaced = items.iter().filter_map(|item| item.replaces.clone());
         ops.extend(replaced.map(|path| MultiOp::Delete { path, version: Version::Any }));
@@ -209,6 +210,7 @@ async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<()> {
                  let workers take its items, and put again",
             )),
         };
+        // A failed reset matters only once the numbers run out.
         if stat.sequences_left() >= RESERVED_NUMBERS {
             return Ok(());
         }
@@ -238,28 +240,9 @@ async fn wait_for_room(
     queue.shared.prepared.get_or_try_init(prepare).await?;
     let Some(max_len) = queue.max_len else { return Ok(None) };
     let conn = &queue.conn;
-    let mut has_waited = 0;
+    let mut attempt = 0;
     loop {
-        let wait = async {
-            // Every acknowledgement deletes a claim, and that directory is small enough to list.
-            let hint = match has_waited {
-                0 => None,
-                _ => Some(watched_read::children(conn, dirs.claims.clone()).await?.1),
-            };
-            let (len, version) = len_and_version(queue, dirs).await?;
-            if len + count <= max_len {
-                return Ok(Some(version));
-            }
-            if let Some(hint) = hint {
-                limit.set_wait_reason(format!(
-                    "the queue is full: its length is {len}, and the limit {max_len}"
-                ));
-                backoff::after_conflicts(has_waited, DEFAULT_TIMEOUT).await;
-                wait_for_change(&conn.session(&dirs.root).await?, [hint]).await;
-            }
-            Ok::<_, Error>(None)
-        };
-        match wait.await {
+        match check_room_or_wait(queue, dirs, count, max_len, attempt, limit).await {
             Ok(Some(version)) => {
                 let path = dirs.items.clone();
                 let version = Version::Exact(version);
@@ -267,14 +250,46 @@ async fn wait_for_room(
             }
             Ok(None) => {}
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                backoff::after_conflicts(has_waited, DEFAULT_TIMEOUT).await;
+                backoff::after_conflicts(attempt, DEFAULT_TIMEOUT).await;
                 dirs.prepare(conn, &queue.acl).await?;
             }
-            Err(err) if has_waited == 0 => return Err(err),
+            Err(err) if attempt == 0 => return Err(err),
             Err(err) => pause_after(err).await?,
         }
-        has_waited = has_waited.saturating_add(1);
+        attempt = attempt.saturating_add(1);
     }
+}
+
+/// Returns the version of the directory of items if `count` more fit into `max_len`.
+///
+/// Otherwise waits for a change and returns `None`. Attempt 0 sets no watch and does not wait, because a queue with
+/// room needs neither.
+async fn check_room_or_wait(
+    queue: &Queue,
+    dirs: &Dirs,
+    count: usize,
+    max_len: usize,
+    attempt: u32,
+    limit: &WaitLimit,
+) -> Result<Option<i32>> {
+    let conn = &queue.conn;
+    // Every acknowledgement deletes a claim, and that directory is small enough to list.
+    let hint = match attempt {
+        0 => None,
+        _ => Some(watched_read::children(conn, dirs.claims.clone()).await?.1),
+    };
+    let (len, version) = len_and_version(queue, dirs).await?;
+    if len + count <= max_len {
+        return Ok(Some(version));
+    }
+    if let Some(hint) = hint {
+        limit.set_wait_reason(format!(
+            "the queue is full: its length is {len}, and the limit {max_len}"
+        ));
+        backoff::after_conflicts(attempt, DEFAULT_TIMEOUT).await;
+        wait_for_change(&conn.session(&dirs.root).await?, [hint]).await;
+    }
+    Ok(None)
 }
 
 /// Counts the items. The version is read first, and each put with a length limit increases it.
