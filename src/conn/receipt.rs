@@ -56,9 +56,10 @@ pub(crate) async fn set_once<C: Conn + ?Sized>(
             Some(MultiReply::Set(stat)) => Ok(*stat),
             _ => Err(Error::unexpected_reply("multi", path)),
         },
-        Ok(Applied::Earlier(receipt)) => {
-            Ok(Stat { version: old.version.wrapping_add(1), ..after(old, &receipt, &data) })
-        }
+        Ok(Applied::Earlier(receipt)) => Ok(Stat {
+            version: old.version.wrapping_add(1),
+            ..stat_after_write(old, &receipt, &data)
+        }),
         Err(err) if is_receipt_rejected(&err) => {
             match receipt.call(Request::new(Op::Set { data, version }, path.clone())).await? {
                 Reply::Stat(stat) => Ok(stat),
@@ -97,7 +98,7 @@ pub(super) async fn create_once<C: Conn + ?Sized>(
     };
     let Stat { czxid, ctime, .. } = created;
     let empty = Stat { czxid, ctime, pzxid: czxid, ..Stat::default() };
-    Ok(Some(after(&empty, &created, &data)))
+    Ok(Some(stat_after_write(&empty, &created, &data)))
 }
 
 /// Awaits `optional` work, or returns `None` at `limit`.
@@ -116,7 +117,7 @@ fn is_receipt_rejected(err: &Error) -> bool {
 }
 
 /// Returns `stat` after the transaction that created `receipt` has written `data`.
-fn after(stat: &Stat, receipt: &Stat, data: &[u8]) -> Stat {
+fn stat_after_write(stat: &Stat, receipt: &Stat, data: &[u8]) -> Stat {
     let data_length = i32::try_from(data.len()).unwrap_or(i32::MAX);
     Stat { mzxid: receipt.czxid, mtime: receipt.ctime, data_length, ..*stat }
 }
@@ -147,11 +148,12 @@ pub(crate) async fn write_once(
     // Another cell lacks the receipt, and would apply a second copy.
     receipt.pin.get_or_insert_default();
     let creates_parent = matches!(&ops[..], [MultiOp::Create { path, .. }] if receipt.path.parent().as_ref() == Some(path));
-    // Such a write stops a late copy, too.
+    // Once such a write is applied, a late copy fails even without the receipt.
     let is_conditional = creates_parent
         || ops.iter().any(|op| matches!(op, MultiOp::Set { version: Version::Exact(_), .. }));
-    let position = usize::from(creates_parent);
-    ops.splice(position..position, receipt.creation(acl).into_ops()?);
+    // The receipt comes first, unless its parent must be created before it.
+    let receipt_index = usize::from(creates_parent);
+    ops.splice(receipt_index..receipt_index, receipt.creation(acl).into_ops()?);
     let path = ops.first().map_or_else(ZkPath::root, |op| op.path().clone());
     let give_up = receipt.retry_deadline();
     let mut pauses = RESEND_BACKOFF;
@@ -171,6 +173,7 @@ pub(crate) async fn write_once(
             (ErrorKind::NodeExists, Some(0)) if may_be_repetition => {
                 match receipt.committed().await {
                     Ok(Some(stat)) => {
+                        // The receipt accounts for one lost copy. Any others can still arrive.
                         receipt.lost_copies.pop();
                         return Ok(Applied::Earlier(stat));
                     }
@@ -190,7 +193,8 @@ pub(crate) async fn write_once(
                     receipt.lost_copies.clear();
                 }
                 receipt.may_exist = false;
-                let index = index.filter(|index| *index != position);
+                // The caller's indexes do not count the receipt.
+                let index = index.filter(|index| *index != receipt_index);
                 return Err(err.at_index(index.map(|index| index.saturating_sub(1))));
             }
             _ if err.has_no_reply() => {}

@@ -1,6 +1,6 @@
 //! Finds out whether a write was applied after its reply was lost.
 //!
-//! `ZkConn` and `MemoryConn` call `resolve` after a reconnect. It reads the affected nodes and returns an
+//! `ZkConn` and `MemoryConn` call `resolve` after a reconnect. It reads the affected nodes and returns a
 //! `WriteOutcome`.
 //!
 //! The check runs after the quorum has committed something newer. So nothing that an earlier connection of
@@ -62,7 +62,8 @@ pub(crate) async fn resolve(
         return outcome;
     }
     // A later session may be on another ensemble, whose nodes prove nothing.
-    if zxid_before == i64::MIN || !matches!(request.op, Op::Create { .. } | Op::Delete { .. }) {
+    let has_session_ended = zxid_before == i64::MIN;
+    if has_session_ended || !matches!(request.op, Op::Create { .. } | Op::Delete { .. }) {
         return Ok(WriteOutcome::Repeatable);
     }
     // A second create or delete would be rejected, so its result counts, whichever client has caused it.

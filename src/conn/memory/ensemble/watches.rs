@@ -159,8 +159,8 @@ impl LocalWatches {
     /// `now` is the current stat of the watched node.
     pub(super) fn reconnect(&mut self, detached: Detached, now: Option<Stat>) {
         let Detached { scope, path, before, registration } = detached;
-        if let WatchScope::Once(list) = scope
-            && let Some(kind) = list.missed(before, now)
+        if let WatchScope::Once(watch_kind) = scope
+            && let Some(kind) = watch_kind.missed(before, now)
         {
             return registration.events.send(&Event::new(kind, path), registration.watcher);
         }
@@ -190,8 +190,8 @@ impl LocalWatches {
             EventKind::ChildrenChanged => &[WatchKind::Children],
             _ => &[WatchKind::Data],
         };
-        for list in once {
-            let key = (WatchScope::Once(*list), event.path.clone());
+        for watch_kind in once {
+            let key = (WatchScope::Once(*watch_kind), event.path.clone());
             let fired = self.registrations.remove(&key).unwrap_or_default();
             self.count -= fired.len();
             for registration in fired {
@@ -202,6 +202,7 @@ impl LocalWatches {
                 }
             }
         }
+        // As on servers, a recursive watch gets only the event of the child itself.
         if event.kind == EventKind::ChildrenChanged {
             return;
         }

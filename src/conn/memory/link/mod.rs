@@ -314,15 +314,16 @@ impl LinkState {
 
     /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
     fn respond(&mut self, seq: u64, mut job: Job, result: Result<Reply>) {
-        let due = self.delayed.back().map(|last| last.due);
+        let previous_due = self.delayed.back().map(|last| last.due);
         // A real connection replies to `Op::Session` without a server, so that reply is never delayed.
-        let local = matches!(job.request.op, Op::Session);
-        if local || due.is_none() && self.faults.delay.is_zero() {
+        let is_local = matches!(job.request.op, Op::Session);
+        if is_local || (previous_due.is_none() && self.faults.delay.is_zero()) {
             return job.respond(result);
         }
         self.counts.delayed += 1;
-        let own = Moment::after(self.faults.delay);
-        let due = due.map_or(own, |due| due.max(own));
+        let earliest = Moment::after(self.faults.delay);
+        // Replies keep their order, even if the delay was shortened.
+        let due = previous_due.map_or(earliest, |previous| previous.max(earliest));
         self.delayed.push_back(DelayedReply { seq, job, result, due });
     }
 
