@@ -47,6 +47,8 @@ use crate::wildcard::{self, IntoPattern, Pattern};
 /// The limit of `set_data`. A rejoin must fit the data in a `create`, which is a larger request than a `set`.
 const MAX_DATA_BYTES: usize = 1_000_000;
 const PARTY_SUFFIX: &str = "__party__";
+/// Kazoo's names start with a UUID of this size, in hexadecimal.
+const KAZOO_ID_BYTES: usize = 16;
 /// How many children `join` checks for a session. Other recipes have few directories, or only persistent nodes.
 const CHECKED_CHILDREN: usize = 32;
 /// How many changes that have already arrived are combined into one list.
@@ -54,7 +56,9 @@ const MAX_COMBINED_CHANGES: usize = 100_000;
 
 /// The layout of a child with this `name`. The error describes a node of another recipe.
 pub(crate) fn layout_of(name: &str) -> Result<Layout, &'static str> {
-    let is_hex = |text: &str| text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_hex = |text: &str| {
+        text.len() == 2 * KAZOO_ID_BYTES && text.bytes().all(|b| b.is_ascii_hexdigit())
+    };
     if name.contains(PARTY_SUFFIX) {
         Ok(Layout::Kazoo)
     } else if ContenderName::parse(name).is_some() {
@@ -247,8 +251,10 @@ impl Group {
         let this = self.clone();
         Wait::new("join", &path, async move |limit| {
             retry_after_expiry(&limit, || this.prepare(&limit.path)).await?;
-            let node = PidNode::new(this.conn.clone(), &limit.path).for_member();
-            let node = this.jitter.into_iter().fold(node, PidNode::with_jitter);
+            let mut node = PidNode::new(this.conn.clone(), &limit.path).for_member();
+            if let Some(jitter) = this.jitter {
+                node = node.with_jitter(jitter);
+            }
             let guard =
                 node.with_contents(contents).with_acl(this.acl.clone()).start(limit).await?;
             Ok(Membership { guard, layout: this.layout })
@@ -302,7 +308,8 @@ impl Group {
             _ if !data.is_empty() => Err(no_data_error("join", &dir)),
             _ => {
                 let hash = Sha1::digest(id);
-                let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+                let hex: String =
+                    hash.iter().take(KAZOO_ID_BYTES).map(|byte| format!("{byte:02x}")).collect();
                 Ok((dir.child(&format!("{hex}{PARTY_SUFFIX}")), id.to_owned().into()))
             }
         }

@@ -24,6 +24,9 @@ const MAX_BATCH_OPS: usize = 500;
 /// The maximum size of a batch of a `Wave`. It leaves room for the header of the request.
 const MAX_BATCH_BYTES: usize = MAX_REQUEST - 64;
 
+/// The size of a batch that even servers with a low `jute.maxbuffer` accept.
+const SMALL_BATCH_BYTES: usize = 60_000;
+
 /// The writes of one `multi` request.
 #[derive(Debug, Default)]
 pub struct Batch {
@@ -36,7 +39,7 @@ impl Batch {
     /// Whether the batch is empty, or stays small enough with `ops` for servers with a low `jute.maxbuffer`.
     pub fn can_add(&self, ops: &[MultiOp]) -> bool {
         let bytes: usize = ops.iter().map(MultiOp::wire_size).sum();
-        self.ops.is_empty() || self.bytes + bytes <= 60_000
+        self.ops.is_empty() || self.bytes + bytes <= SMALL_BATCH_BYTES
     }
 
     /// Adds `ops`, however large the batch becomes.
@@ -73,6 +76,7 @@ type Wave = Vec<Batch>;
 /// order.
 fn waves(mut ops: Vec<MultiOp>) -> Vec<Wave> {
     let depth = |op: &MultiOp| match op {
+        // Sets do not depend on one another, so they form one level.
         MultiOp::Set { .. } => 0,
         op => op.path().components().count(),
     };
@@ -209,6 +213,7 @@ async fn write_batch(
             Err(err) if !ops.iter().any(|op| is_skippable(op, err.kind())) => {
                 return Err(attribute_error(err, &ops, operation));
             }
+            // `remove_unneeded` checks only whether nodes exist, so it cannot resolve `NotEmpty`.
             Err(err) if is_retry || err.kind() == ErrorKind::NotEmpty => break,
             Err(_) => (ops, skipped) = remove_unneeded(conn, ops, operation).await?,
         }

@@ -129,6 +129,7 @@ async fn search(tops: Vec<CellSearch<'_>>) -> Resolved {
     // stream is `Send`.
     let tops: Vec<_> = tops.into_iter().map(CellSearch::split).collect();
     let mut tops = stream::iter(tops).buffered(MAX_CONCURRENT_SEARCHES);
+    // Searches run by cell, but results keep the order of the patterns. So each search reserves its place here.
     let mut parts = Vec::new();
     let mut searches: HashMap<ZkPath, Vec<_>> = HashMap::new();
     while let Some((part, cells)) = tops.next().await {
@@ -240,6 +241,7 @@ impl<'a> CellSearch<'a> {
                 }
                 wild => {
                     self.list(wild).await;
+                    // A cell that the pattern names may be missing from the listing.
                     self.known_to_exist =
                         self.level != CELL_LEVEL || self.pattern.named_cells().is_empty();
                 }
@@ -339,11 +341,12 @@ impl<'a> CellSearch<'a> {
     /// Records an error at `path`. If the connection has failed, the search ends.
     fn fail(&mut self, path: &ZkPath, error: Error) {
         let node_only = matches!(error.kind(), ErrorKind::NoAuth | ErrorKind::BadPath);
+        // A failed connection is reported once, not for each of its reads.
         if !node_only && std::mem::replace(&mut self.is_conn_failed, true) {
             return;
         }
-        let outside = self.prefix.is_root();
-        let prefix = if node_only || outside { path.clone() } else { self.prefix.clone() };
+        let is_outside_cells = self.prefix.is_root();
+        let prefix = if node_only || is_outside_cells { path.clone() } else { self.prefix.clone() };
         self.failed.push(Failed { prefix, error });
     }
 }
