@@ -33,7 +33,7 @@ pub(super) struct Plan {
     pub(super) skipped: BTreeMap<ZkPath, String>,
     /// The nodes that were skipped before, and about which this round decides again.
     pub(super) retried: BTreeSet<ZkPath>,
-    /// The nodes whose parents may be missing or closed. The next round reads them with their ancestors.
+    /// The nodes whose parents may be missing or revoked. The next round reads them with their ancestors.
     pub(super) postponed: Vec<ZkPath>,
     /// The nodes that the copy has after this plan, unless they are skipped. They need not be written.
     pub(super) present: BTreeMap<ZkPath, PlannedNode>,
@@ -74,6 +74,14 @@ struct CopiedNode {
     needs_data: bool,
     /// Its descendants, parents first, if it is the top of a deleted subtree.
     descendants: Vec<ZkPath>,
+}
+
+/// How the data of a copied node compares with its source.
+#[derive(PartialEq, Eq)]
+enum DataComparison {
+    /// It is equal as long as the copy has this `mzxid`.
+    EqualAt(i64),
+    Different,
 }
 
 /// What a plan is made from, apart from the changed nodes.
@@ -121,7 +129,7 @@ impl Planner<'_> {
             }
         }
         let pairs = stream::iter(reads).buffered(MAX_QUEUED_ACLS).boxed().try_collect::<Vec<_>>();
-        let (mut matches, pairs) =
+        let (mut comparisons, pairs) =
             try_join(self.compare_data(&compared).boxed(), pairs.boxed()).await?;
 
         let was_skipped = self.inbox.skipped.lock();
@@ -134,8 +142,10 @@ impl Planner<'_> {
                 node.needs_data = source.is_none_or(|source| {
                     !self.inbox.ledger.lock().is_equal(&copy, &source.stat, &node.stat)
                 });
-                match matches.remove(&copy) {
-                    Some(Ok(equal_at)) => node.needs_data = equal_at != Some(node.stat.mzxid),
+                match comparisons.remove(&copy) {
+                    Some(Ok(comparison)) => {
+                        node.needs_data = comparison != DataComparison::EqualAt(node.stat.mzxid);
+                    }
                     Some(Err(err)) if err.kind() == ErrorKind::NoAuth => old = Err(err),
                     Some(Err(err)) => return Err(err),
                     None => {}
@@ -180,7 +190,7 @@ impl Planner<'_> {
         match (source, old) {
             (None, old) => delete(plan, path, copy.clone(), old),
             (Some(_), None) if !has_parent => return plan.postponed.push(path.clone()),
-            // It may have been closed with an ancestor that this attempt has not met yet.
+            // Its readers may have been revoked with an ancestor that this attempt has not met yet.
             (Some((_, acl)), Some(old))
                 if !has_parent && acls.is_closed(&old.acl) && !acls.is_closed(&acl) =>
             {
@@ -189,6 +199,7 @@ impl Planner<'_> {
             (Some((source, acl)), Some(old)) if !old.stat.is_ephemeral() => {
                 self.update(plan, source, acl, copy.clone(), &old);
             }
+            // The node is new, or replaces an ephemeral node of another client, which no update can make persistent.
             (Some((source, acl)), old) => {
                 delete(plan, path, copy.clone(), old);
                 let options = CreateOptions::default().with_acl(acl);
@@ -214,11 +225,11 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns for each path of the copy in `nodes` its `mzxid`, if its data equals its source.
+    /// Compares the data of each path of the copy in `nodes` with its source.
     async fn compare_data(
         &self,
         nodes: &[(ZkPath, &Entry)],
-    ) -> Result<BTreeMap<ZkPath, Result<Option<i64>>>> {
+    ) -> Result<BTreeMap<ZkPath, Result<DataComparison>>> {
         let mut batches = Vec::new();
         for batch in nodes.chunks(Window::DATA.reads) {
             batches.push(async move {
@@ -228,19 +239,21 @@ impl Planner<'_> {
             });
         }
         let mut batches = stream::iter(batches).buffer_unordered(Window::DATA.batches).boxed();
-        let mut matches = BTreeMap::new();
+        let mut comparisons = BTreeMap::new();
         while let Some((batch, replies)) = batches.next().await {
             for ((copy, source), reply) in batch.iter().zip(replies?) {
-                let equal_at = match reply {
+                let comparison = match reply {
                     // Each further batch would cost another timeout.
                     Err(err) if err.is_unavailable() => return Err(err),
-                    Ok(ReadReply::Node(old)) if old.data == source.data => Ok(Some(old.stat.mzxid)),
-                    reply => reply.map(|_| None),
+                    Ok(ReadReply::Node(old)) if old.data == source.data => {
+                        Ok(DataComparison::EqualAt(old.stat.mzxid))
+                    }
+                    reply => reply.map(|_| DataComparison::Different),
                 };
-                matches.insert(copy.clone(), equal_at);
+                comparisons.insert(copy.clone(), comparison);
             }
         }
-        Ok(matches)
+        Ok(comparisons)
     }
 
     /// Reads what is needed to give the node `copy` the source's `value`. Fails with `NoAuth` if either is unreadable.
