@@ -18,12 +18,20 @@ use crate::recipes::common::{ContenderName, Layout};
 const DEFAULT_PRIORITY: u16 = 100;
 /// The end of the name of a lane with delayed items.
 const DELAYED: &str = "-delayed";
+/// The digits of the priority with which native lanes and items start.
+const PRIORITY_DIGITS: usize = 3;
+/// The digits of a `u32` in hexadecimal: a random id, a number of attempts, or Curator's priority.
+const HEX_DIGITS: usize = 8;
 /// The digits of a due time in Unix milliseconds. They last until the year 2286.
 const DUE_DIGITS: usize = 13;
 /// The digits that the servers append to a sequential node's name.
 const SEQUENCE_DIGITS: usize = 10;
-/// The start of the data of Curator's items. Each message follows as `1`, a length and the bytes; `2` ends them.
+/// The start of the data of Curator's items.
 const FRAME_HEADER: [u8; 4] = [0, 1, 0, 1];
+/// Precedes the length and the bytes of each message.
+const MESSAGE_TAG: u8 = 1;
+/// Follows the last message.
+const END_TAG: u8 = 2;
 
 /// The name of an item. Names sort in taking order: as text, but without the random part `_<id>` of native names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +40,7 @@ pub(super) struct ItemName(pub(super) String);
 impl ItemName {
     fn sort_key(&self) -> (&str, &str, &str) {
         let (head, rest) = self.0.split_once('_').unwrap_or((&self.0, ""));
-        (head, rest.get(8..).unwrap_or_default(), &self.0)
+        (head, rest.get(HEX_DIGITS..).unwrap_or_default(), &self.0)
     }
 }
 
@@ -71,13 +79,13 @@ pub(super) struct Dirs {
 impl Dirs {
     /// Only Curator's layout uses `lock_path`.
     pub(super) fn new(root: &ZkPath, layout: Layout, lock_path: &ZkPath) -> Self {
-        let (items, claims, ours) = match layout {
+        let (items, claims, extras_parent) = match layout {
             Layout::Kazoo => (root.child("entries"), root.child("taken"), root),
             Layout::Curator => (root.clone(), lock_path.clone(), lock_path),
             _ => (root.child("items"), root.child("claims"), root),
         };
-        let failed = ours.child("failed");
-        let receipts = ours.child("receipts");
+        let failed = extras_parent.child("failed");
+        let receipts = extras_parent.child("receipts");
         Dirs {
             layout,
             root: root.clone(),
@@ -85,7 +93,7 @@ impl Dirs {
             claims,
             failed,
             receipts,
-            idle: ours.child("idle"),
+            idle: extras_parent.child("idle"),
         }
     }
 
@@ -154,7 +162,11 @@ impl Dirs {
             .filter_map(|name| {
                 let priority = name.strip_suffix(DELAYED).unwrap_or(name);
                 // Items that are due go first, so that a backlog cannot hold them up forever.
-                is_number(priority, 3).then_some((priority, !name.ends_with(DELAYED), name))
+                is_number(priority, PRIORITY_DIGITS).then_some((
+                    priority,
+                    !name.ends_with(DELAYED),
+                    name,
+                ))
             })
             .collect();
         lanes.sort_unstable();
@@ -172,7 +184,7 @@ impl Dirs {
             Layout::Kazoo => name.starts_with("entry-"),
             Layout::Curator => name.starts_with("queue-"),
             _ => {
-                lane.name().get(..3) == name.get(..3)
+                lane.name().get(..PRIORITY_DIGITS) == name.get(..PRIORITY_DIGITS)
                     && self.due(name).is_some() != self.is_append_only(lane)
             }
         }
@@ -193,7 +205,7 @@ impl Dirs {
     pub(super) fn prefix(&self, priority: Option<u16>, due: Option<Duration>) -> Option<ZkPath> {
         // The random part keeps a name from repeating after its directory was deleted.
         let id = format!("_{:08x}-", fastrand::u32(..));
-        let number = format!("{:03}", priority.unwrap_or(DEFAULT_PRIORITY));
+        let number = format!("{:0PRIORITY_DIGITS$}", priority.unwrap_or(DEFAULT_PRIORITY));
         Some(match (&self.layout, priority, due) {
             (Layout::Kazoo, ..) => self.items.child(&format!("entry-{number}-")),
             (Layout::Curator, None, _) => self.items.child("queue-"),
@@ -215,7 +227,7 @@ impl Dirs {
     /// `<priority>-<due>_<attempts>-<sequence>+<first name>`.
     pub(super) fn postponed(&self, name: &str, due: Duration, attempts: u32) -> Option<ZkPath> {
         let first = first_name(name);
-        let priority = first.get(..3)?;
+        let priority = first.get(..PRIORITY_DIGITS)?;
         let sequence = first.rsplit('-').next()?;
         // A name must not repeat, because claims are named after it.
         let due = due.as_millis().max(self.due(name).unwrap_or_default().as_millis() + 1);
@@ -227,7 +239,7 @@ impl Dirs {
 
     /// Returns the Unix time before which the item `name` must not be taken.
     pub(super) fn due(&self, name: &str) -> Option<Duration> {
-        let (millis, _) = name.get(3..)?.strip_prefix('-')?.split_once('_')?;
+        let (millis, _) = name.get(PRIORITY_DIGITS..)?.strip_prefix('-')?.split_once('_')?;
         if !self.is_native() || !is_number(millis, DUE_DIGITS) {
             return None;
         }
@@ -240,10 +252,12 @@ impl Dirs {
             Layout::Kazoo => name.split('-').nth(1)?.parse().ok(),
             Layout::Curator => {
                 let rest = name.strip_prefix("queue-")?.split('-').next()?;
-                let bits = rest.get(1..9).filter(|_| rest.len() == 9 + SEQUENCE_DIGITS)?;
+                // One digit for the sign precedes the bits.
+                let end = 1 + HEX_DIGITS;
+                let bits = rest.get(1..end).filter(|_| rest.len() == end + SEQUENCE_DIGITS)?;
                 Some(u32::from_str_radix(bits, 16).ok()?.cast_signed().into())
             }
-            _ => name.get(..3)?.parse().ok(),
+            _ => name.get(..PRIORITY_DIGITS)?.parse().ok(),
         }
     }
 
@@ -254,11 +268,11 @@ impl Dirs {
         }
         let mut data = FRAME_HEADER.to_vec();
         for message in messages {
-            data.put_u8(1);
+            data.put_u8(MESSAGE_TAG);
             data.put_u32(message.len().try_into().unwrap_or(u32::MAX));
             data.put_slice(message);
         }
-        data.put_u8(2);
+        data.put_u8(END_TAG);
         data.into()
     }
 
@@ -273,11 +287,11 @@ impl Dirs {
         let mut messages = Vec::new();
         loop {
             match data.try_get_u8().ok()? {
-                1 => {
+                MESSAGE_TAG => {
                     let len = usize::try_from(data.try_get_u32().ok()?).ok()?;
                     messages.push((len <= data.len()).then(|| data.split_to(len))?);
                 }
-                2 if data.is_empty() && !messages.is_empty() => {
+                END_TAG if data.is_empty() && !messages.is_empty() => {
                     return Some((messages.remove(0), messages));
                 }
                 _ => return None,
@@ -320,7 +334,7 @@ pub(super) fn first_name(name: &str) -> &str {
 pub(super) fn earlier_attempts(name: &str) -> Option<u32> {
     let (head, _) = name.split_once('+')?;
     let (_, rest) = head.split_once('_')?;
-    u32::from_str_radix(rest.get(..8)?, 16).ok()
+    u32::from_str_radix(rest.get(..HEX_DIGITS)?, 16).ok()
 }
 
 pub(super) fn is_delayed(lane: &ZkPath) -> bool {
