@@ -305,12 +305,12 @@ impl Semaphore {
         };
         let mut waiter = turn.waiter;
         match admitted {
-            Ok(true) => {
+            Ok(PermitWait::Admitted) => {
                 let lease = waiter.lease().await?;
                 let token = Token::of(&waiter.session, LockMode::Shared, waiter.stat.czxid);
                 Ok(waiter.into_guard(lease, token))
             }
-            Ok(false) => Err(self.queue.leave(waiter).await),
+            Ok(PermitWait::WouldWait) => Err(self.queue.leave(waiter).await),
             Err(err) if err.kind() == ErrorKind::BadArguments => {
                 waiter.delete_node().await;
                 Err(err)
@@ -376,7 +376,7 @@ struct Turn {
 }
 
 /// The result of one look at the directory.
-enum QueueStanding {
+enum PermitStep {
     Admitted,
     WouldWait,
     ReadAgain,
@@ -384,9 +384,16 @@ enum QueueStanding {
     WatchDirectory,
 }
 
+/// How the wait for permits has ended.
+enum PermitWait {
+    Admitted,
+    /// The caller does not allow waiting.
+    WouldWait,
+}
+
 impl Turn {
-    /// Waits until the permits fit in the limit. Returns `false` if that needs waiting, which is not allowed.
-    async fn until_admitted(&mut self, first: Directory) -> Result<bool> {
+    /// Waits until the permits fit in the limit.
+    async fn until_admitted(&mut self, first: Directory) -> Result<PermitWait> {
         let conn = self.waiter.conn.clone();
         let dir = self.waiter.limit.path.clone();
         let mut read = Ok((first, Vec::new()));
@@ -397,23 +404,21 @@ impl Turn {
             };
             let step = match step {
                 Ok(step) => step,
-                Err(err) => {
-                    self.waiter.pause_after(err).await.map(|()| QueueStanding::ReadAgain)?
-                }
+                Err(err) => self.waiter.pause_after(err).await.map(|()| PermitStep::ReadAgain)?,
             };
             read = match step {
-                QueueStanding::Admitted => return Ok(true),
-                QueueStanding::WouldWait => return Ok(false),
-                QueueStanding::ReadAgain => {
+                PermitStep::Admitted => return Ok(PermitWait::Admitted),
+                PermitStep::WouldWait => return Ok(PermitWait::WouldWait),
+                PermitStep::ReadAgain => {
                     Directory::read(&conn, &dir).await.map(|it| (it, Vec::new()))
                 }
-                QueueStanding::WatchDirectory => Directory::watch(&conn, &dir).await,
+                PermitStep::WatchDirectory => Directory::watch(&conn, &dir).await,
             };
         }
     }
 
     /// Acts on `found`. `hints` are the watches that were set by that read.
-    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<QueueStanding> {
+    async fn step(&mut self, found: &Directory, hints: Vec<Hint>) -> Result<PermitStep> {
         let wait = self.waiter.limit.clone();
         let queue = PermitName::queue(&found.names);
         let position = queue.iter().position(|(one, _)| one.name == self.waiter.path.name());
@@ -428,10 +433,11 @@ impl Turn {
                 unknown::contenders_beside(&self.waiter, &wait.path, &found.names).await?;
             return match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                 Older::Absent => self.unmark(found).await,
-                Older::Awaited => Ok(QueueStanding::ReadAgain),
-                Older::InTheWay => Ok(QueueStanding::WouldWait),
+                Older::Awaited => Ok(PermitStep::ReadAgain),
+                Older::InTheWay => Ok(PermitStep::WouldWait),
             };
         }
+        // A limit of 0 pauses the semaphore, so it is no error.
         if (1..self.count).contains(&limit) {
             return Err(wait.error(ErrorKind::BadArguments).with_detail(format!(
                 "{} permits exceed the limit of {limit}; acquire fewer, or raise the limit",
@@ -439,7 +445,7 @@ impl Turn {
             )));
         }
         if !wait.may_wait {
-            return Ok(QueueStanding::WouldWait);
+            return Ok(PermitStep::WouldWait);
         }
         wait.set_wait_reason(match stored {
             Some(limit) => format!("{} ahead, with a limit of {limit}", ahead.len()),
@@ -450,11 +456,13 @@ impl Turn {
         if !hints.is_empty() {
             return self.until_due(hints).await;
         }
+        // If all earlier contenders fit in the limit, this is the first waiter.
         let Some((previous, _)) = ahead.last().filter(|(_, sum)| *sum > u64::from(limit)) else {
-            return Ok(QueueStanding::WatchDirectory);
+            return Ok(PermitStep::WatchDirectory);
         };
         match watched_read::get(&self.waiter.conn, wait.path.child(previous.name)).await {
             Ok((node, hint)) if PermitRecord::is_marked(&node.data) => {
+                // At least this many contenders must leave first, even if each has the largest count.
                 let largest = ahead.iter().map(|(one, _)| one.count).fold(1, u32::max);
                 let departures = (needed - u64::from(limit)).div_ceil(largest.into());
                 let due = async {
@@ -463,12 +471,12 @@ impl Turn {
                         polled = self.poll_directory(found, departures) => polled,
                     }
                 };
-                self.waiter.until(due).await.map(|_| QueueStanding::ReadAgain)
+                self.waiter.until(due).await.map(|_| PermitStep::ReadAgain)
             }
             // It acquired under a higher limit, or has only just arrived.
-            Ok(_) => Ok(QueueStanding::WatchDirectory),
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(QueueStanding::WatchDirectory),
-            Err(err) if err.kind() == ErrorKind::NoNode => Ok(QueueStanding::ReadAgain),
+            Ok(_) => Ok(PermitStep::WatchDirectory),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(PermitStep::WatchDirectory),
+            Err(err) if err.kind() == ErrorKind::NoNode => Ok(PermitStep::ReadAgain),
             Err(err) => Err(err),
         }
     }
@@ -494,12 +502,12 @@ impl Turn {
         }
     }
 
-    async fn until_due(&self, hints: Vec<Hint>) -> Result<QueueStanding> {
+    async fn until_due(&self, hints: Vec<Hint>) -> Result<PermitStep> {
         let due = async {
             any_due(hints).await;
             Ok(())
         };
-        self.waiter.until(due).await.map(|_| QueueStanding::ReadAgain)
+        self.waiter.until(due).await.map(|_| PermitStep::ReadAgain)
     }
 
     /// Marks this client's node as waiting.
@@ -520,17 +528,17 @@ impl Turn {
     }
 
     /// Removes the mark, unless the limit has changed since `found` was read.
-    async fn unmark(&mut self, found: &Directory) -> Result<QueueStanding> {
-        let Some(owner) = &self.owner else { return Ok(QueueStanding::Admitted) };
+    async fn unmark(&mut self, found: &Directory) -> Result<PermitStep> {
+        let Some(owner) = &self.owner else { return Ok(PermitStep::Admitted) };
         let grant = Multi::new()
             .check(&self.waiter.limit.path, Version::Exact(found.node.stat.version))
             .set(&self.waiter.path, owner.to_json(), Version::Any);
         self.is_marked = false;
         match self.waiter.conn.multi(grant).await {
-            Ok(_) => Ok(QueueStanding::Admitted),
+            Ok(_) => Ok(PermitStep::Admitted),
             // The node could not be marked either.
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(QueueStanding::Admitted),
-            Err(err) if err.kind() == ErrorKind::BadVersion => Ok(QueueStanding::ReadAgain),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(PermitStep::Admitted),
+            Err(err) if err.kind() == ErrorKind::BadVersion => Ok(PermitStep::ReadAgain),
             Err(err) => Err(err),
         }
     }

@@ -137,6 +137,7 @@ impl CyclicState {
         }
         match (self.breaks.get(&generation), self.breaks.first_key_value()) {
             (Some(why), _) => GenerationOutcome::Broken(why.clone()),
+            // Its break may have been removed from the full record.
             (None, Some((first, _)))
                 if self.breaks.len() == MAX_RECORDED_BREAKS && generation < *first =>
             {

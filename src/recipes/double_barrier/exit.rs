@@ -141,6 +141,7 @@ impl Leaver {
     async fn step(&mut self, first: &str, last: &str) -> Result<()> {
         let held = self.held.clone();
         let is_first = self.own_node.is_some() && held.path().name() < first;
+        // The first member leaves last, so that one member remains to delete `ready`.
         if !is_first && let Some(mut own) = self.own_node.take() {
             // Wait at most until this party's lease expires.
             let until = held.valid_until();
@@ -230,6 +231,7 @@ impl Leaver {
                     let lost = self.disown_node();
                     return if may_have_deleted { Ok(()) } else { Err(lost) };
                 }
+                // Operation 1 deletes `ready`, if that is still tried. The directory comes last.
                 (_, Some(1)) if delete_ready => delete_ready = false,
                 (_, Some(1..)) if delete_dir => delete_dir = false,
                 (ErrorKind::NoAuth, None | Some(2)) => write_dir = false,
