@@ -162,6 +162,7 @@ impl TreeCopy {
 
     /// Sends one request after another, until no write waits.
     async fn send_requests(self) {
+        // The parts of a batch that was split to find its skipped node. They go before new writes.
         let mut halves: Vec<Vec<WaitingWrite>> = Vec::new();
         while let Some(mut batch) = halves.pop().or_else(|| self.queue.lock().take_batch()) {
             let paths: Vec<_> = batch.iter().flat_map(|write| write.paths.clone()).collect();
@@ -235,6 +236,7 @@ impl TreeCopy {
         let conn = ScopedConn::new(self.conn.clone()).with_session(&session).with_reordering();
         let has_mirror = Multi::new().check(&self.paths.lock, Version::Any);
         let last_request = self.queue.lock().last_request.clone();
+        // An earlier request must be gone first, or they would pile up while the mirror is stuck.
         if let Some(last) = last_request {
             match conn.exists_watch(last).await {
                 Ok((Some(stat), changed)) if session.owns(&stat) => {
@@ -263,6 +265,7 @@ impl TreeCopy {
         };
         self.queue.lock().problem = None;
         self.queue.lock().unlocked = None;
+        // It was deleted, changed or replaced before the watch was set.
         if stat.is_none_or(|stat| stat.version != 0 || !session.owns(&stat)) {
             return Ok(None);
         }

@@ -226,14 +226,14 @@ impl Conn for ReadServer {
                 return reply;
             }
             // If the ensemble is down, too, other reads must stay with the read server, which may have their nodes.
-            let direct = router.read(request, ReadState::TRIAL).await;
-            if !shows_outage(&direct) {
+            let from_ensemble = router.read(request, ReadState::TRIAL).await;
+            if !shows_outage(&from_ensemble) {
                 router.state.lock().fall_back();
-                return direct;
+                return from_ensemble;
             }
             // No sync can succeed now, so later reads go without one, and may be stale.
             router.state.lock().replied(state);
-            if reply.is_ok() && !lacks_cell { reply } else { direct }
+            if reply.is_ok() && !lacks_cell { reply } else { from_ensemble }
         })
     }
 

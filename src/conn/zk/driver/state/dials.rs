@@ -33,8 +33,10 @@ pub(crate) struct Dials {
     servers: Arc<Servers>,
     pauses: Backoff,
     after_rejections: Backoff,
-    /// The pauses after connections on which a call has failed, and when the last of those has ended.
-    after_failed_calls: (Backoff, Option<Moment>),
+    /// The pauses after connections on which a call has failed.
+    after_failed_calls: Backoff,
+    /// When the last such connection has ended.
+    last_failed_call: Option<Moment>,
     /// Why the last dial has failed; `None` after a success.
     failure: Option<DialError>,
     /// Since when all dials have failed.
@@ -53,7 +55,8 @@ impl Dials {
             hosts,
             pauses: PAUSES,
             after_rejections: PAUSES_AFTER_REJECTIONS,
-            after_failed_calls: (PAUSES, None),
+            after_failed_calls: PAUSES,
+            last_failed_call: None,
             failure: None,
             failing_since: None,
             was_reached: false,
@@ -121,11 +124,11 @@ impl Dials {
     ///
     /// These pauses grow although the dials succeed, because a gateway accepts each retry for a cell that is down.
     pub(crate) fn pause_after_failed_call(&mut self, now: Moment) -> Duration {
-        let (pauses, last) = &mut self.after_failed_calls;
-        if last.replace(now).is_none_or(|last| last.plus(FAILED_CALL_MEMORY) < now) {
-            pauses.reset();
+        let previous = self.last_failed_call.replace(now);
+        if previous.is_none_or(|previous| previous.plus(FAILED_CALL_MEMORY) < now) {
+            self.after_failed_calls.reset();
         }
-        pauses.next_delay()
+        self.after_failed_calls.next_delay()
     }
 
     pub(crate) fn succeeded(&mut self) {
