@@ -299,7 +299,7 @@ impl Trees {
 
     /// Returns why this mirror cannot follow the source `top`.
     ///
-    /// It still takes a free lock, to record a stop or to close the copy. If neither is needed, this fails instead.
+    /// It still takes a free lock, to record a stop or to revoke read access. If neither is needed, this fails instead.
     async fn find_obstacle(
         &self,
         record: Option<Record>,
@@ -311,14 +311,17 @@ impl Trees {
                 "the source {} is missing; once it exists, it overwrites the copy",
                 self.top()
             );
-            return top?.map(|_| None).ok_or_else(|| self.error(ErrorKind::NoNode, why));
+            return match top? {
+                Some(_) => Ok(None),
+                None => Err(self.error(ErrorKind::NoNode, why)),
+            };
         };
         let obstacle = match top.map(|top| self.reason_to_stop(&record, top.as_ref())) {
             Ok(None) => return self.find_denial(&CopyAcls::new(vec![owner.clone()])).await,
             Ok(Some(why)) => self.stopped(&why),
             Err(denial) => denial,
         };
-        // A mistyped cell must neither close the copy, nor wait to overwrite it when the state is deleted.
+        // A mistyped cell must neither revoke access to the copy, nor wait to overwrite it when the state is deleted.
         let name = self.source_name();
         if name != record.source_name {
             return Err(
