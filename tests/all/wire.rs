@@ -131,6 +131,8 @@ async fn real_frames_are_decoded_and_encoded_without_a_change() {
         ops.extend(some);
         frames += count;
     }
+    // The proxy stops recording at a framing error.
+    assert!(ops.contains(&OpCode::Delete), "the last request is missing from {ops:?}");
     assert!(frames > 60, "{frames} frames");
     for op in [
         OpCode::Create2,

@@ -202,7 +202,10 @@ fn ignore_connections(proxy: &FaultProxy, silence: Silence) -> watch::Receiver<u
         if silence == Silence::Sessions && greeting == Greeting::FourLetterWord {
             return Route::Forward;
         }
-        count.send_modify(|count| *count += 1);
+        // After a break, the client crate opens one connection that it never uses.
+        if greeting != Greeting::Empty {
+            count.send_modify(|count| *count += 1);
+        }
         Route::Ignore
     });
     silenced
