@@ -115,6 +115,6 @@ async fn compare(conn: &Arc<ZkConn>, server: &str, root: &str) -> Result<(), Fai
     print_header(&sides);
     let task = format!("items per second, {BACKLOG} waiting");
     print_row(&format!("{task}, one by one"), [single, kazoo, curator]);
-    print_row(&format!("{task}, batches of {BATCH}"), [batches, kazoo, curator]);
+    print_row(&format!("the same, only zkcells in batches of {BATCH}"), [batches, kazoo, curator]);
     Ok(())
 }
