@@ -13,7 +13,7 @@ use super::log::{LoggedOp, Transaction};
 use super::{History, OfflineOptions};
 
 /// The longest pause within one deletion, in milliseconds. A client may have to reconnect.
-const MAX_PAUSE: i64 = 10_000;
+const MAX_PAUSE_MS: i64 = 10_000;
 /// The most deletions that are returned.
 const MAX_DELETIONS: usize = 100_000;
 
@@ -103,7 +103,9 @@ struct Search {
     deletions: BTreeMap<i64, Deletion>,
     /// The first zxid of the deletion that each session may still continue.
     running: HashMap<i64, i64>,
+    /// The ephemeral nodes of the subtree, whose deletes do not count.
     ephemerals: HashSet<ZkPath>,
+    /// The previous transaction. It is unknown at the start and after a gap.
     last_zxid: Option<i64>,
     /// The number of creates and sets so far.
     writes: usize,
@@ -150,7 +152,7 @@ impl Search {
     ) {
         let Transaction { session, time, zxid, .. } = *transaction;
         let is_recent =
-            |first: &i64| self.deletions.get(first).is_some_and(|it| time - it.end <= MAX_PAUSE);
+            |first: &i64| self.deletions.get(first).is_some_and(|it| time - it.end <= MAX_PAUSE_MS);
         let first = self.running.remove(&session).filter(is_recent).unwrap_or(zxid);
         let deletion = self.deletions.entry(first).or_insert_with(|| Deletion {
             session,

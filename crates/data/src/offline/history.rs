@@ -6,10 +6,10 @@ use std::path::Path;
 
 use zkcells::{Error, Mode, ZkPath};
 
-use super::commits::{doubtful_after, epoch_of};
+use super::commits::doubtful_after;
 use super::files::NumberedFile;
 use super::input::file_error;
-use super::log::{LoggedOp, Logs, Transaction};
+use super::log::{LoggedOp, Logs, Transaction, epoch_of};
 use super::replay::snapshot_after;
 use super::{OfflineOptions, Point};
 
@@ -101,7 +101,7 @@ impl History {
     }
 
     /// Adds the ephemeral nodes that old servers do not log when a session ends.
-    fn track(&mut self, session: i64, change: &mut LoggedOp) {
+    fn track_ephemerals(&mut self, session: i64, change: &mut LoggedOp) {
         match change {
             LoggedOp::Create { path, mode: Mode::Ephemeral, .. } => {
                 self.owners.insert(path.clone(), session);
@@ -109,7 +109,9 @@ impl History {
             }
             LoggedOp::Delete(path) => {
                 let owned = self.owners.remove(path).and_then(|owner| self.owned.get_mut(&owner));
-                owned.map(|owned| owned.remove(path));
+                if let Some(owned) = owned {
+                    owned.remove(path);
+                }
             }
             LoggedOp::CloseSession(paths) => {
                 let owned = self.owned.remove(&session).unwrap_or_default();
@@ -145,7 +147,7 @@ impl Iterator for History {
                 self.doubtful_after = doubtful_after(self.epoch, &self.files, &self.snapshots);
             }
             next.is_doubtful = self.doubtful_after.is_some_and(|after| after < next.zxid);
-            next.changes.iter_mut().for_each(|change| self.track(next.session, change));
+            next.changes.iter_mut().for_each(|change| self.track_ephemerals(next.session, change));
         }
         Some(next)
     }

@@ -260,6 +260,16 @@ fn open(file: &Path) -> io::Result<Input> {
     Ok(input)
 }
 
+/// Returns the epoch of `zxid`, which is its upper half. The lower half counts the transactions of that epoch.
+pub(super) fn epoch_of(zxid: i64) -> i64 {
+    zxid >> 32
+}
+
+/// Returns the zxid just before the first transaction of `epoch`.
+pub(super) const fn epoch_start(epoch: i64) -> i64 {
+    epoch << 32
+}
+
 /// Whether `zxid` stands for the start of an epoch. No transaction has such an id.
 pub(super) fn is_epoch_start(zxid: i64) -> bool {
     zxid as u32 == 0
@@ -321,8 +331,10 @@ impl Logs {
         let is_same_tree = !next.keeps_tree()
             || self.digest.zip(next.digest).is_none_or(|(before, after)| before == after);
         let skips_known = || self.known.iter().any(|known| last < *known && *known < zxid);
+        let epoch = epoch_of(zxid);
+        let starts_later_epoch = epoch > epoch_of(last) && zxid == epoch_start(epoch) + 1;
         if last.checked_add(1) == Some(zxid)
-            || (zxid >> 32 > last >> 32 && zxid as u32 == 1 && is_same_tree && !skips_known())
+            || (starts_later_epoch && is_same_tree && !skips_known())
         {
             return None;
         }

@@ -10,16 +10,16 @@ use std::path::Path;
 
 use zkcells::{Error, Mode, ZkPath};
 
-use super::commits::{describe_doubt, doubtful_after, epoch_of};
+use super::commits::{describe_doubt, doubtful_after};
 use super::files::{NumberedFile, files_directory};
 use super::input::file_error;
-use super::log::{LoggedOp, Logs, Transaction, is_epoch_start};
+use super::log::{LoggedOp, Logs, Transaction, epoch_of, epoch_start, is_epoch_start};
 use super::snapshot::Snapshot;
 use super::store::{Meta, NodeId, Store, nullable};
 use super::{OfflineOptions, Point};
 
 /// The first transaction of a new standalone server, and of a new ensemble.
-pub(super) const FIRST_ZXIDS: [i64; 2] = [1, (1 << 32) + 1];
+pub(super) const FIRST_ZXIDS: [i64; 2] = [1, epoch_start(1) + 1];
 /// The number of nodes of a new server.
 const INITIAL_NODES: usize = 4;
 
@@ -72,12 +72,12 @@ fn last_zxid_until(
     logs: &[NumberedFile],
     snapshots: &[NumberedFile],
 ) -> Result<Option<i64>, Error> {
-    let starts_in_time = |file: &NumberedFile| {
+    let starts_by_point = |file: &NumberedFile| {
         let first = Logs::new(std::slice::from_ref(file), None).next();
         matches!(first, Some(Ok(first)) if !point.is_before(&first))
     };
     // Earlier logs need not be read, because this one already starts at or before `point`.
-    let first = logs.iter().rposition(starts_in_time).unwrap_or(0);
+    let first = logs.iter().rposition(starts_by_point).unwrap_or(0);
     let mut last = None;
     for next in Logs::new(logs.split_at(first).1, None).with_snapshots(snapshots) {
         let next = next.map_err(|err| match last {
@@ -244,7 +244,7 @@ impl Directory<'_> {
                 );
                 return Err(file_error(self.path, why));
             };
-            if next.zxid >> 32 != zxid >> 32 && epoch_end.is_none() {
+            if epoch_of(next.zxid) != epoch_of(zxid) && epoch_end.is_none() {
                 let saved = saved_digest.filter(|(at, _)| *at == zxid).map(|(_, digest)| digest);
                 // A later difference only proves a gap if the digests agree here; in a fuzzy range they do not.
                 let digest = logs.digest_before.or(saved);
@@ -319,7 +319,9 @@ fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -
                 }
                 _ => false,
             };
-            last = if is_early { Some(zxid) } else { last };
+            if is_early {
+                last = Some(zxid);
+            }
         }
     }
     last
@@ -351,7 +353,9 @@ impl Replay<'_> {
                 let Some(parent) = self.parent(path) else { return Ok(()) };
                 // Every later change of the node follows in the log, so it starts anew. That also provides
                 // an ACL that the snapshot lacks.
-                self.store.child(parent, path.name()).into_iter().for_each(|id| self.remove(id));
+                if let Some(id) = self.store.child(parent, path.name()) {
+                    self.remove(id);
+                }
                 let id = self.store.insert(parent, path.name(), nullable(data))?;
                 let meta = Meta {
                     czxid: zxid,
@@ -395,7 +399,9 @@ impl Replay<'_> {
                 // Servers before 3.6 do not log `paths`, so the nodes are also looked up by their owner.
                 let owned = self.ephemerals.range((session, 0)..=(session, NodeId::MAX));
                 for (_, id) in owned.copied().collect::<Vec<_>>() {
-                    self.store.parent(id).into_iter().for_each(|parent| self.touch(parent, zxid));
+                    if let Some(parent) = self.store.parent(id) {
+                        self.touch(parent, zxid);
+                    }
                     self.remove(id);
                 }
             }
