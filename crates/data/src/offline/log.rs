@@ -19,6 +19,7 @@ use super::files::NumberedFile;
 use super::input::{Fields, Input, file_error, invalid, read_error};
 
 const MAGIC: &[u8] = b"ZKLG";
+const FORMAT_VERSION: i32 = 2;
 const END_MARK: u8 = 0x42;
 /// The size of a record's checksum and length.
 const RECORD_HEADER_BYTES: usize = 12;
@@ -31,8 +32,21 @@ const MAX_CANDIDATES: usize = 16;
 /// How many records a repetition may go back.
 const MAX_REPEATED: usize = 1 << 16;
 
+// The transaction types, from ZooKeeper's `ZooDefs.OpCode`.
+const CLOSE_SESSION: i32 = -11;
+const CREATE_SESSION: i32 = -10;
 const ERROR: i32 = -1;
+const CREATE: i32 = 1;
+const DELETE: i32 = 2;
+const SET_DATA: i32 = 5;
+const SET_ACL: i32 = 7;
+const CHECK: i32 = 13;
 const MULTI: i32 = 14;
+const CREATE2: i32 = 15;
+const RECONFIG: i32 = 16;
+const CREATE_CONTAINER: i32 = 19;
+const DELETE_CONTAINER: i32 = 20;
+const CREATE_TTL: i32 = 21;
 
 /// One transaction of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,6 +140,7 @@ impl Transaction {
         Ok(Transaction { zxid, time, session, changes, is_doubtful: false, digest, checksum })
     }
 
+    /// Whether it names no node that it changes.
     pub(super) fn keeps_tree(&self) -> bool {
         self.changes.iter().all(|change| match change {
             LoggedOp::CloseSession(paths) => paths.is_empty(),
@@ -149,34 +164,37 @@ fn parse_multi(from: &mut &[u8]) -> io::Result<Vec<LoggedOp>> {
 
 fn parse_change(code: i32, from: &mut &[u8]) -> io::Result<Option<LoggedOp>> {
     Ok(Some(match code {
-        1 | 15 | 19 | 21 => {
+        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL => {
             let path = path(from)?;
             let data = data(from)?;
             let acl = from.acl()?;
-            let is_ephemeral = matches!(code, 1 | 15) && from.array()? != [0];
+            let is_ephemeral = matches!(code, CREATE | CREATE2) && from.array()? != [0];
             let next_sequence = from.int()?;
             let mode = match code {
-                19 => Mode::Container,
-                21 => Mode::Ttl(Duration::from_millis(from.long()?.unsigned_abs())),
+                CREATE_CONTAINER => Mode::Container,
+                CREATE_TTL => Mode::Ttl(Duration::from_millis(from.long()?.unsigned_abs())),
                 _ if is_ephemeral => Mode::Ephemeral,
                 _ => Mode::Persistent,
             };
             LoggedOp::Create { path, data, acl, mode, next_sequence }
         }
-        2 => LoggedOp::Delete(path(from)?),
-        20 => LoggedOp::Expire(path(from)?),
-        // 16 is a reconfiguration, which sets `/zookeeper/config`.
-        5 | 16 => LoggedOp::Set { path: path(from)?, data: data(from)?, version: from.int()? },
-        7 => LoggedOp::SetAcl { path: path(from)?, acl: from.acl()?, version: from.int()? },
-        -10 => LoggedOp::OpenSession(Duration::from_millis(from.int()?.unsigned_abs().into())),
-        -11 => {
+        DELETE => LoggedOp::Delete(path(from)?),
+        DELETE_CONTAINER => LoggedOp::Expire(path(from)?),
+        // A reconfiguration sets `/zookeeper/config`.
+        SET_DATA | RECONFIG => {
+            LoggedOp::Set { path: path(from)?, data: data(from)?, version: from.int()? }
+        }
+        SET_ACL => LoggedOp::SetAcl { path: path(from)?, acl: from.acl()?, version: from.int()? },
+        CREATE_SESSION => {
+            LoggedOp::OpenSession(Duration::from_millis(from.int()?.unsigned_abs().into()))
+        }
+        CLOSE_SESSION => {
             // A digest starts with its version, 2. A list of two paths would be longer.
             let is_digest = from.len() == DIGEST_BYTES && from.starts_with(&2_i32.to_be_bytes());
             let count = if from.is_empty() || is_digest { 0 } else { Fields::count(from)? };
             LoggedOp::CloseSession((0..count).map(|_| path(from)).collect::<Result<_, _>>()?)
         }
-        // 13 is a version check.
-        ERROR | 13 => return Ok(None),
+        ERROR | CHECK => return Ok(None),
         _ => return Err(invalid(format!("the transaction type {code} is unknown"))),
     }))
 }
@@ -200,28 +218,30 @@ fn read_record(input: &mut Input) -> io::Result<Record> {
     }
     let checksum = input.long()?;
     let length = input.count()?;
-    let matches = |sum: &Adler32| i64::from(sum.checksum()) == checksum;
     let record = input.bytes(length + 1)?;
     let (body, mark) = record.split_at(length);
-    let mut sum = Adler32::new();
-    if mark == [END_MARK] {
-        sum.write_slice(body);
-        if matches(&sum) {
-            return Transaction::parse(body).map(Record::Whole);
-        }
-    } else if mark == [0] {
-        // A damaged length can point into the zeros, too. Then a shorter body has the checksum.
-        let is_whole = body.split(|byte| *byte == END_MARK).any(|part| {
-            sum.write_slice(part);
-            let is_match = matches(&sum) && sum.checksum() != 1;
-            sum.write_slice(&[END_MARK]);
-            is_match && part.as_ptr_range().end != body.as_ptr_range().end
-        });
-        if !is_whole && !contains_record(body) && input.has_only_zeros()? {
-            return Ok(Record::Torn);
-        }
+    if mark == [END_MARK] && i64::from(adler2::adler32_slice(body)) == checksum {
+        return Transaction::parse(body).map(Record::Whole);
     }
-    Err(invalid("the record is damaged"))
+    // A damaged length can point into the zeros, too, and must not pass for a torn record.
+    let is_torn = mark == [0]
+        && !has_shorter_body(body, checksum)
+        && !contains_record(body)
+        && input.has_only_zeros()?;
+    if is_torn { Ok(Record::Torn) } else { Err(invalid("the record is damaged")) }
+}
+
+/// Whether `bytes` start with a body that has this `checksum` and is followed by an end mark.
+fn has_shorter_body(bytes: &[u8], checksum: i64) -> bool {
+    const EMPTY_CHECKSUM: u32 = 1;
+    let mut sum = Adler32::new();
+    bytes.split(|byte| *byte == END_MARK).any(|part| {
+        sum.write_slice(part);
+        let is_match = i64::from(sum.checksum()) == checksum && sum.checksum() != EMPTY_CHECKSUM;
+        sum.write_slice(&[END_MARK]);
+        let has_end_mark = part.as_ptr_range().end != bytes.as_ptr_range().end;
+        is_match && has_end_mark
+    })
 }
 
 /// Whether `bytes` contain a whole record, which proves that the record around it was not the last.
@@ -252,7 +272,7 @@ fn open(file: &Path) -> io::Result<Input> {
     let mut input = Input::new(File::open(file)?);
     // A server that is killed may leave an empty file.
     if !input.peek(1)?.is_empty() {
-        if input.bytes(MAGIC.len())? != MAGIC || input.int()? != 2 {
+        if input.bytes(MAGIC.len())? != MAGIC || input.int()? != FORMAT_VERSION {
             return Err(invalid("it is not a transaction log of ZooKeeper 3.4 to 3.9"));
         }
         let _database_id = input.long()?;
@@ -281,8 +301,9 @@ pub(super) struct Logs {
     current: Option<(PathBuf, Input)>,
     /// Transactions up to this zxid are skipped.
     start: Option<i64>,
-    /// The zxid that the next transaction must follow, and the last digest that is still valid.
+    /// The zxid that the next transaction must follow.
     last: Option<i64>,
+    /// The last digest that is still valid.
     pub(super) digest: Option<i64>,
     /// The digest of the tree before the transaction that was read last.
     pub(super) digest_before: Option<i64>,
@@ -363,25 +384,25 @@ impl Logs {
         true
     }
 
+    /// Takes the log that is being read, or else opens the next one.
+    fn take_open_log(&mut self) -> Result<Option<(PathBuf, Input)>, Error> {
+        if let Some(current) = self.current.take() {
+            return Ok(Some(current));
+        }
+        let Some(NumberedFile { path, .. }) = self.files.next() else { return Ok(None) };
+        let input = open(&path)
+            .map_err(|err| read_error(&path, &err).with_detail(format!("offset 0: {err}")))?;
+        if input.offset() == 0 {
+            let why = "the log is empty, so older servers such as 3.8.0 refuse to start; stop the server, and delete it";
+            self.warnings.push(file_error(&path, why));
+        }
+        Ok(Some((path, input)))
+    }
+
     fn read(&mut self) -> Result<Option<Transaction>, Error> {
         loop {
-            let (file, mut input) = match self.current.take() {
-                Some(current) => current,
-                None => {
-                    let Some(NumberedFile { path, .. }) = self.files.next() else {
-                        return Ok(None);
-                    };
-                    let input = open(&path);
-                    let input = input.map_err(|err| {
-                        read_error(&path, &err).with_detail(format!("offset 0: {err}"))
-                    })?;
-                    if input.offset() == 0 {
-                        let why = "the log is empty, so older servers such as 3.8.0 refuse to start; stop the server, and delete it";
-                        self.warnings.push(file_error(&path, why));
-                    }
-                    (path, input)
-                }
-            };
+            // The log is put back only after a whole record, because nothing else shows where the next record starts.
+            let Some((file, mut input)) = self.take_open_log()? else { return Ok(None) };
             let offset = input.offset();
             let error = |why: String| file_error(&file, format!("offset {offset}: {why}"));
             let next = match read_record(&mut input) {
@@ -403,6 +424,7 @@ impl Logs {
             let gap = if is_skipped { None } else { self.gap_before(&next).map(error) };
             self.current = Some((file, input));
             self.digest_before = self.digest;
+            // A transaction without a digest invalidates the last digest, unless it has changed nothing.
             if Some(next.zxid) >= self.start && (next.digest.is_some() || !next.changes.is_empty())
             {
                 self.digest = next.digest;
