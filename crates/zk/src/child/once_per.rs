@@ -40,7 +40,23 @@ const MAX_ATTEMPTS: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How far the clocks of successive leaders may differ, in milliseconds.
-const CLOCK_TOLERANCE: i64 = 5000;
+const CLOCK_TOLERANCE_MS: i64 = 5000;
+
+/// Whether an attempt may run the command.
+#[derive(Debug)]
+enum Claim {
+    /// The command is due, and the record now names this process.
+    Due,
+    /// This run already has the period.
+    Taken(LastRun),
+}
+
+/// The result of an attempt that got the lock.
+enum Attempt {
+    Run(Guard),
+    /// The lock was released again, because this run already has the period.
+    Skip(LastRun),
+}
 
 /// The last run. Times are in milliseconds since 1970 by the servers' clock.
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,15 +85,16 @@ impl LastRun {
 
     /// The start of the period that is open at `time`.
     fn period_at(&self, time: i64, period: i64) -> i64 {
-        let ahead = time.saturating_add(period / 10);
+        let ahead = time.saturating_add(max_jitter(period));
         ahead.saturating_sub(ahead.saturating_sub(self.period_start_ms).rem_euclid(period))
     }
 
     /// The earliest time of the next run. Hosts that fire together count as one attempt, even at the end of a period.
     fn next_due(&self, period: Duration) -> i64 {
         let period = millis(period);
-        let next_opens = self.period_at(self.run_ms, period).saturating_add(period - period / 10);
-        next_opens.max(self.run_ms.saturating_add(period / 10))
+        let next_opens =
+            self.period_at(self.run_ms, period).saturating_add(period - max_jitter(period));
+        next_opens.max(self.run_ms.saturating_add(max_jitter(period)))
     }
 
     /// The start of the period of a run at `now`.
@@ -87,17 +104,19 @@ impl LastRun {
     fn next_period(&self, now: i64, period: Duration) -> i64 {
         let period = millis(period);
         let start = self.period_at(now, period);
-        let is_just_before_opening = now.saturating_sub(start) >= period - period / 7;
-        let is_early_after_gap =
-            now < start && now.saturating_sub(self.run_ms) > period.saturating_add(period / 2);
-        let drift = now.saturating_sub(self.run_ms).rem_euclid(period);
-        let is_on_schedule = drift.min(period - drift) <= period / 10;
+        let is_just_before_opening = now.saturating_sub(start) >= period - opening_margin(period);
+        let since_last_run = now.saturating_sub(self.run_ms);
+        // Rounded to whole periods, at least two have passed.
+        let has_missed_period = since_last_run > period.saturating_add(period / 2);
+        let is_early_after_gap = now < start && has_missed_period;
+        let drift = since_last_run.rem_euclid(period);
+        let is_on_schedule = drift.min(period - drift) <= max_jitter(period);
         if is_on_schedule && (is_just_before_opening || is_early_after_gap) { now } else { start }
     }
 
     /// Why this record may not be trusted to skip a run at the time `now`.
     fn distrust_reason(&self, now: i64, lock_created_ms: i64) -> Option<&'static str> {
-        if self.run_ms > now.saturating_add(CLOCK_TOLERANCE) {
+        if self.run_ms > now.saturating_add(CLOCK_TOLERANCE_MS) {
             Some("is in the future, so a server's clock was or is wrong")
         } else if self.lock_created_ms != lock_created_ms {
             Some("was copied or restored from another tree")
@@ -107,6 +126,16 @@ impl LastRun {
             None
         }
     }
+}
+
+/// Returns how far an attempt may be off its schedule. A period opens this long before its start.
+fn max_jitter(period: i64) -> i64 {
+    period / 10
+}
+
+/// Returns how long before the start of a period a run is near its opening: a little more than [`max_jitter`].
+fn opening_margin(period: i64) -> i64 {
+    period / 7
 }
 
 fn millis(duration: Duration) -> i64 {
@@ -138,6 +167,14 @@ async fn check_contenders(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
     Ok(())
 }
 
+/// Completes only if the record would block a present contender. An outage is left for the lock to report.
+async fn layout_conflict(conn: &dyn Conn, path: &ZkPath) -> Error {
+    match check_contenders(conn, path).await {
+        Err(err) if err.kind() == ErrorKind::BadArguments => err,
+        _ => std::future::pending().await,
+    }
+}
+
 /// Like [`guarded::run`], but skips the command if it was already started in this `period`.
 ///
 /// With a `skip_code`, a skip is silent, and has that exit code.
@@ -158,28 +195,17 @@ pub(crate) async fn run(
     }
     let record = path.child(LAST_RUN);
     let conn = context.conn.clone();
-    let mut earlier = None;
+    // `guarded` must await the whole attempt, because it shows the holder meanwhile. It accepts only a guard or an
+    // error, so a skip stops it with an error that is never reported.
+    let mut skipped_for = None;
     let acquire_if_due = async {
-        // The contenders ahead of this one have left when it gets the lock. `acquire` reports an outage.
-        let check_ahead = async {
-            match check_contenders(&*conn, path).await {
-                Err(err) if err.kind() == ErrorKind::BadArguments => err,
-                _ => std::future::pending().await,
+        match acquire_and_claim(&*conn, path, period, acquire).await? {
+            Attempt::Run(guard) => Ok(guard),
+            Attempt::Skip(last) => {
+                skipped_for = Some(last);
+                Err(Error::from(ErrorKind::Cancelled))
             }
-        };
-        let guard = tokio::select! {
-            biased;
-            refusal = check_ahead => return Err(refusal),
-            guard = acquire => guard?,
-        };
-        // A contender of another library may have arrived during the wait.
-        with_retries(&guard, || check_contenders(&*conn, path)).await?;
-        earlier = claim(&guard, &record, period).await?;
-        if earlier.is_none() {
-            return Ok(guard);
         }
-        guard.release().await;
-        Err(ErrorKind::Cancelled.into())
     };
     let on_start = async |lock: &Grant| {
         if let Err(err) = with_retries(lock, || confirm_start(lock, &record)).await {
@@ -189,7 +215,7 @@ pub(crate) async fn run(
         }
     };
     let done = guarded::run_and_report(context, path, args, acquire_if_due, on_start).await;
-    let Some(last) = earlier else { return done.map(drop) };
+    let Some(last) = skipped_for else { return done.map(drop) };
     if let Some(code) = skip_code {
         context.exit_with(code);
         return Ok(());
@@ -205,8 +231,33 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Records a run of this process in the node `record`. If none is due, returns the last run instead.
-async fn claim(lock: &Grant, record: &ZkPath, period: Duration) -> Result<Option<LastRun>, Error> {
+/// Waits for `acquire`, the lock at `path`, and keeps it only if the command is due.
+async fn acquire_and_claim(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    period: Duration,
+    acquire: impl Future<Output = Result<Guard, Error>>,
+) -> Result<Attempt, Error> {
+    // The contenders ahead are checked during the wait, because they have left when this one gets the lock.
+    let guard = tokio::select! {
+        biased;
+        conflict = layout_conflict(conn, path) => return Err(conflict),
+        guard = acquire => guard?,
+    };
+    // A contender of another library may have arrived during the wait.
+    with_retries(&guard, || check_contenders(conn, path)).await?;
+    let claimed = claim(&guard, &path.child(LAST_RUN), period).await?;
+    match claimed {
+        Claim::Due => Ok(Attempt::Run(guard)),
+        Claim::Taken(last) => {
+            guard.release().await;
+            Ok(Attempt::Skip(last))
+        }
+    }
+}
+
+/// Records a run of this process in the node `record`, if one is due.
+async fn claim(lock: &Grant, record: &ZkPath, period: Duration) -> Result<Claim, Error> {
     // The token is unique, so a record with it shows that a write with a lost reply was applied.
     let owner = Owner::here(&lock.token().to_string());
     match with_retries(lock, || try_claim(lock, record, period, &owner)).await {
@@ -245,13 +296,14 @@ async fn try_claim(
     record: &ZkPath,
     period: Duration,
     owner: &Owner,
-) -> Result<Option<LastRun>, Error> {
+) -> Result<Claim, Error> {
     // Only a write shows the servers' clock.
     let own_data = lock.session_conn().get(lock.path()).await?.data;
     let own_node = lock.session_conn().set(lock.path(), own_data, Version::Any).start();
     let directory = lock.session_conn().get(record.parent().unwrap_or_else(ZkPath::root)).start();
     let node = lock.session_conn().get(record).start();
     let own_node = own_node.await?;
+    let arrived = own_node.ctime;
     let now = own_node.mtime;
     let lock_created_ms = directory.await?.stat.ctime;
     let run_from = |period_start_ms| {
@@ -265,19 +317,20 @@ async fn try_claim(
         .to_json()
     };
     let write = match if_exists(node.await)? {
-        None => Multi::new().create(record, run_from(own_node.ctime), Mode::Persistent),
+        None => Multi::new().create(record, run_from(arrived), Mode::Persistent),
         Some(node) => {
             let last = LastRun::from_json(&node.data).ok_or_else(|| {
                 let why = "it is not a record of --once-per; delete it to allow the next run";
                 Error::new("", record, ErrorKind::BadData).with_detail(why)
             })?;
+            // An earlier try was applied, but its reply was lost.
             if last.owner == *owner {
-                return Ok(None);
+                return Ok(Claim::Due);
             }
 
-            if own_node.ctime < last.next_due(period) {
+            if arrived < last.next_due(period) {
                 let Some(reason) = last.distrust_reason(now, lock_created_ms) else {
-                    return Ok(Some(last));
+                    return Ok(Claim::Taken(last));
                 };
                 let why = format!(
                     "the run of {} {reason}; the command was not run now; delete this node to allow it",
@@ -290,7 +343,7 @@ async fn try_claim(
         }
     };
     lock.multi_reorderable(write).await.map_err(|err| err.at_index(None))?;
-    Ok(None)
+    Ok(Claim::Due)
 }
 
 /// Whether `err` leaves open who has the period, so that the record must be read again.
@@ -315,12 +368,12 @@ mod tests {
 
     async fn is_due(guard: Guard) -> bool {
         let record = ZkPath::new("/job/once-per").unwrap();
-        let last = claim(&guard, &record, HOUR).await.unwrap();
-        if last.is_none() {
+        let is_due = matches!(claim(&guard, &record, HOUR).await.unwrap(), Claim::Due);
+        if is_due {
             confirm_start(&guard, &record).await.unwrap();
         }
         guard.release().await;
-        last.is_none()
+        is_due
     }
 
     /// Makes an attempt at each of these ascending times, in seconds. Returns the times of the runs.
@@ -425,7 +478,7 @@ mod tests {
     }
 
     /// Runs the job on an ensemble whose clock is `ahead`, and copies the record to one whose clock is `later`.
-    async fn attempt_on_copy(ahead: Duration, later: Duration) -> Result<Option<LastRun>, Error> {
+    async fn attempt_on_copy(ahead: Duration, later: Duration) -> Result<Claim, Error> {
         let record = ZkPath::new("/job/once-per").unwrap();
         let original = Arc::new(MemoryConn::new());
         original.ensemble().advance(ahead);
@@ -439,7 +492,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_copied_record_never_causes_a_silent_skip() {
-        assert!(attempt_on_copy(Duration::ZERO, HOUR).await.unwrap().is_none());
+        assert!(matches!(attempt_on_copy(Duration::ZERO, HOUR).await.unwrap(), Claim::Due));
         let err = attempt_on_copy(Duration::ZERO, HOUR / 2).await.unwrap_err();
         assert!(err.to_string().contains("copied"), "{err}");
     }
