@@ -16,15 +16,18 @@ use zkcells::{Error, Node, ZkPath, view};
 use zkcells_data::inspect::item::Item;
 
 use crate::child::job::{Awaited, Job, between_jobs};
-use crate::child::signals::exit_code;
+use crate::child::signals::{Signals, exit_code};
 use crate::child::supervisor::report_spawn_error;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::target;
 use crate::sys::command::{input_file, resolve};
+use crate::sys::signals::Signal;
 use crate::sys::terminal::reader_gone;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
+
+const MAX_DEBOUNCE_SECS: u64 = 24 * 3600;
 
 /// If changes do not stop, the command runs after this many times `--debounce`.
 const MAX_DEBOUNCE_FACTOR: u32 = 10;
@@ -80,7 +83,8 @@ pub(crate) struct WatchArgs {
 }
 
 fn parse_debounce(text: &str) -> Result<Duration, &'static str> {
-    let debounce = humantime::parse_duration(text).ok().filter(|it| it.as_secs() <= 24 * 3600);
+    let debounce =
+        humantime::parse_duration(text).ok().filter(|it| it.as_secs() <= MAX_DEBOUNCE_SECS);
     debounce.ok_or("expected a duration of at most 1d, such as 5s")
 }
 
@@ -100,6 +104,7 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
             }
         }
         let mut subtrees = HashMap::new();
+        // The first two components are `/zk/<cell>`.
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
         let mut unseen = pattern.named_below(ZkPath::root());
@@ -164,44 +169,72 @@ struct ChangeLine {
     unreadable: Vec<Error>,
 }
 
-/// Returns the line of a change, if it needs one.
-///
-/// `subtrees` maps the root of each known subtree to whether its nodes are still loading.
-fn line(subtrees: &mut HashMap<ZkPath, bool>, change: Change) -> Option<Result<ChangeLine, Error>> {
-    let mut unreadable = Vec::new();
-    if let Change::State(_, State::Partial(failed)) = &change {
-        unreadable.extend(failed.iter().map(|it| it.error.clone()));
-    } else if let Change::State(_, state) = &change
+/// Whether the nodes that a subtree had at the start, or after a reset, have all been reported.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Loading,
+    Loaded,
+}
+
+/// Returns the line of a change, if it needs one. `subtrees` has the phase of each known root.
+fn line(
+    subtrees: &mut HashMap<ZkPath, Phase>,
+    change: Change,
+) -> Option<Result<ChangeLine, Error>> {
+    if let Change::State(_, state) = &change
+        && !matches!(state, State::Partial(_))
         && let Some(err) = state.failure()
     {
         return Some(Err(err.clone()));
     }
-    let path = change.path().clone();
-    let (change, node, triggers_command) = match change {
-        Change::Reset(root) => match subtrees.insert(root, true) {
+    let line = match change {
+        Change::Reset(root) => match subtrees.insert(root.clone(), Phase::Loading) {
+            // At the start, there is nothing to forget.
             None => return None,
-            Some(_) => ("reset", None, false),
+            Some(_) => ChangeLine::new("reset", root),
         },
-        Change::Created(_, node) => {
-            let is_new = !subtrees.iter().any(|(root, is_loading)| *is_loading && path.is_in(root));
-            (if is_new { "created" } else { "exists" }, Some(node), is_new)
+        Change::Created(path, node) => {
+            let is_loading =
+                subtrees.iter().any(|(root, phase)| *phase == Phase::Loading && path.is_in(root));
+            if is_loading {
+                ChangeLine::new("exists", path).with_node(node)
+            } else {
+                ChangeLine::new("created", path).with_node(node).triggering()
+            }
         }
-        Change::Updated(_, node) => ("updated", Some(node), true),
-        Change::Deleted(_) => ("deleted", None, true),
+        Change::Updated(path, node) => {
+            ChangeLine::new("updated", path).with_node(node).triggering()
+        }
+        Change::Deleted(path) => ChangeLine::new("deleted", path).triggering(),
         Change::State(root, State::Live) => {
-            ("live", None, subtrees.insert(root, false) != Some(false))
+            // The `exists` lines have not triggered the command, so the end of loading does. A mere recovery does not.
+            let was_loaded = subtrees.insert(root.clone(), Phase::Loaded) == Some(Phase::Loaded);
+            ChangeLine { triggers_command: !was_loaded, ..ChangeLine::new("live", root) }
         }
-        Change::State(root, State::Partial(_)) => {
-            subtrees.insert(root, false);
-            ("partial", None, false)
+        Change::State(root, State::Partial(failed)) => {
+            subtrees.insert(root.clone(), Phase::Loaded);
+            let unreadable = failed.iter().map(|it| it.error.clone()).collect();
+            ChangeLine { unreadable, ..ChangeLine::new("partial", root) }
         }
-        Change::State(_, State::Down(_)) => ("down", None, false),
+        Change::State(root, State::Down(_)) => ChangeLine::new("down", root),
         _ => return None,
     };
-    Some(Ok(ChangeLine { change, path, node, triggers_command, unreadable }))
+    Some(Ok(line))
 }
 
 impl ChangeLine {
+    fn new(change: &'static str, path: ZkPath) -> Self {
+        ChangeLine { change, path, node: None, triggers_command: false, unreadable: Vec::new() }
+    }
+
+    fn with_node(self, node: Node) -> Self {
+        ChangeLine { node: Some(node), ..self }
+    }
+
+    fn triggering(self) -> Self {
+        ChangeLine { triggers_command: true, ..self }
+    }
+
     fn text(&self) -> String {
         format!("{:8}{}", self.change, display_name(&self.path))
     }
@@ -252,6 +285,61 @@ async fn print(
     }
 }
 
+/// The changes for one run of the command.
+struct Batch {
+    /// All lines since the previous run.
+    input: String,
+    /// The last line that has triggered the command.
+    last: ChangeLine,
+}
+
+/// Why the command does not run again.
+enum WatchEnd {
+    /// All streams of changes have ended.
+    Closed,
+    Signal(Signal),
+    /// Some nodes cannot be read, so the command would get an incomplete list.
+    Failed(Vec<Error>),
+}
+
+async fn next_line(lines: &mut ChangeLines, signals: &mut Signals) -> Result<ChangeLine, WatchEnd> {
+    match between_jobs(signals, lines.next()).await.map_err(WatchEnd::Signal)? {
+        Some(Ok(line)) if line.unreadable.is_empty() => Ok(line),
+        Some(Ok(line)) => Err(WatchEnd::Failed(line.unreadable)),
+        Some(Err(err)) => Err(WatchEnd::Failed(vec![err])),
+        None => Err(WatchEnd::Closed),
+    }
+}
+
+/// Waits for a line that triggers the command, and then until no further one has come for `debounce`.
+async fn next_batch(
+    lines: &mut ChangeLines,
+    signals: &mut Signals,
+    debounce: Duration,
+    format_line: impl Fn(&ChangeLine) -> String,
+) -> Result<Batch, WatchEnd> {
+    let mut input = String::new();
+    let mut last = loop {
+        let line = next_line(lines, signals).await?;
+        input += &(format_line(&line) + "\n");
+        if line.triggers_command {
+            break line;
+        }
+    };
+    let start = Instant::now();
+    let deadline = start + debounce * MAX_DEBOUNCE_FACTOR;
+    let mut run_at = start + debounce;
+    while let Ok(line) = timeout_at(run_at, next_line(lines, signals)).await {
+        let line = line?;
+        input += &(format_line(&line) + "\n");
+        if line.triggers_command {
+            run_at = deadline.min(Instant::now() + debounce);
+            last = line;
+        }
+    }
+    Ok(Batch { input, last })
+}
+
 /// Runs the command after changes. Changes wait while it runs.
 async fn run_after_changes(
     context: &mut Context,
@@ -260,53 +348,26 @@ async fn run_after_changes(
 ) -> Result<(), Stop> {
     // Invariant: the caller has checked that there is a command.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
+    let is_json = context.out.is_json();
+    let format_line =
+        |line: &ChangeLine| if is_json { line.item().to_string() } else { line.text() };
     let mut signals = context.claim_signals().await?;
     loop {
-        let mut input = String::new();
-        let mut last = None;
-        // The command runs at `run_at`. Each change postpones that time, but not beyond `deadline`.
-        let mut run_at = None;
-        let mut deadline = None;
-        loop {
-            let next = between_jobs(&mut signals, lines.next());
-            let next = match run_at {
-                Some(run_at) => match timeout_at(run_at, next).await {
-                    Ok(next) => next,
-                    Err(_) => break,
-                },
-                None => next.await,
-            };
-            let next = match next {
-                Ok(next) => next,
-                Err(signal) => {
-                    context.exit_with(exit_code(signal));
-                    return Ok(());
-                }
-            };
-            let line = match next {
-                Some(Ok(line)) => line,
-                Some(Err(err)) => {
-                    context.report(err);
-                    return Ok(());
-                }
-                None => return Ok(()),
-            };
-            if !line.unreadable.is_empty() {
-                for err in line.unreadable {
+        let batch = next_batch(&mut lines, &mut signals, args.debounce, format_line).await;
+        let Batch { input, last } = match batch {
+            Ok(batch) => batch,
+            Err(WatchEnd::Closed) => return Ok(()),
+            Err(WatchEnd::Signal(signal)) => {
+                context.exit_with(exit_code(signal));
+                return Ok(());
+            }
+            Err(WatchEnd::Failed(errors)) => {
+                for err in errors {
                     context.report(err);
                 }
                 return Ok(());
             }
-            input += &if context.out.is_json() { line.item().to_string() } else { line.text() };
-            input.push('\n');
-            if line.triggers_command {
-                let now = Instant::now();
-                let deadline = *deadline.get_or_insert(now + args.debounce * MAX_DEBOUNCE_FACTOR);
-                run_at = Some(deadline.min(now + args.debounce));
-                last = Some(line);
-            }
-        }
-        let Some(last) = last else { continue };
+        };
         let mut command = Command::new(resolve(program));
         command.args(arguments);
         command.env("ZK_PATH", last.path.as_str()).env("ZK_CHANGE", last.change);
@@ -340,7 +401,7 @@ mod tests {
     async fn the_command_does_not_run_for_a_partial_initial_state() {
         let root = ZkPath::root();
         let node = MemoryConn::new().get("/").await.unwrap();
-        let mut subtrees = HashMap::from([(root.clone(), true)]);
+        let mut subtrees = HashMap::from([(root.clone(), Phase::Loading)]);
         let created = Change::Created(root.child("a"), node);
         let triggers = [created.clone(), Change::State(root, State::Live), created]
             .map(|change| line(&mut subtrees, change).unwrap().unwrap().triggers_command);
