@@ -25,15 +25,25 @@ pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
     Ok(scope)
 }
 
-/// Returns the `czxid` of `root` and the id of the session that reads it; 0 for each that is unknown.
-pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i64)> {
-    let Some(conn) = source.conn() else { return Ok((0, 0)) };
+/// Identifies the root of a tree, so that its replacement during a read can be detected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RootIdentity {
+    /// The `czxid` of the root. It is 0 if it is unknown, and for the top of an ensemble.
+    pub(crate) czxid: i64,
+    /// The id of the session that reads the root, or 0 if it is unknown.
+    session: i64,
+}
+
+/// Reads the identity of `root`, for a later [`check_root_identity`].
+pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<RootIdentity> {
+    let Some(conn) = source.conn() else { return Ok(RootIdentity::default()) };
     // Without the sync, a server that lags behind would hide new nodes. The list of cells has no server.
     match tokio::join!(conn.sync(root), conn.exists(root), conn.session(root)) {
         (Err(err), ..) | (_, Err(err), _) if err.is_unavailable() => Err(err),
-        (_, stat, session) => {
-            Ok((stat.ok().flatten().map_or(0, |it| it.czxid), session.map_or(0, |it| it.id())))
-        }
+        (_, stat, session) => Ok(RootIdentity {
+            czxid: stat.ok().flatten().map_or(0, |it| it.czxid),
+            session: session.map_or(0, |it| it.id()),
+        }),
     }
 }
 
@@ -43,7 +53,7 @@ pub async fn root_identity(source: &dyn Source, root: &ZkPath) -> Result<(i64, i
 pub async fn check_root_identity(
     source: &dyn Source,
     root: &ZkPath,
-    before: (i64, i64),
+    before: RootIdentity,
 ) -> Result<()> {
     if root_identity(source, root).await? == before {
         return Ok(());

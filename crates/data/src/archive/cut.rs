@@ -22,7 +22,7 @@ use super::base::scan_with_base;
 use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
-use crate::sources::{check_root_identity, root_identity};
+use crate::sources::{RootIdentity, check_root_identity, root_identity};
 
 /// How many cuts are tried while nodes change without events.
 const MAX_CHECKS: usize = 4;
@@ -154,18 +154,18 @@ impl CellCut {
     }
 }
 
-/// A root, and its `root_identity`.
-type WatchedRoot = (ZkPath, (i64, i64));
+/// A root, and its identity at the start of the read.
+type WatchedRoot = (ZkPath, RootIdentity);
 
 /// Whether `roots` are still the same nodes, so that another read cannot take a replaced ensemble for the source.
 async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bool, Error> {
     let reads: Vec<_> = roots.iter().map(|(root, _)| root_identity(source, root)).collect();
     let identities = try_join_all(reads).await?;
     // The top of each ensemble has the `czxid` 0, so only the session identifies it.
-    Ok(roots.iter().zip(identities).all(|((_, before), now)| {
-        let (czxid, _) = now;
-        now == *before || (czxid != 0 && czxid == before.0)
-    }))
+    Ok(roots
+        .iter()
+        .zip(identities)
+        .all(|((_, before), now)| now == *before || (now.czxid != 0 && now.czxid == before.czxid)))
 }
 
 /// Whether the other roots are still read after this error of one root.
@@ -267,7 +267,7 @@ impl<'a> Cut<'a> {
         let identities = try_join_all(roots.iter().map(|it| root_identity(source, it))).await?;
         let mut problem = cut.scan(conn, options, &mut cells, on_node).await?;
 
-        let searches: Vec<_> = cells.iter_mut().map(|cell| cut.settle(conn, cell)).collect();
+        let searches: Vec<_> = cells.iter_mut().map(|cell| cut.find_cut(conn, cell)).collect();
         let results: Vec<_> =
             stream::iter(searches).buffered(MAX_CONCURRENT_CELLS).try_collect().await?;
         let mut zxids = Vec::new();
@@ -437,7 +437,7 @@ impl<'a> Cut<'a> {
     }
 
     /// Finds the cut of `cell`. Returns its zxid, or why there is none.
-    async fn settle(
+    async fn find_cut(
         &self,
         conn: &dyn Conn,
         cell: &mut CellCut,
@@ -478,10 +478,10 @@ impl<'a> Cut<'a> {
             }
             cell.changes.extend(changes.nodes.into_iter().map(|(path, it)| (TreeOrder(path), it)));
             let nodes = self.merged(cell.parts.clone(), &cell.changes, &cell.roots);
-            let miscounted;
-            (stale, miscounted) = self.check(conn, nodes, tracker).await?;
+            let silent = self.find_silent_changes(conn, nodes, tracker).await?;
+            stale = silent.stale;
             if stale.is_empty() {
-                return Ok(miscounted.map_or(Ok(changes.zxid), |path| {
+                return Ok(silent.miscounted.map_or(Ok(changes.zxid), |path| {
                     Err(format!("children of {path} that this session may not read have changed"))
                 }));
             }
@@ -490,14 +490,13 @@ impl<'a> Cut<'a> {
         Ok(Err(format!("ACLs or unreadable children keep changing, at {}", some_of(&stale))))
     }
 
-    /// Looks for changes that raise no event. Returns the nodes with such a change since they were read, and
-    /// a node with more or fewer children than its stat reports.
-    async fn check(
+    /// Compares `nodes` with their present stats, to find the changes that raise no event.
+    async fn find_silent_changes(
         &self,
         conn: &dyn Conn,
         nodes: SavedNodes<'_>,
         tracker: &mut Tracker,
-    ) -> Result<(Vec<ZkPath>, Option<ZkPath>), Error> {
+    ) -> Result<SilentChanges, Error> {
         let mut stale = Vec::new();
         let mut counter = ChildCounter::default();
         let mut nodes = nodes.peekable();
@@ -534,7 +533,7 @@ impl<'a> Cut<'a> {
             }
         }
         counter.leave_until(None);
-        Ok((stale, counter.miscounted))
+        Ok(SilentChanges { stale, miscounted: counter.miscounted })
     }
 
     /// Returns the subtrees `roots`, which are in these `parts` of the spool, with `changes` applied.
@@ -550,6 +549,7 @@ impl<'a> Cut<'a> {
         let mut ancestors: Vec<ZkPath> = Vec::new();
         Box::new(std::iter::from_fn(move || {
             loop {
+                // Both lists are in tree order. If both have the next path, both advance.
                 let order = match (scanned.peek(), changes.peek()) {
                     (Some(Ok((path, _))), Some((changed, _))) => depth_first(path, &changed.0),
                     (Some(_), _) => Ordering::Less,
@@ -567,6 +567,7 @@ impl<'a> Cut<'a> {
                     (_, Some((path, Ok(Some(entry))))) => (path.0.clone(), Ok(entry.clone())),
                     (_, Some((path, Err(err)))) => (path.0.clone(), Err(err.clone())),
                 };
+                // A node is left out if its parent is deleted or unreadable, so that the result is a tree.
                 while ancestors.pop_if(|ancestor| !path.is_in(ancestor)).is_some() {}
                 let has_parent = match ancestors.last() {
                     Some(parent) => path.parent().as_ref() == Some(parent),
@@ -582,6 +583,14 @@ impl<'a> Cut<'a> {
 }
 
 type SavedNodes<'a> = Box<dyn Iterator<Item = io::Result<Saved>> + Send + 'a>;
+
+/// The changes that no watch reports: new ACLs, and changes of unreadable children.
+struct SilentChanges {
+    /// The nodes with such a change since they were read.
+    stale: Vec<ZkPath>,
+    /// A node with more or fewer children than its stat reports.
+    miscounted: Option<ZkPath>,
+}
 
 /// Compares the number of children in stats with the nodes that follow them.
 #[derive(Default)]
