@@ -11,7 +11,7 @@ use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
 use crate::fields::{FieldValues, compare, fields_of, list_items, whole_text};
 use crate::openness::is_private;
-use crate::rollout::{Edit, Page, Plan, key_of};
+use crate::rollout::{Edit, EditKind, Page, Plan, key_of};
 
 /// The most lines that describe one change in a short plan.
 const MAX_LINES: usize = 20;
@@ -84,7 +84,7 @@ impl Masking {
     /// Returns the masking for `plan`. For errors, see [`Edits`](crate::rollout::Edits).
     pub fn new(plan: &Plan, cells: &Cells, secrets: Secrets) -> Result<Masking> {
         let mut private_nodes = HashSet::new();
-        for cell in plan.cells().iter().filter(|cell| cell.edits.counts().contains_key("acl")) {
+        for cell in plan.cells().iter().filter(|cell| cell.edits.has(EditKind::SetAcl)) {
             for edit in cell.edits.without_creates() {
                 if let Edit::SetAcl { before, acl } = edit?
                     && (is_private(&before.acl) || is_private(&acl))
@@ -169,7 +169,7 @@ pub fn groups<'a>(
     for round in [Round::Deletes, Round::Others] {
         let mut cells = Vec::new();
         for cell in plan.cells() {
-            if round == Round::Others || cell.edits.counts().contains_key("delete") {
+            if round == Round::Others || cell.edits.has(EditKind::Delete) {
                 cells.push((&cell.cell, cell.edits.pages()));
             }
         }
@@ -238,7 +238,7 @@ impl Grouping<'_> {
             Edit::Delete(node) if node.path.parent().is_some_and(is_deleted) => None,
             // A transaction may write such a node several times, so the order matters.
             Edit::Blind(_) if self.is_atomic => Some(Round::Others),
-            _ if edit.name() == "delete" => Some(Round::Deletes),
+            _ if edit.kind() == EditKind::Delete => Some(Round::Deletes),
             _ => Some(Round::Others),
         }
     }

@@ -6,7 +6,7 @@ use zkcells::internal::Rebase;
 use zkcells::internal::tree::{Place, TreeIdentity, TreePin};
 use zkcells::{Acl, Address, CellName, Cells, Conn, Result, ZkPath};
 
-use crate::rollout::{CellPlan, Edit};
+use crate::rollout::{CellPlan, Edit, EditKind};
 
 /// Returns the servers of `path`. The path of a cell has `cell_depth` names: 2 in `/zk`, and 0 on a single ensemble.
 pub fn place_of(cells: &Cells, cell_depth: usize, path: &ZkPath) -> Option<Place> {
@@ -47,7 +47,7 @@ pub async fn lasting_identity(
         let edit: Edit = edit?;
         let path = edit.path();
         let may_identify = pin.czxid_of(path).is_some() || path.parent().as_ref() == Some(top);
-        if edit.name() == "delete" && may_identify {
+        if edit.kind() == EditKind::Delete && may_identify {
             deleted.insert(path.to_string());
             last_deleted = Some(path.clone());
         }

@@ -567,7 +567,9 @@ impl CellWriter<'_> {
                 Ok(written) => {
                     match written {
                         Written::Done => {}
-                        Written::Numbered(path) => progress.name(index, path.as_str(), supervisor),
+                        Written::Numbered(path) => {
+                            progress.record_created_path(index, path.as_str(), supervisor)
+                        }
                         Written::Acl(stat) => progress.note_own_acl(edit.path(), &stat),
                     }
                     applied.push(index);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use zkcells::{Error, ErrorKind, Result, ZkPath};
 
-use super::Edit;
+use super::{Edit, EditKind};
 
 /// A page is full with this many edits, or with this many bytes.
 const PAGE_EDITS: usize = if cfg!(test) { 4 } else { 8192 };
@@ -131,7 +131,7 @@ pub struct Edits {
     /// How many nodes are deleted without an edit of their own.
     descendants: usize,
     /// The nodes that sequential creates have made, by position.
-    names: HashMap<usize, ZkPath>,
+    created_paths: HashMap<usize, ZkPath>,
     /// Why a page is missing.
     failure: Option<Error>,
 }
@@ -202,10 +202,18 @@ impl Edits {
         &self.counts
     }
 
+    pub(super) fn count(&self, kind: EditKind) -> usize {
+        self.counts.get(kind.name()).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn has(&self, kind: EditKind) -> bool {
+        self.count(kind) > 0
+    }
+
     /// Like [`counts`](Self::counts), but the delete of a subtree counts as all its nodes.
     pub fn node_counts(&self) -> BTreeMap<&'static str, usize> {
         let mut counts = self.counts.clone();
-        counts.entry("delete").and_modify(|count| *count += self.descendants);
+        counts.entry(EditKind::Delete.name()).and_modify(|count| *count += self.descendants);
         counts
     }
 
@@ -220,8 +228,8 @@ impl Edits {
     }
 
     /// Makes the sequential create at `position` the create of the node `path`.
-    pub(super) fn name(&mut self, position: usize, path: ZkPath) {
-        self.names.insert(position, path);
+    pub(super) fn set_created_path(&mut self, position: usize, path: ZkPath) {
+        self.created_paths.insert(position, path);
     }
 
     /// Returns an item for each page: the subtree of its edits, if it is in the temporary file and has only creates.
@@ -237,8 +245,8 @@ impl Edits {
             None => self.last_page.clone(),
         };
         for (position, edit) in (start..).zip(&mut edits) {
-            if let Some(path) = self.names.get(&position) {
-                edit.number(path);
+            if let Some(path) = self.created_paths.get(&position) {
+                edit.set_created_path(path);
             }
         }
         Ok(Page { start, edits })

@@ -67,7 +67,7 @@ use self::apply::Part;
 pub use self::edits::{Edits, Page};
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::plan::{
-    acl_key, after_create, after_set_acl, conflicting_parent, key_of, new_parent,
+    EditKind, acl_key, after_create, after_set_acl, conflicting_parent, key_of, new_parent,
 };
 pub(crate) use self::planning::{Removal, with_acls};
 pub use self::planning::{
@@ -298,7 +298,9 @@ impl Rollout {
                     progress.set_states(edits, *state);
                 }
             }
-            RolloutEvent::Named { cell, edit, path } => self.plan.name(*cell, *edit, path),
+            RolloutEvent::Named { cell, edit, path } => {
+                self.plan.set_created_path(*cell, *edit, path)
+            }
             RolloutEvent::Restored { .. } | RolloutEvent::RollingBack => {}
         }
     }
@@ -389,7 +391,7 @@ impl Rollout {
             self.compare(conn, supervisor).await?;
         }
         let age = if total == 1 { options.age } else { PlanAge::Unknown };
-        let has_deletes = |cell: &CellPlan| cell.edits.counts().contains_key("delete");
+        let has_deletes = |cell: &CellPlan| cell.edits.has(EditKind::Delete);
         // A move has no deletes if a separate change deletes the originals.
         let first_deleting = self.plan.cells().iter().position(has_deletes);
         let last_copying = first_deleting.unwrap_or(total.saturating_sub(1));
@@ -455,8 +457,8 @@ impl Rollout {
     /// Gives the sequential creates of the plan the paths that they have made.
     fn adopt_names(&mut self) {
         for (cell, progress) in self.progress.iter_mut().enumerate() {
-            for (edit, path) in progress.names.drain(..) {
-                self.plan.name(cell, edit, &path);
+            for (edit, path) in progress.created_paths.drain(..) {
+                self.plan.set_created_path(cell, edit, &path);
             }
         }
     }

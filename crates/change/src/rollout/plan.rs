@@ -65,6 +65,32 @@ pub enum Edit {
     },
 }
 
+/// What an [`Edit`] does to its node, whether or not it is blind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum EditKind {
+    Create,
+    Set,
+    SetAcl,
+    Delete,
+    RaiseCounter,
+    RaiseVersion,
+    Check,
+}
+
+impl EditKind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            EditKind::Create => "create",
+            EditKind::Set => "set",
+            EditKind::SetAcl => "acl",
+            EditKind::Delete => "delete",
+            EditKind::RaiseCounter => "counter",
+            EditKind::RaiseVersion => "version",
+            EditKind::Check => "check",
+        }
+    }
+}
+
 impl Edit {
     /// Returns the path of the node.
     pub fn path(&self) -> &ZkPath {
@@ -78,14 +104,20 @@ impl Edit {
 
     /// Returns `create`, `set`, `acl`, `delete`, `counter`, `version` or `check`.
     pub fn name(&self) -> &'static str {
+        self.kind().name()
+    }
+
+    pub(crate) fn kind(&self) -> EditKind {
         match self {
-            Edit::Create(_) => "create",
-            Edit::Set { .. } => "set",
-            Edit::SetAcl { .. } => "acl",
-            Edit::Delete(_) | Edit::DeleteAll { .. } => "delete",
-            Edit::Blind(op) => op.name(),
-            Edit::RaiseCounter { .. } => "counter",
-            Edit::RaiseVersion(_) => "version",
+            Edit::Create(_) | Edit::Blind(MultiOp::Create { .. }) => EditKind::Create,
+            Edit::Set { .. } | Edit::Blind(MultiOp::Set { .. }) => EditKind::Set,
+            Edit::SetAcl { .. } => EditKind::SetAcl,
+            Edit::Delete(_) | Edit::DeleteAll { .. } | Edit::Blind(MultiOp::Delete { .. }) => {
+                EditKind::Delete
+            }
+            Edit::RaiseCounter { .. } => EditKind::RaiseCounter,
+            Edit::RaiseVersion(_) => EditKind::RaiseVersion,
+            Edit::Blind(MultiOp::Check { .. }) => EditKind::Check,
         }
     }
 
@@ -136,12 +168,7 @@ impl Edit {
 
     /// Whether the edit creates a node or sets its data.
     fn is_create_or_set(&self) -> bool {
-        matches!(
-            self,
-            Edit::Create(_)
-                | Edit::Set { .. }
-                | Edit::Blind(MultiOp::Create { .. } | MultiOp::Set { .. })
-        )
+        matches!(self.kind(), EditKind::Create | EditKind::Set)
     }
 
     /// Whether the edit raises a counter or a version.
@@ -161,7 +188,7 @@ impl Edit {
     }
 
     /// Turns a sequential create into the create of the node `path`, which it has made.
-    pub(super) fn number(&mut self, path: &ZkPath) {
+    pub(super) fn set_created_path(&mut self, path: &ZkPath) {
         if let Edit::Blind(MultiOp::Create { data, options, .. }) = self {
             let mode = options.mode.ttl().map_or(Mode::Persistent, Mode::Ttl);
             let options = CreateOptions::from(mode).with_acl(options.acl.clone());
@@ -240,6 +267,7 @@ fn hash_is_hidden(node: &Entry) -> Error {
 pub(super) fn counter_too_high(node: &Entry) -> Option<Error> {
     let sequence = node.stat.next_sequence();
     let version = node.stat.version.cast_unsigned();
+    // Restoring the children raises the counter, too, so only the rest takes steps.
     let what = if sequence.saturating_sub(node.stat.num_children.unsigned_abs()) > MAX_COUNTER_STEPS
     {
         format!("its sequence counter is at {sequence}")
@@ -284,7 +312,7 @@ pub struct Plan {
     /// The index in `cells` of each cell name.
     positions: HashMap<String, usize>,
     /// The edits that [`extend`](Extend::extend) has added, each with the key of the ACL that it creates.
-    known: HashMap<(&'static str, ZkPath), u64>,
+    known: HashMap<(EditKind, ZkPath), u64>,
     /// Whether the children of `/zk` are not cells: in one transaction, or if `/zk` itself is created or deleted.
     is_one_tree: bool,
     /// In an undo, the keys of the nodes whose original edits no server has confirmed. They are not stored.
@@ -341,7 +369,7 @@ impl Plan {
 
     /// Returns the number of edits that delete.
     pub fn deletes(&self) -> usize {
-        self.cells.iter().filter_map(|cell| cell.edits.counts().get("delete")).sum()
+        self.cells.iter().map(|cell| cell.edits.count(EditKind::Delete)).sum()
     }
 
     /// Whether this plan is an undo, and no server has confirmed the edit of `path` that it reverts.
@@ -392,7 +420,7 @@ impl Plan {
     /// `InvalidAcl` if such a parent already has another ACL, which may be too open. Then no edit is added.
     pub fn try_extend(&mut self, edits: Vec<Edit>) -> Result<()> {
         for edit in &edits {
-            let known = self.known.get(&(edit.name(), edit.path().clone()));
+            let known = self.known.get(&(edit.kind(), edit.path().clone()));
             if known.is_some_and(|key| *key != acl_key(edit.created_acl())) {
                 return Err(conflicting_parent(edit.path()));
             }
@@ -468,7 +496,7 @@ impl Plan {
     pub fn put_counters_last(&mut self) {
         for CellPlan { edits, .. } in &mut self.cells {
             if !self.is_move
-                && !edits.counts().contains_key("acl")
+                && !edits.has(EditKind::SetAcl)
                 && let Some(edits) = edits.only_page()
             {
                 edits.sort_by_key(Edit::is_raise);
@@ -477,9 +505,9 @@ impl Plan {
     }
 
     /// Replaces a sequential create by the create of the node `named`, which it has made.
-    pub(super) fn name(&mut self, cell: usize, edit: usize, named: &str) {
+    pub(super) fn set_created_path(&mut self, cell: usize, edit: usize, named: &str) {
         if let (Some(cell), Ok(path)) = (self.cells.get_mut(cell), ZkPath::new(named)) {
-            cell.edits.name(edit, path);
+            cell.edits.set_created_path(edit, path);
         }
     }
 
@@ -499,7 +527,7 @@ impl Extend<Edit> for Plan {
     fn extend<I: IntoIterator<Item = Edit>>(&mut self, edits: I) {
         for edit in edits {
             if let hash_map::Entry::Vacant(slot) =
-                self.known.entry((edit.name(), edit.path().clone()))
+                self.known.entry((edit.kind(), edit.path().clone()))
             {
                 slot.insert(acl_key(edit.created_acl()));
                 self.push(edit);

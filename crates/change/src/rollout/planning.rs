@@ -8,7 +8,7 @@ use zkcells::internal::tree::{self, BatchReader, Entry, ScanOptions, Window};
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Read, ReadReply, Result, ZkPath};
 
 use super::apply::read_acls;
-use super::{Edit, Edits, OPERATION, Plan};
+use super::{Edit, EditKind, Edits, OPERATION, Plan};
 
 /// Returns the edits that create the missing ancestors of `path`, and then `path` itself.
 ///
@@ -175,7 +175,7 @@ impl Removal {
 /// It only reads.
 pub async fn add_acls_to_sets(conn: &dyn Conn, plan: &mut Plan) -> Result<()> {
     let mut cells = Vec::new();
-    for edits in plan.edits_mut().filter(|edits| edits.counts().contains_key("set")) {
+    for edits in plan.edits_mut().filter(|edits| edits.has(EditKind::Set)) {
         cells.push(add_acls_to_cell(conn, edits));
     }
     try_join_all(cells).await.map(drop)

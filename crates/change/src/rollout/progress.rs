@@ -78,7 +78,7 @@ pub(super) struct CellProgress {
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
-    pub(super) names: Vec<(usize, String)>,
+    pub(super) created_paths: Vec<(usize, String)>,
     pub(super) pin: TreePin,
     /// The ACL of a node that is created without one, if it is known.
     pub(super) default_acl: Option<Vec<Acl>>,
@@ -96,7 +96,7 @@ impl CellProgress {
             states,
             own_acls: HashSet::new(),
             is_move,
-            names: Vec::new(),
+            created_paths: Vec::new(),
             pin: TreePin::default(),
             default_acl: None,
             unreverted: None,
@@ -155,8 +155,13 @@ impl CellProgress {
     }
 
     /// Keeps the `path` that the sequential create `edit` has made, and records it.
-    pub(super) fn name(&mut self, edit: usize, path: &str, supervisor: &dyn Supervisor) {
-        self.names.push((edit, path.into()));
+    pub(super) fn record_created_path(
+        &mut self,
+        edit: usize,
+        path: &str,
+        supervisor: &dyn Supervisor,
+    ) {
+        self.created_paths.push((edit, path.into()));
         supervisor.record(&RolloutEvent::Named { cell: self.cell, edit, path: path.into() });
     }
 

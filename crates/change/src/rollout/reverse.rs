@@ -22,8 +22,8 @@ use super::progress::{
 };
 use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
 use super::{
-    CellOutcome, CellPlan, CellReport, Edit, EditState, Edits, OPERATION, Page, Plan, PlanAge,
-    RolloutEvent, Supervisor, missing_ancestors,
+    CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, OPERATION, Page, Plan,
+    PlanAge, RolloutEvent, Supervisor, missing_ancestors,
 };
 use crate::openness::{admits_others, is_for, is_open};
 
@@ -107,7 +107,7 @@ pub(super) async fn plan(
 /// Returns the ACLs that `edits` give to nodes before they replace their data, by [`key_of`] their paths.
 fn acls_before_sets(edits: &Edits) -> Result<HashMap<u64, Vec<Acl>>> {
     let mut before_sets = HashMap::new();
-    if !["acl", "set"].iter().all(|name| edits.counts().contains_key(name)) {
+    if !edits.has(EditKind::SetAcl) || !edits.has(EditKind::Set) {
         return Ok(before_sets);
     }
     let mut written = HashMap::new();
@@ -719,7 +719,7 @@ pub(super) async fn roll_back(
 /// Nodes that are `unreverted` may be readable now. If it `has_skipped` writes, a node may still have a temporary ACL.
 pub fn needs_second_round(plan: &Plan, unreverted: &[Error], has_skipped: bool) -> bool {
     (has_skipped || unreverted.iter().any(|err| err.kind() == ErrorKind::NoAuth))
-        && plan.cells().iter().any(|cell| cell.edits.counts().contains_key("acl"))
+        && plan.cells().iter().any(|cell| cell.edits.has(EditKind::SetAcl))
 }
 
 /// Plans the reversal of `cell`, and writes it.

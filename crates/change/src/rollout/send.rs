@@ -15,7 +15,7 @@ use zkcells::{
 };
 
 use super::progress::{is_half_created, is_stored_acl};
-use super::{Edit, OPERATION, read_with_acl};
+use super::{Edit, EditKind, OPERATION, read_with_acl};
 
 /// How many transactions of one cell are sent without waiting for a reply.
 pub(super) const MAX_PIPELINED: usize = 16;
@@ -181,7 +181,7 @@ async fn send_group(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Vec<Sent
     let results = if group.iter().all(|edit| edit.is_raise()) {
         raise(conn, pin, group).await.map(|()| vec![Written::Done; group.len()])
     } else if matches!(group, [Edit::SetAcl { .. } | Edit::DeleteAll { .. }, ..])
-        || matches!(group, [only] if only.name() != "check")
+        || matches!(group, [only] if only.kind() != EditKind::Check)
     {
         // ACLs and subtrees cannot be part of a `multi`, and a single write may be too large for one. A check exists
         // only inside a `multi`, so it never comes here.
