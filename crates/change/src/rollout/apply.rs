@@ -1,5 +1,7 @@
 //! Applies the edits of one cell: compares its nodes with the plan, and then writes one run of requests at a time.
 //!
+//! A *run* is the requests that are sent together. An edit is *open* while it is pending or its outcome is unknown.
+//!
 //! After a lost request or reply, the nodes of its edits are read:
 //!
 //! | a node is | then |
@@ -65,10 +67,11 @@ pub(super) async fn read_with(
             _ => batched.push(Read::Get(path)),
         }
     }
-    let in_cell = first.path().parent().filter(|_| first.path().is_bare_prefix());
+    // The prefix of a sequential node may end with a slash, and is then no path to sync.
+    let parent = first.path().parent().filter(|_| first.path().is_bare_prefix());
     // The reads are queued behind the sync, so that it costs no round trip of its own.
     let (synced, nodes, acls) = tokio::join!(
-        pin.sync(conn, in_cell.as_ref().unwrap_or(first.path())),
+        pin.sync(conn, parent.as_ref().unwrap_or(first.path())),
         read_entries(conn, batched),
         stream::iter(with_acl).buffered(MAX_CONCURRENT_ACLS).collect::<Vec<_>>()
     );
@@ -122,14 +125,14 @@ pub(super) fn or_empty<T: Default>(read: Result<T>) -> Result<T> {
 
 /// What a comparison knows from earlier edits.
 #[derive(Default)]
-struct Earlier {
+struct EarlierEdits {
     /// How many children of each node they delete.
     deleted_children: HashMap<ZkPath, i32>,
     /// The top of the last subtree that they create.
     new_top: Option<ZkPath>,
 }
 
-impl Earlier {
+impl EarlierEdits {
     fn is_new(&self, path: &ZkPath) -> bool {
         self.new_top.as_ref().is_some_and(|top| path.is_in(top))
     }
@@ -152,7 +155,7 @@ pub(super) async fn compare(
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
 ) -> Result<()> {
-    let mut earlier = Earlier::default();
+    let mut earlier = EarlierEdits::default();
     let is_unsent = !progress.has_sent();
     for (number, subtree) in plan.edits.created_subtrees().enumerate() {
         // The page only creates nodes below a missing node, so it need not even be loaded.
@@ -172,12 +175,12 @@ async fn compare_page(
     conn: &dyn Conn,
     plan: &CellPlan,
     page: &Page,
-    earlier: &mut Earlier,
+    earlier: &mut EarlierEdits,
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
 ) -> Result<()> {
     if let Some(edit) = lost_without_evidence(plan, page, progress) {
-        return Err(unknown(edit));
+        return Err(outcome_unknown(edit));
     }
     let is_unknown = |index| progress.state(index) == EditState::Unknown;
     let mut open = open_edits(page, progress);
@@ -241,7 +244,7 @@ async fn compare_page(
     if plan.is_atomic && !applied.is_empty() {
         let conditional: Vec<_> = edits.iter().filter(|edit| edit.is_conditional()).collect();
         if let Some(edit) = conditional.first().filter(|_| applied.len() < conditional.len()) {
-            return Err(unknown(edit));
+            return Err(outcome_unknown(edit));
         }
         applied = (0..plan.edits.len()).collect();
     }
@@ -277,7 +280,7 @@ fn is_ephemeral_delete(edit: &Edit) -> bool {
     matches!(edit, Edit::Delete(node) if node.stat.is_ephemeral())
 }
 
-fn unknown(edit: &Edit) -> Error {
+fn outcome_unknown(edit: &Edit) -> Error {
     Error::new(OPERATION, edit.path(), ErrorKind::OutcomeUnknown)
         .with_detail("the nodes do not show whether it was applied")
 }
@@ -365,9 +368,19 @@ pub(super) async fn write(
     Ok(())
 }
 
+/// Identifies one uninterrupted connection of a session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ConnectionId {
+    session: i64,
+    interruptions: u64,
+}
+
 /// Returns a value that changes whenever the session of `pin` loses its connection.
-fn connection_of(pin: &TreePin) -> Option<(i64, u64)> {
-    pin.session().map(|session| (session.id(), session.interruptions()))
+fn connection_of(pin: &TreePin) -> Option<ConnectionId> {
+    pin.session().map(|session| ConnectionId {
+        session: session.id(),
+        interruptions: session.interruptions(),
+    })
 }
 
 /// The writes to one cell.
@@ -377,7 +390,7 @@ struct CellWriter<'a> {
     progress: &'a mut CellProgress,
     supervisor: &'a dyn Supervisor,
     /// The connection on which `samples` were confirmed.
-    connection: Option<(i64, u64)>,
+    connection: Option<ConnectionId>,
     /// One edit of each of the last confirmed requests.
     samples: Vec<Edit>,
     /// The most edits in the next run. It shrinks to find an edit that the servers refuse, and then grows again.
@@ -401,7 +414,7 @@ impl CellWriter<'_> {
         let mut fruitless_rounds = 0;
         loop {
             if std::mem::take(&mut needs_comparison) {
-                let mut earlier = Earlier::default();
+                let mut earlier = EarlierEdits::default();
                 compare_page(conn, plan, page, &mut earlier, self.progress, supervisor).await?;
                 is_just_read = true;
             }
@@ -437,16 +450,16 @@ impl CellWriter<'_> {
                 fruitless_rounds = 0;
                 continue;
             }
-            // `remove_all` has already tried again.
-            let is_hopeless = lost_without_evidence(plan, page, self.progress).is_some()
+            // A lost blind write could be applied twice, and `remove_all` has already tried again.
+            let must_not_resend = lost_without_evidence(plan, page, self.progress).is_some()
                 || lost.iter().any(|edit| matches!(edit, Edit::DeleteAll { .. }));
             // A request may have overtaken the one that creates its parents. An ephemeral node may have expired.
-            let may_be_order = matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NotEmpty)
+            let may_be_race = matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NotEmpty)
                 && (has_advanced || run.iter().any(|(_, edit)| is_ephemeral_delete(edit)));
             let may_settle = !lost.is_empty()
-                || may_be_order
+                || may_be_race
                 || (err.is_transient() && err.kind() != ErrorKind::NotSent);
-            if is_final || is_hopeless || !may_settle || fruitless_rounds == MAX_ROUNDS {
+            if is_final || must_not_resend || !may_settle || fruitless_rounds == MAX_ROUNDS {
                 return Err(err);
             }
             needs_comparison = true;
