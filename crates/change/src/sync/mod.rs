@@ -215,8 +215,21 @@ struct Pass<'a> {
     lacks_acls: bool,
 }
 
-/// Why a subtree cannot be copied.
-type Skip = Option<Error>;
+/// Why a node of the source is not copied.
+enum CopyError {
+    /// Its subtree is left as it is, and the planning continues.
+    Skip(Error),
+    /// The whole planning fails.
+    Abort(Error),
+}
+
+impl From<Error> for CopyError {
+    fn from(err: Error) -> Self {
+        CopyError::Abort(err)
+    }
+}
+
+type CopyResult = std::result::Result<(), CopyError>;
 
 impl Pass<'_> {
     async fn run(mut self, visit: Visitor<'_>) -> Result<PlannedSync> {
@@ -277,9 +290,15 @@ impl Pass<'_> {
         }
         if let (None, Some(extra)) = (&pair.source, &pair.target) {
             self.add_extra(extra);
-        } else if let Some(why) = self.copy(pair).await? {
-            self.skipped = Some(path);
-            note(&mut self.result.skipped, why);
+            return Ok(());
+        }
+        match self.copy(pair).await {
+            Ok(()) => {}
+            Err(CopyError::Skip(why)) => {
+                self.skipped = Some(path);
+                note(&mut self.result.skipped, why);
+            }
+            Err(CopyError::Abort(err)) => return Err(err),
         }
         Ok(())
     }
@@ -306,22 +325,20 @@ impl Pass<'_> {
     }
 
     /// Plans a node of the source.
-    async fn copy(&mut self, mut pair: Pair) -> Result<Skip> {
+    async fn copy(&mut self, mut pair: Pair) -> CopyResult {
         let may_open = self.options.open_temporarily
             || pair.source.as_ref().is_some_and(|source| is_open(&source.acl));
-        if self.options.only_restrict
-            && let Some(why) = forget_unneeded_acl(&mut pair)
-        {
-            return Ok(Some(why));
+        if self.options.only_restrict {
+            forget_unneeded_acl(&mut pair)?;
         }
         if let Some(why) = skip_reason(&pair) {
-            return Ok(Some(why));
+            return Err(CopyError::Skip(why));
         }
         let version_steps = self.version_steps(&pair);
         let data_differs = pair.data_differs();
         let acl_differs = pair.acl_differs();
         let counter_lag = if self.options.aspects.counters { pair.counter_lag() } else { 0 };
-        let Pair { path, source: Some(mut source), target, .. } = pair else { return Ok(None) };
+        let Pair { path, source: Some(mut source), target, .. } = pair else { return Ok(()) };
         if data_differs
             && target.as_ref().is_some_and(|target| self.is_recreated_parent(&source, target))
         {
@@ -331,7 +348,7 @@ impl Pass<'_> {
         if target.is_none() || data_differs {
             let version = target.as_ref().map_or(0, |target| target.stat.version);
             if let Some(why) = self.prober.too_large(&source, version).await? {
-                return Ok(Some(why));
+                return Err(CopyError::Skip(why));
             }
         }
         let counter = source.stat.next_sequence();
@@ -341,30 +358,25 @@ impl Pass<'_> {
         let needs = Needs { children: counter > 0, write: is_set || version_steps > 0 };
         let raise = (version_steps > 0).then(|| Edit::RaiseVersion(source.clone()));
         let mut pending = PendingNode { path, counter, counter_lag, last_acl: None };
-        let skip = match target {
+        match target {
             None => self.create(&mut pending, source, needs, may_open).await?,
             Some(target) => {
-                let mut skip = None;
                 if acl_differs {
                     let new_data = data_differs.then(|| source.data.clone());
-                    skip = self
-                        .set_acl(&mut pending, &target, new_data, source.acl, needs, may_open)
+                    self.set_acl(&mut pending, &target, new_data, source.acl, needs, may_open)
                         .await?;
                 }
-                if data_differs && skip.is_none() {
+                if data_differs {
                     self.phases.writes.push(Edit::Set { before: target, data: source.data });
                 }
-                skip
             }
-        };
-        if skip.is_none() {
-            self.result.steps += u64::from(version_steps);
-            if let Some(raise) = raise {
-                self.phases.counters.push(raise);
-            }
-            self.stack.push(pending);
         }
-        Ok(skip)
+        self.result.steps += u64::from(version_steps);
+        if let Some(raise) = raise {
+            self.phases.counters.push(raise);
+        }
+        self.stack.push(pending);
+        Ok(())
     }
 
     /// Whether this is a restore of the node `saved`, which a client has since created again as the empty parent `live`.
@@ -405,7 +417,7 @@ impl Pass<'_> {
         mut node: Entry,
         needs: Needs,
         may_open: bool,
-    ) -> Result<Skip> {
+    ) -> CopyResult {
         let path = node.path.clone();
         let mut ancestors = BTreeSet::new();
         if self.stack.is_empty() {
@@ -417,7 +429,7 @@ impl Pass<'_> {
         };
         let access = self.prober.access(new_top, &node.acl, needs).await?;
         if access == Access::OnlyIfOpen && !may_open {
-            return Ok(Some(needs_credentials(&path)));
+            return Err(CopyError::Skip(needs_credentials(&path)));
         }
         if node.mode.is_some_and(|mode| mode.ttl().is_some())
             && !self.prober.accepts_ttls(new_top).await?
@@ -431,39 +443,31 @@ impl Pass<'_> {
         if node.stat.is_container() || self.options.containers.iter().any(|it| it.matches(&path)) {
             node.mode = Some(Mode::Container);
         }
-        if let Some(why) = self.create_ancestors(ancestors, &node).await? {
-            return Ok(Some(why));
-        }
+        self.create_ancestors(ancestors, &node).await?;
         pending.last_acl = grant_temporarily(&mut node, access);
         if let Some(parent) = self.stack.last_mut() {
             parent.counter_lag = parent.counter_lag.saturating_sub(1);
         }
         node.stat = Stat { version: node.stat.version, ..Stat::default() };
         self.phases.writes.push(Edit::Create(node));
-        Ok(None)
+        Ok(())
     }
 
     /// Plans the creates of the `missing` ancestors of `node`, which is a root of the source.
-    async fn create_ancestors(&mut self, missing: BTreeSet<ZkPath>, node: &Entry) -> Result<Skip> {
-        let Some(top) = missing.first().cloned() else { return Ok(None) };
+    async fn create_ancestors(&mut self, missing: BTreeSet<ZkPath>, node: &Entry) -> CopyResult {
+        let Some(top) = missing.first().cloned() else { return Ok(()) };
         let mut saved_path = Some(self.source.scope().top());
         let mut child_acl = node.acl.clone();
         let mut planned = Vec::new();
         for path in missing.into_iter().rev() {
             saved_path =
                 saved_path.and_then(|it| it.parent()).filter(|it| it.name() == path.name());
-            let parent = match self.saved_node(saved_path.clone()).await? {
-                Some(saved) => {
-                    Ok(Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl))
-                }
-                None => new_parent(path, &child_acl),
-            };
-            let mut parent = match parent {
-                Ok(parent) => parent,
-                Err(why) => return Ok(Some(why)),
+            let mut parent = match self.saved_node(saved_path.clone()).await? {
+                Some(saved) => Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl),
+                None => new_parent(path, &child_acl).map_err(CopyError::Skip)?,
             };
             if let Some(why) = parent.hidden_acl() {
-                return Ok(Some(why));
+                return Err(CopyError::Skip(why));
             }
             let needs = Needs { children: true, write: false };
             let access = self.prober.access(&top, &parent.acl, needs).await?;
@@ -471,7 +475,7 @@ impl Pass<'_> {
             if access == Access::OnlyIfOpen && !is_open(&parent.acl) {
                 let why = "this missing parent is protected, and would have to be opened to all clients; \
                            authenticate as any user (--auth), or restore the parent itself";
-                return Ok(Some(
+                return Err(CopyError::Skip(
                     Error::new(OPERATION, parent.path, ErrorKind::NoAuth).with_detail(why),
                 ));
             }
@@ -486,7 +490,7 @@ impl Pass<'_> {
                 && !parent.acl.is_empty()
                 && acl_key(&known.acl) != acl_key(&parent.acl)
             {
-                return Ok(Some(conflicting_parent(&parent.path)));
+                return Err(CopyError::Skip(conflicting_parent(&parent.path)));
             }
         }
         for (parent, last_acl) in planned {
@@ -495,7 +499,7 @@ impl Pass<'_> {
                 self.result.ancestors.insert(parent.path.clone(), parent);
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Returns the node `path` above the source, if the source is a part of a backup that is restored exactly.
@@ -527,7 +531,7 @@ impl Pass<'_> {
         acl: Vec<Acl>,
         mut needs: Needs,
         may_open: bool,
-    ) -> Result<Skip> {
+    ) -> CopyResult {
         let path = &target.path;
         let gets_content = needs.children || needs.write;
         needs.children |= target.stat.num_children > 0;
@@ -546,7 +550,7 @@ impl Pass<'_> {
             };
             match access {
                 Access::OnlyIfOpen if may_open => None,
-                Access::OnlyIfOpen => return Ok(Some(needs_credentials(path))),
+                Access::OnlyIfOpen => return Err(CopyError::Skip(needs_credentials(path))),
                 access => Some(interim.into_iter().chain(access.extra_entry()).collect()),
             }
         } else if needs.children || needs.write {
@@ -563,13 +567,13 @@ impl Pass<'_> {
         }
         let Some(interim) = interim else {
             pending.last_acl = Some(Edit::SetAcl { before: written, acl });
-            return Ok(None);
+            return Ok(());
         };
         if interim != acl {
             pending.last_acl = Some(Edit::later_acl(after_set_acl(written, interim.clone()), acl));
         }
         self.phases.first_acls.push(Edit::SetAcl { before: target.clone(), acl: interim });
-        Ok(None)
+        Ok(())
     }
 
     /// Finishes the pending nodes that are not ancestors of `next`.
@@ -623,23 +627,25 @@ fn note(problems: &mut Vec<Error>, why: Error) {
 /// Drops the ACL of the source of `pair`, unless the copy needs it for protection.
 ///
 /// The subtree is skipped if the copy needs that ACL, but it must not replace the existing ACL.
-fn forget_unneeded_acl(pair: &mut Pair) -> Skip {
+fn forget_unneeded_acl(pair: &mut Pair) -> CopyResult {
     // A directory has only the ACLs that it states.
-    let source = pair.source.as_mut().filter(|source| !source.acl.is_empty())?;
+    let Some(source) = pair.source.as_mut().filter(|source| !source.acl.is_empty()) else {
+        return Ok(());
+    };
     let is_needed = match &pair.target {
         None => is_more_open(&Acl::open(), &source.acl),
         Some(target) if !is_more_open(&target.acl, &source.acl) => false,
         Some(target) if is_open(&source.acl) => !is_more_open(&source.acl, &target.acl),
         Some(target) if may_replace(&target.acl, &source.acl) => true,
-        Some(_) => return Some(conflicting_acl(&pair.path)),
+        Some(_) => return Err(CopyError::Skip(conflicting_acl(&pair.path))),
     };
     if !is_needed {
         source.acl.clear();
     }
-    None
+    Ok(())
 }
 
-fn skip_reason(pair: &Pair) -> Skip {
+fn skip_reason(pair: &Pair) -> Option<Error> {
     let source = pair.source.as_ref()?;
     if pair.target.as_ref().is_some_and(|target| target.stat.is_ephemeral()) {
         let err = Error::new(OPERATION, &pair.path, ErrorKind::NodeExists);
