@@ -25,7 +25,7 @@ use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, S
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{check_root_identity, root_identity};
 
-use self::probe::{Access, Needs, Prober};
+use self::probe::{Access, PlannedWrites, Prober};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
     Edit, MAX_PROBLEMS, Plan, Removal, acl_key, after_create, after_set_acl, cell_name,
@@ -355,7 +355,7 @@ impl Pass<'_> {
         // A node that is too large for a create gets its data in a second write.
         let is_set =
             data_differs || (target.is_none() && source.data.len() >= probe::SURELY_FITTING_BYTES);
-        let needs = Needs { children: counter > 0, write: is_set || version_steps > 0 };
+        let needs = PlannedWrites { children: counter > 0, write: is_set || version_steps > 0 };
         let raise = (version_steps > 0).then(|| Edit::RaiseVersion(source.clone()));
         let mut pending = PendingNode { path, counter, counter_lag, last_acl: None };
         match target {
@@ -415,7 +415,7 @@ impl Pass<'_> {
         &mut self,
         pending: &mut PendingNode,
         mut node: Entry,
-        needs: Needs,
+        needs: PlannedWrites,
         may_open: bool,
     ) -> CopyResult {
         let path = node.path.clone();
@@ -469,7 +469,7 @@ impl Pass<'_> {
             if let Some(why) = parent.hidden_acl() {
                 return Err(CopyError::Skip(why));
             }
-            let needs = Needs { children: true, write: false };
+            let needs = PlannedWrites { children: true, write: false };
             let access = self.prober.access(&top, &parent.acl, needs).await?;
             // After an interruption it would stay open, because the next run finds it, and leaves it alone.
             if access == Access::OnlyIfOpen && !is_open(&parent.acl) {
@@ -529,7 +529,7 @@ impl Pass<'_> {
         target: &Entry,
         new_data: Option<Bytes>,
         acl: Vec<Acl>,
-        mut needs: Needs,
+        mut needs: PlannedWrites,
         may_open: bool,
     ) -> CopyResult {
         let path = &target.path;

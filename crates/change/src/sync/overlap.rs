@@ -40,14 +40,15 @@ pub(crate) async fn check(
     options: &SyncOptions,
 ) -> Result<()> {
     let conn = target.conn;
-    let Some(other) = source.conn() else { return Ok(()) };
-    let is_same_conn = std::ptr::addr_eq(conn, other);
+    let Some(source_conn) = source.conn() else { return Ok(()) };
+    let is_same_conn = std::ptr::addr_eq(conn, source_conn);
     let from = source.scope().top();
     let to = target.scope.top();
-    if let Some((ancestor, inside)) = locate(other, &from, conn, &to).await?
+    // The target may be inside the source if the source excludes it.
+    if let Some((ancestor, inside)) = locate(source_conn, &from, conn, &to).await?
         && source.scope().excluded.iter().any(|excluded| inside.is_in(excluded))
     {
-        let top = NodeRef { conn: other, path: &from };
+        let top = NodeRef { conn: source_conn, path: &from };
         let is_known = options.dry_run || (is_same_conn && ancestor == from);
         if is_known || is_one_node(top, NodeRef { conn, path: &ancestor }).await? {
             return Ok(());
@@ -55,13 +56,15 @@ pub(crate) async fn check(
     }
     let mut is_same_cell = false;
     let mut may_be_alias = !is_same_conn;
-    if let (true, Ok(one), Ok(another)) = (is_same_conn, Cells::cell_of(&from), Cells::cell_of(&to))
+    if is_same_conn
+        && let (Ok(one), Ok(another)) = (Cells::cell_of(&from), Cells::cell_of(&to))
         && one != another
     {
         // Two cells can be mounted on the same nodes, and `local` is another name of a cell.
         may_be_alias = !is_one_cell(conn, &from, &to).await?;
         is_same_cell = !may_be_alias && (one.is_local() || another.is_local());
     }
+    // Under two names of one cell, only the components after `/zk/<cell>` are compared.
     let skipped_names = if is_same_cell { 2 } else { 0 };
     let is_prefix =
         from.components().zip(to.components()).skip(skipped_names).all(|(one, two)| one == two);
@@ -73,13 +76,14 @@ pub(crate) async fn check(
         return Ok(());
     }
     if options.dry_run {
-        let (from, to) = tokio::try_join!(Top::read(other, from), Top::read(conn, to))?;
+        let (from, to) = tokio::try_join!(Top::read(source_conn, from), Top::read(conn, to))?;
         // Nodes that one transaction has created can look alike. Only the write of a real run distinguishes them.
         let seems_nested = from.is_below(&to).await? || to.is_below(&from).await?;
         return if seems_nested { Err(overlap) } else { Ok(()) };
     }
+    // The paths prove nothing, so each tree is searched for the top of the other.
     let target = Subtree { conn, scope: common_scope(source.scope(), &target.scope).1 };
-    let source = Subtree { conn: other, scope: source.scope().clone() };
+    let source = Subtree { conn: source_conn, scope: source.scope().clone() };
     let (in_source, in_target) =
         tokio::try_join!(find_inside(&source, &target), find_inside(&target, &source))?;
     let mut suspects = in_source;
@@ -87,7 +91,9 @@ pub(crate) async fn check(
         suspects.push((inner, outer));
     }
     for (from, to) in suspects {
-        if is_one_node(NodeRef { conn: other, path: &from }, NodeRef { conn, path: &to }).await? {
+        if is_one_node(NodeRef { conn: source_conn, path: &from }, NodeRef { conn, path: &to })
+            .await?
+        {
             return Err(overlap);
         }
     }
@@ -245,7 +251,7 @@ impl<'a> Top<'a> {
         Ok(Top { conn, path, stat })
     }
 
-    fn place(&self) -> NodeRef<'_> {
+    fn node_ref(&self) -> NodeRef<'_> {
         NodeRef { conn: self.conn, path: &self.path }
     }
 
@@ -266,7 +272,7 @@ impl<'a> Top<'a> {
             ancestors.filter(|path| outer.stat.is_some() && outer.may_be_named(path)).collect();
         let mut checks = Vec::new();
         for path in &ancestors {
-            checks.push(look_alike(outer.place(), NodeRef { conn: self.conn, path }));
+            checks.push(look_alike(outer.node_ref(), NodeRef { conn: self.conn, path }));
         }
         Ok(try_join_all(checks).await?.contains(&true))
     }

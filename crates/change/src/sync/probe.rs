@@ -20,7 +20,7 @@ pub(super) const SURELY_FITTING_BYTES: usize = MAX_REQUEST - 4096;
 
 /// What is written to a node while it has an ACL.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Needs {
+pub(super) struct PlannedWrites {
     /// Children are created and deleted.
     pub(super) children: bool,
     /// The data is set.
@@ -51,7 +51,7 @@ impl Access {
 pub(super) struct Prober<'a> {
     conn: &'a dyn Conn,
     is_dry_run: bool,
-    access: HashMap<(Vec<Acl>, Needs), Access>,
+    access: HashMap<(Vec<Acl>, PlannedWrites), Access>,
     has_credentials: Option<bool>,
     accepts_ttls: Option<bool>,
 }
@@ -72,7 +72,7 @@ impl<'a> Prober<'a> {
         &mut self,
         missing: &ZkPath,
         acl: &[Acl],
-        needs: Needs,
+        needs: PlannedWrites,
     ) -> Result<Access> {
         let is_open = acl.is_empty() || acl.contains(&Acl::world(Perms::ALL));
         if self.is_dry_run || is_open || !(needs.children || needs.write) {
@@ -91,6 +91,7 @@ impl<'a> Prober<'a> {
             probe = probe.set(missing, "", Version::Any);
         }
         // The last operation always fails, so the server only checks the permissions of the others.
+        // The new node has been set at most once, so it cannot have the version 2.
         let probe = probe.delete(missing, Version::Exact(2)).into_ops()?;
         let last = probe.len() - 1;
         let access = if rejection(self.conn, probe).await?.index() == Some(last) {
