@@ -19,6 +19,8 @@ const MAX_LINES: usize = 20;
 const MAX_VALUE_CHARS: usize = 100;
 /// How many characters of a long value are shown before its first difference.
 const CONTEXT_CHARS: usize = 20;
+/// How long the search for a minimal diff may take, before a coarser diff is accepted.
+const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 /// Stands for data whose ACL is private or unknown.
 const PRIVATE_DATA: &str = "*** (it may be private; --show-secrets prints it)";
 /// Marks an edit for which [`Plan::reverts_unconfirmed`] holds.
@@ -248,6 +250,7 @@ impl Grouping<'_> {
         pages: impl Iterator<Item = (&'p String, Result<Page>)>,
         round: Round,
     ) -> Result<Vec<Group>> {
+        // Each node has one group for each distinct change. The lines are kept, because `details` may hide differences.
         let mut nodes: Vec<Vec<(Vec<Line>, Group)>> = Vec::new();
         let mut positions = HashMap::new();
         for (cell, page) in pages {
@@ -265,7 +268,7 @@ impl Grouping<'_> {
                     _ => (edit.descendants(), lines(edit, self.masking.of(edit), self.length)),
                 };
                 if self.plan.reverts_unconfirmed(edit.path()) {
-                    lines.insert(0, Line::new(UNCONFIRMED.into(), ()));
+                    lines.insert(0, Line::plain(UNCONFIRMED.into()));
                 }
                 match groups
                     .iter_mut()
@@ -304,6 +307,11 @@ impl Line {
     fn new(text: String, values: impl Hash) -> Self {
         Line { text, values: key_of(values) }
     }
+
+    /// Returns a line that hides nothing, so that its text alone distinguishes it.
+    fn plain(text: String) -> Self {
+        Line::new(text, ())
+    }
 }
 
 /// Returns all lines that show what `edit` changes in its node. Take `secrets` from [`Masking::of`].
@@ -319,7 +327,7 @@ fn shown(lines: &[Line], length: Length) -> Vec<String> {
 }
 
 fn descendants_line(count: usize) -> Line {
-    Line::new(format!("with all its descendants (now {count})"), ())
+    Line::plain(format!("with all its descendants (now {count})"))
 }
 
 fn lines(edit: &Edit, secrets: Secrets, length: Length) -> Vec<Line> {
@@ -347,10 +355,10 @@ fn lines(edit: &Edit, secrets: Secrets, length: Length) -> Vec<Line> {
             }
             lines
         }
-        Edit::RaiseCounter { to, .. } => vec![Line::new(format!("next sequence number {to}"), ())],
-        Edit::RaiseVersion(node) => vec![Line::new(format!("version {}", node.stat.version), ())],
+        Edit::RaiseCounter { to, .. } => vec![Line::plain(format!("next sequence number {to}"))],
+        Edit::RaiseVersion(node) => vec![Line::plain(format!("version {}", node.stat.version))],
         Edit::Delete(node) if node.stat.is_ephemeral() => {
-            vec![Line::new("ephemeral: its owner is still running".into(), ())]
+            vec![Line::plain("ephemeral: its owner is still running".into())]
         }
         Edit::DeleteAll { .. } => vec![descendants_line(edit.descendants())],
         Edit::Blind(MultiOp::Create { data, .. } | MultiOp::Set { data, .. }) => {
@@ -372,7 +380,7 @@ fn limit_changes(old: &[u8], new: &[u8]) -> Vec<Line> {
     let line = |(field, name)| {
         let text = |quota: &Fields| quota.get(field).map_or("(none)".into(), |it| it.to_string());
         let [old, new] = quotas.each_ref().map(text);
-        (old != new).then(|| Line::new(format!("{name}: {old} -> {new}"), ()))
+        (old != new).then(|| Line::plain(format!("{name}: {old} -> {new}")))
     };
     limits.into_iter().filter_map(line).collect()
 }
@@ -414,14 +422,14 @@ impl DataPrinter<'_> {
         let text = whole_text(&Decoded::new(self.path, data));
         let text = text.trim_end();
         if self.length == Length::Full && text.contains('\n') && !self.hides("", text) {
-            return text.split('\n').map(|line| Line::new(decode::escaped(line), ())).collect();
+            return text.split('\n').map(|line| Line::plain(decode::escaped(line))).collect();
         }
         vec![Line::new(self.text("", text, ""), data)]
     }
 
     fn changes(&self, old: &[u8], new: &[u8]) -> Vec<Line> {
         if old == new {
-            return vec![Line::new("the same data".into(), ())];
+            return vec![Line::plain("the same data".into())];
         }
         if self.secrets == Secrets::AllMasked {
             return vec![Line::new(PRIVATE_DATA.into(), (old, new))];
@@ -447,7 +455,7 @@ impl DataPrinter<'_> {
             };
         }
         if lines.is_empty() {
-            lines.push(Line::new("only the layout changes".into(), ()));
+            lines.push(Line::plain("only the layout changes".into()));
         }
         lines
     }
@@ -477,7 +485,7 @@ impl DataPrinter<'_> {
     /// Returns a line that begins with `label` for each item that is removed or added.
     fn list_changes(&self, label: &str, old: &[&str], new: &[&str]) -> Vec<Line> {
         let mut lines = Vec::new();
-        let diff = TextDiff::configure().timeout(Duration::from_millis(200)).diff_slices(old, new);
+        let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_slices(old, new);
         for op in diff.ops().iter().filter(|op| op.tag() != DiffTag::Equal) {
             let removed = old.get(op.old_range()).unwrap_or_default();
             let added = new.get(op.new_range()).unwrap_or_default();
