@@ -46,6 +46,7 @@ pub(super) fn flink_leader(data: &[u8]) -> Option<String> {
     let address = take_tagged_string(&mut rest)?;
     let mut id =
         rest.strip_prefix(b"\x73\x72\x00\x0ejava.util.UUID")?.last_chunk::<16>()?.as_slice();
+    // Java writes the fields in the order of their names, so `leastSigBits` comes first.
     let low = id.try_get_u64().ok()?;
     let high = id.try_get_u64().ok()?;
     Some(format!("address: {address:?}\nleader_id: {}\n", Uuid::from_u64_pair(high, low)))
@@ -77,7 +78,8 @@ fn take_tagged_string<'a>(data: &mut &'a [u8]) -> Option<&'a str> {
         LONG_BLOCK => usize::try_from(data.try_get_u32().ok()?).ok()?,
         _ => return None,
     };
-    take_utf(data).filter(|text| !text.is_empty() && text.len() + 2 <= length)
+    // A block can hold any bytes, so the string and its length must at least fit into it.
+    take_utf(data).filter(|text| !text.is_empty() && size_of::<u16>() + text.len() <= length)
 }
 
 /// Takes a string of `writeUTF` from `data`.

@@ -23,6 +23,7 @@ pub(super) fn indented_json(json: &str) -> Option<String> {
         let has_opened = matches!(last, '{' | '[');
         let closes = matches!(c, '}' | ']');
         depth = (depth + usize::from(has_opened)).saturating_sub(usize::from(closes));
+        // An empty `{}` or `[]` stays on one line.
         if has_opened != closes || last == ',' {
             text.push('\n');
             text.push_str(&"  ".repeat(depth));

@@ -8,6 +8,13 @@ use super::layout::hex;
 /// How deep messages may be nested. Deeper ones are shown as bytes.
 const MAX_DEPTH: usize = 12;
 
+// A tag is the number of a field, followed by the bits of one of these wire types.
+const WIRE_TYPE_BITS: u32 = 3;
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
+
 /// The known fields of a message: number, name and type.
 pub(super) type Fields = &'static [(u64, &'static str, Type)];
 
@@ -104,15 +111,15 @@ fn is_message(mut data: &[u8]) -> bool {
 
 /// Takes the next field from `data`, and returns its number and value.
 fn take_field<'a>(data: &mut &'a [u8]) -> Option<(u64, FieldValue<'a>)> {
-    let tag = take_varint(data).filter(|tag| tag >> 3 > 0)?;
-    let value = match tag & 7 {
-        0 => FieldValue::Varint(take_varint(data)?),
-        1 => FieldValue::Fixed(data.split_off(..8)?),
-        2 => FieldValue::Bytes(take_delimited(data)?),
-        5 => FieldValue::Fixed(data.split_off(..4)?),
+    let tag = take_varint(data).filter(|tag| tag >> WIRE_TYPE_BITS > 0)?;
+    let value = match tag & ((1 << WIRE_TYPE_BITS) - 1) {
+        VARINT => FieldValue::Varint(take_varint(data)?),
+        FIXED_64 => FieldValue::Fixed(data.split_off(..8)?),
+        DELIMITED => FieldValue::Bytes(take_delimited(data)?),
+        FIXED_32 => FieldValue::Fixed(data.split_off(..4)?),
         _ => return None,
     };
-    Some((tag >> 3, value))
+    Some((tag >> WIRE_TYPE_BITS, value))
 }
 
 /// Takes a length and that many bytes from `data`.
@@ -121,6 +128,7 @@ pub(super) fn take_delimited<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
     data.split_off(..length)
 }
 
+/// Takes a number with 7 bits in each byte, lowest first. The top bit of a byte says that another follows.
 fn take_varint(data: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {

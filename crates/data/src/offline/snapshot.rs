@@ -15,6 +15,9 @@ use super::input::{Fields as _, Input, file_error, invalid, read_error};
 use super::store::{AclId, Meta, NodeId, ROOT, Store, UNKNOWN_ACL};
 
 pub(super) const MAGIC: &[u8] = b"ZKSN";
+const FORMAT_VERSION: i32 = 2;
+/// Follows the last node and each checksum. It is no path, because the root is saved as the empty string.
+const END_MARK: &str = "/";
 /// The id of the open ACL, which has no entry in the table.
 const OPEN_ACL: i64 = -1;
 /// The sizes of the optional blocks at the end, which have no tags.
@@ -33,8 +36,15 @@ pub(super) struct Snapshot {
     /// A zxid, and the digest of the tree after it, if the file has them.
     pub(super) digest: Option<(i64, i64)>,
     file: PathBuf,
-    /// The nodes whose ACL is not in the table, with their place in the file and the ACL's id.
-    missing_acls: Vec<(NodeId, String, i64)>,
+    missing_acls: Vec<MissingAcl>,
+}
+
+/// A node whose ACL is not in the table.
+struct MissingAcl {
+    node: NodeId,
+    /// Where the file has the node, for the error message.
+    place: String,
+    acl_id: i64,
 }
 
 impl Snapshot {
@@ -73,7 +83,7 @@ impl Snapshot {
     }
 
     fn read_all(&mut self, input: &mut Input) -> io::Result<()> {
-        if input.bytes(MAGIC.len())? != MAGIC || input.int()? != 2 {
+        if input.bytes(MAGIC.len())? != MAGIC || input.int()? != FORMAT_VERSION {
             return Err(invalid("it is not a snapshot of ZooKeeper 3.4 to 3.9"));
         }
         let _database_id = input.long()?;
@@ -115,7 +125,7 @@ impl Snapshot {
         let mut parent = ROOT;
         loop {
             input.text()?.clone_into(&mut path);
-            if path == "/" {
+            if path == END_MARK {
                 return Ok(());
             }
             let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
@@ -158,7 +168,7 @@ impl Snapshot {
         };
         meta.is_ephemeral = meta.owner != 0 && self.sessions.contains(&meta.owner);
         if meta.acl == UNKNOWN_ACL {
-            self.missing_acls.push((id, input.place(offset), acl_id));
+            self.missing_acls.push(MissingAcl { node: id, place: input.place(offset), acl_id });
         }
         *self.store.meta_mut(id) = meta;
         Ok(meta.last_zxid())
@@ -166,8 +176,8 @@ impl Snapshot {
 
     /// Fails if a node still has an ACL that neither the table nor a transaction has provided.
     pub(super) fn check_acls(&self) -> Result<(), Error> {
-        for (id, place, acl_id) in &self.missing_acls {
-            if let (None, Some(path)) = (self.store.acl(*id), self.store.path(*id)) {
+        for MissingAcl { node, place, acl_id } in &self.missing_acls {
+            if let (None, Some(path)) = (self.store.acl(*node), self.store.path(*node)) {
                 let why = format!(
                     "{place}: the ACL {acl_id} of {} is neither in the snapshot nor in a \
                      transaction log; read the whole data directory, or another server's",
@@ -183,7 +193,7 @@ impl Snapshot {
 /// Checks the checksum of all bytes so far, and the mark after it.
 fn check_seal(input: &mut Input) -> io::Result<()> {
     let expected = i64::from(input.checksum());
-    if input.long()? != expected || input.text()? != "/" {
+    if input.long()? != expected || input.text()? != END_MARK {
         return Err(invalid("the checksum does not match, so the file is damaged before here"));
     }
     Ok(())

@@ -317,6 +317,7 @@ impl Store {
 
     /// Lists and sorts the children of every node.
     pub(super) fn finish(self) -> Tree {
+        // A counting sort by parent: `starts` first has the numbers of children, and then the ends of their ranges.
         let mut starts = vec![0_u32; self.slots.len() + 1];
         self.ids().filter_map(|id| self.parent(id)).for_each(|parent| starts[parent as usize] += 1);
         let mut total = 0;
@@ -401,6 +402,7 @@ impl Tree {
             ctime: meta.ctime,
             mtime: meta.mtime,
             version: meta.version,
+            // It counts creates and deletes, and each child that is gone had both.
             cversion: meta.creates.wrapping_mul(2).wrapping_sub(num_children),
             aversion: meta.aversion,
             ephemeral_owner: meta.session().unwrap_or(0),
