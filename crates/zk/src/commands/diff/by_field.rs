@@ -230,18 +230,20 @@ fn item(below: &str, fields: &[FieldValues], missing: &[String]) -> Item {
     Item::default().with("path", below).with("missing", missing).with("fields", fields)
 }
 
-fn print_fields(
-    out: &mut Output,
-    fields: &[FieldValues],
-    missing: &[String],
-    is_brief: bool,
-) -> Result<(), Stop> {
-    if !missing.is_empty() {
-        out.line(out.paint(Colour::Red, format!("! missing in {}", missing.join(" "))))?;
-    }
-    // Each row is whether it is an outlier, a field, a value, and cells.
+/// One value of a field, and the cells that have it.
+#[derive(Default)]
+struct Row {
+    is_outlier: bool,
+    /// The name of the field, in its first row only.
+    name: String,
+    value: String,
+    cells: String,
+}
+
+fn drift_rows(fields: &[FieldValues]) -> Vec<Row> {
     let mut rows = Vec::new();
     for field in fields.iter().filter(|field| field.is_drift()) {
+        // Hiding a single value would save no row.
         let limit = if field.has_majority() || field.values.len() == MAX_VALUES + 1 {
             usize::MAX
         } else {
@@ -256,20 +258,29 @@ fn print_fields(
             } else {
                 counted(cells.len(), "cell")
             };
-            rows.push((is_outlier, name, value, cells));
+            rows.push(Row { is_outlier, name, value, cells });
         }
         if field.values.len() > limit {
-            rows.push((
-                false,
-                String::new(),
-                "…".into(),
-                format!("{} more values", field.values.len() - limit),
-            ));
+            let cells = format!("{} more values", field.values.len() - limit);
+            rows.push(Row { value: "…".into(), cells, ..Row::default() });
         }
     }
-    let name_width = rows.iter().map(|row| row.1.chars().count()).max().unwrap_or(0);
-    let value_width = rows.iter().map(|row| row.2.chars().count()).max().unwrap_or(0);
-    for (is_outlier, name, value, cells) in rows {
+    rows
+}
+
+fn print_fields(
+    out: &mut Output,
+    fields: &[FieldValues],
+    missing: &[String],
+    is_brief: bool,
+) -> Result<(), Stop> {
+    if !missing.is_empty() {
+        out.line(out.paint(Colour::Red, format!("! missing in {}", missing.join(" "))))?;
+    }
+    let rows = drift_rows(fields);
+    let name_width = rows.iter().map(|row| row.name.chars().count()).max().unwrap_or(0);
+    let value_width = rows.iter().map(|row| row.value.chars().count()).max().unwrap_or(0);
+    for Row { is_outlier, name, value, cells } in rows {
         let line = format!("{name:name_width$}  {value:value_width$}  {cells}");
         out.line(if is_outlier {
             out.paint(Colour::Red, format!("! {line}"))

@@ -25,6 +25,9 @@ use crate::term::names::display_name;
 use crate::term::output::{Colour, Output, print_message};
 use crate::term::progress::Progress;
 
+/// How long the search for a minimal diff may take, before a coarser diff is accepted.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The arguments of `zk diff`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -212,7 +215,10 @@ fn print_details(
     aspects: Aspects,
     secrets: Secrets,
 ) -> Result<(), Stop> {
-    let (Some(source), Some(target), false) = (&pair.source, &pair.target, out.is_json()) else {
+    if out.is_json() {
+        return Ok(());
+    }
+    let (Some(source), Some(target)) = (&pair.source, &pair.target) else {
         return Ok(());
     };
     for kind in difference_kinds(pair, aspects) {
@@ -235,8 +241,9 @@ fn print_details(
         } else if old == new {
             out.line("    the same content, encoded differently")?;
         }
-        let lines = TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(&old, &new);
+        let lines = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&old, &new);
         let lines = lines.unified_diff().missing_newline_hint(false).to_string();
+        // The first line is only the `@@` header of the first hunk.
         for line in lines.lines().skip(1) {
             out.line(match line.chars().next() {
                 Some('-') => out.paint(Colour::Red, format!("    {line}")),
