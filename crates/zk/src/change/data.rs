@@ -163,6 +163,13 @@ impl PutRules {
     }
 }
 
+/// Whether a put to an existing node is conditional on the version that was read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteMode {
+    Conditional,
+    Blind,
+}
+
 /// The puts of one change. Only the last few are kept in memory; the others are planned at once.
 pub(crate) struct Puts<'a> {
     pub(crate) planner: Planner<'a>,
@@ -189,7 +196,7 @@ impl<'a> Puts<'a> {
     /// Adds `put`. Parents must come before their children.
     pub(crate) async fn add(&mut self, put: Put) {
         if self.unplanned_bytes > MAX_UNPLANNED_BYTES {
-            self.plan(false).await;
+            self.plan(WriteMode::Conditional).await;
             self.planned += std::mem::take(&mut self.unplanned).len();
             self.unplanned_bytes = 0;
         }
@@ -202,7 +209,7 @@ impl<'a> Puts<'a> {
         let total = self.planned + self.unplanned.len();
         while self.planner.needs_attempt() {
             let is_blind = total == 1 && self.planner.gives_up_on_conditions();
-            self.plan(is_blind).await;
+            self.plan(if is_blind { WriteMode::Blind } else { WriteMode::Conditional }).await;
             report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;
             if self.planned > 0 {
                 // The first puts are gone, so it cannot be planned again.
@@ -213,7 +220,7 @@ impl<'a> Puts<'a> {
         Ok(())
     }
 
-    async fn plan(&mut self, is_blind: bool) {
+    async fn plan(&mut self, mode: WriteMode) {
         let Puts { planner, rules, unplanned, missing, .. } = self;
         let mut edit_of = |position: usize, path: &ZkPath, found| {
             let Some(put) = unplanned.get(position) else { return Ok(None) };
@@ -221,7 +228,7 @@ impl<'a> Puts<'a> {
             match (found, rules.if_missing) {
                 (Found::Node(before), _) => Ok(rules
                     .replace(put, before)?
-                    .map(|edit| if is_blind { rules.blind(put) } else { edit })),
+                    .map(|edit| if mode == WriteMode::Blind { rules.blind(put) } else { edit })),
                 (Found::Unreadable(_), _) => Ok(Some(rules.blind(put))),
                 (Found::Missing, IfMissing::Create) => {
                     let options = CreateOptions::default().with_acl(put.acl.clone());

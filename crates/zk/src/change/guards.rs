@@ -90,15 +90,14 @@ impl StepArgs {
         target: &ZkPath,
         options: &SyncOptions,
     ) -> Result<(), Error> {
-        let is_allowed = steps <= self.max_steps;
-        match (options.dry_run, is_allowed) {
-            (true, true) if steps > 0 => print_message(cost(steps)),
-            (_, true) => {}
-            (true, false) => print_message(format!("{}; {}", cost(steps), advice_for(steps))),
-            (false, false) => {
+        if steps > self.max_steps {
+            if !options.dry_run {
                 let why = format!("{}; nothing was changed; {}", cost(steps), advice_for(steps));
                 return Err(Error::new("", target, ErrorKind::TooLarge).with_detail(why));
             }
+            print_message(format!("{}; {}", cost(steps), advice_for(steps)));
+        } else if options.dry_run && steps > 0 {
+            print_message(cost(steps));
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ pub(crate) async fn trees_of(
     pins: &Pins,
 ) -> Result<BTreeMap<String, Tree>, Error> {
     let named = address::split(subject).ok().flatten().map(|(servers, _)| servers);
-    let cells = nodes_of(context, change);
+    let cells = conn_to_nodes(context, change);
     let mut trees = Vec::new();
     for plan in change.rollout.plan().cells() {
         for path in first_paths(plan)? {
@@ -97,11 +97,11 @@ pub(crate) fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
     if change.header.is_for_quotas {
         return Arc::new(quota_routes(context, change));
     }
-    nodes_of(context, change)
+    conn_to_nodes(context, change)
 }
 
 /// Returns the connection to the cells of `change`, by the names that they had then.
-fn nodes_of(context: &Context, change: &Change) -> Arc<dyn Conn> {
+fn conn_to_nodes(context: &Context, change: &Change) -> Arc<dyn Conn> {
     let renames = renames_of(context, change);
     if renames.is_empty() {
         context.conn.clone()
@@ -131,14 +131,19 @@ fn rename_of(context: &Context, tree: &Tree) -> Option<Rebase> {
     })
 }
 
-/// Returns the connect string of `path`, and where it is on these servers.
-fn address_of(context: &Context, path: &ZkPath) -> Option<(String, String)> {
+/// The connect string of a node, and its path on those servers.
+struct NodeAddress {
+    servers: String,
+    server_path: String,
+}
+
+fn address_of(context: &Context, path: &ZkPath) -> Option<NodeAddress> {
     let place = place_of(context, path)?;
-    Some((place.servers, place.server_path?.to_string()))
+    Some(NodeAddress { servers: place.servers, server_path: place.server_path?.to_string() })
 }
 
 /// Members are replaced one by one, so one common server is enough.
-fn is_address_of(tree: &Tree, (servers, server_path): &(String, String)) -> bool {
+fn is_address_of(tree: &Tree, NodeAddress { servers, server_path }: &NodeAddress) -> bool {
     *server_path == tree.server_path
         && servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
 }
@@ -162,7 +167,7 @@ pub(crate) async fn find_trees(
     conn: &dyn Conn,
     change: &Change,
 ) -> Vec<(String, Result<Current, Error>)> {
-    let cells = nodes_of(context, change);
+    let cells = conn_to_nodes(context, change);
     let nodes = if change.header.is_for_quotas { &*cells } else { conn };
     let found: Vec<_> =
         change.trees.values().map(|it| find_tree(context, conn, nodes, it)).collect();
@@ -190,7 +195,8 @@ async fn find_tree(
     let mut tree = tree.clone();
     tree.default_acl = tree.default_acl.and(default_acl(&context.cells, cell_depth(), &path));
     if let Some(address) = address {
-        (tree.servers, tree.server_path) = address;
+        tree.servers = address.servers;
+        tree.server_path = address.server_path;
     }
     Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree })
 }

@@ -36,6 +36,9 @@ const MAX_CONCURRENT_NODES: usize = 512;
 const MAX_CONCURRENT_TREES: usize = 32;
 /// The most errors that are printed about cells and nodes that cannot take a change.
 const MAX_FAILURES: usize = 5;
+/// The range of the pauses between attempts after conflicts.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 /// After this many conflicts in a row, the nodes of a change count as busy.
 const MAX_CONFLICTS_OF_QUIET_NODES: u32 = 5;
 
@@ -131,7 +134,7 @@ impl<'a> Planner<'a> {
             state: State::NeedsAttempt,
             conflicts: 0,
             last_conflict: None,
-            backoff: Backoff::new(Duration::from_millis(2), Duration::from_millis(200)),
+            backoff: Backoff::new(MIN_BACKOFF, MAX_BACKOFF),
             start: Instant::now(),
         }
     }
@@ -346,15 +349,16 @@ impl<'a> Planner<'a> {
 
     /// Pins the cells of `paths` in the same round trip in which `read` begins.
     async fn while_pinning<T>(&mut self, paths: &[ZkPath], read: impl Future<Output = T>) -> T {
-        let mut firsts = BTreeMap::new();
+        let mut first_paths = BTreeMap::new();
         for path in paths.iter().filter(|_| !self.args.confirm.dry_run) {
             if !self.pins.contains_key(cell_of(path.as_str())) {
-                firsts.entry(cell_of(path.as_str())).or_insert(path);
+                first_paths.entry(cell_of(path.as_str())).or_insert(path);
             }
         }
-        let pins: Vec<_> = firsts.values().map(|path| TreePin::take(&*self.conn, path)).collect();
+        let pins: Vec<_> =
+            first_paths.values().map(|path| TreePin::take(&*self.conn, path)).collect();
         let (pins, value) = tokio::join!(biased; join_all(pins), read);
-        for (cell, pin) in firsts.into_keys().zip(pins) {
+        for (cell, pin) in first_paths.into_keys().zip(pins) {
             // The reads report a cell that is down.
             self.pins.extend(pin.ok().map(|pin| (cell.to_owned(), pin)));
         }
@@ -435,18 +439,19 @@ impl<'a> Planner<'a> {
         if plan.is_empty() && schedule.command.is_none() {
             schedule.first.clear();
         }
-        let planned: HashSet<String> = plan.cells().iter().map(|plan| plan.cell.clone()).collect();
+        // The unnamed cell, as in a transaction, may have edits of any cell, so none is known to be unchanged.
+        let has_unnamed_cell = plan.cells().iter().any(|plan| plan.cell.is_empty());
         drop_local_duplicates(context, &mut plan)?;
         plan.put_counters_last();
         plan.put_first(&schedule.first);
         let is_planned = |cell: &String| plan.cells().iter().any(|plan| plan.cell == *cell);
-        cells.retain(|cell| !cell.is_empty() && !is_planned(cell) && !planned.contains(""));
+        cells.retain(|cell| !cell.is_empty() && !is_planned(cell) && !has_unnamed_cell);
         view.unchanged = cells;
-        let mut firsts = Vec::new();
+        let mut first_paths = Vec::new();
         for cell in plan.cells() {
-            firsts.extend(identity::first_paths(cell)?);
+            first_paths.extend(identity::first_paths(cell)?);
         }
-        self.pin(&firsts).await;
+        self.pin(&first_paths).await;
         view.is_routine = !self.consent.always_asks
             && schedule.waves.is_empty()
             && view.notes.is_empty()
@@ -463,7 +468,7 @@ impl<'a> Planner<'a> {
                 identity::trees_of(context, &*self.conn, &self.subject, &change, &self.pins)
                     .await?;
         }
-        for cell in firsts.iter().map(|path| cell_of(path.as_str())) {
+        for cell in first_paths.iter().map(|path| cell_of(path.as_str())) {
             change.rollout.set_pin(cell, self.pins.get(cell).cloned().unwrap_or_default());
         }
         let mut proposal = Proposal::new(change);
@@ -637,11 +642,11 @@ fn with_ancestors(
 fn drop_local_duplicates(context: &Context, plan: &mut Plan) -> Result<(), Error> {
     let Ok(real) = context.cells.resolve(&CellName::local()) else { return Ok(()) };
     let cell = |name: &str| plan.cells().iter().find(|plan| plan.cell == name);
-    let (Some(real), Some(_), false) =
-        (cell(real.as_str()), cell("local"), real.is_local() || plan.is_move)
-    else {
+    if real.is_local() || plan.is_move || cell("local").is_none() {
         return Ok(());
-    };
+    }
+    let Some(real) = cell(real.as_str()) else { return Ok(()) };
+    // The key leaves out `/zk/<cell>`.
     let key =
         |edit: &Edit| (edit.name(), edit.path().components().skip(2).collect::<Vec<_>>().join("/"));
     let known: HashSet<_> =
