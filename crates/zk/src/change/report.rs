@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::describe::{counted, printable};
 use crate::term::names::display_name;
-use crate::term::output::{Colour, print_message, with_causes};
+use crate::term::output::{Colour, Output, print_message, with_causes};
 
 /// The most groups above a prompt.
 const MAX_GROUPS: usize = 40;
@@ -130,19 +130,7 @@ pub(super) fn print_plan(
 ) -> Result<(), Stop> {
     let out = &mut context.out;
     if (out.is_json() || out.is_null_terminated()) && !is_prompt {
-        for edit in plan.edits() {
-            let Some(edit) = Some(edit?).filter(|edit| view.shows(edit)) else { continue };
-            out.item(|| {
-                let mut lines = plans::details(&edit, masking.of(&edit));
-                lines.extend(
-                    plan.reverts_unconfirmed(edit.path()).then(|| plans::UNCONFIRMED.into()),
-                );
-                item(edit.path(), edit.name()).with("details", (!lines.is_empty()).then_some(lines))
-            })?;
-            // With -0, the reader needs each path by itself.
-            out.line(display_name(edit.path()))?;
-        }
-        return Ok(());
+        return print_each_edit(out, plan, view, masking);
     }
     let max_groups = if is_prompt { MAX_GROUPS } else { usize::MAX };
     let max_cells = if is_prompt { MAX_NAMED_CELLS } else { usize::MAX };
@@ -177,6 +165,29 @@ pub(super) fn print_plan(
         }
     }
     out.flush()
+}
+
+/// Prints the edits of `plan` for a program, without grouping them.
+fn print_each_edit(
+    out: &mut Output,
+    plan: &Plan,
+    view: &View,
+    masking: &Masking,
+) -> Result<(), Stop> {
+    for edit in plan.edits() {
+        let edit = edit?;
+        if !view.shows(&edit) {
+            continue;
+        }
+        out.item(|| {
+            let mut lines = plans::details(&edit, masking.of(&edit));
+            lines.extend(plan.reverts_unconfirmed(edit.path()).then(|| plans::UNCONFIRMED.into()));
+            item(edit.path(), edit.name()).with("details", (!lines.is_empty()).then_some(lines))
+        })?;
+        // With -0, the reader needs each path by itself.
+        out.line(display_name(edit.path()))?;
+    }
+    Ok(())
 }
 
 /// Adds up the counts of several `cells`.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use zkcells::{Conn, Error, ErrorKind};
 use zkcells_change::damage::{Cases, Damage};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
-use zkcells_change::journal::{Change, Journal, Listed};
+use zkcells_change::journal::{Change, ChangeId, Journal, Listed};
 use zkcells_change::plans::Masking;
 use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport, is_conflict};
 
@@ -175,6 +175,7 @@ async fn confirm(
     }
     let asks = !args.dry_run && !plan.is_empty();
     let secrets = args.shown.secrets();
+    // The ACLs of the source are unknown then, so all data counts as private.
     let secrets = if change.header.drops_acls { secrets.under(&[]) } else { secrets };
     let masking = Masking::new(plan, &context.cells, secrets)?;
     report::print_plan(context, plan, view, asks && prompt::is_possible(), &masking)?;
@@ -196,6 +197,17 @@ fn save(change: &Change, name: &Path) -> Result<(), Stop> {
     Ok(())
 }
 
+/// Returns the end of the message about the applied change `id`, which can be undone.
+fn undo_hint(id: ChangeId, view: &View) -> String {
+    if view.is_first_half {
+        format!("; this is change {id}")
+    } else if view.is_undo {
+        format!("; zk undo {id} reverts this undo")
+    } else {
+        format!("; zk undo {id} reverts it")
+    }
+}
+
 /// Writes the nodes, and reports the result.
 pub(crate) async fn write(
     context: &mut Context,
@@ -215,18 +227,22 @@ pub(crate) async fn write(
         }
         let is_unchanged = cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged);
         let problems: Vec<_> = cells.into_iter().flat_map(|cell| cell.problems).collect();
-        let hint = id.map(|id| match (can_be_undone, is_undo) {
-            (true, _) if view.is_first_half => format!("; this is change {id}"),
-            (true, true) => format!("; zk undo {id} reverts this undo"),
-            (true, false) => format!("; zk undo {id} reverts it"),
-            (false, _) => format!("; change {id} cannot be undone"),
+        let hint = id.map(|id| {
+            if can_be_undone {
+                undo_hint(id, view)
+            } else {
+                format!("; change {id} cannot be undone")
+            }
         });
         let summary = report::summary(rollout.plan(), view);
-        let text = match (is_undo, problems.is_empty()) {
-            (false, _) => format!("done: {summary}"),
-            (true, true) => format!("rolled back: {summary}"),
-            (true, false) if is_unchanged => "nothing was changed".into(),
-            (true, false) => "rolled back, except for the nodes above".into(),
+        let text = if !is_undo {
+            format!("done: {summary}")
+        } else if problems.is_empty() {
+            format!("rolled back: {summary}")
+        } else if is_unchanged {
+            "nothing was changed".into()
+        } else {
+            "rolled back, except for the nodes above".into()
         };
         if let Some(err) = journal_error {
             print_message(format!(
