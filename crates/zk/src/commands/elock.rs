@@ -35,9 +35,17 @@ pub(crate) struct ElockArgs {
     path: String,
 }
 
+/// The node that this process has created.
+struct HeldNode {
+    /// Bound to the session that owns the node.
+    conn: ScopedConn,
+    lease: Lease,
+    czxid: i64,
+}
+
 pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let (conn, lease, czxid) = create(context, &path, args.timeout).await?;
+    let HeldNode { conn, lease, czxid } = create(context, &path, args.timeout).await?;
     let mut signals = context.claim_signals().await?;
     context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
     context.out.flush()?;
@@ -65,7 +73,7 @@ async fn delete(conn: &ScopedConn, path: &ZkPath, czxid: i64) -> Result<(), Erro
     }
 }
 
-/// Creates the node, and also returns its `czxid`. If another process holds it, waits up to `wait`.
+/// Creates the node. If another process holds it, waits up to `wait`.
 ///
 /// If that process ran on this host and has exited, waits up to two session timeouts instead. Servers delete
 /// the node when the old session expires, so a restarted service succeeds.
@@ -77,7 +85,7 @@ async fn create(
     context: &Context,
     path: &ZkPath,
     wait: Option<Duration>,
-) -> Result<(ScopedConn, Lease, i64), Error> {
+) -> Result<HeldNode, Error> {
     let deadline = Moment::after(wait.unwrap_or_default());
     let mut old_session_deadline = None;
     // Strings and numbers always convert to JSON.
@@ -90,7 +98,7 @@ async fn create(
         let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
                 let lease = conn.lease_seen(path, &stat).await?;
-                return Ok((conn, lease, stat.czxid));
+                return Ok(HeldNode { conn, lease, czxid: stat.czxid });
             }
             Err(err) if err.kind() == ErrorKind::NodeExists => err,
             Err(err) => return Err(with_parent_hint(err, path)),

@@ -138,6 +138,13 @@ async fn children(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Listin
     lists
 }
 
+/// A subtree that `-R` lists.
+struct Subtree {
+    top: NodeTarget,
+    /// Whether `top` is a child of the list of cells, and so is a descendant itself.
+    is_cell: bool,
+}
+
 /// Lists all descendants of the nodes.
 async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<NodeTarget> {
     // Each cell is listed on its own, so that a failing cell does not affect the others.
@@ -145,16 +152,20 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
     for target in targets {
         if is_cell_list(&target.path) {
             let cells = context.cells.listed();
-            tops.extend(cells.iter().map(|cell| (NodeTarget::found(Cells::path_of(cell)), true)));
+            tops.extend(cells.iter().map(|cell| Subtree {
+                top: NodeTarget::found(Cells::path_of(cell)),
+                is_cell: true,
+            }));
         } else {
-            tops.push((target, false));
+            tops.push(Subtree { top: target, is_cell: false });
         }
     }
     let conn = with_listing_progress(context.conn.clone());
-    let walks: Vec<_> = tops.iter().map(|(top, _)| tree::walk_partial(&conn, &top.path)).collect();
+    let walks: Vec<_> =
+        tops.iter().map(|Subtree { top, .. }| tree::walk_partial(&conn, &top.path)).collect();
     let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_WALKS).collect().await;
     let mut nodes = Vec::new();
-    for ((top, is_cell), walked) in tops.into_iter().zip(walks) {
+    for (Subtree { top, is_cell }, walked) in tops.into_iter().zip(walks) {
         let walked = match walked {
             // The cell's own node does not exist yet, so the cell is empty.
             Err(err) if is_cell && err.kind() == ErrorKind::NoNode => {
@@ -214,6 +225,7 @@ fn names(reply: ReadReply) -> Option<Vec<String>> {
     if let ReadReply::Children(names) = reply { Some(names) } else { None }
 }
 
+/// Returns `None` for a reply of another kind, and `Some(None)` for a missing node.
 fn stat(reply: ReadReply) -> Option<Option<Stat>> {
     if let ReadReply::Exists(stat) = reply { Some(stat) } else { None }
 }

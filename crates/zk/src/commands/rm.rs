@@ -67,6 +67,7 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
         !is_included && seen.insert(target.path.clone())
     });
     if !args.recursive {
+        // Children must be deleted before their parents.
         targets.sort_by_key(|target| Reverse(target.path.components().count()));
         for parent in targets.iter().filter_map(|target| target.path.parent()) {
             *children.entry(parent).or_default() += 1;
@@ -158,16 +159,21 @@ impl Removal<'_> {
 ///
 /// `forced` allows the last two.
 fn refused_top(texts: &[impl AsRef<str>], forced: bool) -> Option<Error> {
+    // The values of `cell_depth`: a cell is at `/zk/<cell>`, and a single ensemble at `/`.
+    const CELLS: usize = 2;
+    const SINGLE_ENSEMBLE: usize = 0;
     for path in texts.iter().map(|text| target::trimmed(text.as_ref())) {
         let why = match (names::cell_depth(), target::depth(path)) {
-            (2, 0 | 1) => "refusing to delete all cells; delete them one by one",
-            (0, 0) => "refusing to delete the root; use /* for all nodes below it",
+            (CELLS, 0 | 1) => "refusing to delete all cells; delete them one by one",
+            (SINGLE_ENSEMBLE, 0) => "refusing to delete the root; use /* for all nodes below it",
             _ if forced => continue,
-            (2, 2) => "refusing to delete a whole cell; use --force-top to allow it",
-            (2, 3) => {
+            (CELLS, 2) => "refusing to delete a whole cell; use --force-top to allow it",
+            (CELLS, 3) => {
                 "refusing to delete a node directly below a cell; use --force-top to allow it"
             }
-            (0, 1) => "refusing to delete a node directly below /; use --force-top to allow it",
+            (SINGLE_ENSEMBLE, 1) => {
+                "refusing to delete a node directly below /; use --force-top to allow it"
+            }
             _ => continue,
         };
         let escaped = path.escape_debug().to_string();

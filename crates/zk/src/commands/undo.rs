@@ -176,6 +176,7 @@ fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
         let first = reverted
             .last()
             .map_or(change.header.copied_by, |first| journal.find(*first)?.header.copied_by);
+        // After an even number of undos, the delete is in place again.
         if first.is_some_and(is_same_move)
             && reverted.len().is_multiple_of(2)
             && change.ending != Some(Ending::RolledBack)
@@ -212,7 +213,7 @@ fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
 }
 
 /// Ties the rollback of `change` to the trees that `conn` leads to. Fails if one of them may be another tree.
-async fn attach(
+async fn pin_trees(
     context: &Context,
     conn: &dyn Conn,
     change: &mut Change,
@@ -282,8 +283,8 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return show(context, &journal.load(listed.id)?.0, path);
     }
     check_originals(&journal, listed.id)?;
-    if roll_back(context, &journal, &listed, &args, Round::First).await? == Round::Second {
-        roll_back(context, &journal, &listed, &args, Round::Second).await?;
+    if let Some(next) = roll_back(context, &journal, &listed, &args, Round::First).await? {
+        roll_back(context, &journal, &listed, &args, next).await?;
     }
     Ok(())
 }
@@ -293,17 +294,16 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
 enum Round {
     First,
     Second,
-    None,
 }
 
-/// Plans and executes one `round` of the undo of the change `listed`. Returns the next round.
+/// Plans and executes one `round` of the undo of the change `listed`. Returns the next round, if one is needed.
 async fn roll_back(
     context: &mut Context,
     journal: &Journal,
     listed: &Listed,
     args: &UndoArgs,
     round: Round,
-) -> Result<Round, Stop> {
+) -> Result<Option<Round>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
     // An unconfirmed write may have arrived after the last attempt.
@@ -314,7 +314,7 @@ async fn roll_back(
         return Err(refusal("it has already been rolled back").into());
     }
     let conn = identity::connect(context, &original);
-    let pins = attach(context, &*conn, &mut original, args).await?;
+    let pins = pin_trees(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut unreverted, unreachable, mut finished, .. } =
         original.rollout.reversal(&*conn).await;
     if let Some(local) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
@@ -326,11 +326,11 @@ async fn roll_back(
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
-    let is_open = listed.ending.is_none() || !unreachable.is_empty();
-    let may_go_on = round == Round::First && !args.confirm.dry_run;
-    let mut goes_on = may_go_on && needs_second_round(&plan, &unreverted, false);
+    let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
+    let allows_next_round = round == Round::First && !args.confirm.dry_run;
+    let mut has_next_round = allows_next_round && needs_second_round(&plan, &unreverted, false);
     unreverted.splice(0..0, unreachable);
-    if !goes_on {
+    if !has_next_round {
         report::print_incomplete(context, &unreverted)?;
     }
     context.count_success();
@@ -349,7 +349,7 @@ async fn roll_back(
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
-        let Some(approved) = approved.await? else { return Ok(Round::None) };
+        let Some(approved) = approved.await? else { return Ok(None) };
         let plan = approved.assessed.change().rollout.plan();
         // The originals that exist are not in the plan, so its writes would not notice that they are gone.
         if plan.is_move
@@ -360,7 +360,7 @@ async fn roll_back(
             return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
         }
         run = Some(approved.begin(&*conn).await?);
-    } else if is_open && !args.confirm.yes {
+    } else if asks_if_empty && !args.confirm.yes {
         prompt::confirm_plan("roll this change back?").await?;
     }
     drop(original);
@@ -370,7 +370,7 @@ async fn roll_back(
         match terminal::write(context, &conn, execution, &view).await {
             Ok(Executed::Applied(_, skipped)) if skipped.is_empty() => {}
             Ok(Executed::Applied(plan, skipped)) => {
-                goes_on |= may_go_on && needs_second_round(&plan, &[], true);
+                has_next_round |= allows_next_round && needs_second_round(&plan, &[], true);
                 context.count_difference();
                 unreverted.extend(skipped);
                 // The next attempt must look at all nodes again.
@@ -380,7 +380,7 @@ async fn roll_back(
                 file.end(Ending::Unfinished);
                 failed?;
                 print_message(unfinished(id));
-                return Ok(Round::None);
+                return Ok(None);
             }
         }
     }
@@ -388,7 +388,7 @@ async fn roll_back(
     let ending = Ending::after_rolling_back(&unreverted);
     file.end(ending);
     match ending {
-        _ if goes_on => return Ok(Round::Second),
+        _ if has_next_round => return Ok(Some(Round::Second)),
         Ending::Unfinished => print_message(unfinished(id)),
         Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
             "not rolled back: {}; {SHOW_HINT}",
@@ -400,7 +400,7 @@ async fn roll_back(
         _ if !has_plan && round == Round::First => print_message("there was nothing to roll back"),
         _ => {}
     }
-    Ok(Round::None)
+    Ok(None)
 }
 
 fn unfinished(id: ChangeId) -> String {

@@ -15,6 +15,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CHILDREN: i32 = 10_000;
 /// The maximum number of suggestions. More matches, as with numbered nodes, would not help the user.
 const MAX_SUGGESTIONS: usize = 3;
+/// Longer names get no hint, because the cost of an edit distance grows with the square of the length.
+const MAX_NAME_BYTES: usize = 100;
+/// A similar name may have one typo in this many bytes, and `MAX_TYPOS` in all.
+const BYTES_PER_TYPO: usize = 3;
+const MAX_TYPOS: usize = 2;
 
 /// Prints the nodes that the user may have meant by `path`.
 pub(crate) async fn print(context: &Context, path: &ZkPath) {
@@ -42,11 +47,10 @@ async fn similar(context: &Context, path: &ZkPath) -> Option<Vec<String>> {
 
 /// Returns the names with the smallest edit distance to `typed`, if they are close and few enough.
 fn nearest<'a>(typed: &str, names: &'a [String]) -> Option<Vec<&'a String>> {
-    // The cost of a distance grows with the square of the length.
-    if typed.len() > 100 || names.iter().any(|name| name == typed) {
+    if typed.len() > MAX_NAME_BYTES || names.iter().any(|name| name == typed) {
         return None;
     }
-    let max_distance = (typed.len() / 3).min(2);
+    let max_distance = (typed.len() / BYTES_PER_TYPO).min(MAX_TYPOS);
     let typed = typed.to_lowercase();
     let names = names.iter().filter(|name| name.len().abs_diff(typed.len()) <= max_distance);
     let names: Vec<_> =
