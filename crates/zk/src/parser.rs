@@ -123,13 +123,7 @@ impl Args {
 /// Parses a command line, whose first word is the program.
 pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, clap::Error> {
     let mut words: Vec<OsString> = words.into_iter().collect();
-    for word in words.iter_mut().take_while(|word| *word != "--") {
-        let Some(text) = word.to_str() else { continue };
-        let (flag, value) = text.split_at(text.find('=').unwrap_or(text.len()));
-        if let Some((_, ours)) = VITESS_FLAGS.iter().find(|(vitess, _)| *vitess == flag) {
-            *word = format!("{ours}{value}").into();
-        }
-    }
+    translate_vitess_flags(&mut words);
     let command = ignore_empty_variables(Args::command()).mut_subcommands(without_short_verbose);
     expand_alias(&command, &mut words);
     let usage = format!("{} [OPTIONS] <COMMAND>", program());
@@ -168,6 +162,17 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     Ok(args)
 }
 
+/// Replaces the `VITESS_FLAGS` in `words`, except in a child command after `--`.
+fn translate_vitess_flags(words: &mut [OsString]) {
+    for word in words.iter_mut().take_while(|word| *word != "--") {
+        let Some(text) = word.to_str() else { continue };
+        let (flag, value) = text.split_at(text.find('=').unwrap_or(text.len()));
+        if let Some((_, ours)) = VITESS_FLAGS.iter().find(|(vitess, _)| *vitess == flag) {
+            *word = format!("{ours}{value}").into();
+        }
+    }
+}
+
 /// Replaces the subcommand in `words` if it is one of `ALIASES`. An alias of clap can only stand for one word.
 fn expand_alias(command: &Command, words: &mut Vec<OsString>) {
     let takes_value = |long: &str| {
@@ -176,6 +181,7 @@ fn expand_alias(command: &Command, words: &mut Vec<OsString>) {
             .any(|it| it.get_long() == Some(long) && it.get_action().takes_values())
     };
     let word = |index: usize| words.get(index).and_then(|it| it.to_str()).unwrap_or_default();
+    // The subcommand is the first word after the program that is neither an option nor its value.
     let mut index = 1;
     while word(index).starts_with('-') {
         index += if word(index).strip_prefix("--").is_some_and(takes_value) { 2 } else { 1 };
@@ -198,18 +204,7 @@ fn without_short_verbose(subcommand: Command) -> Command {
 
 /// Adds a tip to `err` for what is in `FOREIGN_COMMANDS` or `FOREIGN_FLAGS`, and removes tips for what is hidden.
 fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
-    if let Some(ContextValue::String(flag)) = err.get(ContextKind::SuggestedArg)
-        && is_hidden_flag(words, flag.trim_start_matches('-'))
-    {
-        err.remove(ContextKind::SuggestedArg);
-    }
-    if let Some(ContextValue::Strings(mut names)) = err.remove(ContextKind::SuggestedSubcommand) {
-        let command = Args::command();
-        names.retain(|name| !command.find_subcommand(name).is_some_and(Command::is_hide_set));
-        if !names.is_empty() {
-            err.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(names));
-        }
-    }
+    remove_hidden_suggestions(&mut err, words);
     let text = |kind| err.get(kind).map(ToString::to_string).unwrap_or_default();
     let usage = text(ContextKind::Usage);
     let is_top_level = usage.contains(&format!("{} [OPTIONS]", program()));
@@ -231,6 +226,21 @@ fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
         err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     err
+}
+
+fn remove_hidden_suggestions(err: &mut clap::Error, words: &[OsString]) {
+    if let Some(ContextValue::String(flag)) = err.get(ContextKind::SuggestedArg)
+        && is_hidden_flag(words, flag.trim_start_matches('-'))
+    {
+        err.remove(ContextKind::SuggestedArg);
+    }
+    if let Some(ContextValue::Strings(mut names)) = err.remove(ContextKind::SuggestedSubcommand) {
+        let command = Args::command();
+        names.retain(|name| !command.find_subcommand(name).is_some_and(Command::is_hide_set));
+        if !names.is_empty() {
+            err.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(names));
+        }
+    }
 }
 
 /// Whether the subcommand in `words` hides its flag `long`.
