@@ -153,13 +153,13 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     for err in failures {
         if to.path().is_some() { planner.fail(err) } else { context.report(err) }
     }
-    let mut has_matches = false;
+    let mut is_to_pattern = false;
     let tops = match node_path(&args.destination).filter(|_| to.path().is_some()) {
         Some(_) => {
             let text = &args.destination;
             let matches =
                 targets::nodes_of(context, &*destination.conn, text, LastName::MayMatch).await?;
-            has_matches = matches.is_pattern;
+            is_to_pattern = matches.is_pattern;
             planner.paths_of(matches).into_iter().map(Endpoint::Node).collect()
         }
         None if args.plan.needs_plan() => {
@@ -174,7 +174,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     let mut taken = HashSet::new();
     for (from, missing) in sources {
         match destinations(&from, &tops, is_directory, &mut taken) {
-            Ok(to) => copies.push(Order { from, missing, to }),
+            Ok(to) => copies.push(Transfer { from, missing, to }),
             Err(err) => context.report(err),
         }
     }
@@ -185,16 +185,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         return planner.run(context).await.map(drop);
     }
     if args.recursive {
-        let options = args.sync_options();
-        for Order { from, to, .. } in copies {
-            let (Endpoint::Node(from), [Endpoint::File(to)]) = (from, &to[..]) else {
-                return Err(Stop::usage("", RECURSIVE_ENDPOINTS));
-            };
-            let from = source.location(context, from);
-            let cut = args.guards.cut(&from, &options).await?;
-            write_directory(context, &cut, to.clone(), &options).await?;
-        }
-        return Ok(());
+        return write_directories(context, &source, copies, &args).await;
     }
     if args.plan.save.is_some() && Arc::ptr_eq(&source.conn, &destination.conn) {
         let paths: Vec<_> = copies.iter().filter_map(|copy| copy.from.path().cloned()).collect();
@@ -205,8 +196,10 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         return write_files(context, reader, &args).await;
     }
     // As in `zk set`, a node that the user has named is written even if it has the data.
-    let rules =
-        PutRules { writes_equal: !has_matches && !is_directory, ..PutRules::new(args.json_check) };
+    let rules = PutRules {
+        writes_equal: !is_to_pattern && !is_directory,
+        ..PutRules::new(args.json_check)
+    };
     planner.drops_acls = args.no_acl;
     let mut puts = Puts::new(planner, rules);
     read_puts(context, &mut puts, reader).await;
@@ -214,7 +207,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
 }
 
 /// One source, and where it is copied to.
-struct Order {
+struct Transfer {
     from: Endpoint,
     missing: Missing,
     /// One file, or a node for each match of the destination.
@@ -251,7 +244,7 @@ async fn plan_tree(
     context: &mut Context,
     planner: &mut Planner<'_>,
     source: &Side,
-    Order { from, to, .. }: Order,
+    Transfer { from, to, .. }: Transfer,
     args: &CpArgs,
 ) -> Result<(), Stop> {
     let options = args.sync_options();
@@ -270,6 +263,25 @@ async fn plan_tree(
     };
     let paths: Vec<_> = to.iter().filter_map(Endpoint::path).cloned().collect();
     copy.plan(context, planner, &paths).await
+}
+
+/// Copies each subtree of `copies` to its directory.
+async fn write_directories(
+    context: &mut Context,
+    source: &Side,
+    copies: Vec<Transfer>,
+    args: &CpArgs,
+) -> Result<(), Stop> {
+    let options = args.sync_options();
+    for Transfer { from, to, .. } in copies {
+        let (Endpoint::Node(from), [Endpoint::File(to)]) = (from, &to[..]) else {
+            return Err(Stop::usage("", RECURSIVE_ENDPOINTS));
+        };
+        let from = source.location(context, from);
+        let cut = args.guards.cut(&from, &options).await?;
+        write_directory(context, &cut, to.clone(), &options).await?;
+    }
+    Ok(())
 }
 
 /// Writes the nodes of `source` as files in `top`. Subtrees that fail are skipped.
@@ -381,7 +393,7 @@ struct Content {
 
 /// Reads the sources of single copies, in batches.
 struct SourceReader<'a> {
-    orders: std::vec::IntoIter<Order>,
+    transfers: std::vec::IntoIter<Transfer>,
     ahead: ReadAhead,
     /// The connection to the sources, unless their ACLs are ignored.
     acls_from: Option<&'a dyn Conn>,
@@ -391,10 +403,16 @@ struct SourceReader<'a> {
 }
 
 impl<'a> SourceReader<'a> {
-    fn new(context: &Context, source: &'a Side, orders: Vec<Order>, ignores_acls: bool) -> Self {
-        let paths: Vec<_> = orders.iter().filter_map(|order| order.from.path().cloned()).collect();
+    fn new(
+        context: &Context,
+        source: &'a Side,
+        transfers: Vec<Transfer>,
+        ignores_acls: bool,
+    ) -> Self {
+        let paths: Vec<_> =
+            transfers.iter().filter_map(|transfer| transfer.from.path().cloned()).collect();
         SourceReader {
-            orders: orders.into_iter(),
+            transfers: transfers.into_iter(),
             ahead: ReadAhead::new(source.conn.clone(), paths),
             acls_from: (!ignores_acls).then_some(&*source.conn),
             is_offline: context.offline.is_some(),
@@ -403,14 +421,14 @@ impl<'a> SourceReader<'a> {
     }
 
     /// Returns the next sources with their content; none after the last.
-    async fn next_batch(&mut self) -> Vec<(Order, Result<Content, Error>)> {
+    async fn next_batch(&mut self) -> Vec<(Transfer, Result<Content, Error>)> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while batch.len() < MAX_BATCH_NODES
             && bytes < MAX_BATCH_BYTES
-            && let Some(order) = self.orders.next()
+            && let Some(transfer) = self.transfers.next()
         {
-            let read = match &order.from {
+            let read = match &transfer.from {
                 Endpoint::Node(_) => match self.ahead.next().await {
                     Some(node) => node.map(|node| (node.data, Some(node.stat))),
                     // Cannot happen: there is a reply for each path.
@@ -419,13 +437,16 @@ impl<'a> SourceReader<'a> {
                 from => from.read(self.max_bytes).await.map(|data| (data, None)),
             };
             bytes += read.as_ref().map_or(0, |(data, _)| data.len());
-            batch.push((order, read.map(|(data, stat)| Content { data, stat, protection: None })));
+            batch.push((
+                transfer,
+                read.map(|(data, stat)| Content { data, stat, protection: None }),
+            ));
         }
         let Some(conn) = self.acls_from else { return batch };
         let is_offline = self.is_offline;
         let max_bytes = self.max_bytes;
-        let reads = batch.into_iter().map(|(order, content)| async move {
-            let content = match (&order.from, content) {
+        let reads = batch.into_iter().map(|(transfer, content)| async move {
+            let content = match (&transfer.from, content) {
                 (Endpoint::Node(path), Ok(content)) => {
                     with_protection(conn, path, content, is_offline).await
                 }
@@ -435,7 +456,7 @@ impl<'a> SourceReader<'a> {
                 }),
                 (_, content) => content,
             };
-            (order, content)
+            (transfer, content)
         });
         stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS).collect().await
     }
@@ -472,7 +493,7 @@ async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: Sourc
             return;
         }
         let mut checks = Vec::new();
-        for (Order { missing, to, .. }, content) in batch {
+        for (Transfer { missing, to, .. }, content) in batch {
             match content {
                 Ok(Content { data, protection, .. }) => {
                     for path in to.iter().filter_map(Endpoint::path) {
@@ -531,20 +552,20 @@ async fn write_files(
         if batch.is_empty() {
             return Ok(());
         }
-        let writes = batch.into_iter().map(|(order, content)| async move {
-            let written = match (&order.to[..], content) {
+        let writes = batch.into_iter().map(|(transfer, content)| async move {
+            let written = match (&transfer.to[..], content) {
                 ([Endpoint::File(name)], Ok(content)) if !is_dry_run => {
                     write_file(name.clone(), content).await
                 }
                 (_, content) => content.map(|content| content.data),
             };
-            (order, written)
+            (transfer, written)
         });
         let written: Vec<_> = stream::iter(writes.collect::<Vec<_>>())
             .buffered(MAX_CONCURRENT_WRITES)
             .collect()
             .await;
-        for (Order { from, missing, to }, written) in written {
+        for (Transfer { from, missing, to }, written) in written {
             let (Some(data), [to]) = (context.check(missing, written), &to[..]) else { continue };
             if is_dry_run {
                 context.out.line(format!(
