@@ -32,6 +32,10 @@ const RECENT: Duration = Duration::from_secs(24 * 3600);
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The longest line that is read. An edit has the old and the new data of a node.
 const MAX_LINE_BYTES: u64 = 1 << 30;
+/// How much of the end of a file is read to find its `Line::End`, which is shorter.
+const TAIL_BYTES: u64 = 64;
+/// How many of the last changes are searched for interrupted ones.
+const MAX_SEARCHED_CHANGES: usize = 10;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -214,10 +218,13 @@ impl Ending {
         let is_permanent = |err: &Error| {
             is_conflict(err) || matches!(err.kind(), ErrorKind::TooLarge | ErrorKind::Unsupported)
         };
-        match problems.into_iter().map(is_permanent).min() {
-            None => Ending::RolledBack,
-            Some(true) => Ending::PartlyRolledBack,
-            Some(false) => Ending::Unfinished,
+        let mut problems = problems.into_iter().peekable();
+        if problems.peek().is_none() {
+            Ending::RolledBack
+        } else if problems.all(is_permanent) {
+            Ending::PartlyRolledBack
+        } else {
+            Ending::Unfinished
         }
     }
 }
@@ -454,28 +461,37 @@ impl Journal {
     }
 
     fn prune(&self, numbers: &[u64]) {
-        // The files and bytes in each budget. The first budget already has the new change.
-        let mut budgets: [(usize, u64); 3] = [(1, 0), (0, 0), (0, 0)];
+        /// Room for the changes that have at least `min_deletes`, and how much of it is used.
+        struct Budget {
+            min_deletes: usize,
+            files: usize,
+            bytes: u64,
+        }
+        let mut budgets = [
+            // This one already has the new change.
+            Budget { min_deletes: 0, files: 1, bytes: 0 },
+            Budget { min_deletes: 1, files: 0, bytes: 0 },
+            Budget { min_deletes: 2, files: 0, bytes: 0 },
+        ];
         for number in numbers {
             let path = self.path(*number);
             let Ok(metadata) = fs::metadata(&path) else { continue };
             let age =
                 metadata.modified().ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
             let max_bytes = if age < RECENT { MAX_RECENT_BYTES } else { MAX_BYTES };
-            // A change may use the budget at `level` if it has that many deletes.
-            let may_use = |level: usize| {
+            let has_deletes = |min: usize| {
                 let kind = || self.list(*number).map(|listed| listed.header.kind);
-                level == 0 || matches!(kind(), Some(Kind::Plan { deletes, .. }) if deletes >= level)
+                min == 0 || matches!(kind(), Some(Kind::Plan { deletes, .. }) if deletes >= min)
             };
-            let with_room = budgets.iter_mut().enumerate().find(|(_, (count, bytes))| {
-                *count < MAX_FILES && *bytes + metadata.len() <= max_bytes
-            });
-            if let Some((level, (count, bytes))) = with_room
+            let with_room = budgets
+                .iter_mut()
+                .find(|it| it.files < MAX_FILES && it.bytes + metadata.len() <= max_bytes);
+            if let Some(budget) = with_room
                 && age <= MAX_AGE
-                && may_use(level)
+                && has_deletes(budget.min_deletes)
             {
-                *count += 1;
-                *bytes += metadata.len();
+                budget.files += 1;
+                budget.bytes += metadata.len();
             } else if is_unused_change(&path).unwrap_or(false) {
                 // The next change tries again.
                 let _ = fs::remove_file(&path);
@@ -494,7 +510,7 @@ impl Journal {
         };
         let length = file.metadata().ok()?.len();
         let mut tail = Vec::new();
-        file.seek(SeekFrom::Start(length.saturating_sub(64)))
+        file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))
             .and_then(|_| file.read_to_end(&mut tail))
             .ok()?;
         let ending = match String::from_utf8_lossy(&tail).lines().last().map(serde_json::from_str) {
@@ -508,7 +524,7 @@ impl Journal {
     /// Returns those of the last few plans that were interrupted, and are neither undos nor run again since.
     pub fn interrupted(&self) -> impl Iterator<Item = Listed> {
         let mut finished = Vec::new();
-        self.changes().into_iter().flatten().take(10).filter(move |it| {
+        self.changes().into_iter().flatten().take(MAX_SEARCHED_CHANGES).filter(move |it| {
             if it.ending == Some(Ending::Done) {
                 finished.push(it.header.title.clone());
             }
