@@ -92,10 +92,11 @@ impl WhoReport {
         if let Finding::Queue(queue) = &first {
             paths.retain(|path| !queue.is_in(path));
         }
-        let wants_all = matches!(first, Finding::Other(Foreign::Members(_) | Foreign::Unknown(_)));
+        let lists_plain_nodes =
+            matches!(first, Finding::Other(Foreign::Members(_) | Foreign::Unknown(_)));
         let mut places = vec![(top.clone(), first)];
         for (dir, members) in members {
-            if wants_all && dir != *top && dir.is_in(top) && !paths.contains(&dir) {
+            if lists_plain_nodes && dir != *top && dir.is_in(top) && !paths.contains(&dir) {
                 places.push((dir, Finding::Other(Foreign::of_members(members))));
             }
         }
@@ -107,13 +108,18 @@ impl WhoReport {
         while let Some((path, found)) = reads.next().await {
             match found {
                 Ok(known @ Finding::Other(Foreign::Group(_))) => places.push((path, known)),
-                Ok(Finding::Other(other)) if !wants_all || other.nodes().is_empty() => {}
+                Ok(Finding::Other(other)) if !lists_plain_nodes || other.nodes().is_empty() => {}
                 Ok(found) => places.push((path, found)),
                 // Released since the scan.
                 Err(err) if err.kind() == ErrorKind::NoNode => {}
                 Err(err) => failed.push(err),
             }
         }
+        Ok(WhoReport::from_findings(places, failed))
+    }
+
+    /// Sorts `places`, and drops the findings and errors that others make redundant.
+    fn from_findings(mut places: Vec<(ZkPath, Finding)>, mut failed: Vec<Error>) -> WhoReport {
         add_rival_semaphores(&mut places);
         // The waiters of a semaphore are listed with it.
         let mutexes = places.iter().filter_map(|(path, found)| match found {
@@ -122,17 +128,15 @@ impl WhoReport {
         });
         let mutexes: BTreeSet<ZkPath> = mutexes.collect();
         places.retain(|(path, _)| !mutexes.contains(path));
-        let mut report = WhoReport { places, failed };
         let mut reported = BTreeSet::new();
-        report.failed.retain(|err| {
+        failed.retain(|err| {
             err.kind() != ErrorKind::NoAuth || reported.insert(err.path().to_owned())
         });
-        let places = &mut report.places;
         places.sort_by(|one, other| one.0.cmp(&other.0));
         if places.len() > 1 {
             places.retain(|(_, found)| !matches!(found, Finding::Other(Foreign::Unknown(_))));
         }
-        Ok(report)
+        WhoReport { places, failed }
     }
 }
 
@@ -201,6 +205,7 @@ impl Search {
             let count = search.unread.len().min(NODES_PER_ROUND).min(budget);
             let round = search.unread.split_off(search.unread.len() - count);
             search.read_round(conn, round).await;
+            // The first round reads only `top`, so `unread` now has its children.
             if budget == max_nodes {
                 let is_special =
                     |it: &ZkPath| it.name() == LAST_RUN || CANDIDATE_DIRS.contains(&it.name());
@@ -229,6 +234,7 @@ impl Search {
         conn: &dyn Conn,
         mut round: Vec<ZkPath>,
     ) -> BTreeMap<ZkPath, Stat> {
+        // Reading all stats would double the reads, so that is done only if a sample has a large node.
         let step = round.len().div_ceil(SAMPLES_PER_ROUND).max(1);
         let sample: Vec<_> = round.iter().step_by(step).cloned().collect();
         // Even a large leaf is listed, because older servers show the stat of an unreadable node.
