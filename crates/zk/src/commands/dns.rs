@@ -165,42 +165,44 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
                 let below = zkcells::tree::walk(&*context.conn, &target.path).await;
                 let Some(below) = context.check(target.missing, below) else { continue };
                 for path in below {
-                    print_entries(context, &path, true).await?;
+                    print_entries(context, &path, PathColumn::Shown).await?;
                 }
             }
             Ok(())
         }
         DnsCommand::Get(nodes) => {
             for target in target::resolve(context, &nodes).await {
-                print_entries(context, &target.path, false).await?;
+                print_entries(context, &target.path, PathColumn::Hidden).await?;
             }
             Ok(())
         }
         DnsCommand::Set { path, entries, plan } => set(context, &path, entries, &plan).await,
         DnsCommand::Rm { nodes, plan } => remove(context, &nodes, &plan).await,
-        DnsCommand::Lookup { path } => {
-            let path = target::literal(&path)?;
-            let targets = naming::lookup(&*context.conn, path.as_str()).await?;
-            let mut rows = Vec::new();
-            for target in targets {
-                context.out.item(|| {
-                    let port = (target.port > 0).then_some(target.port);
-                    Item::default()
-                        .with("host", &target.host)
-                        .with("port", port)
-                        .with("priority", target.priority)
-                        .with("weight", target.weight)
-                })?;
-                rows.push(vec![match target.port {
-                    0 => target.host,
-                    port if target.host.contains(':') => format!("[{}]:{port}", target.host),
-                    port => format!("{}:{port}", target.host),
-                }]);
-            }
-            table(&mut context.out, &rows)
-        }
+        DnsCommand::Lookup { path } => lookup(context, &path).await,
         DnsCommand::Register(args) => register(context, args).await,
     }
+}
+
+async fn lookup(context: &mut Context, text: &str) -> Result<(), Stop> {
+    let path = target::literal(text)?;
+    let targets = naming::lookup(&*context.conn, path.as_str()).await?;
+    let mut rows = Vec::new();
+    for target in targets {
+        context.out.item(|| {
+            let port = (target.port > 0).then_some(target.port);
+            Item::default()
+                .with("host", &target.host)
+                .with("port", port)
+                .with("priority", target.priority)
+                .with("weight", target.weight)
+        })?;
+        rows.push(vec![match target.port {
+            0 => target.host,
+            port if target.host.contains(':') => format!("[{}]:{port}", target.host),
+            port => format!("{}:{port}", target.host),
+        }]);
+    }
+    table(&mut context.out, &rows)
 }
 
 async fn set(
@@ -257,8 +259,20 @@ async fn plan_name_removal(conn: &dyn Conn, name: &NodeTarget) -> Result<Vec<Edi
     Ok(vec![Edit::Delete(node)])
 }
 
-/// Prints the entries of a name. With `shows_path`, each row starts with `path`.
-async fn print_entries(context: &mut Context, path: &ZkPath, shows_path: bool) -> Result<(), Stop> {
+/// Whether each row starts with the path of its name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PathColumn {
+    Shown,
+    Hidden,
+}
+
+/// Prints the entries of a name.
+async fn print_entries(
+    context: &mut Context,
+    path: &ZkPath,
+    column: PathColumn,
+) -> Result<(), Stop> {
+    let shows_path = column == PathColumn::Shown;
     let read = context.conn.get(path).await;
     let Some(node) = context.check(Missing::Report, read) else { return Ok(()) };
     let (service, bad) = Service::parse(&node.data);

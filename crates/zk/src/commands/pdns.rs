@@ -19,6 +19,9 @@ const MAX_LINE: u64 = 4096;
 /// How long the first query waits for the zones. PowerDNS waits 2 s for a reply by default.
 const MAX_START: Duration = Duration::from_secs(1);
 
+/// The refresh, retry and expire times of an SOA record, in seconds.
+const SOA_TIMERS: &str = "1800 600 3600";
+
 /// The arguments of `zk pdns`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -109,12 +112,14 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
     };
     let answers = zones.iter().map(|zone| (zone, zone.answer(name, kind)));
     let responsible = answers.filter(|(_, answer)| *answer != Answer::OtherZone);
+    // Of nested zones, the innermost one answers.
     let records = match responsible.max_by_key(|(zone, _)| zone.domain().len()) {
         Some((_, Answer::Records(records))) => records,
         // SOA queries never fail: PowerDNS would treat that as a failure of the whole backend.
         Some((_, Answer::Unknown)) if kind != Kind::Soa => return "FAIL\n".into(),
         _ => return "END\n".into(),
     };
+    // Version 3 adds two fields: the answer depends on 0 bits of the client's subnet, and it is authoritative.
     let scope = if version >= 3 { "0\t1\t" } else { "" };
     let mut reply = String::new();
     for record in records {
@@ -124,7 +129,7 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
             RecordData::Cname(target) => ("CNAME", target),
             RecordData::Ns(server) => ("NS", server),
             RecordData::Soa { server, contact, serial, negative_ttl } => {
-                ("SOA", format!("{server} {contact} {serial} 1800 600 3600 {negative_ttl}"))
+                ("SOA", format!("{server} {contact} {serial} {SOA_TIMERS} {negative_ttl}"))
             }
             RecordData::Srv { priority, weight, port, target } => {
                 ("SRV", format!("{priority}\t{weight} {port} {target}"))
@@ -132,6 +137,7 @@ fn answer(zones: &[Zone], version: u8, name: &str, kind: &str) -> String {
             RecordData::Txt(text) => ("TXT", quoted(&text)),
             _ => continue,
         };
+        // The 1 is the id of the zone, which this backend ignores in queries.
         reply += &format!("DATA\t{scope}{name}\tIN\t{kind}\t{}\t1\t{content}\n", record.ttl);
     }
     reply + "END\n"
