@@ -24,8 +24,13 @@ struct Shared {
     inner: Arc<dyn Conn>,
     hosts: Hosts,
     tls: Option<Tls>,
-    /// The name of a gateway's machine, and its reply to `conf`.
-    conf: OnceCell<Option<(String, String)>>,
+    conf: OnceCell<Option<GatewayConf>>,
+}
+
+/// The name of a gateway's machine, and its reply to `conf`.
+struct GatewayConf {
+    machine: String,
+    conf: String,
 }
 
 impl ReadPortAdvice {
@@ -72,7 +77,8 @@ impl Shared {
         // Only the gateway knows its local cell.
         let path = self.hosts.on_servers(path);
         let cell = Cells::cell_of(&path).ok().filter(|it| !it.is_local())?;
-        let (machine, conf) = self.conf.get_or_init(|| self.ask_any()).await.as_ref()?;
+        let GatewayConf { machine, conf } =
+            self.conf.get_or_init(|| self.read_conf()).await.as_ref()?;
         let key = format!("cellPort.{cell}=");
         Some(match conf.lines().find_map(|line| line.strip_prefix(&key)?.parse::<u16>().ok()) {
             Some(port) => {
@@ -84,14 +90,15 @@ impl Shared {
         })
     }
 
-    async fn ask_any(&self) -> Option<(String, String)> {
+    async fn read_conf(&self) -> Option<GatewayConf> {
         let servers = Servers::new(&self.hosts, self.tls.clone()).list(CONF_TIMEOUT).await.ok()?;
         for server in servers.into_iter().filter_map(|(_, server)| server.ok()) {
             // A gateway that does not serve replies with a sentence.
             if let Ok(Ok(conf)) = timeout(CONF_TIMEOUT, server.ask("conf", MAX_CONF)).await
                 && conf.contains('=')
             {
-                return Some((server.host().rsplit_once(':')?.0.into(), conf));
+                let machine = server.host().rsplit_once(':')?.0.into();
+                return Some(GatewayConf { machine, conf });
             }
         }
         None

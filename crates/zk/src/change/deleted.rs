@@ -51,13 +51,13 @@ pub(crate) async fn restore(
     let saved_top = place_of(context, &top).and_then(|place| place.server_path);
     let saved_top = saved_top.ok_or_else(|| Error::new("", &top, ErrorKind::UnknownCell))?;
     let options = context.offline_options.clone();
-    let is_since = options.at.is_some();
-    if is_since && chosen.is_some() {
+    let has_start_point = options.at.is_some();
+    if has_start_point && chosen.is_some() {
         return Err(Stop::usage("--deleted", "choose a deletion or a time with --at, not both"));
     }
     let to_live = Rebase::new(saved_top, top.clone());
     let mut files = ServerFiles { directory, options, to_live, guards };
-    let mut nodes = if is_since {
+    let mut nodes = if has_start_point {
         files.all_deleted(context).await?
     } else {
         files.one_deletion(context, chosen).await?
@@ -65,6 +65,7 @@ pub(crate) async fn restore(
     for node in &mut nodes {
         node.path = files.live_path(&node.path);
     }
+    // Children come first, as in a recursive delete.
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // This is the undo of a rollout that has deleted all these nodes.
     let deletes =
@@ -80,7 +81,7 @@ pub(crate) async fn restore(
         return Err(err.into());
     }
     // The end of the logs includes the deletion itself, but it may be damaged.
-    let latest = match OfflineConn::open(directory, &files.to_end()) {
+    let latest = match OfflineConn::open(directory, &files.options_to_end()) {
         Err(gap) if chosen.is_none() => return Err(files.refuse(context, gap)),
         latest => latest.or_else(|_| OfflineConn::open(directory, &files.options))?,
     };
@@ -91,7 +92,7 @@ pub(crate) async fn restore(
     {
         let why = "it was deleted after these logs end, so they may lack its last data";
         let err = Error::new("", path, ErrorKind::BadData).with_detail(why);
-        if !is_since {
+        if !has_start_point {
             return Err(files.refuse(context, err));
         }
         context.print(err);
@@ -121,7 +122,7 @@ struct ServerFiles<'a> {
 }
 
 impl ServerFiles<'_> {
-    fn to_end(&self) -> OfflineOptions {
+    fn options_to_end(&self) -> OfflineOptions {
         OfflineOptions { at: None, ..self.options.clone() }
     }
 
@@ -146,7 +147,7 @@ impl ServerFiles<'_> {
     async fn all_deleted(&mut self, context: &mut Context) -> Result<Vec<Entry>, Stop> {
         self.options.at = Recovery::start(self.directory, &self.options);
         let (nodes, zxid) = self.read().await?;
-        let history = History::open(self.directory, &self.to_end())?;
+        let history = History::open(self.directory, &self.options_to_end())?;
         let recovery = Recovery::read(history, zxid, self.to_live.from(), nodes)
             .map_err(|gap| self.refuse(context, gap))?;
         if !recovery.omitted.is_empty() {
@@ -198,7 +199,7 @@ impl ServerFiles<'_> {
         self.options.at = Some(Point::Zxid(deletion.zxid_before));
         let (mut nodes, _) = self.read().await?;
         if !deletion.is_whole {
-            let paths = deletion.paths(self.directory, &self.to_end())?.into_iter();
+            let paths = deletion.paths(self.directory, &self.options_to_end())?.into_iter();
             let wanted: HashSet<_> =
                 paths.flat_map(|path| std::iter::successors(Some(path), ZkPath::parent)).collect();
             nodes.retain(|node| wanted.contains(&node.path));
@@ -209,7 +210,7 @@ impl ServerFiles<'_> {
     /// Prints the `gap` in the logs and the deletions that they do show. Returns the error that leaves the choice to the user.
     fn refuse(&self, context: &mut Context, gap: Error) -> Stop {
         context.print(gap);
-        let found = Deletion::find_all(self.directory, &self.to_end(), self.to_live.from());
+        let found = Deletion::find_all(self.directory, &self.options_to_end(), self.to_live.from());
         let (deletions, _) = found.unwrap_or_default();
         let why = "the logs may lack a deletion; use current files of another member, or choose a listed one with --deleted=ZXID";
         let refusal = Error::new("", self.to_live.to(), ErrorKind::Cancelled).with_detail(why);

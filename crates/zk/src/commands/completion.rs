@@ -70,9 +70,9 @@ pub(crate) fn run(args: &CompletionArgs, command: Command) -> Result<(), Error> 
 /// Returns the completions of the last word of `line`, one per line.
 fn complete_line(args: &CompletionArgs, command: Command, line: &str) -> Option<String> {
     let (words, _) = split(line)?;
-    let kept = split(line.strip_suffix(&args.replaced)?)?;
-    let quote = kept.1;
-    let kept = kept.0.last()?;
+    // Bash replaces only the end of a word, so its candidates must leave out the start that it keeps.
+    let (kept_words, quote) = split(line.strip_suffix(&args.replaced)?)?;
+    let kept = kept_words.last()?;
     let options = global_options(&command, words.split_last()?.1);
     let index = words.len() - 1;
     let directory = std::env::current_dir().ok();
@@ -102,6 +102,7 @@ fn complete_line(args: &CompletionArgs, command: Command, line: &str) -> Option<
 
 /// Splits an unfinished line. Returns its words, of which the last may be empty, and its open quote.
 fn split(line: &str) -> Option<(Vec<String>, &'static str)> {
+    // The open quote is the one that makes the line valid. After a trailing space, `''` adds the empty last word.
     ["", "'", "\""]
         .into_iter()
         .find_map(|quote| Some((shlex::split(&format!("{line}{quote}''"))?, quote)))
@@ -177,6 +178,7 @@ fn complete_nodes(options: &[OsString], start: &str) -> Option<Vec<String>> {
     names::set(args.name_style());
     let cells =
         args.cells(CellNeeds { configuration: true, null_data: false, tunnel: false }).ok()?;
+    // Up to `/zk/<cell>`, the configuration has the names.
     if !is_single_ensemble && start.matches('/').count() <= 2 {
         let paths =
             names::cell_names(&cells).into_iter().map(|name| format!("{}/{name}/", Cells::PREFIX));

@@ -20,6 +20,8 @@ use crate::term::output::table_with_header;
 
 /// The upper bound of the latency histogram: one hour. Longer latencies are recorded as this value.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
+/// The precision of the latency histogram.
+const SIGNIFICANT_DIGITS: u8 = 2;
 
 /// The arguments of `zk load`.
 #[derive(Debug, clap::Args)]
@@ -64,7 +66,7 @@ struct Stats {
 
 impl Stats {
     fn new() -> Mutex<Stats> {
-        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 2);
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS);
         // Invariant: these are valid bounds.
         let micros = histogram.unwrap_or_else(|_| unreachable!("invalid bounds"));
         Mutex::new(Stats { micros, errors: BTreeMap::new() })
@@ -188,8 +190,13 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
         context.check(Missing::Ignore, result);
     }
     join_all(conns.iter().map(|conn| conn.close())).await;
+    print_stats(context, &all, seconds)
+}
+
+/// Prints the statistics of the reads and the writes of a run that took `seconds`.
+fn print_stats(context: &mut Context, all: &[Stats; 2], seconds: f64) -> Result<(), Stop> {
     let mut rows = Vec::new();
-    for (op, stats) in ["get", "set"].into_iter().zip(&all) {
+    for (op, stats) in ["get", "set"].into_iter().zip(all) {
         let done = stats.micros.len();
         let failed = stats.errors.values().sum::<u64>();
         if done + failed == 0 {
