@@ -26,6 +26,9 @@ use crate::sys::command;
 use crate::sys::signals::{Signal, forget_interrupt};
 use crate::term::output::print_message;
 
+/// How much of the node's name goes into the name of the temporary file.
+const MAX_NAME_CHARS: usize = 100;
+
 /// The arguments of `zk edit`.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -66,6 +69,12 @@ pub(crate) struct EditArgs {
     plan: PlanArgs,
 }
 
+/// Why editing has ended early.
+enum Abort {
+    Signal(Signal),
+    Error(Stop),
+}
+
 pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
     let mut matches = match targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await
@@ -85,22 +94,22 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     let mut draft = Draft::open(path, node, &args).await?;
     let mut signals = context.claim_signals().await?;
     let ended = match run_editor(&draft.file, &mut signals).await {
-        Ok(None) => tokio::select! {
-            saved = draft.save(context, matches, &args) => Ok(saved),
-            signal = signals.recv() => Err(signal),
+        Ok(EditorEnd::Exited) => tokio::select! {
+            saved = draft.save(context, matches, &args) => saved.map_err(Abort::Error),
+            signal = signals.recv() => Err(Abort::Signal(signal)),
         },
-        Ok(Some(signal)) => Err(signal),
-        Err(err) => Ok(Err(err.at(&draft.path).into())),
+        Ok(EditorEnd::Signal(signal)) => Err(Abort::Signal(signal)),
+        Err(err) => Err(Abort::Error(err.at(&draft.path).into())),
     };
     match ended {
-        Ok(Ok(is_saved)) => draft.is_saved = is_saved,
+        Ok(is_saved) => draft.is_saved = is_saved,
         // Printed here, so that it precedes the hint that dropping `draft` prints.
-        Ok(Err(Stop::Failed(err))) => {
+        Err(Abort::Error(Stop::Failed(err))) => {
             context.print(err);
             context.exit_with(FAILED);
         }
-        Ok(Err(stop)) => return Err(stop),
-        Err(signal) => context.exit_with(signals::exit_code(signal)),
+        Err(Abort::Error(stop)) => return Err(stop),
+        Err(Abort::Signal(signal)) => context.exit_with(signals::exit_code(signal)),
     }
     Ok(())
 }
@@ -141,8 +150,14 @@ fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
     Error::new("", path, ErrorKind::BadData).with_detail(why)
 }
 
-/// Runs the editor on `file`. Returns the signal if HUP or TERM arrives before the editor exits.
-async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>, Error> {
+enum EditorEnd {
+    Exited,
+    /// HUP or TERM has arrived first. INT is meant for the editor.
+    Signal(Signal),
+}
+
+/// Runs the editor on `file`.
+async fn run_editor(file: &Path, signals: &mut Signals) -> Result<EditorEnd, Error> {
     let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
     let editor =
         from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or(command::DEFAULT_EDITOR.into());
@@ -156,7 +171,7 @@ async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>
         tokio::select! {
             biased;
             signal = signals.recv() => if signal != Signal::Interrupt {
-                return Ok(Some(signal));
+                return Ok(EditorEnd::Signal(signal));
             },
             status = child.wait() => break status.map_err(|err| failed(err.to_string()))?,
         }
@@ -165,7 +180,7 @@ async fn run_editor(file: &Path, signals: &mut Signals) -> Result<Option<Signal>
         return Err(failed(status.to_string()));
     }
     forget_interrupt();
-    Ok(None)
+    Ok(EditorEnd::Exited)
 }
 
 /// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
@@ -203,7 +218,7 @@ impl Draft {
         };
         // The file name ends with the node's name, because editors choose the syntax by extension.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
-        let name: String = path.name().chars().filter(is_plain).take(100).collect();
+        let name: String = path.name().chars().filter(is_plain).take(MAX_NAME_CHARS).collect();
         let file = std::env::temp_dir().join(format!("zk-edit-{:08x}-{name}", fastrand::u32(..)));
         let created = files::options_with_mode(0o600).write(true).create_new(true).open(&file);
         created.and_then(|mut to| to.write_all(&initial)).map_err(|err| file_error(&file, err))?;
@@ -254,6 +269,7 @@ impl Draft {
         };
         let edits = edits_between(&self.node.data, &data);
         let is_pattern = matches.is_pattern;
+        // `compute` can return only an `Error`, but the report of a conflict needs the other client's data.
         let conflict = Mutex::new(None);
         // It compares data, because a node that was created again may have the same version.
         let compute = |node: &Entry| match &edits {
