@@ -125,7 +125,7 @@ async fn plan(
     if !options.aspects.acl {
         deletes = with_acls(conn, deletes).await?;
     } else if !options.dry_run {
-        check_deletable(conn, originals.suspects).await?;
+        check_deletable(conn, originals.to_probe).await?;
     }
     Ok(PlannedRename { copy, deletes, reset_versions })
 }
@@ -137,8 +137,8 @@ struct Originals {
     /// The ancestors of the current node, with their ACLs.
     ancestors: Vec<(ZkPath, Vec<Acl>)>,
     /// One child for each ACL that does not let everyone delete children.
-    suspects: Vec<ZkPath>,
-    suspected_acls: HashSet<Vec<Acl>>,
+    to_probe: Vec<ZkPath>,
+    probed_acls: HashSet<Vec<Acl>>,
 }
 
 impl Originals {
@@ -150,12 +150,12 @@ impl Originals {
         }
         while self.ancestors.pop_if(|(ancestor, _)| !path.is_in(ancestor)).is_some() {}
         if !path.is_root() && !excluded.iter().any(|kept| kept.is_in(path)) {
-            let is_suspect = self.ancestors.last().is_some_and(|(_, acl)| {
+            let needs_probe = self.ancestors.last().is_some_and(|(_, acl)| {
                 let is_open =
                     acl.iter().any(|it| it.scheme == "world" && it.perms.has(Perms::DELETE));
-                !is_open && self.suspected_acls.insert(acl.clone())
+                !is_open && self.probed_acls.insert(acl.clone())
             });
-            self.suspects.extend(is_suspect.then(|| path.clone()));
+            self.to_probe.extend(needs_probe.then(|| path.clone()));
             self.removal.add(node.clone());
         }
         if stat.num_children > 0 {

@@ -160,6 +160,14 @@ fn has_other_owner(node: &Entry, before: &Entry) -> bool {
         && node.stat.ephemeral_owner != before.stat.ephemeral_owner
 }
 
+/// Whether `node` is the `original` of a move, or has been restored as such. `state` belongs to its delete.
+fn is_original(node: &Entry, original: &Entry, state: EditState) -> bool {
+    node.stat.czxid == original.stat.czxid
+        || (state == EditState::RolledBack
+            && !node.stat.is_ephemeral()
+            && node.data == original.data)
+}
+
 fn has_size_of(node: &Entry, before: &Entry) -> bool {
     usize::try_from(node.stat.data_length) == Ok(before.data.len())
 }
@@ -257,17 +265,15 @@ impl CellReversal {
         }
         for ((index, edit), node) in needed.into_iter().zip(nodes) {
             let state = progress.state(index);
-            let is_there = match (edit, node) {
+            match (edit, node) {
                 // Another client may have deleted an original that the move has left, or that has been restored.
                 (Edit::Delete(original), node)
                     if !matches!(state, EditState::Unknown | EditState::Applied) =>
                 {
-                    node.ok().flatten().is_some_and(|node| {
-                        node.stat.czxid == original.stat.czxid
-                            || (state == EditState::RolledBack
-                                && !node.stat.is_ephemeral()
-                                && node.data == original.data)
-                    })
+                    if !node.ok().flatten().is_some_and(|node| is_original(&node, original, state))
+                    {
+                        self.unreverted.miss_original();
+                    }
                 }
                 // The rollout may have stopped between a temporary ACL and this edit.
                 (Edit::SetAcl { before, acl }, node) if state == EditState::Pending => {
@@ -277,7 +283,6 @@ impl CellReversal {
                     {
                         self.close_temporary_acl(before, acl, node);
                     }
-                    true
                 }
                 (_, node) => {
                     let inverses = self.plan.len();
@@ -288,11 +293,10 @@ impl CellReversal {
                             self.plan.unconfirmed.insert(key_of(edit.path()));
                         }
                     }
-                    !matches!(edit, Edit::Delete(_)) || !self.unreverted.contains(edit.path())
+                    if matches!(edit, Edit::Delete(_)) && self.unreverted.contains(edit.path()) {
+                        self.unreverted.miss_original();
+                    }
                 }
-            };
-            if !is_there {
-                self.unreverted.miss_original();
             }
         }
         // An ACL that only looks temporary belongs to another client, if the rollout has not set it.

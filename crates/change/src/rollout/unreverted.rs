@@ -23,6 +23,7 @@ pub(super) enum Copies {
     None,
     /// All originals so far exist, or are restored.
     Redundant,
+    /// An original is missing or unreadable, so a copy may have the only data.
     Needed,
 }
 
@@ -37,11 +38,12 @@ impl Copies {
 #[derive(Debug, Default)]
 pub(super) struct UnrevertedNodes {
     pub(super) errors: Vec<Error>,
+    /// The kinds among `errors`. An error of a new kind is kept even beyond [`MAX_PROBLEMS`].
     kinds: Vec<ErrorKind>,
     paths: HashSet<u64>,
     /// The nodes whose old ACL is not restored.
     with_other_acl: HashSet<u64>,
-    /// Why the children of a node cannot be written, by the key of its path and of the name of the edit.
+    /// Why the children of a node cannot be written, by the key of its path and of the kind of the edit.
     refusals: HashMap<u64, (ErrorKind, &'static str)>,
     pub(super) copies: Copies,
 }
@@ -75,7 +77,7 @@ impl UnrevertedNodes {
             self.with_other_acl.insert(key_of(path));
             if why.kind() != ErrorKind::NodeExists {
                 let refusal = (ErrorKind::NoNode, "its parent is not restored");
-                self.refusals.insert(key_of((path, inverse.name())), refusal);
+                self.refusals.insert(key_of((path, inverse.kind())), refusal);
             }
         }
         // These two need a permission on the parent.
@@ -83,7 +85,7 @@ impl UnrevertedNodes {
             (inverse, why.kind(), path.parent())
         {
             let refusal = (ErrorKind::NoAuth, "the ACL of its parent forbids this");
-            self.refusals.insert(key_of((&parent, inverse.name())), refusal);
+            self.refusals.insert(key_of((&parent, inverse.kind())), refusal);
         }
         self.add(inverse, why.at(path));
     }
@@ -137,7 +139,7 @@ impl UnrevertedNodes {
             }
             _ if self.refusals.is_empty() => return None,
             _ => {
-                let (kind, why) = self.refusals.get(&key_of((&path.parent()?, inverse.name())))?;
+                let (kind, why) = self.refusals.get(&key_of((&path.parent()?, inverse.kind())))?;
                 return Some(Error::new(OPERATION, path, *kind).with_detail(*why));
             }
         };
