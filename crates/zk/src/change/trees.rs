@@ -101,9 +101,9 @@ impl TreeCopy<'_> {
         }
         let copies = planner.read_all(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
         drop(progress);
-        let steps = copies.iter().map(|(_, copy)| copy.steps);
-        if let Some((steps, (path, copy))) = steps.zip(&copies).max_by_key(|(steps, _)| *steps) {
-            self.guards.steps.check(steps, path, self.options)?;
+        // The limit on steps applies to each target, not to their sum.
+        if let Some((path, copy)) = copies.iter().max_by_key(|(_, copy)| copy.steps) {
+            self.guards.steps.check(copy.steps, path, self.options)?;
             if copy.ephemerals > 0 {
                 planner.note(format!("{} ephemeral left out", copy.ephemerals));
             }

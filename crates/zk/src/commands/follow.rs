@@ -111,6 +111,7 @@ impl FollowArgs {
         let copies = MirrorSide::open(context, &target_cells, to, &security)?;
         let top = target::literal(address::path(from))?;
         let source_cell = source.cell_of(&top)?;
+        // This replaces `/zk/local`, which is another cell on another host.
         let source_name = match &source_cell {
             Some(cell) => top
                 .components()
@@ -293,6 +294,7 @@ impl Targets {
         if pattern.is_literal() {
             return Ok(Targets::One(target::literal(path)?));
         }
+        // It has the full depth only if no wildcard follows the name of the cell.
         let in_any_cell = pattern.extend_to_wildcard(Cells::path_of(&CellName::local()));
         match tree {
             Some(tree) if in_any_cell.components().count() == target::depth(path) => {

@@ -18,6 +18,8 @@ use crate::term::names;
 use crate::term::names::display_name;
 use crate::term::output::with_causes;
 
+/// How much larger than a transaction its file may be, because quotes and comments need room, too.
+const MAX_FILE_FACTOR: usize = 4;
 /// How many nodes are read at the same time.
 const MAX_CONCURRENT_READS: usize = 256;
 
@@ -140,6 +142,7 @@ async fn plan_op(
             return Ok(Edit::create(path.clone(), data.clone(), options.clone()));
         }
         MultiOp::Set { path, data, version } => {
+            // Even a set that ends up blind reads its node, for the JSON check.
             let before = read_with_acl(conn, path).await;
             let edit = before.map(|before| Edit::Set { before, data: data.clone() });
             json.check(edit.as_ref().map(std::slice::from_ref).unwrap_or_default())?;
@@ -170,8 +173,7 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
         let err = Error::new("", file.to_string(), ErrorKind::TooLarge);
         err.with_detail(format!("a transaction holds less than {max_bytes} bytes; split it"))
     };
-    // Quotes and comments need room, too.
-    let text = file.read(max_bytes.saturating_mul(4)).await;
+    let text = file.read(max_bytes.saturating_mul(MAX_FILE_FACTOR)).await;
     let text =
         text.map_err(|err| if err.kind() == ErrorKind::TooLarge { too_large() } else { err })?;
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);

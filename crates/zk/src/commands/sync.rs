@@ -276,22 +276,7 @@ async fn apply(
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
     args.target.as_deref().map_or(Ok(()), check_slash)?;
     if let Some((path, chosen)) = args.target.as_deref().zip(args.deleted) {
-        if address::is_address(path) || !file_name(&args.file).is_dir() {
-            let why = "it needs a server's data directory and a plain path; for other servers, use --server";
-            return Err(Stop::Usage(
-                Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
-            ));
-        }
-        let directory = file_name(&args.file);
-        return deleted::restore(
-            context,
-            directory,
-            path,
-            chosen,
-            &args.flags.plan,
-            args.flags.guards,
-        )
-        .await;
+        return restore_deleted(context, &args, path, chosen).await;
     }
     let check = if args.data_dir.is_some() { Check::WhileRead } else { Check::First };
     let mut source = Location::file(context, &args.file, args.only.as_deref(), check)?;
@@ -334,6 +319,24 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
         allows_empty: false,
     };
     apply(context, copy, &target, &text, &args.flags).await
+}
+
+/// Runs `zk restore --deleted` for `path`. `chosen` is the zxid after that option, if it has one.
+async fn restore_deleted(
+    context: &mut Context,
+    args: &RestoreArgs,
+    path: &str,
+    chosen: Option<i64>,
+) -> Result<(), Stop> {
+    let directory = file_name(&args.file);
+    if address::is_address(path) || !directory.is_dir() {
+        let why =
+            "it needs a server's data directory and a plain path; for other servers, use --server";
+        return Err(Stop::Usage(
+            Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
+        ));
+    }
+    deleted::restore(context, directory, path, chosen, &args.flags.plan, args.flags.guards).await
 }
 
 fn refusal(path: &ZkPath, why: String) -> Stop {

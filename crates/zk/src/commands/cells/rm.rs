@@ -15,6 +15,9 @@ use crate::exit::Stop;
 use crate::input::new_file::file_error;
 use crate::term::output::print_message;
 
+/// Follows the name of a cell in the key of its read server.
+const READ_SERVER_SUFFIX: &str = ":_zkocc";
+
 /// The arguments of `zk cells rm`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -68,7 +71,8 @@ fn without(text: &str, name: &str) -> Option<String> {
         let after_comma = rest.trim_start().strip_prefix(',').unwrap_or(rest);
         let (key, after_key) = split_value(after_comma)?;
         let (_, after_value) = split_value(after_key.trim_start().strip_prefix(':')?)?;
-        if key.as_str()?.trim_end_matches(":_zkocc") != name {
+        if key.as_str()?.trim_end_matches(READ_SERVER_SUFFIX) != name {
+            // The first entry that stays must not start with a comma.
             let entry = if kept.is_empty() { after_comma } else { rest };
             kept.push_str(entry.strip_suffix(after_value)?);
         }
