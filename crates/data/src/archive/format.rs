@@ -179,6 +179,7 @@ impl NodeLine {
         };
         let owner =
             self.owner.map_or(Ok(0), |it| u64::from_str_radix(it.trim_start_matches("0x"), 16));
+        // `cversion` counts creates and deletes, so without children it is twice the sequence counter.
         let cversion =
             self.next.checked_mul(2).ok_or_else(|| io::Error::other("next is too large"))?;
         if self.stat.is_some() && self.next > 0 {
@@ -224,11 +225,14 @@ pub(super) fn write_line(to: &mut impl Write, line: &impl Serialize) -> io::Resu
 }
 
 /// Reads a file at a private offset, so that several readers can share the file.
-pub(super) struct Cursor<'a>(pub(super) &'a File, pub(super) u64);
+pub(super) struct Cursor<'a> {
+    pub(super) file: &'a File,
+    pub(super) offset: u64,
+}
 
 impl Read for Cursor<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        files::read_at(self.0, to, self.1).inspect(|count| self.1 += *count as u64)
+        files::read_at(self.file, to, self.offset).inspect(|count| self.offset += *count as u64)
     }
 }
 
@@ -248,7 +252,8 @@ pub(super) struct BackupReader<'a> {
 
 impl<'a> BackupReader<'a> {
     pub(super) fn new(file: &'a File) -> io::Result<Self> {
-        let mut text: Box<dyn BufRead + Send> = Box::new(BufReader::new(Cursor(file, 0)));
+        let mut text: Box<dyn BufRead + Send> =
+            Box::new(BufReader::new(Cursor { file, offset: 0 }));
         if text.fill_buf()?.starts_with(&ZSTD_MAGIC) {
             text = decompress(text)?;
         }
@@ -280,6 +285,7 @@ impl<'a> BackupReader<'a> {
 
     /// Returns the next node, or `None` at a valid end.
     pub(super) fn next(&mut self) -> io::Result<Option<Saved>> {
+        // Lines count from 1, and the first is the header.
         let number = self.nodes + 2;
         self.read().map_err(|err| match err.raw_os_error() {
             Some(_) => err,
@@ -295,6 +301,7 @@ impl<'a> BackupReader<'a> {
         let mut line: NodeLine = match serde_json::from_slice(&text) {
             Ok(line) => line,
             Err(err) => {
+                // Only the end line may be no node. Any other line is reported as a bad node.
                 return self.check_end(serde_json::from_slice(&text).or(Err(err))?).map(|()| None);
             }
         };

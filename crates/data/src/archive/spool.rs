@@ -13,10 +13,11 @@ use zkcells_wire::{JuteRecord, WireError};
 use super::format::{Cursor, Saved};
 
 const BUFFER_BYTES: usize = 256 << 10;
+const NO_ERROR: i64 = -1;
 
 /// Nodes and errors in the order in which they were added.
 ///
-/// A record has its length, a path, and either -1 and a node, or the index of an error.
+/// A record has its length, a path, and either `NO_ERROR` and a node, or the index of an error.
 #[derive(Debug)]
 pub(super) struct Spool {
     file: BufWriter<File>,
@@ -48,7 +49,7 @@ impl Spool {
         match entry {
             Ok(Entry { path, data, stat, acl, .. }) => {
                 path.to_string().write(to);
-                (-1_i64).write(to);
+                NO_ERROR.write(to);
                 internal::null::to_option(data).write(to);
                 stat.write(to);
                 acl.into_iter().map(zkcells_wire::Acl::from).collect::<Vec<_>>().write(to);
@@ -76,9 +77,10 @@ impl Spool {
     pub(super) fn read(&self, part: Range<u64>) -> impl Iterator<Item = io::Result<Saved>> + Send {
         let bytes = part.end - part.start;
         let capacity = bytes.min(BUFFER_BYTES as u64) as usize;
-        let file = Cursor(self.file.get_ref(), part.start);
+        let file = Cursor { file: self.file.get_ref(), offset: part.start };
         let mut from = BufReader::with_capacity(capacity, file).take(bytes);
         std::iter::from_fn(move || {
+            // An error ends the iterator, because the start of the next record is then unknown.
             (from.limit() > 0)
                 .then(|| self.read_record(&mut from).inspect_err(|_| from.set_limit(0)))
         })

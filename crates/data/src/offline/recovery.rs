@@ -135,5 +135,6 @@ impl Recovery {
 /// Makes `stat` show the sequence counter `next`, and this many `children`.
 fn set_counts(stat: &mut Stat, next: u32, children: i32) {
     stat.num_children = children;
+    // It counts creates and deletes, and each child that is gone had both.
     stat.cversion = next.wrapping_mul(2).cast_signed().wrapping_sub(children);
 }
