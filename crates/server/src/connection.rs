@@ -97,7 +97,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let respond = |word: &str| {
         four_letter_words::respond_as_member(word, &shared.served, shared.member, &shared.config)
     };
-    let Some(request) = socket.handshake(respond).await else { return };
+    let Ok(request) = socket.handshake(respond).await else { return };
     let out = Arc::new(Outbox::default());
     let Some(attached) = shared.served.attach(&request, (shared.member, address), &out) else {
         out.take(&mut socket.output);

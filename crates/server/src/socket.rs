@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs, lookup_host};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zkcells::{Error, ErrorKind};
 use zkcells_os::net::bind;
 use zkcells_wire::{ConnectRequest, ErrorCode, frame, raw};
@@ -19,6 +20,12 @@ use zkcells_wire::{OpCode, xid};
 
 /// The maximum number of bytes per read.
 const READ_BYTES: usize = 64 << 10;
+
+/// The size of the length that precedes each frame. A four-letter command takes its place.
+const LENGTH_BYTES: usize = 4;
+
+/// Where the frame of a reply has its xid and its zxid.
+const XID_AND_ZXID: Range<usize> = LENGTH_BYTES..LENGTH_BYTES + 12;
 
 /// The size limit of a handshake, which has about 45 bytes.
 pub(super) const HANDSHAKE_BYTES: usize = 4096;
@@ -70,6 +77,14 @@ pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
+}
+
+/// Why a new connection does not lead to a session.
+pub(super) enum NoHandshake {
+    /// The client sent a four-letter command instead.
+    Command,
+    /// The client closed the connection, timed out, or sent something else.
+    Failed,
 }
 
 /// A connection with its unread and its unsent bytes.
@@ -133,11 +148,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         if length <= limit {
             return self.next_frame(limit);
         }
-        let Some(xid_and_zxid) = self.input.get(4..16) else { return Ok(None) };
+        let Some(xid_and_zxid) = self.input.get(XID_AND_ZXID) else { return Ok(None) };
         let header = [xid_and_zxid, &code.0.to_be_bytes()].concat();
-        let arrived = self.input.len().min(4 + length);
+        let arrived = self.input.len().min(LENGTH_BYTES + length);
         self.input.advance(arrived);
-        self.skipped = 4 + length - arrived;
+        self.skipped = LENGTH_BYTES + length - arrived;
         Ok(Some(header.into()))
     }
 
@@ -210,20 +225,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     pub(super) async fn handshake(
         &mut self,
         respond: impl FnOnce(&str) -> Option<String>,
-    ) -> Option<ConnectRequest> {
-        let reading = async {
-            while self.input.len() < 4 {
-                self.fill().await.ok()?;
+    ) -> Result<ConnectRequest, NoHandshake> {
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        while self.input.len() < LENGTH_BYTES {
+            let Ok(Ok(())) = timeout_at(deadline, self.fill()).await else {
+                return Err(NoHandshake::Failed);
+            };
+        }
+        if let Some(word) = frame::four_letter_word(&self.input) {
+            self.output.extend_from_slice(respond(word).unwrap_or_default().as_bytes());
+            if let Ok(Ok(())) = timeout_at(deadline, self.flush()).await {
+                // The caller drops the connection in any case.
+                let _ = timeout_at(deadline, self.close()).await;
             }
-            if let Some(word) = frame::four_letter_word(&self.input) {
-                self.output.extend_from_slice(respond(word).unwrap_or_default().as_bytes());
-                self.flush().await.ok()?;
-                self.close().await;
-                return None;
-            }
-            ConnectRequest::decode(self.frame(HANDSHAKE_BYTES).await.ok()?).ok()
-        };
-        timeout(HANDSHAKE_TIMEOUT, reading).await.ok()?
+            return Err(NoHandshake::Command);
+        }
+        match timeout_at(deadline, self.frame(HANDSHAKE_BYTES)).await {
+            Ok(Ok(payload)) => ConnectRequest::decode(payload).map_err(|_| NoHandshake::Failed),
+            _ => Err(NoHandshake::Failed),
+        }
     }
 }
 

@@ -180,6 +180,11 @@ pub(crate) struct TopEntry<'a> {
 }
 
 impl TopEntry<'_> {
+    /// Counts a handshake as a request without a path.
+    pub(crate) fn add_handshake(&mut self) {
+        self.add("", &Usage { requests: 1, ..Usage::default() });
+    }
+
     /// Adds the cost of a request or an event. `path` is empty if it has none.
     pub(crate) fn add(&mut self, path: &str, usage: &Usage) {
         self.total.add(usage);

@@ -14,12 +14,11 @@ use super::cell_port;
 use super::read_port;
 use crate::four_letter_words::{Health, ServerConfig};
 use crate::gateway::cache::peer::Peer;
-use crate::gateway::observe::top::Usage;
 use crate::gateway::state::{CellPort, Core, PortKind};
 use crate::gateway::upstream::slots::{ConnectionSlot, Displacement, Priority};
 use crate::listener::proxy_protocol;
 use crate::listener::stream::{ClientStream, Service};
-use crate::socket::Socket;
+use crate::socket::{NoHandshake, Socket};
 use crate::{four_letter_words, socket};
 
 /// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
@@ -49,8 +48,14 @@ pub(crate) async fn accept(listener: TcpListener, core: Arc<Core>, port: PortKin
         match core.settings.slots.add_connection(priority, client) {
             Ok((slot, displacement)) => {
                 let admission = Admission { core: core.clone(), slot };
-                // The task exits when the gateway cuts its peer.
-                tokio::spawn(serve_until(displacement, stream, address, admission, port.clone()));
+                // No handle is kept, because the gateway stops the task of a session with `Peer::cut`.
+                tokio::spawn(serve_until_displaced(
+                    displacement,
+                    stream,
+                    address,
+                    admission,
+                    port.clone(),
+                ));
             }
             Err(why) => core.refuse(address, why),
         }
@@ -63,7 +68,7 @@ fn is_balancer(core: &Core, address: SocketAddr) -> bool {
 }
 
 /// Serves a connection until it closes or is displaced, which can also happen before its handshake.
-async fn serve_until(
+async fn serve_until_displaced(
     displacement: Displacement,
     stream: TcpStream,
     address: SocketAddr,
@@ -86,6 +91,9 @@ async fn serve_until(
     }
 }
 
+/// Identifies the client, reads its handshake, and serves its session.
+///
+/// The steps are boxed, so that a connection holds the memory of its current step only.
 async fn serve(
     mut stream: TcpStream,
     mut address: SocketAddr,
@@ -102,53 +110,65 @@ async fn serve(
         address = client;
     }
     let tls = core.tls.as_ref();
-    let Ok(own) = stream.local_addr() else { return };
+    let Ok(local_address) = stream.local_addr() else { return };
     let mut socket = Socket::new(ClientStream::new(stream, address, tls, Service::ZooKeeper));
-    let mut is_command = false;
-    let respond = |word: &str| {
-        is_command = true;
-        core.reset_status(word);
-        let max_per_address = core.options.max_per_address;
-        let config = ServerConfig {
-            max_per_address,
-            secure_address: tls.map(|_| own),
-            ..ServerConfig::new(own)
-        };
-        let health = core.port_health(&port);
-        let mut reply =
-            four_letter_words::respond_as_gateway(word, health, &config, || core.status())?;
-        if word == "conf" && health != Health::Down {
-            for CellPort { cell, address, .. } in core.cell_ports.lock().iter() {
-                reply += &format!("cellPort.{cell}={}\n", address.port());
-            }
+    let respond = |word: &str| respond_to_command(&core, &port, local_address, word);
+    let request = match Box::pin(socket.handshake(respond)).await {
+        Ok(request) => request,
+        Err(NoHandshake::Command) => return,
+        // A TCP health check sends nothing, and is not worth a warning.
+        Err(NoHandshake::Failed) if socket.unread() == 0 => return,
+        Err(NoHandshake::Failed) => {
+            let why = "it sent no ZooKeeper handshake; does it use TLS or HTTP?";
+            return core.refuse(address, why);
         }
-        Some(reply)
     };
-    let Some(request) = Box::pin(socket.handshake(respond)).await else {
-        if !is_command && socket.unread() > 0 {
-            core.refuse(address, "it sent no ZooKeeper handshake; does it use TLS or HTTP?");
+    Box::pin(throttle_handshake(&core, address)).await;
+    serve_session(core, admission.slot.key(), address, socket, request, port).await;
+}
+
+/// Runs the four-letter command `word`, and returns its reply, if it has one.
+fn respond_to_command(
+    core: &Core,
+    port: &PortKind,
+    local_address: SocketAddr,
+    word: &str,
+) -> Option<String> {
+    core.reset_status(word);
+    let config = ServerConfig {
+        max_per_address: core.options.max_per_address,
+        secure_address: core.tls.is_some().then_some(local_address),
+        ..ServerConfig::new(local_address)
+    };
+    let health = core.port_health(port);
+    let mut reply = four_letter_words::respond_as_gateway(word, health, &config, || core.status())?;
+    if word == "conf" && health != Health::Down {
+        for CellPort { cell, address, .. } in core.cell_ports.lock().iter() {
+            reply += &format!("cellPort.{cell}={}\n", address.port());
         }
-        return;
-    };
-    // A handshake counts as a request, because a storm of reconnects loads a cell, too.
+    }
+    Some(reply)
+}
+
+/// Counts and rate-limits a handshake like a request, because a storm of reconnects loads a cell, too.
+async fn throttle_handshake(core: &Core, client: SocketAddr) {
     if let Some(top) = &mut core.traffic.lock().top {
-        top.entry(address, Moment::now()).add("", &Usage { requests: 1, ..Usage::default() });
+        top.entry(client, Moment::now()).add_handshake();
     }
-    if let Some(limit) = &core.rate_limit {
-        let debt = limit.budget(address.ip()).spend(1, Moment::now());
-        if !debt.is_zero() {
-            core.throttled.fetch_add(1, Ordering::Relaxed);
-            core.log.throttled(address);
-            Box::pin(tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY))).await;
-        }
+    let Some(limit) = &core.rate_limit else { return };
+    let debt = limit.budget(client.ip()).spend(1, Moment::now());
+    if !debt.is_zero() {
+        core.throttled.fetch_add(1, Ordering::Relaxed);
+        core.log.throttled(client);
+        tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY)).await;
     }
-    serve_session(core, (admission.slot.key(), address), socket, request, port).await;
 }
 
 /// Serves the connection with the number `key`, which has sent the handshake `request`.
 pub(crate) async fn serve_session(
     core: Arc<Core>,
-    (key, address): (i64, SocketAddr),
+    key: i64,
+    address: SocketAddr,
     socket: Socket<ClientStream>,
     request: ConnectRequest,
     port: PortKind,

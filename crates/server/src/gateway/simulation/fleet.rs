@@ -384,9 +384,8 @@ async fn serve(core: Arc<Core>, key: i64, stream: Endpoint, port: Port) {
     let cell = port.map(|cell| CellName::new(CELLS[cell]).unwrap());
     let port = cell.map_or(PortKind::Read, PortKind::Cell);
     let mut socket = Socket::new(ClientStream::Simulated(Box::new(stream)));
-    if let Some(request) = socket.handshake(|_| None).await {
-        let client = (key, address(1));
-        accept::serve_session(core.clone(), client, socket, request, port).await;
+    if let Ok(request) = socket.handshake(|_| None).await {
+        accept::serve_session(core.clone(), key, address(1), socket, request, port).await;
         core.clients.lock().remove(&key);
     }
 }
