@@ -12,8 +12,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::response::sse::Event;
-use futures::future::ready;
-use futures::{FutureExt as _, StreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,7 +20,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use zkcells::internal::tree::{ScanOptions, scan_all};
 use zkcells::wildcard::Pattern;
-use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells::{Error, ErrorKind};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{FieldName, FieldValues, WHOLE_DATA, fields_of, is_json};
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
@@ -45,7 +44,7 @@ const MAX_FIELDS: usize = 2000;
 /// The most ignored fields. Each is compared with every field of every node.
 const MAX_IGNORED: usize = 100;
 /// If no further cell is done for this long, the cells that are done are compared.
-const PATIENCE: Duration = Duration::from_millis(500);
+const INTERIM_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// The name of the field that says which cells have a node.
 const PRESENCE: &str = "(node)";
 /// The name of the only field of data that is not split into fields.
@@ -81,6 +80,7 @@ impl Collected {
     }
 }
 
+/// Scans the cells concurrently, and streams their events together with the `drift` events.
 pub(super) async fn compare(
     State(app): State<AppState>,
     client: HttpClient,
@@ -97,30 +97,14 @@ pub(super) async fn compare(
     let collected =
         Collected { comparison, cells: Vec::new(), cell_count, has_unreadable: false, ignored };
     let collected = Arc::new(Mutex::new(collected));
-    let (progress, progressed) = watch::channel(());
-    let shared = collected.clone();
+    // Only the scans own senders, so the channel closes when all cells are done, even those whose scan never started.
+    let (done_sender, done_receiver) = watch::channel(());
+    let reports = drift_events(collected.clone(), done_receiver);
     let scans = events_of_cells(&app, source, &query.pattern, move |search| {
-        let collected = shared.clone();
-        let progress = progress.clone();
-        let scan = async move {
-            match read_cell(search, extent, &collected).await {
-                Ok(()) => collected.lock().cells.push(search.cell.clone()),
-                Err(err) => search.fail(&err).await,
-            }
-            progress.send_replace(());
-        };
-        scan.boxed()
+        scan_cell(search, extent, collected.clone(), done_sender.clone()).boxed()
     })?;
-    let events = stream::unfold(Some(progressed), move |progressed| {
-        let collected = collected.clone();
-        async move {
-            let progressed = next_lull(progressed?).await;
-            Some((event(collected).await, progressed))
-        }
-    });
-    // The last `drift` event has to follow the `failed` events that explain it.
-    let events = events.filter_map(ready);
-    let all = stream::select_with_strategy(scans, events, |(): &mut ()| stream::PollNext::Left);
+    // The scans go first, because the last `drift` event has to follow the `failed` events that explain it.
+    let all = stream::select_with_strategy(scans, reports, |(): &mut ()| stream::PollNext::Left);
     Ok(respond_in_slot(slot, all))
 }
 
@@ -132,13 +116,56 @@ fn parse_ignored(list: &str) -> Result<Vec<FieldName>, String> {
     names.into_iter().map(str::parse::<FieldName>).collect()
 }
 
-/// Waits until a cell is done and no other one follows soon. Returns `None` once all are done.
-async fn next_lull(mut progressed: watch::Receiver<()>) -> Option<watch::Receiver<()>> {
-    progressed.changed().await.ok()?;
-    while let Ok(changed) = timeout(PATIENCE, progressed.changed()).await {
-        changed.ok()?;
+/// Which `drift` event is due.
+enum ReportDue {
+    /// Some cells are done, and the others are slow.
+    Interim,
+    /// All cells are done.
+    Final,
+}
+
+/// Returns the `drift` events. `cell_done` changes after each cell, and closes after the last.
+fn drift_events(
+    collected: Arc<Mutex<Collected>>,
+    cell_done: watch::Receiver<()>,
+) -> impl Stream<Item = Event> {
+    let due = stream::unfold(Some(cell_done), |cell_done| async move {
+        let mut cell_done = cell_done?;
+        let next_state = match next_report(&mut cell_done).await {
+            ReportDue::Interim => Some(cell_done),
+            ReportDue::Final => None,
+        };
+        Some(((), next_state))
+    });
+    due.filter_map(move |()| drift_event(collected.clone()))
+}
+
+/// Waits until all cells are done, or until one is done and no other follows soon.
+async fn next_report(cell_done: &mut watch::Receiver<()>) -> ReportDue {
+    if cell_done.changed().await.is_err() {
+        return ReportDue::Final;
     }
-    Some(progressed)
+    loop {
+        match timeout(INTERIM_REPORT_DELAY, cell_done.changed()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_closed)) => return ReportDue::Final,
+            Err(_elapsed) => return ReportDue::Interim,
+        }
+    }
+}
+
+/// Reads one cell or reports its failure, and then signals `cell_done`.
+async fn scan_cell(
+    search: &mut CellSearch,
+    extent: Extent,
+    collected: Arc<Mutex<Collected>>,
+    cell_done: watch::Sender<()>,
+) {
+    match read_cell(search, extent, &collected).await {
+        Ok(()) => collected.lock().cells.push(search.cell.clone()),
+        Err(err) => search.fail(&err).await,
+    }
+    cell_done.send_replace(());
 }
 
 /// Adds the nodes of one cell. A subtree that may not be read is reported and skipped; other errors are returned.
@@ -174,7 +201,7 @@ async fn read_cell(
 }
 
 /// Compares the cells that are done. Returns `None` if the runtime is shutting down.
-async fn event(collected: Arc<Mutex<Collected>>) -> Option<Event> {
+async fn drift_event(collected: Arc<Mutex<Collected>>) -> Option<Event> {
     // Fields take much more memory than their data, so few comparisons run at a time, and on other threads.
     static COMPARING: Semaphore = Semaphore::const_new(2);
     let permit = COMPARING.acquire().await.ok()?;
@@ -198,14 +225,14 @@ fn report(collected: Collected) -> Value {
         let listing = if fields.is_empty() { &mut others } else { &mut drifted };
         listing.add(node.below, &fields);
     }
-    let is_complete = cells.len() == cell_count && !has_unreadable && !drifted.is_cut;
+    let is_complete = cells.len() == cell_count && !has_unreadable && !drifted.is_truncated;
     drifted.nodes.append(&mut others.nodes);
     json!({
         "cells": cells,
         "paths": comparison.path_count(),
         "drifted": drifted.count,
         "complete": is_complete,
-        "truncated": drifted.is_cut,
+        "truncated": drifted.is_truncated,
         "nodes": drifted.nodes,
     })
 }
@@ -217,19 +244,19 @@ struct Listing {
     /// The number of all nodes, including those that were left out.
     count: usize,
     fields: usize,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl Listing {
     fn add(&mut self, path: &str, fields: &[FieldValues]) {
         self.count += 1;
         if self.nodes.len() == MAX_PATHS || self.fields == MAX_FIELDS {
-            self.is_cut = true;
+            self.is_truncated = true;
             return;
         }
-        let shown: Vec<_> = fields.iter().take(MAX_FIELDS - self.fields).map(field).collect();
+        let shown: Vec<_> = fields.iter().take(MAX_FIELDS - self.fields).map(field_json).collect();
         self.fields += shown.len();
-        self.is_cut |= shown.len() < fields.len();
+        self.is_truncated |= shown.len() < fields.len();
         self.nodes.push(json!({ "path": path, "fields": shown }));
     }
 }
@@ -254,22 +281,36 @@ fn differences(node: &ComparedNode, ignored: &[FieldName]) -> Vec<FieldValues> {
 
 /// Compares the fields of `node`, or its hashes if it has too many fields.
 fn compare_fields(node: &ComparedNode, ignored: &[FieldName]) -> Vec<FieldValues> {
-    let mut names = HashSet::new();
-    let mut bytes = 0;
-    let mut is_too_large = false;
-    let split_within_limits = |_: &ZkPath, data: &[u8]| {
-        let fields = if is_too_large { Vec::new() } else { split(data) };
-        names.extend(fields.iter().map(|(name, _)| name.clone()));
-        bytes += fields.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
-        is_too_large =
-            bytes > MAX_FIELD_BYTES || names.len() * node.cells().len() > MAX_FIELD_PAIRS;
-        if is_too_large { Vec::new() } else { fields }
-    };
-    let fields = node.fields(split_within_limits, ignored, Secrets::Masked);
-    if is_too_large {
+    let mut budget = FieldBudget { cells: node.cells().len(), names: HashSet::new(), bytes: 0 };
+    let fields = node.fields(|_, data| budget.split(data), ignored, Secrets::Masked);
+    if budget.is_exceeded() {
         node.fields(|_, data| hashed(data), ignored, Secrets::Masked)
     } else {
         fields
+    }
+}
+
+/// Bounds the memory for the fields of one node in all cells. Their size is known only after splitting.
+struct FieldBudget {
+    cells: usize,
+    names: HashSet<String>,
+    bytes: usize,
+}
+
+impl FieldBudget {
+    fn is_exceeded(&self) -> bool {
+        self.bytes > MAX_FIELD_BYTES || self.names.len() * self.cells > MAX_FIELD_PAIRS
+    }
+
+    /// Counts and returns the fields of `data`. Over budget it returns none, because the comparison will be discarded.
+    fn split(&mut self, data: &[u8]) -> Vec<(String, String)> {
+        if self.is_exceeded() {
+            return Vec::new();
+        }
+        let fields = split(data);
+        self.names.extend(fields.iter().map(|(name, _)| name.clone()));
+        self.bytes += fields.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        if self.is_exceeded() { Vec::new() } else { fields }
     }
 }
 
@@ -292,7 +333,7 @@ fn hashed(data: &[u8]) -> Vec<(String, String)> {
     vec![(HASH.into(), format!("{} bytes, SHA-256 {}", data.len(), sha256(data)))]
 }
 
-fn field(field: &FieldValues) -> Value {
+fn field_json(field: &FieldValues) -> Value {
     let has_majority = field.has_majority();
     let values = field.values.iter().enumerate().map(|(index, (_, cells))| {
         let value = one_line_of(field, index);
