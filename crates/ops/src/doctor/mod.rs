@@ -203,7 +203,7 @@ impl<'a> Exam<'a> {
     }
 
     fn leader(&self) -> Option<&Prober> {
-        self.surveyed.prober(Roster::of(&self.surveyed.survey).leader()?.seen?.0)
+        self.surveyed.prober(Roster::of(&self.surveyed.survey).leader()?.survey_index()?)
     }
 
     async fn check_zxid(&mut self) {
@@ -293,7 +293,7 @@ impl<'a> Exam<'a> {
             let row = usable.min_by_key(|row| {
                 (row.status.state != MemberState::Ok, row.status.role == Some(Role::Leader))
             });
-            let index = row.and_then(|row| row.seen).map(|(index, _)| index);
+            let index = row.and_then(|row| row.survey_index());
             // A load balancer has no row, but nodes can be read through it.
             let index = index.or(self.surveyed.survey.reference()).ok_or(NO_SERVER)?;
             self.surveyed.connect(index, target, self.options)
@@ -344,7 +344,7 @@ impl<'a> Exam<'a> {
         let enforcement = self.enforcement();
         let leader = Roster::of(&self.surveyed.survey)
             .leader()
-            .and_then(|row| self.surveyed.prober(row.seen?.0));
+            .and_then(|row| self.surveyed.prober(row.survey_index()?));
         let has_servers = self.has_servers();
         let mut checks =
             NodeChecks::new(&mut self.report, options, conn, to_shown, target.max_request());

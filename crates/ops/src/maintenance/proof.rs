@@ -207,7 +207,8 @@ impl Proof {
         }
         let leader = roster.leader().and_then(|row| row.status.id);
         let committing = roster.rows.iter().filter(|row| row.commits());
-        let indexes = committing.filter_map(|row| Some((row.status.id?, row.seen?.0))).collect();
+        let indexes =
+            committing.filter_map(|row| Some((row.status.id?, row.survey_index()?))).collect();
         let suspects = roster.voters().filter(|row| row.status.state != MemberState::Ok);
         Ok(Proof {
             confirms_down: roster.lost_followers() >= Some(suspects.count()),

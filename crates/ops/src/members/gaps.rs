@@ -1,7 +1,7 @@
 //! Explains why a check cannot be run for one server. Reports and gates share this logic, for different servers.
 
 use super::observed::{Observed, PortState, Survey};
-use super::roster::Row;
+use super::roster::{Row, SurveyEntry};
 use super::words::FLUSHES;
 use crate::model::{Check, MemberState};
 
@@ -30,7 +30,7 @@ impl Survey {
         if check == Check::TreesDiffer && row.is_member() && !row.commits() {
             return Some(format!("{}, so its tree was not compared", row.status.with_problem()));
         }
-        let (index, server) = row.seen.filter(|_| row.commits())?;
+        let SurveyEntry { index, observed: server } = row.seen.filter(|_| row.commits())?;
         let is_alone = server.first().mode == Some("standalone");
         let reason = if server.has_timed_out { WORD_TIMED_OUT } else { WORD_REFUSED };
         let word = |is_known: bool| (!is_known).then(|| reason.to_string());

@@ -246,7 +246,7 @@ impl Judge<'_> {
     fn finding_about(&self, Row { status, seen, .. }: &Row<'_>) -> Option<Finding> {
         let is_outside = status.role == Some(Role::NonMember)
             || (status.id.is_none() && self.roster.knows_all_members());
-        let still_leads = seen.is_some_and(|(_, it)| {
+        let still_leads = seen.map(|entry| entry.observed).is_some_and(|it| {
             it.first().mode == Some("leader") && it.later_srvr.is_some() && it.leads()
         });
         let check = match status.state {

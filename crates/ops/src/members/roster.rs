@@ -18,16 +18,26 @@ pub(crate) struct Roster<'a> {
 /// One server.
 pub(crate) struct Row<'a> {
     pub(crate) status: MemberStatus,
-    /// Its index in the survey, and what it has reported; `None` for a member that no address leads to, and for an
-    /// address whose replies cannot be attributed to a member.
-    pub(crate) seen: Option<(usize, &'a Observed)>,
+    /// `None` for a member that no address leads to, and for an address whose replies cannot be attributed to a member.
+    pub(crate) seen: Option<SurveyEntry<'a>>,
     /// Whether the connect string has one of its addresses.
     pub(crate) is_listed: bool,
 }
 
+/// What a server has reported, and its index in [`Survey::servers`].
+#[derive(Clone, Copy)]
+pub(crate) struct SurveyEntry<'a> {
+    pub(crate) index: usize,
+    pub(crate) observed: &'a Observed,
+}
+
 impl<'a> Row<'a> {
+    pub(crate) fn survey_index(&self) -> Option<usize> {
+        self.seen.map(|entry| entry.index)
+    }
+
     pub(crate) fn observed(&self) -> Option<&'a Observed> {
-        self.seen.map(|(_, observed)| observed)
+        self.seen.map(|entry| entry.observed)
     }
 
     pub(crate) fn is_member(&self) -> bool {
@@ -118,7 +128,8 @@ impl<'a> Roster<'a> {
     fn add(&mut self, index: usize, server: &'a Observed, survey: &Survey) {
         let status = status_of(server, self.id_of(server), survey);
         let is_listed = server.source == Source::ConnectString;
-        let mut row = Row { status, seen: Some((index, server)), is_listed };
+        let mut row =
+            Row { status, seen: Some(SurveyEntry { index, observed: server }), is_listed };
         if says_nothing(server, survey) {
             return;
         }
@@ -242,8 +253,9 @@ impl<'a> Roster<'a> {
         // are the voters that it has lost.
         let is_explained = suspects + count(&[MemberState::Ok]) == voters && lost == Some(suspects);
         for Row { status, seen, .. } in self.rows.iter_mut().filter(|row| row.is_voter()) {
-            let listens = seen
-                .is_some_and(|(_, it)| matches!(it.srvr, WordReply::Text(_) | WordReply::HungUp));
+            let listens = seen.is_some_and(|it| {
+                matches!(it.observed.srvr, WordReply::Text(_) | WordReply::HungUp)
+            });
             let (state, evidence) = match status.state {
                 MemberState::Down if lost == Some(0) => {
                     (MemberState::Unchecked, "but the leader counts it as a follower")

@@ -101,7 +101,7 @@ impl TrafficMeter {
             return Err(problem);
         }
         for row in &roster.rows {
-            let prober = row.seen.and_then(|(index, _)| surveyed.probers.get(index)?.clone());
+            let prober = row.survey_index().and_then(|index| surveyed.probers.get(index)?.clone());
             match prober.zip(row.status.address.clone()) {
                 _ if row.status.role == Some(Role::Gateway) => {
                     return Err(

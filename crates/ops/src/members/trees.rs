@@ -54,8 +54,9 @@ impl Surveyed {
     ) -> TreeComparison {
         let roster = Roster::of(&self.survey);
         let committing = roster.rows.iter().filter(|row| row.commits());
-        let mut members: Vec<_> =
-            committing.filter_map(|row| Some((row.status.id?, row.seen?.0, &row.status))).collect();
+        let mut members: Vec<_> = committing
+            .filter_map(|row| Some((row.status.id?, row.survey_index()?, &row.status)))
+            .collect();
         // The first member of a group is read once for each other one, so that should not be the leader.
         members.sort_by_key(|(.., status)| status.role == Some(Role::Leader));
         let mut result = TreeComparison::default();
