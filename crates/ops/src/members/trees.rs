@@ -18,20 +18,48 @@ use crate::model::{CheckOptions, MemberStatus, Role, Target};
 const CONFIRMATIONS: usize = 3;
 /// How often a node is read before it is left unchecked.
 const MAX_READS: usize = 16;
+/// How many reads come without a `sync`. Most nodes have settled since the scan, and equal reads need none.
+const UNSYNCED_READS: usize = 2;
 
 /// What is compared of a node. The counters of its children are not: members may differ there without harm.
 #[derive(PartialEq)]
 struct Content {
     data: Bytes,
-    /// Its `czxid` and its owner, which no write changes.
-    identity: (i64, i64),
+    czxid: i64,
+    ephemeral_owner: i64,
     mzxid: i64,
     version: i32,
 }
 
-fn content(data: Bytes, stat: &Stat) -> Content {
-    let identity = (stat.czxid, stat.ephemeral_owner);
-    Content { data, identity, mzxid: stat.mzxid, version: stat.version }
+impl Content {
+    fn new(data: Bytes, stat: &Stat) -> Self {
+        let Stat { czxid, ephemeral_owner, mzxid, version, .. } = *stat;
+        Content { data, czxid, ephemeral_owner, mzxid, version }
+    }
+
+    /// Whether both come from the same `create`. No later write changes these fields.
+    fn is_same_node(&self, other: &Content) -> bool {
+        self.czxid == other.czxid && self.ephemeral_owner == other.ephemeral_owner
+    }
+
+    /// Whether this is a version of the same node that was written after `before`, and before `after`.
+    fn is_between(&self, before: &Content, after: &Content) -> bool {
+        self.is_same_node(after) && before.mzxid < self.mzxid && self.mzxid < after.mzxid
+    }
+}
+
+/// A member whose tree is compared.
+struct ComparedMember<'a> {
+    id: u64,
+    survey_index: usize,
+    status: &'a MemberStatus,
+}
+
+/// Members with the same tree.
+struct TreeGroup<'a> {
+    /// The member with which further members are compared.
+    first: ComparedMember<'a>,
+    ids: Vec<u64>,
 }
 
 /// The result of a comparison.
@@ -54,47 +82,51 @@ impl Surveyed {
     ) -> TreeComparison {
         let roster = Roster::of(&self.survey);
         let committing = roster.rows.iter().filter(|row| row.commits());
-        let mut members: Vec<_> = committing
-            .filter_map(|row| Some((row.status.id?, row.survey_index()?, &row.status)))
-            .collect();
+        let members = committing.filter_map(|row| {
+            let status = &row.status;
+            Some(ComparedMember { id: status.id?, survey_index: row.survey_index()?, status })
+        });
+        let mut members: Vec<_> = members.collect();
         // The first member of a group is read once for each other one, so that should not be the leader.
-        members.sort_by_key(|(.., status)| status.role == Some(Role::Leader));
+        members.sort_by_key(|member| member.status.role == Some(Role::Leader));
         let mut result = TreeComparison::default();
-        // The first member of each group.
-        let mut firsts: Vec<(usize, &MemberStatus)> = Vec::new();
-        'members: for (id, index, status) in members {
-            for ((first, first_status), group) in firsts.iter().zip(&mut result.groups) {
-                match self.compare_two([*first, index], target, options, pace).await {
+        let mut groups: Vec<TreeGroup<'_>> = Vec::new();
+        'members: for member in members {
+            let ComparedMember { id, status, .. } = member;
+            for group in &mut groups {
+                let first_status = group.first.status;
+                match self.compare_two(&group.first, &member, target, options, pace).await {
                     Ok(Comparison::Differs(path, how)) => {
                         let difference =
                             format!("the node {path} {how} on {status}, unlike on {first_status}");
                         result.difference.get_or_insert(difference);
                         continue;
                     }
-                    Ok(Comparison::Equal) => group.push(id),
+                    Ok(Comparison::Equal) => group.ids.push(id),
                     Ok(Comparison::Partial(why)) => {
-                        group.push(id);
+                        group.ids.push(id);
                         result.gap.get_or_insert(why);
                     }
                     Err(err) => result.gap = Some(format!("{status} could not be compared: {err}")),
                 }
                 continue 'members;
             }
-            firsts.push((index, status));
-            result.groups.push(vec![id]);
+            groups.push(TreeGroup { first: member, ids: vec![id] });
         }
+        result.groups = groups.into_iter().map(|group| group.ids).collect();
         result
     }
 
     async fn compare_two(
         &self,
-        [one, other]: [usize; 2],
+        one: &ComparedMember<'_>,
+        other: &ComparedMember<'_>,
         target: &Target,
         options: &CheckOptions,
         pace: &mut Pace<'_>,
     ) -> Result<Comparison, Error> {
-        let (one, _) = self.connect(one, target, options)?;
-        let (other, _) = match self.connect(other, target, options) {
+        let (one, _) = self.connect(one.survey_index, target, options)?;
+        let (other, _) = match self.connect(other.survey_index, target, options) {
             Ok(connected) => connected,
             // A session that cannot be closed expires.
             Err(err) => return one.close().await.and(Err(err)),
@@ -106,6 +138,7 @@ impl Surveyed {
     }
 }
 
+/// Scans both trees, and stops at the first difference that further reads confirm.
 pub(crate) async fn compare(
     one: &dyn Conn,
     other: &dyn Conn,
@@ -127,7 +160,7 @@ pub(crate) async fn compare(
             }
             Err(err) => return Err(err),
         };
-        let of = |entry: Option<Entry>| entry.map(|it| content(it.data, &it.stat));
+        let of = |entry: Option<Entry>| entry.map(|it| Content::new(it.data, &it.stat));
         if of(pair.source) != of(pair.target) {
             match compare_node(one, other, &pair.path).await? {
                 Comparison::Equal => {}
@@ -150,28 +183,29 @@ async fn compare_node(
     for turn in 0..MAX_READS {
         let reads_one = turn % 2 == 0;
         let conn = if reads_one { one } else { other };
-        // Most nodes have settled since the scan, and equal reads need no `sync`.
-        if turn >= 2 {
+        if turn >= UNSYNCED_READS {
             conn.sync("/").await?;
         }
         reads.push(read(conn, path).await?);
         if matches!(&reads[..], [.., previous, last] if previous == last) {
             return Ok(Comparison::Equal);
         }
-        // If one member has had the node throughout, the other must have shown a write between the two.
-        let [.., _, Some(before), between, Some(after)] = &reads[..] else { continue };
+        // The previous read is judged next. Unless it followed a `sync`, its member may just have lagged.
+        if turn <= UNSYNCED_READS {
+            continue;
+        }
+        // `before` and `after` are from this member. If it has had the node throughout, the other member must have
+        // shown a version between the two.
+        let [.., Some(before), between, Some(after)] = &reads[..] else { continue };
+        if !before.is_same_node(after) {
+            continue;
+        }
+        // The text always describes `other`, whichever member lacks the node.
         let how = match between {
-            _ if before.identity != after.identity => continue,
             None if reads_one => "is missing",
             None => "exists",
             // A write replaces the data and the version, so no older difference is left.
-            Some(it)
-                if it.identity == after.identity
-                    && before.mzxid < it.mzxid
-                    && it.mzxid < after.mzxid =>
-            {
-                return Ok(Comparison::Equal);
-            }
+            Some(it) if it.is_between(before, after) => return Ok(Comparison::Equal),
             Some(it) if it.data != after.data => "has other data",
             Some(_) => "has another version or owner",
         };
@@ -184,5 +218,5 @@ async fn compare_node(
 }
 
 async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Content>, Error> {
-    Ok(conn.get_opt(path).await?.map(|node| content(node.data, &node.stat)))
+    Ok(conn.get_opt(path).await?.map(|node| Content::new(node.data, &node.stat)))
 }
