@@ -26,6 +26,7 @@ use self::quotas::{Enforcement, NEED_QUOTAS};
 pub use self::startup::ServerConfig;
 use crate::members::gaps::{NEEDS_FILES, WORD_REFUSED, WORD_TIMED_OUT};
 use crate::members::judge::{MANY_WATCHES, NO_SERVER};
+use crate::members::observed::epoch_of;
 use crate::members::observed::{WriteTest, parse};
 use crate::members::pace::{OnProgress, Pace};
 use crate::members::roster::Roster;
@@ -143,9 +144,12 @@ async fn check_group(
 /// Returns a finding if the low half of `zxid` is near its end. A standalone server, in epoch 0, just continues.
 fn zxid_finding(zxid: i64, options: &CheckOptions) -> Option<Finding> {
     let used = zxid.cast_unsigned() & u64::from(u32::MAX);
-    let evidence =
-        format!("epoch {} has used {}", zxid >> 32, share(used, u32::MAX.into(), "transactions"));
-    (zxid >> 32 > 0 && options.is_near(used, u32::MAX.into()))
+    let evidence = format!(
+        "epoch {} has used {}",
+        epoch_of(zxid),
+        share(used, u32::MAX.into(), "transactions")
+    );
+    (epoch_of(zxid) > 0 && options.is_near(used, u32::MAX.into()))
         .then(|| Finding::new(Check::ZxidNearEnd, evidence))
 }
 
@@ -227,7 +231,7 @@ impl<'a> Exam<'a> {
             sleep(SAMPLE).await;
             let after = parse(&leader.srvr().await).zxid;
             if let Some((before, after)) =
-                before.zip(after).filter(|(one, other)| one >> 32 == other >> 32)
+                before.zip(after).filter(|(one, other)| epoch_of(*one) == epoch_of(*other))
             {
                 let left = u64::from(!(after as u32));
                 finding = finding.with_forecast(left, after.abs_diff(before), start.elapsed());

@@ -8,6 +8,7 @@ use zkcells::{Error, ErrorKind};
 use zkcells_data::offline::NumberedFile;
 use zkcells_wire::properties::parse as parse_properties;
 
+use crate::members::observed::epoch_of;
 use crate::model::text::listed;
 use crate::model::{Check, Finding};
 
@@ -232,7 +233,7 @@ impl Obstacles {
         let advice = "back up the directory, and see the recovery guide";
         let current = self.number_in(&current_file, advice);
         let accepted = self.number_in(&accepted_file, advice);
-        let Some(logged) = last_zxid.map(|zxid| zxid >> 32) else {
+        let Some(logged) = last_zxid.map(epoch_of) else {
             self.gap =
                 Some("the last transaction is unknown, so the epochs were not compared".into());
             return;

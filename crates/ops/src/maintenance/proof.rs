@@ -14,7 +14,7 @@ use zkcells_wire::membership::Membership;
 
 use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS, WORD_TIMED_OUT};
 use crate::members::judge::{NO_MEMBERSHIP, OUTNUMBERED, address_conflict};
-use crate::members::observed::{Observed, has_opened, parse};
+use crate::members::observed::{Observed, epoch_of, has_opened, parse};
 use crate::members::pace::Pace;
 use crate::members::roster::Roster;
 use crate::members::survey::{Surveyed, survey};
@@ -215,7 +215,7 @@ impl Proof {
             report,
             membership,
             leader,
-            epoch: zxid >> 32,
+            epoch: epoch_of(zxid),
             reference,
             indexes,
             problems,
@@ -584,7 +584,7 @@ impl Proof {
         let server = servers.get(self.reference).ok_or(Error::from(ErrorKind::NotSent))?;
         let now = parse(reply);
         let problem = match now.zxid {
-            Some(zxid) if zxid >> 32 == self.epoch && now.mode == server.latest().mode => {
+            Some(zxid) if epoch_of(zxid) == self.epoch && now.mode == server.latest().mode => {
                 return Ok(());
             }
             None if !now.is_not_serving => {

@@ -55,6 +55,11 @@ pub(crate) struct PeerPorts {
     pub(crate) quorum: Option<PortState>,
 }
 
+/// Returns the epoch of `zxid`, which grows with each election.
+pub(crate) fn epoch_of(zxid: i64) -> i64 {
+    zxid >> 32
+}
+
 /// The result of reading the trees of all members.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TreeComparison {

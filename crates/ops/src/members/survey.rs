@@ -21,7 +21,7 @@ use zkcells::internal::wall_clock;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Hosts, Mode, SessionOptions, ZkPath};
 use zkcells_wire::membership::{CONFIG_NODE, is_loopback};
 
-use super::observed::{Observed, Resumption, Source, Survey, WriteTest, parse};
+use super::observed::{Observed, Resumption, Source, Survey, WriteTest, epoch_of, parse};
 use super::words::{FLUSHES, Prober, WordReply};
 use crate::model::{CheckOptions, Lag, Target};
 use crate::reservation;
@@ -30,10 +30,10 @@ use crate::reservation;
 const MAX_ADDRESSES: usize = 64;
 /// The most bytes of `/zookeeper/config` that are kept.
 const MAX_CONFIG_BYTES: usize = 64 << 10;
-/// The first pause between two looks at a server that has not caught up. Each further pause is twice as long.
+/// The first pause between two polls of a server that has not caught up. Each further pause is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// How long a zxid must stand still before the numbers of nodes are compared. `srvr` does not read both at once.
-const REST: Duration = Duration::from_millis(100);
+const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// How often a server may hang up on a new session before the write test fails.
 const MAX_HANDSHAKES: usize = 10;
 /// A path whose parent never exists.
@@ -48,10 +48,33 @@ pub(crate) struct Surveyed {
 
 /// A host to try, and why.
 #[derive(Clone)]
-struct Lead {
+struct Candidate {
     hosts: Hosts,
     source: Source,
     expected_id: Option<u64>,
+}
+
+/// An address that is being tried, or has been. Several candidates may resolve to it.
+struct KnownAddress {
+    host: String,
+    /// `None` if `host` could not be resolved.
+    address: Option<SocketAddr>,
+    source: Source,
+    expected_id: Option<u64>,
+}
+
+impl KnownAddress {
+    fn is_same(&self, host: &str, address: Option<SocketAddr>) -> bool {
+        self.address == address && (address.is_some() || self.host == host)
+    }
+
+    /// Adds what another `candidate` with this address knows about it.
+    fn merge(&mut self, candidate: &Candidate) {
+        self.expected_id = self.expected_id.or(candidate.expected_id);
+        if candidate.source == Source::ConnectString {
+            self.source = candidate.source;
+        }
+    }
 }
 
 /// One address after its first step.
@@ -61,8 +84,10 @@ struct Tried {
     session: Option<ServerSession>,
 }
 
+/// A finished step of the search for members.
 enum Discovery {
-    Resolved(Lead, Vec<(String, Result<ProbedServer, String>)>),
+    /// With each host of the candidate, and its server or why it has none.
+    Resolved(Candidate, Vec<(String, Result<ProbedServer, String>)>),
     /// With the position of the address in the order of discovery.
     Tried(usize, Box<Tried>),
 }
@@ -128,35 +153,36 @@ impl<'a> Surveyor<'a> {
         let _ = timeout(self.options.probe_timeout, closing).await;
     }
 
+    /// Tries each address of the connect string, and each that a configuration names, once.
     async fn try_all(&self) -> Vec<Tried> {
         let Some(hosts) = self.target.hosts() else { return Vec::new() };
         let mut steps: FuturesUnordered<BoxFuture<'_, Discovery>> = FuturesUnordered::new();
         // One lookup for each host, so that a slow name does not hide the others.
         let each = hosts.hosts().iter().filter_map(|host| host.parse().ok());
         let listed =
-            each.map(|hosts| Lead { hosts, source: Source::ConnectString, expected_id: None });
-        steps.extend(listed.map(|lead| self.resolve(lead).boxed()));
+            each.map(|hosts| Candidate { hosts, source: Source::ConnectString, expected_id: None });
+        steps.extend(listed.map(|candidate| self.resolve(candidate).boxed()));
 
-        let mut known: Vec<(Lead, String, Option<SocketAddr>)> = Vec::new();
+        let mut known: Vec<KnownAddress> = Vec::new();
         let mut followed = HashSet::new();
         let mut all = Vec::new();
         while let Some(step) = steps.next().await {
             match step {
-                Discovery::Resolved(lead, found) => {
+                Discovery::Resolved(candidate, found) => {
                     for (host, server) in found {
                         let address = server.as_ref().ok().map(ProbedServer::address);
-                        let is_same = |it: &&mut (Lead, String, _)| {
-                            it.2 == address && (address.is_some() || it.1 == host)
-                        };
-                        if let Some((earlier, ..)) = known.iter_mut().find(is_same) {
-                            earlier.expected_id = earlier.expected_id.or(lead.expected_id);
-                            if lead.source == Source::ConnectString {
-                                earlier.source = lead.source;
-                            }
+                        let earlier = known.iter_mut().find(|it| it.is_same(&host, address));
+                        if let Some(earlier) = earlier {
+                            earlier.merge(&candidate);
                         } else if known.len() < MAX_ADDRESSES {
                             let position = known.len();
-                            known.push((lead.clone(), host.clone(), address));
-                            let trying = self.try_one(host, server, lead.source);
+                            known.push(KnownAddress {
+                                host: host.clone(),
+                                address,
+                                source: candidate.source,
+                                expected_id: candidate.expected_id,
+                            });
+                            let trying = self.try_one(host, server, candidate.source);
                             steps.push(
                                 trying
                                     .map(move |it| Discovery::Tried(position, Box::new(it)))
@@ -166,11 +192,13 @@ impl<'a> Surveyor<'a> {
                     }
                 }
                 Discovery::Tried(position, tried) => {
-                    let listed = known.iter().filter(|it| it.0.source == Source::ConnectString);
-                    let listed: Vec<_> = listed.map(|it| it.1.clone()).collect();
-                    for lead in self.leads_of(&tried.observed, &listed) {
-                        if followed.len() < MAX_ADDRESSES && followed.insert(lead.hosts.clone()) {
-                            steps.push(self.resolve(lead).boxed());
+                    let listed = known.iter().filter(|it| it.source == Source::ConnectString);
+                    let listed: Vec<_> = listed.map(|it| it.host.clone()).collect();
+                    for candidate in self.candidates_of(&tried.observed, &listed) {
+                        if followed.len() < MAX_ADDRESSES
+                            && followed.insert(candidate.hosts.clone())
+                        {
+                            steps.push(self.resolve(candidate).boxed());
                         }
                     }
                     all.push((position, *tried));
@@ -179,10 +207,12 @@ impl<'a> Surveyor<'a> {
         }
         all.sort_by_key(|(position, _)| *position);
         let mut all: Vec<Tried> = all.into_iter().map(|(_, tried)| tried).collect();
-        for (tried, (lead, ..)) in all.iter_mut().zip(known) {
-            tried.observed.source = lead.source;
-            tried.observed.expected_id = lead.expected_id;
+        // Further candidates may have been merged since an address was tried.
+        for (tried, known) in all.iter_mut().zip(known) {
+            tried.observed.source = known.source;
+            tried.observed.expected_id = known.expected_id;
         }
+        // The order of discovery depends on timing, so the result follows the connect string instead.
         let place =
             |host: &String| hosts.hosts().iter().position(|it| it == host).unwrap_or(usize::MAX);
         all.sort_by_key(|it| {
@@ -192,28 +222,28 @@ impl<'a> Surveyor<'a> {
     }
 
     /// Returns the members that the configuration of `server` names.
-    fn leads_of(&self, server: &Observed, listed: &[String]) -> Vec<Lead> {
+    fn candidates_of(&self, server: &Observed, listed: &[String]) -> Vec<Candidate> {
         let membership = server.membership().filter(|_| self.reach == Reach::AllMembers);
         let membership = membership.unwrap_or_default();
         let transport = self.target.transport();
         let is_remote = server.address.is_some_and(|address| !address.ip().is_loopback());
-        let lead = |member| {
+        let candidate = |member| {
             let address = membership.address_for(member, listed, transport)?;
             // On this machine, that address would be some other server.
             let is_local = is_loopback(&address);
             let is_stated = member.client_address().as_ref() == Some(&address);
             let source = if is_stated { Source::Membership } else { Source::Guess };
             let hosts = address.parse().ok().filter(|_| !(is_local && is_remote))?;
-            Some(Lead { hosts, source, expected_id: Some(member.id) })
+            Some(Candidate { hosts, source, expected_id: Some(member.id) })
         };
-        membership.members.iter().filter_map(lead).collect()
+        membership.members.iter().filter_map(candidate).collect()
     }
 
-    async fn resolve(&self, lead: Lead) -> Discovery {
-        let servers = Servers::new(&lead.hosts, self.target.config.tls.clone());
+    async fn resolve(&self, candidate: Candidate) -> Discovery {
+        let servers = Servers::new(&candidate.hosts, self.target.config.tls.clone());
         let found = servers.list(self.options.probe_timeout).await;
-        let found = found.unwrap_or_else(|why| vec![(lead.hosts.to_string(), Err(why))]);
-        Discovery::Resolved(lead, found)
+        let found = found.unwrap_or_else(|why| vec![(candidate.hosts.to_string(), Err(why))]);
+        Discovery::Resolved(candidate, found)
     }
 
     async fn try_one(
@@ -249,7 +279,7 @@ impl<'a> Surveyor<'a> {
             observed.settings = settings;
             observed.conf_members = members.flatten().filter(|it| it.len() <= MAX_CONFIG_BYTES);
             observed.properties = prober.properties().await;
-            let writing = self.write(&prober.server, &mut session, &mut observed.config);
+            let writing = self.test_write(&prober.server, &mut session, &mut observed.config);
             observed.write = Some(match timeout(probe_timeout, writing).await {
                 Ok(Ok(committed)) => committed,
                 Ok(Err(err)) if err.kind() == ErrorKind::AuthFailed => {
@@ -262,8 +292,8 @@ impl<'a> Surveyor<'a> {
                 // After a write test that timed out, the disk has had its time.
                 let wait =
                     if observed.session().is_some() { probe_timeout } else { Duration::ZERO };
-                let mut looks = Looks::during(wait);
-                while looks.next().await {
+                let mut polls = Polls::during(wait);
+                while polls.next().await {
                     observed.metrics = prober.metrics().await.map(|after| (before.clone(), after));
                     if observed.growth(FLUSHES) != Some(0) {
                         break;
@@ -287,7 +317,10 @@ impl<'a> Surveyor<'a> {
         prober.find_admin(admin_ports, &https, self.target.transport()).await
     }
 
-    async fn write(
+    /// Opens a session, commits through it, and reads the configuration.
+    ///
+    /// `session` and `config` are out-parameters, because the caller may cancel this future at its timeout.
+    async fn test_write(
         &self,
         server: &ProbedServer,
         session: &mut Option<ServerSession>,
@@ -310,7 +343,7 @@ impl<'a> Surveyor<'a> {
             return;
         }
         let srvr = reference.srvr().await;
-        let goal = parse(&srvr).zxid.filter(|_| parse(&srvr).mode == Some("leader"));
+        let leader_zxid = parse(&srvr).zxid.filter(|_| parse(&srvr).mode == Some("leader"));
         let mut comparisons = Vec::new();
         for (position, (tried, observed)) in all.iter().zip(&mut survey.servers).enumerate() {
             if position == index {
@@ -320,7 +353,7 @@ impl<'a> Surveyor<'a> {
                     prober,
                     tried.session.as_ref(),
                     reference,
-                    goal,
+                    leader_zxid,
                     observed,
                 ));
             }
@@ -345,31 +378,44 @@ impl<'a> Surveyor<'a> {
         prober: &Prober,
         session: Option<&ServerSession>,
         reference: &Prober,
-        goal: Option<i64>,
+        leader_zxid: Option<i64>,
         observed: &mut Observed,
     ) {
         let wait = self.options.probe_timeout;
-        let start = Instant::now();
-        let mut looks = Looks::during(wait);
-        let mut first = None;
-        while looks.next().await {
-            let reply = prober.srvr().await;
-            let zxid = parse(&reply).zxid;
-            observed.later_srvr = Some(reply);
-            let (Some(zxid), Some(goal)) = (zxid, goal) else { break };
-            let is_same_epoch = zxid >> 32 == goal >> 32;
-            let behind = is_same_epoch.then(|| goal.saturating_sub(zxid).max(0).cast_unsigned());
-            let waited = if first.is_none() { 0 } else { start.elapsed().as_millis() as u64 };
-            let transactions = *first.get_or_insert(behind);
-            observed.lag = Some(Lag { transactions, millis: (zxid >= goal).then_some(waited) });
-            if zxid >= goal {
-                break;
-            }
-        }
+        measure_lag(prober, leader_zxid, wait, observed).await;
         if let Some(session) = session {
             observed.resumption =
                 timeout(wait, resume(session, &reference.server)).await.ok().flatten();
         }
+    }
+}
+
+/// Polls a server for up to `wait` until it reaches `leader_zxid`. Records its lag and its last `srvr` in `observed`.
+async fn measure_lag(
+    prober: &Prober,
+    leader_zxid: Option<i64>,
+    wait: Duration,
+    observed: &mut Observed,
+) {
+    let start = Instant::now();
+    let mut polls = Polls::during(wait);
+    let mut previous: Option<Lag> = None;
+    while polls.next().await {
+        let reply = prober.srvr().await;
+        let zxid = parse(&reply).zxid;
+        observed.later_srvr = Some(reply);
+        let (Some(zxid), Some(goal)) = (zxid, leader_zxid) else { break };
+        // The counter in a zxid restarts with each epoch.
+        let is_same_epoch = epoch_of(zxid) == epoch_of(goal);
+        let behind = is_same_epoch.then(|| goal.saturating_sub(zxid).max(0).cast_unsigned());
+        // The lag is the distance at the first poll, and the time that it took to catch up.
+        let transactions = previous.map_or(behind, |lag| lag.transactions);
+        let waited = if previous.is_none() { 0 } else { start.elapsed().as_millis() as u64 };
+        observed.lag = Some(Lag { transactions, millis: (zxid >= goal).then_some(waited) });
+        if zxid >= goal {
+            break;
+        }
+        previous = observed.lag;
     }
 }
 
@@ -389,6 +435,7 @@ async fn open_session(
 
 /// Resumes `session` on `reference`, and closes it there. `None` if that shows nothing.
 async fn resume(session: &ServerSession, reference: &ProbedServer) -> Option<Resumption> {
+    // Each attempt is named by what its success proves. The second follows the upgrade of a local session.
     for resumption in [Resumption::Known, Resumption::LocalSession] {
         match session.resume_on(reference).await {
             Ok(resumed) => {
@@ -409,14 +456,15 @@ async fn resume(session: &ServerSession, reference: &ProbedServer) -> Option<Res
     session.sync("/").await.ok().map(|()| Resumption::Unknown)
 }
 
+/// Records the zxid and the number of nodes of a server, if two polls in a row agree on both.
 async fn count_nodes(prober: &Prober, observed: &mut Observed) {
-    let look = async || {
-        sleep(REST).await;
+    let poll = async || {
+        sleep(SETTLE_TIME).await;
         let reply = prober.srvr().await;
         parse(&reply).zxid.zip(parse(&reply).nodes)
     };
-    let first = look().await;
-    observed.nodes_at = look().await.filter(|second| Some(*second) == first);
+    let first = poll().await;
+    observed.nodes_at = poll().await.filter(|second| Some(*second) == first);
 }
 
 fn reason(err: &Error) -> String {
@@ -424,17 +472,17 @@ fn reason(err: &Error) -> String {
 }
 
 /// The times at which a server is asked again: at once, and then after growing pauses, until the end.
-struct Looks {
+struct Polls {
     end: Instant,
     pause: Duration,
 }
 
-impl Looks {
+impl Polls {
     fn during(time: Duration) -> Self {
-        Looks { end: Instant::now() + time, pause: Duration::ZERO }
+        Polls { end: Instant::now() + time, pause: Duration::ZERO }
     }
 
-    /// Waits for the next look. Returns `false` if the time is up.
+    /// Waits for the next poll. Returns `false` if the time is up.
     async fn next(&mut self) -> bool {
         let left = self.end.saturating_duration_since(Instant::now());
         if !self.pause.is_zero() {
