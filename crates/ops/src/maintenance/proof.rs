@@ -42,6 +42,8 @@ const BEFORE_ELECTION: [Check; 4] =
 const MIN_CERTIFICATE_TIME: Duration = Duration::from_secs(600);
 /// How many nodes are compared between two messages.
 const NODES_PER_MESSAGE: usize = 500_000;
+/// The comparison of a smaller tree starts without a message.
+const MIN_ANNOUNCED_NODES: usize = 50_000;
 /// The timeout of the sessions that hold a check. If `zk` is killed, others wait this long.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -147,35 +149,10 @@ impl Proof {
         Ok(surveyed)
     }
 
+    /// Judges a survey. Fails if the ensemble as a whole is unhealthy, or is of a kind that gates do not support.
     pub(super) fn of(surveyed: Surveyed, options: &GateOptions) -> Result<Proof, MemberError> {
         let report = surveyed.survey.judge(&options.checks);
-        let mut problems = BTreeMap::new();
-        for finding in report.findings.iter().filter(|it| it.severity == Severity::Failure) {
-            let problem = format!("{}: {}", finding.check, finding.evidence);
-            match finding.member {
-                Some(member) => drop(problems.insert(member, problem)),
-                None if matches!(
-                    finding.check,
-                    Check::Configuration | Check::CertificateExpires
-                ) =>
-                {
-                    return Err(MemberError::Invalid(problem));
-                }
-                None if finding.check == Check::NoQuorum && report.members.len() == 1 => {
-                    return Err(MemberError::Unsafe(format!(
-                        "{}; one address cannot show whether the others have a quorum, so list all members",
-                        finding.evidence
-                    )));
-                }
-                None if finding.check == Check::NoQuorum => {
-                    return Err(MemberError::Unsafe(format!(
-                        "{problem}. If these are all the members, no gate is needed: {}",
-                        finding.advice
-                    )));
-                }
-                None => return Err(MemberError::Unsafe(format!("{problem}; {}", finding.advice))),
-            }
-        }
+        let problems = member_problems(&report)?;
         let roster = Roster::of(&surveyed.survey);
         let invalid = |why: &str| Err(MemberError::Invalid(why.into()));
         if let Some(problem) = roster.balancer_problem() {
@@ -211,7 +188,7 @@ impl Proof {
             committing.filter_map(|row| Some((row.status.id?, row.survey_index()?))).collect();
         let suspects = roster.voters().filter(|row| row.status.state != MemberState::Ok);
         Ok(Proof {
-            confirms_down: roster.lost_followers() >= Some(suspects.count()),
+            confirms_down: roster.lost_followers().is_some_and(|lost| lost >= suspects.count()),
             report,
             membership,
             leader,
@@ -261,7 +238,7 @@ impl Proof {
         }
         let on_message = options.on_message;
         let nodes = self.report.members.iter().filter_map(|it| it.nodes).max().unwrap_or_default();
-        if nodes as usize >= NODES_PER_MESSAGE / 10 {
+        if nodes as usize >= MIN_ANNOUNCED_NODES {
             on_message(&format!(
                 "comparing {} nodes, because not all members show a digest",
                 grouped(nodes)
@@ -458,7 +435,8 @@ impl Proof {
         }
         let report = self.surveyed.survey.judge(&options.checks);
         let is_obstacle = |it: &&Finding| {
-            let is_imminent = it.seconds_left < Some(MIN_CERTIFICATE_TIME.as_secs());
+            let is_imminent =
+                it.seconds_left.is_none_or(|left| left < MIN_CERTIFICATE_TIME.as_secs());
             it.member.is_some_and(|id| voters.contains(&id))
                 && (it.check == Check::PeerPort
                     || (it.check == Check::CertificateExpires && is_imminent))
@@ -610,6 +588,30 @@ impl Proof {
         };
         committing.await.err().map(|why: String| (id, format!("member {id}: {why}")))
     }
+}
+
+/// Returns the failures in `report` by member id. A failure of the whole ensemble is an error.
+fn member_problems(report: &Report) -> Result<BTreeMap<u64, String>, MemberError> {
+    let mut problems = BTreeMap::new();
+    for finding in report.findings.iter().filter(|it| it.severity == Severity::Failure) {
+        let Finding { check, evidence, advice, .. } = finding;
+        let problem = format!("{check}: {evidence}");
+        if let Some(member) = finding.member {
+            problems.insert(member, problem);
+            continue;
+        }
+        return Err(match *check {
+            Check::Configuration | Check::CertificateExpires => MemberError::Invalid(problem),
+            Check::NoQuorum if report.members.len() == 1 => MemberError::Unsafe(format!(
+                "{evidence}; one address cannot show whether the others have a quorum, so list all members"
+            )),
+            Check::NoQuorum => MemberError::Unsafe(format!(
+                "{problem}. If these are all the members, no gate is needed: {advice}"
+            )),
+            _ => MemberError::Unsafe(format!("{problem}; {advice}")),
+        });
+    }
+    Ok(problems)
 }
 
 /// Returns the refusal for `finding`, which the operator can skip.

@@ -41,9 +41,9 @@ pub async fn check_readiness(
     let one_server = "name one server, as with --server localhost:2181";
     target.hosts().filter(|hosts| hosts.hosts().len() == 1).ok_or(one_server)?;
     let expected: Vec<_> = expected.iter().map(|name| name.trim().to_owned()).collect();
-    if let Some(name) =
-        expected.iter().find(|name| name.is_empty() || name.matches(':').count() == 1)
-    {
+    // An IPv6 address has several colons.
+    let has_port = |name: &str| name.matches(':').count() == 1;
+    if let Some(name) = expected.iter().find(|name| name.is_empty() || has_port(name)) {
         return Err(format!("{name:?} is not a server id or a host; leave out ports"));
     }
     let survey = survey_listed(target, options).await;
@@ -77,8 +77,8 @@ pub async fn check_readiness(
     }
 }
 
-/// Whether `membership`, as the server `own` lists it, has a majority of `expected`.
-fn lists_majority(membership: &Membership, own: Option<u64>, expected: &[String]) -> bool {
+/// Whether `membership`, as the server `own_id` lists it, has a majority of `expected`.
+fn lists_majority(membership: &Membership, own_id: Option<u64>, expected: &[String]) -> bool {
     let has_hosts = expected.iter().any(|name| name.parse::<u64>().is_err());
     let is_expected = |member: &Member| {
         let host = member.host.to_lowercase();
@@ -90,12 +90,13 @@ fn lists_majority(membership: &Membership, own: Option<u64>, expected: &[String]
             }
         };
         // A server often has 0.0.0.0 in its own line, and then does not know its host.
-        let may_be_named = member.has_wildcard_host() && Some(member.id) == own && has_hosts;
+        let may_be_named = member.has_wildcard_host() && Some(member.id) == own_id && has_hosts;
         expected.iter().any(is_named) || may_be_named
     };
     // With a static configuration, a server keeps its own line after the others have dropped it.
-    let is_wanted = membership.version != 0
-        || own.and_then(|id| membership.member(id)).is_some_and(is_expected);
+    let is_dynamic = membership.version != 0;
+    let is_wanted =
+        is_dynamic || own_id.and_then(|id| membership.member(id)).is_some_and(is_expected);
     is_wanted && membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
 }
 
