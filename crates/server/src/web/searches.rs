@@ -38,6 +38,8 @@ const MAX_LOCK_NODES: usize = 20_000;
 const NODES_PER_READ: usize = 32;
 /// How many of the largest parts `/v1/usage` names for one cell.
 const MAX_PARTS: usize = 100;
+/// How many parts are collected before the small ones are dropped, so that sorting is rare.
+const MAX_COLLECTED_PARTS: usize = 10 * MAX_PARTS;
 /// The maximum length of a search text, in bytes.
 const MAX_SEARCH_TEXT: usize = 1000;
 /// How many bytes of data are shown on each side of a match.
@@ -74,6 +76,7 @@ impl CellSearch {
         let _ = self.events.send(Event::default().event(name).data(body.to_string())).await;
     }
 
+    /// Reports `err`. A limit or an outage is sent even after `MAX_ERRORS`, because it explains missing results.
     pub(super) async fn fail(&mut self, err: &Error) {
         self.errors += 1;
         if self.errors <= MAX_ERRORS || err.kind() == ErrorKind::TooLarge || err.is_unavailable() {
@@ -163,6 +166,7 @@ pub(super) fn events_of_cells(
 ) -> Reply<BoxStream<'static, Event>> {
     let parsed = Pattern::new(pattern).map_err(|err| error_reply(&err))?;
     let cells = cells_of(app, &parsed)?;
+    // The part after `/zk/<cell>`, which is resolved in each cell separately.
     let below: String = pattern.splitn(4, '/').skip(3).flat_map(|rest| ["/", rest]).collect();
     let first = Event::default().event("cells").data(json!(cells).to_string());
     let (events, received) = mpsc::channel(0);
@@ -192,6 +196,7 @@ pub(super) fn events_of_cells(
         });
         join_all(each.collect::<Vec<_>>()).await;
     };
+    // The work runs as a stream without items, not as a task, so that dropping the response cancels it.
     let working = all.into_stream().filter_map(|()| ready(None));
     Ok(stream::once(ready(first)).chain(stream::select(received, working)).boxed())
 }
@@ -257,11 +262,12 @@ pub(super) async fn search(request: SearchRequest) -> Reply<Response> {
                 )
             })
     };
-    let texts = (compile(&query.name)?, compile(&query.data)?);
-    in_each_cell(request, move |it| send_found(it, texts.clone()).boxed())
+    let name = compile(&query.name)?;
+    let data = compile(&query.data)?;
+    in_each_cell(request, move |it| send_found(it, name.clone(), data.clone()).boxed())
 }
 
-async fn send_found(search: &mut CellSearch, (name, text): (Regex, Regex)) {
+async fn send_found(search: &mut CellSearch, name: Regex, text: Regex) {
     let conn = search.conn.clone();
     let mut count = 0;
     let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), ScanOptions::default());
@@ -291,13 +297,17 @@ pub(super) async fn usage(request: SearchRequest) -> Reply<Response> {
 }
 
 /// A subtree with the size of its data, and its number of nodes.
-type Part = (ZkPath, u64, u64);
+struct Part {
+    path: ZkPath,
+    bytes: u64,
+    nodes: u64,
+}
 
 /// Keeps the parts that are among the largest by bytes or by nodes.
 fn keep_largest(parts: &mut Vec<Part>) {
-    parts.sort_by_key(|(_, _, nodes)| Reverse(*nodes));
+    parts.sort_by_key(|part| Reverse(part.nodes));
     if let Some(rest) = parts.get_mut(MAX_PARTS / 2..) {
-        rest.sort_by_key(|(_, bytes, _)| Reverse(*bytes));
+        rest.sort_by_key(|part| Reverse(part.bytes));
     }
     parts.truncate(MAX_PARTS);
 }
@@ -316,17 +326,19 @@ async fn send_usage(search: &mut CellSearch) {
         let size = data.len() as u64;
         total += size;
         if path.components().count() == depth {
-            if parts.len() > 10 * MAX_PARTS {
+            if parts.len() > MAX_COLLECTED_PARTS {
                 keep_largest(&mut parts);
             }
-            parts.push((path, size, 1));
-        } else if let Some((_, bytes, nodes)) = parts.last_mut() {
-            *bytes += size;
-            *nodes += 1;
+            parts.push(Part { path, bytes: size, nodes: 1 });
+        } else if let Some(part) = parts.last_mut() {
+            // The scan is depth-first, so a descendant belongs to the latest part.
+            part.bytes += size;
+            part.nodes += 1;
         }
     }
     keep_largest(&mut parts);
-    let part = |(path, bytes, nodes): &Part| json!({ "path": path.as_str(), "bytes": bytes, "nodes": nodes });
+    let part =
+        |it: &Part| json!({ "path": it.path.as_str(), "bytes": it.bytes, "nodes": it.nodes });
     let parts: Vec<Value> = parts.iter().map(part).collect();
     let usage =
         json!({ "cell": search.cell, "bytes": total, "nodes": search.nodes, "parts": parts });

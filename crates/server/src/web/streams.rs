@@ -94,27 +94,27 @@ pub(super) async fn changes(
     Params(query): Params<ChangesQuery>,
 ) -> Reply<Response> {
     let slot = app.streams.reserve(client)?;
-    let tops = match (query.path, query.pattern) {
+    let roots = match (query.path, query.pattern) {
         (Some(path), None) => vec![ZkPath::new(path).map_err(|err| error_reply(&err))?],
         (None, Some(pattern)) => {
             let pattern = wildcard::Pattern::new(pattern).map_err(|err| error_reply(&err))?;
-            let top =
+            let root =
                 |cell: String| pattern.extend_to_wildcard(ZkPath::root().child("zk").child(&cell));
-            cells_of(&app, &pattern)?.into_iter().map(top).collect()
+            cells_of(&app, &pattern)?.into_iter().map(root).collect()
         }
         (None, None) if query.status => Vec::new(),
         _ => return Err(failure(StatusCode::BAD_REQUEST, "expected either path or pattern")),
     };
     let known: Vec<ZkPath> = app.site.cells().known().iter().map(Cells::path_of).collect();
     // One path for each cell.
-    let parts = tops.iter().flat_map(|top| match Cells::cell_of(top) {
-        Ok(_) => vec![top.clone()],
-        Err(_) => known.iter().filter(|cell| cell.is_in(top)).cloned().collect(),
+    let cell_paths = roots.iter().flat_map(|root| match Cells::cell_of(root) {
+        Ok(_) => vec![root.clone()],
+        Err(_) => known.iter().filter(|cell| cell.is_in(root)).cloned().collect(),
     });
-    let parts: Vec<ZkPath> = parts.collect();
-    let status = query.status.then(|| status_events(app, user, source.clone(), parts.clone()));
-    let changes = ChangedPaths { receiver: source.changes.subscribe(), source, tops, _slot: slot };
-    let first = changes.first(parts).into_stream();
+    let cell_paths: Vec<ZkPath> = cell_paths.collect();
+    let status = query.status.then(|| status_events(app, user, source.clone(), cell_paths.clone()));
+    let changes = ChangedPaths { receiver: source.changes.subscribe(), source, roots, _slot: slot };
+    let first = changes.first(cell_paths).into_stream();
     let later = stream::unfold(changes, async |mut changes| Some((changes.next().await?, changes)));
     let changed = first.filter(|paths| ready(!paths.is_empty())).chain(later).map(|changed| {
         let paths: Vec<&str> = changed.iter().map(ZkPath::as_str).collect();
@@ -123,12 +123,12 @@ pub(super) async fn changes(
     Ok(respond(stream::select(changed, stream::iter(status).flatten())))
 }
 
-/// Sends the state of all cells, and which of `parts` are watched: at once, after each change, and each second.
+/// Sends the state of all cells, and which of `cell_paths` are watched: at once, after each change, and each second.
 fn status_events(
     app: AppState,
     user: HttpUser,
     source: Arc<HttpSource>,
-    parts: Vec<ZkPath>,
+    cell_paths: Vec<ZkPath>,
 ) -> impl Stream<Item = Event> {
     let changes = stream::unfold(app.site.fleet.changed.subscribe(), async |mut changed| {
         // Either way, an event is due.
@@ -136,46 +136,51 @@ fn status_events(
         Some(((), changed))
     });
     stream::once(ready(())).chain(changes).map(move |()| {
-        let watched = parts.iter().filter(|part| source.conn.is_watched(part));
+        let watched = cell_paths.iter().filter(|path| source.conn.is_watched(path));
         let mut status = cells::status(&app.site, &user);
-        status["watched"] = watched.filter_map(|part| part.components().nth(1)).collect();
+        status["watched"] = watched.filter_map(|path| path.components().nth(1)).collect();
         Event::default().event("status").data(status.to_string())
     })
 }
 
-/// The changes at, above and below `tops`.
+/// The changes at, above and below `roots`.
 struct ChangedPaths {
     receiver: broadcast::Receiver<ZkPath>,
     /// An unused source would be dropped with its watches.
     source: Arc<HttpSource>,
-    tops: Vec<ZkPath>,
+    /// The paths that the client watches.
+    roots: Vec<ZkPath>,
     _slot: Slot,
 }
 
 impl ChangedPaths {
-    /// Starts the watches of the cells of `parts`. If one starts later, an event names its cell.
-    fn first(&self, parts: Vec<ZkPath>) -> impl Future<Output = Vec<ZkPath>> + use<> {
+    /// Starts the watches of the cells of `cell_paths`, and returns the paths of the first event.
+    ///
+    /// If a watch starts later, an event names its cell.
+    fn first(&self, cell_paths: Vec<ZkPath>) -> impl Future<Output = Vec<ZkPath>> + use<> {
         let conn = self.source.conn.clone();
-        let tops = self.tops.clone();
+        let roots = self.roots.clone();
         async move {
             // The result is checked below.
-            let _ = timeout(WATCH_TIMEOUT, join_all(parts.iter().map(|it| conn.watched(it)))).await;
+            let _ = timeout(WATCH_TIMEOUT, join_all(cell_paths.iter().map(|it| conn.watched(it))))
+                .await;
             let (watched, others): (Vec<_>, Vec<_>) =
-                parts.into_iter().partition(|it| conn.is_watched(it));
-            if others.is_empty() { tops } else { watched }
+                cell_paths.into_iter().partition(|it| conn.is_watched(it));
+            if others.is_empty() { roots } else { watched }
         }
     }
 
-    /// Adds a path to `changed` with the top that it concerns. `None` stands for missed events.
+    /// Adds a path to `changed` with the root that it concerns. `None` stands for missed events.
     fn add(&self, changed: &mut BTreeSet<(ZkPath, ZkPath)>, path: Option<ZkPath>) {
-        for top in &self.tops {
-            if path.as_ref().is_none_or(|path| path.is_in(top) || top.is_in(path)) {
-                let named = path.as_ref().filter(|_| changed.len() < MAX_CHANGED).unwrap_or(top);
-                changed.insert((top.clone(), named.clone()));
+        for root in &self.roots {
+            if path.as_ref().is_none_or(|path| path.is_in(root) || root.is_in(path)) {
+                let named = path.as_ref().filter(|_| changed.len() < MAX_CHANGED).unwrap_or(root);
+                changed.insert((root.clone(), named.clone()));
             }
         }
     }
 
+    /// Waits for the next batch of changed paths, without the names that the client may not list.
     async fn next(&mut self) -> Option<Vec<ZkPath>> {
         let mut changed = BTreeSet::new();
         while changed.is_empty() {
@@ -194,7 +199,7 @@ impl ChangedPaths {
         }
         let changed = Vec::from_iter(changed);
         let unlistable = Unlistable::among(&*self.source.uncached, &changed).await;
-        let public = changed.iter().map(|(top, path)| match unlistable.above(top, path) {
+        let public = changed.iter().map(|(root, path)| match unlistable.above(root, path) {
             Some((ancestor, _)) => ancestor.clone(),
             None => path.clone(),
         });
