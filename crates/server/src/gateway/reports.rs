@@ -105,7 +105,7 @@ impl Host for Core {
             let pending = peer.pending.load(Ordering::Relaxed);
             OpenConnection {
                 address: peer.address,
-                session: peer.session.lock().0,
+                session: peer.session.lock().id,
                 watches,
                 stalled: age.filter(|age| *age >= WINDOW).map(|age| (pending, age)),
             }

@@ -271,9 +271,14 @@ impl Core {
         let shared = upstreams.iter().map(|it| it.shared.with_cache(|cache| cache.watch_count()));
         let own = peers.iter().map(|peer| peer.watches.load(Ordering::Relaxed));
         let connections = peers.iter().map(|peer| {
-            let (session, timeout) = *peer.session.lock();
+            let session = *peer.session.lock();
             let received = peer.received.load(Ordering::Relaxed);
-            let status = ConnectionStatus::new(session, peer.address, timeout, peer.established);
+            let status = ConnectionStatus::new(
+                session.id,
+                peer.address,
+                session.timeout_ms,
+                peer.established,
+            );
             ConnectionStatus { received, sent: peer.sent.load(Ordering::Relaxed), ..status }
         });
         let at_reset = self.received_at_reset.load(Ordering::Relaxed);

@@ -18,12 +18,19 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// How many different events of one kind are logged in one interval.
 const MAX_COUNT: usize = 256;
 
-/// The events of one kind that were logged within [`INTERVAL`], and when the oldest of them expires.
-struct Recent<K>(Mutex<(HashMap<K, Moment>, Moment)>);
+/// The events of one kind that were logged within [`INTERVAL`].
+struct Recent<K>(Mutex<Expiries<K>>);
+
+/// When events may be logged again.
+struct Expiries<K> {
+    by_event: HashMap<K, Moment>,
+    /// No event expires before this time, so most calls need not search the map.
+    earliest: Moment,
+}
 
 impl<K> Default for Recent<K> {
     fn default() -> Self {
-        Recent(Mutex::new((HashMap::new(), Moment::now())))
+        Recent(Mutex::new(Expiries { by_event: HashMap::new(), earliest: Moment::now() }))
     }
 }
 
@@ -32,14 +39,14 @@ impl<K: Eq + Hash> Recent<K> {
     fn admits(&self, key: K) -> bool {
         let mut guard = self.0.lock();
         let now = Moment::now();
-        let (recent, first_expiry) = &mut *guard;
-        if *first_expiry <= now {
-            recent.retain(|_, until| *until > now);
-            *first_expiry = recent.values().copied().min().unwrap_or(now.plus(INTERVAL));
+        let Expiries { by_event, earliest } = &mut *guard;
+        if *earliest <= now {
+            by_event.retain(|_, until| *until > now);
+            *earliest = by_event.values().copied().min().unwrap_or(now.plus(INTERVAL));
         }
-        let is_new = recent.len() < MAX_COUNT && !recent.contains_key(&key);
+        let is_new = by_event.len() < MAX_COUNT && !by_event.contains_key(&key);
         if is_new {
-            recent.insert(key, now.plus(INTERVAL));
+            by_event.insert(key, now.plus(INTERVAL));
         }
         is_new
     }
@@ -114,8 +121,10 @@ impl ClientLog {
 
     pub(crate) fn slow_request(
         &self,
-        (client, session): (SocketAddr, i64),
-        (op, path): (Option<OpCode>, String),
+        client: SocketAddr,
+        session: i64,
+        op: Option<OpCode>,
+        path: String,
         latency: Duration,
         code: ErrorCode,
     ) {
@@ -146,6 +155,7 @@ impl OutageLog {
     /// Notes a failed attempt to reach the cell, which has been down `since`.
     pub(crate) fn unreachable(&mut self, since: Moment, reason: String) {
         let cell = self.cell.clone();
+        // The first failure also starts the interval, so that no reminder follows at once.
         let is_due = self.reminders.admits(());
         if self.lost.is_none() {
             self.lost = Some(since);

@@ -19,8 +19,7 @@ pub(crate) struct Peer {
     /// A number that no other connection of this gateway has.
     pub(crate) key: i64,
     pub(crate) address: SocketAddr,
-    /// The session id and the timeout in milliseconds, for `cons`.
-    pub(crate) session: Mutex<(i64, i64)>,
+    pub(crate) session: Mutex<PeerSession>,
     /// The time of the handshake, in milliseconds since 1970.
     pub(crate) established: i64,
     pub(crate) kind: Mutex<SessionKind>,
@@ -35,6 +34,13 @@ pub(crate) struct Peer {
     has_messages: AtomicBool,
     is_cut: AtomicBool,
     waker: AtomicWaker,
+}
+
+/// The session of a client. Both fields are 0 until the session is granted.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PeerSession {
+    pub(crate) id: i64,
+    pub(crate) timeout_ms: i64,
 }
 
 /// How a client reaches the cells.
@@ -103,6 +109,10 @@ impl Peer {
             is_cut: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         }
+    }
+
+    pub(crate) fn set_session(&self, id: i64, timeout_ms: i64) {
+        *self.session.lock() = PeerSession { id, timeout_ms };
     }
 
     pub(crate) fn post(&self, message: PeerMessage) {

@@ -125,7 +125,7 @@ pub(super) async fn serve(
     let Some(session) = link.session().filter(|session| session.timeout > 0) else {
         return client.close().await;
     };
-    *peer.session.lock() = (session.session_id, session.timeout.into());
+    peer.set_session(session.session_id, session.timeout.into());
     // The servers close an idle link much sooner, unless they are frozen.
     let idle_limit = link.timeout() * 2;
     let mut auditor = Auditor::new(core.audit.as_ref(), peer.address, Some(session.session_id));

@@ -31,11 +31,11 @@ const FREE_PING_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after each write while the audit log is behind.
 const AUDIT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The offsets in a frame, after its length: of the error code, and of the path of an event.
-///
-/// The code follows the xid (4 bytes) and the zxid (8). In an event, the type, the state and the length of the path (4
-/// each) follow the code.
-const OFFSETS: (usize, usize) = (12, 28);
+/// Where a payload has its error code: after the xid (4 bytes) and the zxid (8).
+const CODE_OFFSET: usize = 12;
+
+/// Where an event has its path: after the code, the type, the state and the length of the path (4 bytes each).
+const EVENT_PATH_OFFSET: usize = CODE_OFFSET + 16;
 
 /// A request without a reply.
 struct Pending {
@@ -103,31 +103,47 @@ pub(super) struct Meter {
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-/// Returns the kind of `request`, its number of operations, and the number of watches that it sets.
-fn classify(request: &Request) -> (RequestKind, usize, usize) {
+/// What a request counts as, in the statistics and for the rate limit.
+struct RequestCost {
+    kind: RequestKind,
+    operations: usize,
+    /// How many watches it sets.
+    watches: usize,
+}
+
+impl RequestCost {
+    const READ: Self = RequestCost { kind: RequestKind::Read, operations: 1, watches: 0 };
+    const WRITE: Self = RequestCost { kind: RequestKind::Write, operations: 1, watches: 0 };
+    const OTHER: Self = RequestCost { kind: RequestKind::Other, operations: 1, watches: 0 };
+}
+
+fn cost_of(request: &Request) -> RequestCost {
     use Request as R;
     match request {
         R::Exists { watch, .. }
         | R::GetData { watch, .. }
         | R::GetChildren { watch, .. }
-        | R::GetChildren2 { watch, .. } => (RequestKind::Read, 1, usize::from(*watch)),
+        | R::GetChildren2 { watch, .. } => {
+            RequestCost { watches: usize::from(*watch), ..RequestCost::READ }
+        }
         R::MultiRead { ops } => {
-            (RequestKind::Read, ops.0.len(), ops.0.iter().map(|op| classify(op).2).sum())
+            let watches = ops.0.iter().map(|op| cost_of(op).watches).sum();
+            RequestCost { operations: ops.0.len(), watches, ..RequestCost::READ }
         }
         R::GetAcl { .. } | R::GetEphemerals { .. } | R::GetAllChildrenNumber { .. } => {
-            (RequestKind::Read, 1, 0)
+            RequestCost::READ
         }
-        R::Multi { ops } => (RequestKind::Write, ops.0.len(), 0),
-        write if write.is_transaction() => (RequestKind::Write, 1, 0),
-        R::AddWatch { .. } => (RequestKind::Other, 1, 1),
+        R::Multi { ops } => RequestCost { operations: ops.0.len(), ..RequestCost::WRITE },
+        write if write.is_transaction() => RequestCost::WRITE,
+        R::AddWatch { .. } => RequestCost { watches: 1, ..RequestCost::OTHER },
         R::SetWatches { data, exist, child, .. } => {
-            (RequestKind::Other, 1, data.len() + exist.len() + child.len())
+            RequestCost { watches: data.len() + exist.len() + child.len(), ..RequestCost::OTHER }
         }
         R::SetWatches2 { data, exist, child, persistent, recursive, .. } => {
             let lists = [data, exist, child, persistent, recursive];
-            (RequestKind::Other, 1, lists.into_iter().map(Vec::len).sum())
+            RequestCost { watches: lists.into_iter().map(Vec::len).sum(), ..RequestCost::OTHER }
         }
-        _ => (RequestKind::Other, 1, 0),
+        _ => RequestCost::OTHER,
     }
 }
 
@@ -177,12 +193,12 @@ impl Meter {
         bytes: usize,
         now: Moment,
     ) {
-        let (kind, operations, watches) = request.map_or((RequestKind::Other, 1, 0), classify);
+        let RequestCost { kind, operations, watches } = request.map_or(RequestCost::OTHER, cost_of);
         let op = request.map(Request::op);
         if op == Some(OpCode::Ping) {
-            // A client must be able to keep its session alive for free, but a flood of pings counts. The first ping is
-            // free because `None` sorts first.
-            if self.last_ping.replace(now) <= Some(now.minus(FREE_PING_INTERVAL)) {
+            // A client must be able to keep its session alive for free, but a flood of pings counts.
+            let previous = self.last_ping.replace(now);
+            if previous.is_none_or(|at| at <= now.minus(FREE_PING_INTERVAL)) {
                 return;
             }
         } else {
@@ -218,7 +234,7 @@ impl Meter {
 
     /// Pauses for at most a sixth of the session timeout, so that the session survives.
     fn pause_for(&mut self, wanted: Duration) {
-        let timeout = Duration::from_millis(self.peer.session.lock().1.unsigned_abs());
+        let timeout = Duration::from_millis(self.peer.session.lock().timeout_ms.unsigned_abs());
         self.pause = Some(Box::pin(sleep(wanted.min(timeout / 6))));
     }
 
@@ -245,7 +261,7 @@ impl Meter {
             }
             sent += 1;
             let xid = number_at(payload, 0);
-            let code = ErrorCode(number_at(payload, OFFSETS.0));
+            let code = ErrorCode(number_at(payload, CODE_OFFSET));
             let mut usage = Usage { bytes: 4 + payload.len() as u64, ..Usage::default() };
             let request = take_request(&mut self.pending, xid);
             if code != ErrorCode::OK {
@@ -255,12 +271,12 @@ impl Meter {
             let Some(request) = request else {
                 // An event counts as bytes of its path. A ping is never pending, so its reply counts the request.
                 if let Some(top) = &mut top {
-                    let path = payload.get(OFFSETS.1..).filter(|_| xid == xid::EVENT);
+                    let path = payload.get(EVENT_PATH_OFFSET..).filter(|_| xid == xid::EVENT);
                     let path = String::from_utf8_lossy(path.unwrap_or_default());
                     usage.requests = u64::from(xid == xid::PING);
-                    let mut own = Paths::default();
-                    own.push(&self.prefix, &path);
-                    top.add(&own.text, &usage);
+                    let mut event_path = Paths::default();
+                    event_path.push(&self.prefix, &path);
+                    top.add(&event_path.text, &usage);
                 }
                 continue;
             };
@@ -284,8 +300,8 @@ impl Meter {
         self.peer.sent.fetch_add(sent, Ordering::Relaxed);
         if let Some((request, latency, code)) = first_slow {
             let path = self.paths.get(&request.path).into();
-            let client = (self.peer.address, self.peer.session.lock().0);
-            self.core.log.slow_request(client, (request.op, path), latency, code);
+            let session = self.peer.session.lock().id;
+            self.core.log.slow_request(self.peer.address, session, request.op, path, latency, code);
         }
         self.peer.pending.store(self.pending.len(), Ordering::Relaxed);
         *self.peer.oldest_pending.lock() = self.pending.front().map(|request| request.arrived);

@@ -157,7 +157,7 @@ impl Machine {
 fn greeting(client: &Client) -> BytesMut {
     let timeout = i32::try_from(client.timeout.as_millis()).unwrap_or(i32::MAX);
     let session_id = client.password.session_id();
-    *client.peer.session.lock() = (session_id, timeout.into());
+    client.peer.set_session(session_id, timeout.into());
     // Clients would refuse a port that is always read-only, or search for a writable server.
     let read_only = match client.read_only {
         ReadOnly::Unknown => None,
