@@ -5,10 +5,10 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use zkcells::Moment;
 use zkcells_wire::rules::is_gateway_session;
 use zkcells_wire::server::watch_table::{Kinds, WatchLists};
@@ -185,19 +185,23 @@ async fn open_link(
 }
 
 impl CellPortConnection {
+    /// Relays frames until the connection must close, or a whole period of `idle_limit` passes without any.
     async fn run(&mut self, idle_limit: Duration) {
         let mut idle = std::pin::pin!(tokio::time::sleep(idle_limit));
+        // Activity only sets this flag, so that the timer is not reset for each frame.
         let mut was_active = true;
         poll_fn(|cx| {
             loop {
-                match self.step(cx) {
-                    Ok(true) => was_active = true,
-                    Ok(false) if idle.as_mut().poll(cx).is_pending() => return Poll::Pending,
-                    Ok(false) if std::mem::take(&mut was_active) => {
-                        idle.as_mut().reset(tokio::time::Instant::now() + idle_limit);
-                    }
-                    Ok(false) | Err(_) => return Poll::Ready(()),
+                let Ok(is_active) = self.step(cx) else { return Poll::Ready(()) };
+                if is_active {
+                    was_active = true;
+                    continue;
                 }
+                ready!(idle.as_mut().poll(cx));
+                if !std::mem::take(&mut was_active) {
+                    return Poll::Ready(());
+                }
+                idle.as_mut().reset(tokio::time::Instant::now() + idle_limit);
             }
         })
         .await;
@@ -231,7 +235,7 @@ impl CellPortConnection {
             self.excess.hold(held, &self.core, &self.peer)?;
         }
         self.peer.watches.store(self.watches.kinds.len(), Ordering::Relaxed);
-        self.release();
+        self.hand_over_output();
         let written = self.client.flush(cx)?;
         self.excess.hold(self.unsent() + self.link.unread(), &self.core, &self.peer)?;
         let is_quiet = self.client.socket.unread() == 0 && self.unsent() == 0;
@@ -241,11 +245,12 @@ impl CellPortConnection {
         Ok(is_active || written > 0)
     }
 
-    fn release(&mut self) {
+    fn hand_over_output(&mut self) {
         self.client.send(std::mem::take(&mut self.output));
         self.client.log_when_sent(self.receipts.drain(..));
     }
 
+    /// Forwards the client's requests as far as the limits allow. Returns whether there was any input.
     fn forward_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let now = Moment::now();
         let mut count = 0;
@@ -260,36 +265,42 @@ impl CellPortConnection {
                 has_read = true;
                 continue;
             };
-            let bytes = payload.len();
-            let (xid, op, body) = raw::split_request(payload).map_err(io::Error::other)?;
-            let decoded = OpCode::try_from(op)
-                .map_err(|_| ErrorCode::UNIMPLEMENTED)
-                .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
-            self.client.meter.on_request(xid, decoded.as_ref().ok(), bytes, now);
-            let purpose = match &decoded {
-                Ok(Request::Ping {}) => PortPurpose::Relay(xid::PING, WatchChange::None),
-                Ok(request) => PortPurpose::Relay(xid, WatchChange::of(request)),
-                Err(code) => PortPurpose::Refuse(xid, *code),
-            };
-            let request =
-                decoded.unwrap_or_else(|_| Request::Exists { path: "/".into(), watch: false });
-            if matches!(request.op(), OpCode::SetWatches | OpCode::SetWatches2)
-                && let Some((lists, _)) = WatchLists::of(request.clone())
-            {
-                for (list, path) in lists.iter() {
-                    self.watches.change(path, (list.kinds(), Kinds::NONE));
-                }
-            }
-            if self.needs_sasl_identity(&request) {
-                self.relay.send(Request::WhoAmI {}, Vec::new(), PortPurpose::Identify, now);
-                self.waiting = Some(Box::new((request, purpose)));
-            } else {
-                self.send(request, purpose, now);
-            }
+            self.forward_request(payload, now)?;
             count += 1;
         }
         self.core.count_requests(&self.peer, count);
         Ok(has_read || count > 0)
+    }
+
+    /// Decodes and counts one request, and sends it unless it must wait for the SASL identity.
+    fn forward_request(&mut self, payload: Bytes, now: Moment) -> io::Result<()> {
+        let bytes = payload.len();
+        let (xid, op, body) = raw::split_request(payload).map_err(io::Error::other)?;
+        let decoded = OpCode::try_from(op)
+            .map_err(|_| ErrorCode::UNIMPLEMENTED)
+            .and_then(|op| Request::decode_start(op, body).map_err(|_| ErrorCode::MARSHALLING));
+        self.client.meter.on_request(xid, decoded.as_ref().ok(), bytes, now);
+        let purpose = match &decoded {
+            Ok(Request::Ping {}) => PortPurpose::Relay(xid::PING, WatchChange::None),
+            Ok(request) => PortPurpose::Relay(xid, WatchChange::of(request)),
+            Err(code) => PortPurpose::Refuse(xid, *code),
+        };
+        let request =
+            decoded.unwrap_or_else(|_| Request::Exists { path: "/".into(), watch: false });
+        if matches!(request.op(), OpCode::SetWatches | OpCode::SetWatches2)
+            && let Some((lists, _)) = WatchLists::of(request.clone())
+        {
+            for (list, path) in lists.iter() {
+                self.watches.change(path, (list.kinds(), Kinds::NONE));
+            }
+        }
+        if self.needs_sasl_identity(&request) {
+            self.relay.send(Request::WhoAmI {}, Vec::new(), PortPurpose::Identify, now);
+            self.waiting = Some(Box::new((request, purpose)));
+        } else {
+            self.send(request, purpose, now);
+        }
+        Ok(())
     }
 
     /// Whether `request` must wait until the server has named the client's SASL identity, for the audit log or an ACL.
@@ -353,6 +364,7 @@ impl CellPortConnection {
                         self.send(request, purpose, Moment::now());
                     }
                 }
+                // Like a server, the gateway replies to an unknown operation with the zxid -1, and closes.
                 PortPurpose::Refuse(xid, code @ ErrorCode::UNIMPLEMENTED) => {
                     raw::put_reply(output, xid, -1, &Err(code));
                     return Err(io::ErrorKind::Unsupported.into());
@@ -367,7 +379,7 @@ impl CellPortConnection {
 
     /// Delivers the last frames of each side, such as `closeSession` and its reply.
     async fn close(&mut self) {
-        self.release();
+        self.hand_over_output();
         Box::pin(futures::future::join(self.client.close(), self.link.close())).await;
     }
 }

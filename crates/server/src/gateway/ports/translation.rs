@@ -12,6 +12,13 @@ use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
 use crate::gateway::mount::{CONFIG, Mount};
 use crate::gateway::upstream::cell::Upstream;
 
+/// How many `digest` identities of a client are remembered for ACLs.
+const MAX_IDENTITIES: usize = 16;
+/// The longest `digest` identity that is remembered.
+const MAX_IDENTITY_BYTES: usize = 128;
+/// The bits of ZooKeeper's five permissions.
+const ALL_PERMISSIONS: i32 = 0b1_1111;
+
 /// What the gateway knows about the identity that SASL has given a client. Only the server can name it.
 #[derive(PartialEq, Eq)]
 pub(super) enum SaslIdentity {
@@ -30,9 +37,6 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// How many `digest` identities are remembered for ACLs, and how long each may be.
-    const MAX_IDENTITIES: (usize, usize) = (16, 128);
-
     pub(super) fn new(upstream: Arc<Upstream>, mount: Arc<Mount>) -> Self {
         Translation { upstream, mount, identities: Some(Vec::new()), sasl: SaslIdentity::None }
     }
@@ -42,40 +46,43 @@ impl Translation {
         let mut paths = Vec::new();
         match request {
             Request::Multi { ops } | Request::MultiRead { ops } => {
-                paths.extend(ops.0.iter_mut().filter_map(|op| self.operation(op)));
+                paths.extend(ops.0.iter_mut().filter_map(|op| self.translate_operation(op)));
             }
-            Request::SetWatches { data, exist, child, .. } => self.lists([data, exist, child]),
+            Request::SetWatches { data, exist, child, .. } => {
+                self.translate_watch_lists([data, exist, child])
+            }
             Request::SetWatches2 { data, exist, child, persistent, recursive, .. } => {
-                self.lists([data, exist, child, persistent, recursive]);
+                self.translate_watch_lists([data, exist, child, persistent, recursive]);
             }
+            // All are requested, because `translate_result` applies the prefix to the translated paths.
             Request::GetEphemerals { prefix } => paths.push(std::mem::replace(prefix, "/".into())),
-            Request::Auth { scheme, auth, .. } => self.authenticate(scheme, auth.0.as_deref()),
+            Request::Auth { scheme, auth, .. } => self.remember_identity(scheme, auth.0.as_deref()),
             Request::Sasl { .. } => self.sasl = SaslIdentity::Unknown,
-            request => paths.extend(self.operation(request)),
+            request => paths.extend(self.translate_operation(request)),
         }
         paths
     }
 
-    fn lists<const N: usize>(&self, lists: [&mut Vec<String>; N]) {
+    fn translate_watch_lists<const N: usize>(&self, lists: [&mut Vec<String>; N]) {
         for path in lists.into_iter().flatten() {
             *path = self.mount.to_server(path).into_owned();
         }
     }
 
     /// Translates an operation on one node, and returns the client's path.
-    fn operation(&self, request: &mut Request) -> Option<String> {
+    fn translate_operation(&self, request: &mut Request) -> Option<String> {
         let (path, on_server) = match request {
             Request::Create { path, acl, flags, .. }
             | Request::Create2 { path, acl, flags, .. }
             | Request::CreateContainer { path, acl, flags, .. }
             | Request::CreateTtl { path, acl, flags, .. } => {
-                self.guard(acl);
+                self.sanitize_acl(acl);
                 let on_server =
                     create_flags::is_sequential(*flags).then(|| self.mount.prefix_to_server(path));
                 (path, on_server)
             }
             Request::SetAcl { path, acl, .. } => {
-                self.guard(acl);
+                self.sanitize_acl(acl);
                 (path, None)
             }
             // Servers refuse to delete their root.
@@ -99,21 +106,24 @@ impl Translation {
         Some(std::mem::replace(path, on_server))
     }
 
-    fn authenticate(&mut self, scheme: &str, secret: Option<&[u8]>) {
+    fn remember_identity(&mut self, scheme: &str, secret: Option<&[u8]>) {
         if !self.upstream.has_certificate() || matches!(scheme, "ip" | "x509") {
             return;
         }
         let id = digest_id(&String::from_utf8_lossy(secret.unwrap_or_default()));
-        let (max_count, max_length) = Self::MAX_IDENTITIES;
-        match self.identities.as_mut().filter(|_| scheme == "digest" && id.len() <= max_length) {
+        match self
+            .identities
+            .as_mut()
+            .filter(|_| scheme == "digest" && id.len() <= MAX_IDENTITY_BYTES)
+        {
             Some(known) if known.contains(&id) => {}
-            Some(known) if known.len() < max_count => known.push(id),
+            Some(known) if known.len() < MAX_IDENTITIES => known.push(id),
             _ => self.identities = None,
         }
     }
 
     /// Returns the schemes and ids for which an `auth` entry stands; none if the gateway cannot name them all.
-    fn own_identities(&self) -> Vec<(&str, &str)> {
+    fn client_identities(&self) -> Vec<(&str, &str)> {
         let Some(digests) = &self.identities else { return Vec::new() };
         let digests = digests.iter().map(|id| ("digest", id.as_str()));
         match &self.sasl {
@@ -126,34 +136,35 @@ impl Translation {
     /// Keeps the gateway's certificate out of an ACL, because all clients of the gateway present it.
     ///
     /// An ACL that cannot be stored safely becomes empty, so the servers reply `InvalidACL` in request order.
-    fn guard(&self, acl: &mut Option<Vec<Acl>>) {
+    fn sanitize_acl(&self, acl: &mut Option<Vec<Acl>>) {
         let Some(entries) = acl.as_mut().filter(|_| self.upstream.has_certificate()) else {
             return;
         };
-        let own = self.own_identities();
+        let identities = self.client_identities();
         let is_unsafe = |entry: &Acl| match entry.scheme.as_str() {
-            "auth" => own.is_empty(),
+            "auth" => identities.is_empty(),
             "x509" => self.upstream.may_be_own_subject(&entry.id),
             _ => false,
         };
         if entries.iter().any(is_unsafe) {
             return entries.clear();
         }
-        let mut guarded: Vec<Acl> = Vec::with_capacity(entries.len());
+        let mut sanitized: Vec<Acl> = Vec::with_capacity(entries.len());
         let mut expanded = std::collections::HashSet::new();
         for entry in entries.drain(..) {
             if entry.scheme != "auth" {
-                guarded.push(entry);
-            } else if expanded.insert(entry.perms & 31) {
+                sanitized.push(entry);
+            } else if expanded.insert(entry.perms & ALL_PERMISSIONS) {
+                // Each set of permissions is expanded once, so that repeated entries cannot inflate the request.
                 let of = |(scheme, id): &(&str, &str)| Acl {
                     perms: entry.perms,
                     scheme: (*scheme).into(),
                     id: (*id).into(),
                 };
-                guarded.extend(own.iter().map(of));
+                sanitized.extend(identities.iter().map(of));
             }
         }
-        *entries = guarded;
+        *entries = sanitized;
     }
 
     /// Appends the client's reply to a request for `op` on `paths`, with the header `xid` and `zxid`.
@@ -169,6 +180,7 @@ impl Translation {
         };
         let relay =
             |to| raw::put_reply_with(to, (xid, zxid, reply.code), |to| to.put_slice(&reply.body));
+        // A reply is decoded only if it may contain a path or describe the configuration node.
         match (op, paths.first().filter(|_| reply.code == ErrorCode::OK)) {
             (_, None) | (GetChildren | Delete | AddWatch, _) => relay(to),
             (Exists | GetData | SetData | GetAcl | SetAcl | GetChildren2, Some(path))
@@ -194,16 +206,16 @@ impl Translation {
         match &mut response {
             Response::Multi { results } | Response::MultiRead { results } => {
                 for (result, path) in results.0.iter_mut().zip(paths) {
-                    result.iter_mut().for_each(|response| self.result(response, path));
+                    result.iter_mut().for_each(|response| self.translate_result(response, path));
                 }
             }
-            response => paths.iter().for_each(|path| self.result(response, path)),
+            response => paths.iter().for_each(|path| self.translate_result(response, path)),
         }
         Ok(response)
     }
 
     /// Translates the result of an operation on the client's path `asked`.
-    fn result(&self, response: &mut Response, asked: &str) {
+    fn translate_result(&self, response: &mut Response, asked: &str) {
         let to_client = |path: &str| self.mount.to_client(self.mount.spelling(asked), path);
         match response {
             Response::Create { path }
@@ -225,8 +237,8 @@ impl Translation {
                 stat.data_length = 0
             }
             Response::GetEphemerals { paths } => {
-                let own = paths.iter().filter_map(|path| to_client(path));
-                *paths = own.filter(|path| path.starts_with(asked.trim())).collect();
+                let visible = paths.iter().filter_map(|path| to_client(path));
+                *paths = visible.filter(|path| path.starts_with(asked.trim())).collect();
             }
             _ => {}
         }

@@ -63,7 +63,12 @@ const MAX_LISTED_CHILDREN: i32 = 1000;
 const MAX_PIPELINED: usize = 32;
 
 /// The `czxid` and `ctime` of a node that identifies the tree of a cell. A wiped cell has another one.
+///
+/// Its `Debug` text goes into the tag, on which all gateways must agree, so it has to stay a tuple.
 type Anchor = (i64, i64);
+
+/// The link has broken or timed out, or its server has sent an unexpected reply.
+struct LinkFailed;
 
 /// What a link has found out about the history of its cell.
 #[derive(Clone)]
@@ -159,6 +164,7 @@ async fn serve(
     err
 }
 
+/// Moves the bytes of `link` and keeps its session alive, until it breaks or stays silent too long.
 async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infallible> {
     let shared = &upstream.shared;
     let settings = &upstream.settings;
@@ -215,6 +221,7 @@ async fn until_unlisted(host: &str, mut remaining_hosts: watch::Receiver<Vec<Str
 async fn until_frozen(upstream: &Upstream, server: Option<SocketAddr>) {
     let Some(server) = server else { return std::future::pending().await };
     let is_silent = || upstream.shared.silence(Moment::now()) > SUSPICIOUS_SILENCE;
+    // The probe takes time, in which the server may reply after all.
     while !(is_silent() && upstream.dialer().has_better_than(server).await && is_silent()) {
         sleep(SUSPICIOUS_SILENCE / 4).await;
     }
@@ -232,6 +239,7 @@ async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connecte
     let session =
         last.and_then(|last| Some((last.session.session_id, last.session.passwd.0.as_deref()?)));
     let mut link = dial(session).await?;
+    // A server reports an expired session with the timeout 0.
     if session.is_some() && link.timeout().is_zero() {
         link = dial(None).await?;
     }
@@ -249,21 +257,21 @@ async fn connect(upstream: &Upstream, last: Option<&Lineage>) -> Result<Connecte
         }
         Ok(Ok(reply)) if reply.code == ErrorCode::OK => {
             let ready = prepare(upstream, link, reply.zxid, last).await;
-            let ready = ready.ok_or_else(|| failed("the server did not complete a read"))?;
+            let ready = ready.map_err(|LinkFailed| failed("the server did not complete a read"))?;
             Ok(Connected::Link(Box::new(ready)))
         }
         _ => Err(failed("the server did not complete a sync")),
     }
 }
 
-/// Makes `link`, whose server has reached `zxid`, the successor of the `last` one. Returns `None` if the link fails.
+/// Makes `link`, whose server has reached `zxid`, the successor of the `last` one.
 async fn prepare(
     upstream: &Upstream,
     mut link: ServerLink,
     mut zxid: i64,
     last: Option<&Lineage>,
-) -> Option<ReadyLink> {
-    let session = link.session()?;
+) -> Result<ReadyLink, LinkFailed> {
+    let session = link.session().ok_or(LinkFailed)?;
     let known = upstream.shared.last_transaction();
     let is_behind = zxid < known;
     // An in-memory server that has restarted gives out the same ids again.
@@ -296,15 +304,7 @@ async fn prepare(
         .down_since()
         .is_some_and(|it| it.elapsed() > upstream.settings.max_timeout);
     if is_same_tree && !is_late {
-        let watches = upstream.shared.with_cache(|cache| cache.armed_watches());
-        let mut requests = watches.into_requests(known);
-        // Nodes may change between the requests. All their events come before the reply to this one.
-        requests.push(Request::Sync { path: "/".into() });
-        for batch in requests.chunks(MAX_PIPELINED) {
-            for reply in timeout(DEFAULT_TIMEOUT, link.call_all(batch)).await.ok()?.ok()? {
-                zxid = zxid.max((reply.code == ErrorCode::OK).then_some(reply.zxid)?);
-            }
-        }
+        zxid = restore_watches(upstream, &mut link, known, zxid).await?;
     } else if last.is_some() && !is_same_tree {
         upstream.warn("it may have been restored or wiped, so its readers are disconnected");
     }
@@ -315,44 +315,72 @@ async fn prepare(
         Some(_) if is_late => Continuity::Fresh,
         Some(_) => Continuity::Restored(missed),
     };
-    Some(ReadyLink { link, zxid, lineage, continuity })
+    Ok(ReadyLink { link, zxid, lineage, continuity })
 }
 
-/// Returns the reply to `request`; `None` if the link fails.
-async fn call(link: &mut ServerLink, request: &Request) -> Option<RawReply> {
-    timeout(DEFAULT_TIMEOUT, link.call(request)).await.ok()?.ok()
+/// Sets the watches of the cache on `link`, which then gets the events after the zxid `known`.
+///
+/// Returns the zxid that the link has reached afterwards, which is at least `zxid`.
+async fn restore_watches(
+    upstream: &Upstream,
+    link: &mut ServerLink,
+    known: i64,
+    mut zxid: i64,
+) -> Result<i64, LinkFailed> {
+    let watches = upstream.shared.with_cache(|cache| cache.armed_watches());
+    let mut requests = watches.into_requests(known);
+    // Nodes may change between the requests. All their events come before the reply to this one.
+    requests.push(Request::Sync { path: "/".into() });
+    for batch in requests.chunks(MAX_PIPELINED) {
+        let Ok(Ok(replies)) = timeout(DEFAULT_TIMEOUT, link.call_all(batch)).await else {
+            return Err(LinkFailed);
+        };
+        for reply in replies {
+            if reply.code != ErrorCode::OK {
+                return Err(LinkFailed);
+            }
+            zxid = zxid.max(reply.zxid);
+        }
+    }
+    Ok(zxid)
+}
+
+/// Returns the reply to `request`.
+async fn call(link: &mut ServerLink, request: &Request) -> Result<RawReply, LinkFailed> {
+    timeout(DEFAULT_TIMEOUT, link.call(request)).await.ok().and_then(Result::ok).ok_or(LinkFailed)
 }
 
 /// Reads the anchor of the cell, if it has one: its root, or else its first persistent child by name.
-///
-/// Returns `None` if the link fails.
-async fn read_anchor(upstream: &Upstream, link: &mut ServerLink) -> Option<Option<Anchor>> {
+async fn read_anchor(
+    upstream: &Upstream,
+    link: &mut ServerLink,
+) -> Result<Option<Anchor>, LinkFailed> {
     let exists = |path| Request::Exists { path, watch: false };
     let stat_of = |reply: RawReply| reply.split_stat().ok().map(|(_, stat)| stat);
     // A server's built-in nodes have the `ctime` 0.
     let anchor_of =
         |stat: Stat| (stat.ctime != 0 && !stat.is_ephemeral()).then_some((stat.czxid, stat.ctime));
     let path = upstream.as_root.to_server("/").into_owned();
-    let Some(root) = stat_of(call(link, &exists(path.clone())).await?) else { return Some(None) };
+    let Some(root) = stat_of(call(link, &exists(path.clone())).await?) else { return Ok(None) };
     if root.ctime != 0 || root.num_children > MAX_LISTED_CHILDREN {
-        return Some(anchor_of(root));
+        return Ok(anchor_of(root));
     }
     let listed = call(link, &Request::GetChildren { path, watch: false }).await?;
     let Ok(Response::GetChildren { mut children }) = listed.decode(OpCode::GetChildren) else {
-        return Some(None);
+        return Ok(None);
     };
     children.sort_unstable();
     for name in children.iter().take(MAX_ANCHOR_CANDIDATES) {
         let path = upstream.as_root.to_server(&format!("/{name}")).into_owned();
         if let Some(anchor) = stat_of(call(link, &exists(path)).await?).and_then(anchor_of) {
-            return Some(Some(anchor));
+            return Ok(Some(anchor));
         }
     }
-    Some(None)
+    Ok(None)
 }
 
-/// Waits until the root is usable. Returns `None` if the link fails.
-async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
+/// Waits until the root is usable.
+async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Result<(), LinkFailed> {
     let pause = ROOT_POLL_INTERVAL.min(link.timeout() / 3);
     let root = upstream.below_chroot(upstream.config.mount().to().as_str());
     let exists = Request::Exists { path: root, watch: false };
@@ -362,11 +390,11 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
         match found.code {
             ErrorCode::OK | ErrorCode::NO_AUTH => break,
             ErrorCode::NO_NODE => {}
-            _ => return None,
+            _ => return Err(LinkFailed),
         }
         let listed = call(link, &list).await?;
         let zk = call(link, &zk_exists).await?;
-        let top_level = top_level_of(&listed, &zk)?;
+        let top_level = top_level_of(&listed, &zk).ok_or(LinkFailed)?;
         let Some(why) = upstream.config.explain_missing_root(&top_level) else {
             for create in upstream.root_recreates() {
                 call(link, &create).await?;
@@ -379,7 +407,7 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Option<()> {
         sleep(pause).await;
     }
     upstream.set_root_state(RootState::Usable);
-    Some(())
+    Ok(())
 }
 
 /// Probes a cell without a shared link for a while. Returns whether it was up all the time.
