@@ -111,8 +111,9 @@ fn check_directory(report: &mut Report, files: SavedFiles<'_>, options: &CheckOp
         Consistency::At(points) => points.first().map(|(_, zxid)| *zxid),
         _ => None,
     });
-    let (mut findings, gap) = startup::check(files.name, log_dir, files.config, last_zxid);
-    report.checks.record(Check::WillNotStart, gap);
+    let (mut findings, why_unchecked) =
+        startup::check(files.name, log_dir, files.config, last_zxid);
+    report.checks.record(Check::WillNotStart, why_unchecked);
     for (check, result) in [
         (
             Check::LogsOnlyGrow,

@@ -116,7 +116,7 @@ fn without_version(directory: &Path) -> &Path {
 struct Obstacles {
     findings: Vec<Finding>,
     /// Why there may be more.
-    gap: Option<String>,
+    why_unchecked: Option<String>,
 }
 
 /// Returns what would stop a server on `directory`, whose tree ends at `last_zxid`, and why there may be more.
@@ -127,8 +127,8 @@ pub(super) fn check(
     last_zxid: Option<i64>,
 ) -> (Vec<Finding>, Option<String>) {
     let directory = without_version(directory);
-    let gap = config.and_then(|it| it.dynamic_problem.clone());
-    let mut obstacles = Obstacles { findings: Vec::new(), gap };
+    let why_unchecked = config.and_then(|it| it.dynamic_problem.clone());
+    let mut obstacles = Obstacles { findings: Vec::new(), why_unchecked };
     obstacles.check_places(directory, without_version(log_dir));
     obstacles.check_writable(directory);
     obstacles.check_writable(log_dir);
@@ -146,7 +146,7 @@ pub(super) fn check(
         obstacles.check_id(directory, config);
         obstacles.check_epochs(&directory.join("version-2"), last_zxid);
     }
-    (obstacles.findings, obstacles.gap)
+    (obstacles.findings, obstacles.why_unchecked)
 }
 
 /// Whether `directory` can be listed, and has no files of this `kind`.
@@ -165,7 +165,7 @@ impl Obstacles {
             Ok(text) => text,
             Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
             Err(err) => {
-                self.gap = Some(format!("{} cannot be read: {err}", file.display()));
+                self.why_unchecked = Some(format!("{} cannot be read: {err}", file.display()));
                 return None;
             }
         };
@@ -183,7 +183,7 @@ impl Obstacles {
         let store = if store.exists() { store.as_path() } else { directory };
         if zkcells_os::files::is_read_only(store) {
             let store = store.display();
-            self.gap =
+            self.why_unchecked =
                 Some(format!("{store} is read-only here; check that the server can write it"));
         }
     }
@@ -208,7 +208,7 @@ impl Obstacles {
         let id = self.number_in(&file, advice).map(i64::cast_unsigned);
         match (config, id) {
             (None, _) if !file.exists() => {
-                self.gap = Some(
+                self.why_unchecked = Some(
                     "there is no myid, which a member needs; pass zoo.cfg to --offline".into(),
                 );
             }
@@ -234,7 +234,7 @@ impl Obstacles {
         let current = self.number_in(&current_file, advice);
         let accepted = self.number_in(&accepted_file, advice);
         let Some(logged) = last_zxid.map(epoch_of) else {
-            self.gap =
+            self.why_unchecked =
                 Some("the last transaction is unknown, so the epochs were not compared".into());
             return;
         };
@@ -292,9 +292,9 @@ mod tests {
         )
         .unwrap();
         let config = ServerConfig::of_directory(&data.join("version-2")).unwrap();
-        let (findings, gap) =
+        let (findings, why_unchecked) =
             check(&data, config.log_dir.as_ref().unwrap(), Some(&config), Some(5 << 32));
-        assert_eq!(gap, None);
+        assert_eq!(why_unchecked, None);
         findings.into_iter().map(|it| it.evidence).collect()
     }
 

@@ -12,12 +12,12 @@ use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind};
 use zkcells_wire::membership::Membership;
 
-use crate::members::gaps::{NEEDS_FILES, NO_VIEW_OF_PEERS, WORD_TIMED_OUT};
 use crate::members::judge::{NO_MEMBERSHIP, OUTNUMBERED, address_conflict};
 use crate::members::observed::{Observed, epoch_of, has_opened, parse};
 use crate::members::pace::Pace;
 use crate::members::roster::Roster;
 use crate::members::survey::{Surveyed, survey};
+use crate::members::unchecked::{NEEDS_FILES, NO_VIEW_OF_PEERS, WORD_TIMED_OUT};
 use crate::members::words::{FLUSHES, WordReply};
 use crate::model::text::{grouped, listed};
 use crate::model::{
@@ -232,7 +232,7 @@ impl Proof {
     ) -> Result<Proof, MemberError> {
         if !options.checks.wants(Check::TreesDiffer)
             || self.indexes.len() < 2
-            || self.tree_gap().is_none()
+            || self.why_tree_unchecked().is_none()
         {
             return Ok(self);
         }
@@ -276,8 +276,8 @@ impl Proof {
         let compared = trees.groups.concat();
         // Private or busy nodes are only unchecked, because a refusal would make operators skip the other nodes, too.
         let lacks_member = self.indexes.keys().any(|id| !compared.contains(id));
-        match self.tree_gap().filter(|_| lacks_member) {
-            Some(gap) => Err(self.uncompared(&format!("{gap}, or allow hash"))),
+        match self.why_tree_unchecked().filter(|_| lacks_member) {
+            Some(why) => Err(self.uncompared(&format!("{why}, or allow hash"))),
             None => Ok(()),
         }
     }
@@ -293,11 +293,11 @@ impl Proof {
     }
 
     /// Returns why the tree of a member that commits is unchecked.
-    fn tree_gap(&self) -> Option<String> {
+    fn why_tree_unchecked(&self) -> Option<String> {
         let survey = &self.surveyed.survey;
         let roster = Roster::of(survey);
         let mut committing = roster.rows.iter().filter(|row| row.commits());
-        committing.find_map(|row| survey.gap(Check::TreesDiffer, row))
+        committing.find_map(|row| survey.why_unchecked(Check::TreesDiffer, row))
     }
 
     /// Returns the member that `name` stands for: an id, an address or a host.
@@ -461,7 +461,7 @@ impl Proof {
         let roster = Roster::of(survey);
         let mut rows =
             roster.rows.iter().filter(|row| row.status.id.is_some_and(|id| ids.contains(&id)));
-        self.checks.record(check, rows.find_map(|row| survey.gap(check, row)));
+        self.checks.record(check, rows.find_map(|row| survey.why_unchecked(check, row)));
     }
 
     /// Returns what the gate could not check. With strict options, that is an error.

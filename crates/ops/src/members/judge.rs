@@ -7,9 +7,9 @@ use zkcells_wire::membership::Membership;
 use zkcells_wire::parse_version;
 use zkcells_wire::rules::has_create2_in_multi;
 
-use super::gaps::NO_VIEW_OF_PEERS;
 use super::observed::{Observed, PortState, Resumption, Survey};
 use super::roster::{Roster, Row};
+use super::unchecked::NO_VIEW_OF_PEERS;
 use super::words::{FLUSHES, PROPERTIES, SETTINGS};
 use crate::model::text::{counted, grouped, listed, rough, share};
 use crate::model::{
@@ -147,16 +147,16 @@ impl Judge<'_> {
     fn record_gaps(&mut self) {
         let picture = self.why_incomplete();
         for check in SURVEY_CHECKS {
-            let gap = match check {
+            let why_unchecked = match check {
                 Check::NoQuorum if self.commits() || self.lacks_quorum() => None,
                 Check::NoQuorum => picture.clone(),
                 Check::Configuration => None,
                 _ if !self.commits() => Some(NO_SERVER.into()),
                 Check::Reservation => None,
                 _ if check <= Check::StaleConnectString && picture.is_some() => picture.clone(),
-                _ => self.roster.rows.iter().find_map(|row| self.survey.gap(check, row)),
+                _ => self.roster.rows.iter().find_map(|row| self.survey.why_unchecked(check, row)),
             };
-            self.report.checks.record(check, gap);
+            self.report.checks.record(check, why_unchecked);
         }
     }
 

@@ -1,7 +1,6 @@
 //! The members of ensembles: probes them (`words`, `survey`, `ports`, `trees`), records the replies (`observed`), and
-//! draws conclusions (`roster`, `gaps`, `judge`).
+//! draws conclusions (`roster`, `unchecked`, `judge`).
 
-pub(crate) mod gaps;
 pub(crate) mod judge;
 pub(crate) mod observed;
 pub(crate) mod pace;
@@ -13,6 +12,7 @@ pub(crate) mod survey;
 pub(crate) mod tests;
 mod traffic;
 pub(crate) mod trees;
+pub(crate) mod unchecked;
 pub(crate) mod words;
 
 use futures::stream::{self, StreamExt as _};

@@ -68,7 +68,8 @@ pub(crate) struct TreeComparison {
     /// The first difference that was found.
     pub(crate) difference: Option<String>,
     /// Why some nodes or members were not compared.
-    pub(crate) gap: Option<String>,
+    #[serde(rename = "gap")]
+    pub(crate) why_unchecked: Option<String>,
 }
 
 /// Why an address was asked.

@@ -105,9 +105,12 @@ impl Surveyed {
                     Ok(Comparison::Equal) => group.ids.push(id),
                     Ok(Comparison::Partial(why)) => {
                         group.ids.push(id);
-                        result.gap.get_or_insert(why);
+                        result.why_unchecked.get_or_insert(why);
                     }
-                    Err(err) => result.gap = Some(format!("{status} could not be compared: {err}")),
+                    Err(err) => {
+                        result.why_unchecked =
+                            Some(format!("{status} could not be compared: {err}"))
+                    }
                 }
                 continue 'members;
             }

@@ -56,9 +56,9 @@ impl Checklist {
         }
     }
 
-    /// Completes `check`, or leaves it with the reason `gap`.
-    pub(crate) fn record(&mut self, check: Check, gap: Option<String>) {
-        match gap {
+    /// Completes `check`, unless there is a reason to leave it unchecked.
+    pub(crate) fn record(&mut self, check: Check, why_unchecked: Option<String>) {
+        match why_unchecked {
             None => self.complete(&[check]),
             Some(reason) => self.leave(&[check], &reason),
         }

@@ -22,7 +22,7 @@ pub(crate) const NEEDS_FILES: &str =
 
 impl Survey {
     /// Returns why `check` cannot be made for `row`. A server that is known to be out of order has its own finding.
-    pub(crate) fn gap(&self, check: Check, row: &Row<'_>) -> Option<String> {
+    pub(crate) fn why_unchecked(&self, check: Check, row: &Row<'_>) -> Option<String> {
         if row.status.state == MemberState::Unchecked {
             return Some(row.status.with_problem());
         }
@@ -33,12 +33,12 @@ impl Survey {
         let SurveyEntry { index, observed: server } = row.seen.filter(|_| row.commits())?;
         let is_alone = server.first().mode == Some("standalone");
         let reason = if server.has_timed_out { WORD_TIMED_OUT } else { WORD_REFUSED };
-        let word = |is_known: bool| (!is_known).then(|| reason.to_string());
-        let metric = |is_known: bool| match server.metrics {
+        let needs_word = |is_known: bool| (!is_known).then(|| reason.to_string());
+        let needs_metric = |is_known: bool| match server.metrics {
             Some(_) if !is_known => {
                 Some("the reply to mntr lacks a metric that this check needs".into())
             }
-            _ => word(is_known),
+            _ => needs_word(is_known),
         };
         match check {
             Check::NotOneEnsemble if server.resumption.is_some() => None,
@@ -54,17 +54,17 @@ impl Survey {
             {
                 None
             }
-            Check::TreesDiffer => self.tree_gap(row, server),
-            Check::DiskStalled => metric(server.growth(FLUSHES).is_some()),
-            Check::FrequentElections => metric(server.metric("looking_count").is_some()),
-            Check::SettingsDiffer => word(server.settings.is_some()),
-            Check::ConfigsDiffer => word(server.membership().is_some()),
-            Check::PeerPort if row.is_voter() => self.port_gap(row),
+            Check::TreesDiffer => self.why_tree_unchecked(row, server),
+            Check::DiskStalled => needs_metric(server.growth(FLUSHES).is_some()),
+            Check::FrequentElections => needs_metric(server.metric("looking_count").is_some()),
+            Check::SettingsDiffer => needs_word(server.settings.is_some()),
+            Check::ConfigsDiffer => needs_word(server.membership().is_some()),
+            Check::PeerPort if row.is_voter() => self.why_ports_unchecked(row),
             Check::ConnectionsNearLimit => {
-                word(server.connections.is_some() && server.settings.is_some())
+                needs_word(server.connections.is_some() && server.settings.is_some())
             }
-            Check::BusyClient => word(server.connections.is_some())
-                .or(metric(server.metric("watch_count").is_some())),
+            Check::BusyClient => needs_word(server.connections.is_some())
+                .or(needs_metric(server.metric("watch_count").is_some())),
             Check::UnsafeSetting if server.properties.is_none() => {
                 Some("only the admin server shows all settings; pass --admin-port".into())
             }
@@ -72,11 +72,11 @@ impl Survey {
         }
     }
 
-    fn tree_gap(&self, row: &Row<'_>, server: &Observed) -> Option<String> {
+    fn why_tree_unchecked(&self, row: &Row<'_>, server: &Observed) -> Option<String> {
         if let Some(trees) = &self.trees {
             let is_compared = trees.groups.iter().flatten().any(|id| row.status.id == Some(*id));
             return trees
-                .gap
+                .why_unchecked
                 .clone()
                 .or((!is_compared).then(|| format!("{} was not compared", row.status)));
         }
@@ -115,7 +115,7 @@ impl Survey {
         first.keys().rev().copied().find(|zxid| others.iter().all(|it| it.contains_key(zxid)))
     }
 
-    fn port_gap(&self, row: &Row<'_>) -> Option<String> {
+    fn why_ports_unchecked(&self, row: &Row<'_>) -> Option<String> {
         let ports = self.peer_ports.get(&row.status.id?);
         // A proxy accepts connections for each follower, whether or not the port behind it is free.
         if ports.is_some_and(|it| it.quorum == Some(PortState::Open))
