@@ -111,7 +111,7 @@ fn check_directory(report: &mut Report, files: SavedFiles<'_>, options: &CheckOp
         Consistency::At(points) => points.first().map(|(_, zxid)| *zxid),
         _ => None,
     });
-    let (mut findings, why_unchecked) =
+    let startup::Obstacles { mut findings, why_unchecked } =
         startup::check(files.name, log_dir, files.config, last_zxid);
     report.checks.record(Check::WillNotStart, why_unchecked);
     for (check, result) in [

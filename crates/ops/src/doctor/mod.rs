@@ -232,7 +232,7 @@ impl<'a> Exam<'a> {
             if let Some((before, after)) =
                 before.zip(after).filter(|(one, other)| epoch_of(*one) == epoch_of(*other))
             {
-                let left = u64::from(!(after as u32));
+                let left = u64::from(u32::MAX - after as u32);
                 finding = finding.with_forecast(left, after.abs_diff(before), start.elapsed());
             }
         }
@@ -293,6 +293,7 @@ impl<'a> Exam<'a> {
         let connected = if self.has_servers() {
             let roster = Roster::of(&self.surveyed.survey);
             let usable = roster.rows.iter().filter(|row| row.commits());
+            // The scan is a load, so it prefers a healthy member, and among those a follower.
             let row = usable.min_by_key(|row| {
                 (row.status.state != MemberState::Ok, row.status.role == Some(Role::Leader))
             });
@@ -328,19 +329,7 @@ impl<'a> Exam<'a> {
             }
             return Ok(());
         }
-        let name = &target.config.name;
-        if target.config.mount().to().is_root()
-            && !target.top.is_root()
-            && let Ok(Some(_)) = conn.exists(root.child("zk").child(name.as_str())).await
-        {
-            let evidence = format!(
-                "its root is /, but it also has /zk/{name}, where clients without that root keep their nodes and locks"
-            );
-            let finding =
-                Finding::new(Check::Configuration, evidence).with_severity(Severity::Warning);
-            self.report
-                .add(finding.with_advice("give the cell the same root on all hosts"), options);
-        }
+        self.check_second_root(conn, &root, target).await;
         let to_shown = Rebase::new(root, target.top.clone());
         let roots: Vec<_> =
             target.subtrees.iter().filter_map(|path| to_shown.inverse().apply(path)).collect();
@@ -384,6 +373,23 @@ impl<'a> Exam<'a> {
         }
         checks.finish(TreeAge::Live).await;
         Ok(())
+    }
+
+    /// Warns if clients seem to use the cell with two different roots.
+    async fn check_second_root(&mut self, conn: &dyn Conn, root: &ZkPath, target: &Target) {
+        let name = &target.config.name;
+        if target.config.mount().to().is_root()
+            && !target.top.is_root()
+            && let Ok(Some(_)) = conn.exists(root.child("zk").child(name.as_str())).await
+        {
+            let evidence = format!(
+                "its root is /, but it also has /zk/{name}, where clients without that root keep their nodes and locks"
+            );
+            let finding =
+                Finding::new(Check::Configuration, evidence).with_severity(Severity::Warning);
+            self.report
+                .add(finding.with_advice("give the cell the same root on all hosts"), self.options);
+        }
     }
 
     fn enforcement(&self) -> Enforcement {

@@ -36,6 +36,8 @@ pub(super) const NEED_NODES: [Check; 9] = [
 const LISTING_OVERHEAD: u64 = 16 + 4 + 68;
 /// The bytes with which the protocol states the length of a string.
 const LENGTH_BYTES: u64 = 4;
+/// The length of the suffix of a sequential node.
+const SEQUENCE_DIGITS: usize = 10;
 /// The most contenders of one lock whose names are compared.
 const MAX_CONTENDERS: usize = 100_000;
 /// The most copies of mirrors whose status is read.
@@ -58,7 +60,7 @@ struct Directory {
 }
 
 /// The ephemeral nodes of one session.
-pub(super) struct Owned {
+pub(super) struct SessionNodes {
     pub(super) first: ZkPath,
     pub(super) count: u64,
     path_bytes: u64,
@@ -71,7 +73,7 @@ pub(super) struct NodeChecks<'a> {
     pub(super) conn: &'a dyn Conn,
     /// Maps paths on the servers to the paths of findings.
     pub(super) to_shown: Rebase,
-    pub(super) sessions: HashMap<i64, Owned>,
+    pub(super) sessions: HashMap<i64, SessionNodes>,
     max_request: u64,
     /// The time in milliseconds since 1970 from which a node counts as recent.
     recent_since: i64,
@@ -82,7 +84,13 @@ pub(super) struct NodeChecks<'a> {
     persistent_contenders: Vec<ZkPath>,
     /// The copies of mirrors.
     copies: BTreeSet<ZkPath>,
-    unreadable: Option<(u64, Error)>,
+    unreadable: Option<Unreadable>,
+}
+
+/// The subtrees that could not be read.
+struct Unreadable {
+    count: u64,
+    first_error: Error,
 }
 
 impl<'a> NodeChecks<'a> {
@@ -127,7 +135,7 @@ impl<'a> NodeChecks<'a> {
                 if let Ok(path) = ZkPath::new(err.path()) {
                     self.count_child(&path);
                 }
-                self.unreadable.get_or_insert((0, err)).0 += 1;
+                self.unreadable.get_or_insert(Unreadable { count: 0, first_error: err }).count += 1;
                 return false;
             }
         };
@@ -136,7 +144,7 @@ impl<'a> NodeChecks<'a> {
         self.measure(&path, Gauge::Version, used_versions, max_versions);
         self.measure(&path, Gauge::Sequence, stat.next_sequence().into(), MAX_COUNTER);
         self.measure(&path, Gauge::Data, stat.data_length.unsigned_abs().into(), self.max_request);
-        let is_contender = path.name().len() > 10 && is_contender(&path);
+        let is_contender = path.name().len() > SEQUENCE_DIGITS && is_contender(&path);
         if (is_contender || (stat.is_ephemeral() && NodeKind::may_block_lock(path.name())))
             && let Some(lock) =
                 self.ancestors.last_mut().filter(|it| it.contenders.len() < MAX_CONTENDERS)
@@ -215,7 +223,7 @@ impl<'a> NodeChecks<'a> {
     }
 
     fn count_ephemeral(&mut self, path: &ZkPath, stat: &Stat) {
-        let new = || Owned { first: path.clone(), count: 0, path_bytes: 0, recent_bytes: 0 };
+        let new = || SessionNodes { first: path.clone(), count: 0, path_bytes: 0, recent_bytes: 0 };
         let owned = self.sessions.entry(stat.ephemeral_owner).or_insert_with(new);
         let bytes = LENGTH_BYTES + path.as_str().len() as u64;
         owned.count += 1;
@@ -326,7 +334,9 @@ impl<'a> NodeChecks<'a> {
 
     /// Reports the nodes of a session that no longer exists.
     pub(super) fn add_abandoned(&mut self, session: i64) {
-        let Some(Owned { first, count, .. }) = self.sessions.remove(&session) else { return };
+        let Some(SessionNodes { first, count, .. }) = self.sessions.remove(&session) else {
+            return;
+        };
         let evidence = format!(
             "its session {session:#x} no longer exists, but still owns {}",
             counted(count, "node")
@@ -341,6 +351,13 @@ impl<'a> NodeChecks<'a> {
         }
         self.check_suspects().await;
         self.check_copies(age).await;
+        self.report_large_sessions(age);
+        self.report_near_limits(age).await;
+        self.report_unreadable();
+    }
+
+    /// Reports the sessions whose ephemeral paths together come near the size limit of a request, largest first.
+    fn report_large_sessions(&mut self, age: TreeAge) {
         let mut sessions: Vec<_> = self
             .sessions
             .drain()
@@ -365,14 +382,21 @@ impl<'a> NodeChecks<'a> {
             }
             self.add(finding, &owned.first);
         }
+    }
+
+    async fn report_near_limits(&mut self, age: TreeAge) {
         let near_limits: Vec<NearLimit> =
             std::mem::take(&mut self.near_limits).into_values().flatten().collect();
         let live = (age == TreeAge::Live).then_some(self.conn);
-        let looks: Vec<_> = near_limits.iter().map(|near_limit| near_limit.finding(live)).collect();
-        for (near_limit, finding) in near_limits.iter().zip(join_all(looks).await) {
+        let findings: Vec<_> =
+            near_limits.iter().map(|near_limit| near_limit.finding(live)).collect();
+        for (near_limit, finding) in near_limits.iter().zip(join_all(findings).await) {
             self.add(finding, &near_limit.path);
         }
-        if let Some((count, err)) = self.unreadable.take() {
+    }
+
+    fn report_unreadable(&mut self) {
+        if let Some(Unreadable { count, first_error: err }) = self.unreadable.take() {
             let path = ZkPath::new(err.path()).map(|path| self.shown(&path));
             let first = path.map_or_else(|_| err.path().into(), |path| path.to_string());
             let reason =

@@ -12,10 +12,28 @@ pub(super) const NEED_QUOTAS: [Check; 2] = [Check::QuotaNearLimit, Check::QuotaN
 
 const QUOTAS: &str = "/zookeeper/quota";
 
-/// The field of the usage, the fields of its hard and its soft limit, and the units of both.
-const LIMITS: [(&str, [(&str, &str); 2]); 2] = [
-    ("count", [("countHardLimit", "nodes of its quota"), ("count", "nodes of its soft quota")]),
-    ("bytes", [("byteHardLimit", "bytes of its quota"), ("bytes", "bytes of its soft quota")]),
+/// What a quota can limit: its fields in the quota's nodes, and its units in findings.
+struct Resource {
+    /// The name of both the usage and the soft limit.
+    field: &'static str,
+    hard_field: &'static str,
+    hard_unit: &'static str,
+    soft_unit: &'static str,
+}
+
+const RESOURCES: [Resource; 2] = [
+    Resource {
+        field: "count",
+        hard_field: "countHardLimit",
+        hard_unit: "nodes of its quota",
+        soft_unit: "nodes of its soft quota",
+    },
+    Resource {
+        field: "bytes",
+        hard_field: "byteHardLimit",
+        hard_unit: "bytes of its quota",
+        soft_unit: "bytes of its soft quota",
+    },
 ];
 
 /// What is known about `enforceQuota`.
@@ -45,6 +63,7 @@ pub(super) async fn check(checks: &mut NodeChecks<'_>, roots: &[ZkPath], enforce
         else {
             continue;
         };
+        // The quota of `/a` is stored in `/zookeeper/quota/a`.
         let node =
             directory.components().skip(2).fold(ZkPath::root(), |path, name| path.child(name));
         if !roots.iter().any(|root| node.is_in(root) || root.is_in(&node)) {
@@ -79,10 +98,10 @@ async fn check_one(
     let mut has_hard_limit = false;
     let mut has_soft_limit = false;
     let mut is_used_up = false;
-    for (field, [(hard, hard_unit), (soft, soft_unit)]) in LIMITS {
+    for Resource { field, hard_field, hard_unit, soft_unit } in RESOURCES {
         let used = number(usage, field).unwrap_or_default();
-        let hard = number(limits, hard);
-        let soft = number(limits, soft);
+        let hard = number(limits, hard_field);
+        let soft = number(limits, field);
         has_hard_limit |= hard.is_some();
         has_soft_limit |= soft.is_some();
         is_used_up |= hard.is_some_and(|limit| used >= limit);
@@ -160,6 +179,7 @@ async fn try_to_exceed(conn: &dyn Conn, probe: &ZkPath) -> Enforcement {
         .check(probe.child("missing"), Version::Any);
     match conn.multi(steps).await {
         Err(err) if err.kind() == ErrorKind::QuotaExceeded => Enforcement::On,
+        // Only the second step has failed, so the server has accepted the create.
         Err(err) if err.index() == Some(1) => Enforcement::Off,
         _ => Enforcement::Unknown,
     }

@@ -108,15 +108,16 @@ fn read_text(file: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// Accepts the `version-2` directory, in which a server keeps its files, in place of its parent.
 fn without_version(directory: &Path) -> &Path {
     directory.parent().filter(|_| directory.ends_with("version-2")).unwrap_or(directory)
 }
 
 /// The reasons for which a server would not start.
-struct Obstacles {
-    findings: Vec<Finding>,
+pub(super) struct Obstacles {
+    pub(super) findings: Vec<Finding>,
     /// Why there may be more.
-    why_unchecked: Option<String>,
+    pub(super) why_unchecked: Option<String>,
 }
 
 /// Returns what would stop a server on `directory`, whose tree ends at `last_zxid`, and why there may be more.
@@ -125,7 +126,7 @@ pub(super) fn check(
     log_dir: &Path,
     config: Option<&ServerConfig>,
     last_zxid: Option<i64>,
-) -> (Vec<Finding>, Option<String>) {
+) -> Obstacles {
     let directory = without_version(directory);
     let why_unchecked = config.and_then(|it| it.dynamic_problem.clone());
     let mut obstacles = Obstacles { findings: Vec::new(), why_unchecked };
@@ -146,7 +147,7 @@ pub(super) fn check(
         obstacles.check_id(directory, config);
         obstacles.check_epochs(&directory.join("version-2"), last_zxid);
     }
-    (obstacles.findings, obstacles.why_unchecked)
+    obstacles
 }
 
 /// Whether `directory` can be listed, and has no files of this `kind`.
@@ -292,7 +293,7 @@ mod tests {
         )
         .unwrap();
         let config = ServerConfig::of_directory(&data.join("version-2")).unwrap();
-        let (findings, why_unchecked) =
+        let Obstacles { findings, why_unchecked } =
             check(&data, config.log_dir.as_ref().unwrap(), Some(&config), Some(5 << 32));
         assert_eq!(why_unchecked, None);
         findings.into_iter().map(|it| it.evidence).collect()
