@@ -14,6 +14,9 @@ use zkcells::{Node, ZkPath};
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
 
+/// The depth of a name that lies between a node and its parent, as `b` does for the node `a.b`.
+const BETWEEN_NODES: usize = 0;
+
 /// The entries of all cells by name. Names are relative to the zone and in lower case; the apex is empty.
 #[derive(Default)]
 pub(super) struct Index(HashMap<Box<str>, Vec<NameSource>>);
@@ -23,7 +26,7 @@ pub(super) struct NameSource {
     pub(super) cell: usize,
     generation: u32,
     path: ZkPath,
-    /// The number of nodes from the root to the node that has this name; 0 if the name lies between nodes.
+    /// The number of nodes from the root to the node that has this name, or [`BETWEEN_NODES`].
     depth: usize,
     /// The labels that lead from this name to the node, if the node is a member of the name.
     pub(super) member: Option<Box<str>>,
@@ -90,7 +93,7 @@ impl Index {
         if let Some(own) = names.next() {
             add(own, depth, None, &service.entries);
         }
-        names.for_each(|between| add(between, 0, None, &[]));
+        names.for_each(|between| add(between, BETWEEN_NODES, None, &[]));
     }
 
     /// Removes the node at `path`, also from the members of its parent.

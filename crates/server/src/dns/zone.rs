@@ -139,6 +139,13 @@ pub enum Kind {
     Other,
 }
 
+impl Kind {
+    /// Whether a query of this type asks for records of the type `other`.
+    fn includes(self, other: Kind) -> bool {
+        self == other || self == Kind::Any
+    }
+}
+
 /// The answer to a DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -357,6 +364,7 @@ impl ZoneData {
             None => false,
         };
         let is_hidden = names.cells.iter().any(|cell| cell.unreadable.contains(&key));
+        // Resolvers cache a negative answer, so a name is denied only if no cell can have it.
         let not_found = if !is_hidden && names.cells.iter().all(is_usable) {
             Answer::NoName
         } else {
@@ -369,66 +377,40 @@ impl ZoneData {
         if !is_apex && sources.clone().next().is_none() {
             return not_found;
         }
-        let entries: Vec<(Option<&str>, &ServiceEntry)> = sources
-            .flat_map(|source| source.entries.iter().map(|entry| (source.member.as_deref(), entry)))
+        let entries: Vec<NamedEntry<'_>> = sources
+            .flat_map(|source| {
+                let member = source.member.as_deref();
+                source.entries.iter().map(move |entry| NamedEntry { member, entry })
+            })
             .collect();
         if is_hidden && !is_apex && entries.is_empty() {
             return Answer::Unknown;
         }
-        let ttl = |entry: &ServiceEntry| entry.ttl.unwrap_or(TTL);
         let mut records = Vec::new();
         match service_labels[..] {
             [] => {
-                let has = |one| kind == one || kind == Kind::Any;
                 if is_apex {
-                    if has(Kind::Ns) {
+                    if kind.includes(Kind::Ns) {
                         let data = RecordData::Ns(self.options.server.clone());
                         records.push(Record { ttl: TTL, data });
                     }
                 } else if !matches!(kind, Kind::Soa | Kind::Ns)
-                    && let Some(entry) = choose_alias(entries.iter().map(|(_, entry)| *entry))
+                    && let Some(entry) = choose_alias(entries.iter().map(|it| it.entry))
                 {
                     // DNS allows no other records alongside a CNAME.
-                    records.push(Record {
-                        ttl: ttl(entry),
-                        data: RecordData::Cname(entry.host.clone()),
-                    });
-                    return Answer::Records(records);
+                    let alias = record_of(entry, RecordData::Cname(entry.host.clone()));
+                    return Answer::Records(vec![alias]);
                 }
-                for (_, entry) in &entries {
-                    let a = entry.ipv4.filter(|_| has(Kind::A)).map(RecordData::A);
-                    let aaaa = entry.ipv6.filter(|_| has(Kind::Aaaa)).map(RecordData::Aaaa);
-                    let txt =
-                        entry.txt.iter().filter(|_| has(Kind::Txt)).cloned().map(RecordData::Txt);
-                    let all = a.into_iter().chain(aaaa).chain(txt);
-                    records.extend(all.map(|data| Record { ttl: ttl(entry), data }));
-                }
+                records.extend(entries.iter().flat_map(|it| it.host_records(kind)));
             }
             // `_tcp.api` exists, but only names below it have records.
-            ["_tcp" | "_udp"] if entries.iter().any(|(_, entry)| !entry.ports.is_empty()) => {}
+            ["_tcp" | "_udp"] if entries.iter().any(|it| !it.entry.ports.is_empty()) => {}
             [port, ref protocol @ ..] if matches!(protocol, [] | ["_tcp" | "_udp"]) => {
-                let with_port = entries
-                    .iter()
-                    .filter_map(|(label, entry)| Some((label, entry, entry.port(port)?)));
-                let with_port: Vec<_> = with_port.collect();
-                if with_port.is_empty() {
+                if entries.iter().all(|it| it.entry.port(port).is_none()) {
                     return not_found;
                 }
-                for (label, entry, port) in with_port {
-                    if !matches!(kind, Kind::Srv | Kind::Any) {
-                        break;
-                    }
-                    let target = match (entry.host.is_empty(), label) {
-                        (false, _) => entry.host.clone(),
-                        (true, Some(label)) if label.split('.').all(is_label) => {
-                            format!("{label}.{base}")
-                        }
-                        (true, _) => base.clone(),
-                    };
-                    let priority = entry.priority;
-                    let weight = entry.weight;
-                    let data = RecordData::Srv { priority, weight, port, target };
-                    records.push(Record { ttl: ttl(entry), data });
+                if kind.includes(Kind::Srv) {
+                    records.extend(entries.iter().filter_map(|it| it.srv_record(port, &base)));
                 }
             }
             _ => return not_found,
@@ -439,11 +421,48 @@ impl ZoneData {
         records.retain(|record| seen.insert(record.data.clone()));
         // Most clients use the first record.
         fastrand::shuffle(&mut records);
-        if is_apex && service_labels.is_empty() && matches!(kind, Kind::Soa | Kind::Any) {
+        if is_apex && service_labels.is_empty() && kind.includes(Kind::Soa) {
             records.insert(0, self.soa());
         }
         if records.is_empty() { Answer::NoRecords } else { Answer::Records(records) }
     }
+}
+
+/// An entry of the name in a query.
+struct NamedEntry<'a> {
+    /// The labels that lead from that name to the entry's node, if the node is a member of the name.
+    member: Option<&'a str>,
+    entry: &'a ServiceEntry,
+}
+
+impl NamedEntry<'_> {
+    /// Returns the A, AAAA and TXT records that a query for `kind` asks for.
+    fn host_records(&self, kind: Kind) -> impl Iterator<Item = Record> {
+        let entry = self.entry;
+        let a = entry.ipv4.filter(|_| kind.includes(Kind::A)).map(RecordData::A);
+        let aaaa = entry.ipv6.filter(|_| kind.includes(Kind::Aaaa)).map(RecordData::Aaaa);
+        let texts = entry.txt.iter().filter(move |_| kind.includes(Kind::Txt));
+        let all = a.into_iter().chain(aaaa).chain(texts.cloned().map(RecordData::Txt));
+        all.map(move |data| record_of(entry, data))
+    }
+
+    /// Returns the SRV record for `port_name`, if the entry has that port. `base` is the name without service labels.
+    fn srv_record(&self, port_name: &str, base: &str) -> Option<Record> {
+        let entry = self.entry;
+        let port = entry.port(port_name)?;
+        // A target must be a name, so an entry that has only addresses points back into this zone.
+        let target = match self.member {
+            _ if !entry.host.is_empty() => entry.host.clone(),
+            Some(member) if member.split('.').all(is_label) => format!("{member}.{base}"),
+            _ => base.to_owned(),
+        };
+        let data = RecordData::Srv { priority: entry.priority, weight: entry.weight, port, target };
+        Some(record_of(entry, data))
+    }
+}
+
+fn record_of(entry: &ServiceEntry, data: RecordData) -> Record {
+    Record { ttl: entry.ttl.unwrap_or(TTL), data }
 }
 
 /// Returns the target of a CNAME, if all `entries` have only a host name: a random one of the lowest priority.
