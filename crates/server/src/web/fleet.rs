@@ -31,9 +31,9 @@ pub(super) enum RootProbe {
     Unreachable,
 }
 
-/// What the tasks of a cell have found out.
+/// The state of the periodic read of a cell's root.
 #[derive(Default)]
-struct Findings {
+struct ProbeState {
     root: RootProbe,
     /// When the next read is due, unless that is now.
     next_read: Option<Moment>,
@@ -41,7 +41,7 @@ struct Findings {
 
 struct WatchedCell {
     config: CellConfig,
-    findings: Arc<Mutex<Findings>>,
+    probe: Arc<Mutex<ProbeState>>,
     tasks: JoinSet<()>,
 }
 
@@ -55,8 +55,7 @@ pub(super) struct MonitoredCell {
 #[derive(Default)]
 struct FleetState {
     cells: BTreeMap<CellName, WatchedCell>,
-    /// Each monitor with the configuration for which it was started.
-    monitors: Vec<(CellConfig, Arc<EnsembleMonitor>)>,
+    monitors: Vec<Arc<EnsembleMonitor>>,
 }
 
 #[derive(Default)]
@@ -87,7 +86,7 @@ impl Fleet {
 
     /// Closes the traffic meters if nobody has looked for a while.
     pub(super) fn close_if_idle(&self) {
-        for (_, monitor) in &self.state.lock().monitors {
+        for monitor in &self.state.lock().monitors {
             monitor.sampler.forget_if_idle();
         }
     }
@@ -100,6 +99,7 @@ impl Fleet {
     /// Watches exactly `cells`, and lets `refresh` start further tasks for each.
     fn survey(&self, cells: &Cells, refresh: impl Fn(&mut WatchedCell)) -> Vec<MonitoredCell> {
         let mut state = self.state.lock();
+        // Whatever is not moved back is dropped, which stops its tasks.
         let mut old = std::mem::take(&mut *state);
         let mut all = Vec::new();
         for config in cells.known().iter().filter_map(|name| cells.cell(name).ok()) {
@@ -108,16 +108,16 @@ impl Fleet {
             while cell.tasks.try_join_next().is_some() {}
             refresh(&mut cell);
             let config = cell.config.clone();
-            let find = |all: &[(CellConfig, Arc<EnsembleMonitor>)]| {
-                all.iter().find(|it| is_same_ensemble(&it.0, &config)).map(|it| it.1.clone())
+            let find = |all: &[Arc<EnsembleMonitor>]| {
+                all.iter().find(|it| is_same_ensemble(&it.config, &config)).cloned()
             };
             let start = || Arc::new(EnsembleMonitor::start(config.clone(), self.changed.clone()));
             let monitor = find(&state.monitors).unwrap_or_else(|| {
                 let monitor = find(&old.monitors).unwrap_or_else(start);
-                state.monitors.push((config.clone(), monitor.clone()));
+                state.monitors.push(monitor.clone());
                 monitor
             });
-            all.push(MonitoredCell { config, monitor, root: cell.findings.lock().root });
+            all.push(MonitoredCell { config, monitor, root: cell.probe.lock().root });
             state.cells.insert(cell.config.name.clone(), cell);
         }
         all.sort_by(|one, other| one.config.name.as_str().cmp(other.config.name.as_str()));
@@ -127,20 +127,20 @@ impl Fleet {
 
 impl WatchedCell {
     fn new(config: CellConfig) -> WatchedCell {
-        WatchedCell { config, findings: Arc::default(), tasks: JoinSet::new() }
+        WatchedCell { config, probe: Arc::default(), tasks: JoinSet::new() }
     }
 
     /// Reads the root of the cell, if that is due.
     fn read_root(&mut self, source: &Arc<HttpSource>, changed: &watch::Sender<()>) {
-        let mut findings = self.findings.lock();
-        if findings.next_read.is_some_and(|at| !at.is_past()) {
+        let mut probe = self.probe.lock();
+        if probe.next_read.is_some_and(|at| !at.is_past()) {
             return;
         }
-        findings.next_read = Some(Moment::after(PROBE_INTERVAL));
-        drop(findings);
+        probe.next_read = Some(Moment::after(PROBE_INTERVAL));
+        drop(probe);
         let name = self.config.name.clone();
         let source = source.clone();
-        let findings = self.findings.clone();
+        let probe = self.probe.clone();
         let changed = changed.clone();
         self.tasks.spawn(async move {
             let root = match source.uncached.exists(Cells::path_of(&name)).await {
@@ -150,11 +150,11 @@ impl WatchedCell {
                 }
                 _ => RootProbe::Responded,
             };
-            let mut findings = findings.lock();
+            let mut probe = probe.lock();
             if root != RootProbe::Responded {
-                findings.next_read = Some(Moment::after(RETRY_INTERVAL));
+                probe.next_read = Some(Moment::after(RETRY_INTERVAL));
             }
-            if std::mem::replace(&mut findings.root, root) != root {
+            if std::mem::replace(&mut probe.root, root) != root {
                 changed.send_replace(());
             }
         });

@@ -42,7 +42,9 @@ struct AccountFile {
     accounts: Mutex<Vec<Account>>,
 }
 
+#[derive(Clone)]
 struct Account {
+    /// `None` for a token without a name.
     name: Option<String>,
     /// The hash of the token, or of `user:password`.
     hash: Digest,
@@ -76,6 +78,8 @@ impl Login {
     }
 
     /// Returns the name of the user, or why the request is refused. The reason quotes nothing from the request.
+    ///
+    /// An admitted user has no name if no login is configured, or if the token has none.
     pub(crate) fn identify(
         &self,
         headers: &HeaderMap,
@@ -84,13 +88,15 @@ impl Login {
         let mut refusal = "no credentials";
         if let Some((name, proxies)) = &self.proxy {
             let values: Vec<_> = headers.get_all(name).iter().collect();
-            match (proxies.contains(&from.to_canonical()), &values[..]) {
-                (true, [value]) => return user_name(value).map(Some),
-                (true, []) => refusal = "the proxy sent no user header",
-                // One of them may be the client's own.
-                (true, _) => return Err("the proxy sent several user headers"),
-                (false, []) => {}
-                (false, _) => refusal = "a user header from an address that is not a trusted proxy",
+            if proxies.contains(&from.to_canonical()) {
+                match &values[..] {
+                    [value] => return user_name(value).map(Some),
+                    [] => refusal = "the proxy sent no user header",
+                    // One of them may be the client's own.
+                    _ => return Err("the proxy sent several user headers"),
+                }
+            } else if !values.is_empty() {
+                refusal = "a user header from an address that is not a trusted proxy";
             }
         }
         if self.tokens.is_none() && self.passwords.is_none() {
@@ -99,7 +105,7 @@ impl Login {
         let value = headers.get(header::AUTHORIZATION).ok_or(refusal)?;
         let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
         let (scheme, credentials) = parts.ok_or("a malformed Authorization header")?;
-        match (scheme.to_ascii_lowercase().as_str(), &self.tokens, &self.passwords) {
+        let account = match (scheme.to_ascii_lowercase().as_str(), &self.tokens, &self.passwords) {
             ("bearer", Some(tokens), _) => {
                 tokens.find(credentials.trim().as_bytes()).ok_or("wrong token")
             }
@@ -108,7 +114,8 @@ impl Login {
                 passwords.find(&decoded).ok_or("wrong user or password")
             }
             _ => Err("an authentication scheme that this gateway does not accept"),
-        }
+        };
+        Ok(account?.name)
     }
 
     /// Returns status 401 with a challenge for each file, or 403 if only a proxy can admit a user.
@@ -135,10 +142,10 @@ impl AccountFile {
         Ok(())
     }
 
-    /// Returns the name of the account with this `secret`.
+    /// Returns the account with this `secret`.
     ///
     /// It compares every byte of every hash, so the timing reveals nothing about the secrets or the user names.
-    fn find(&self, secret: &[u8]) -> Option<Option<String>> {
+    fn find(&self, secret: &[u8]) -> Option<Account> {
         let hash = digest(&SHA256, secret);
         let accounts = self.accounts.lock();
         let mut found = None;
@@ -147,7 +154,7 @@ impl AccountFile {
                 found = Some(account);
             }
         }
-        found.map(|account| account.name.clone())
+        found.cloned()
     }
 }
 

@@ -30,19 +30,21 @@ use crate::four_letter_words::ServerConfig;
 use crate::members;
 use crate::served::Served;
 
-/// The time between two polls while somebody is looking. With `LATE` and `SILENT`, a frozen cell shows within 2 s.
+/// The time between two polls while somebody is looking. With `LATE_AFTER` and `SILENT_AFTER`, a frozen cell shows within 2 s.
 /// With the pings of the web UI's session, an ensemble gets about one request a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(1300);
 /// After this time without a reply, the other servers are asked. A distant server gets longer.
-const LATE: Duration = Duration::from_millis(150);
+const LATE_AFTER: Duration = Duration::from_millis(150);
 /// After this time without a reply, a server counts as silent. A distant server gets longer.
-const SILENT: Duration = Duration::from_millis(450);
+const SILENT_AFTER: Duration = Duration::from_millis(450);
 /// When a poll or a name lookup is given up.
-const GIVE_UP: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two points of a chart, and between two polls while nobody is looking.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of points of a chart: five minutes.
-const SAMPLES: usize = 60;
+const MAX_SAMPLES: usize = 60;
+/// The size limit of a reply to `srvr`.
+const MAX_SRVR_BYTES: u64 = 4096;
 /// How often host names are looked up again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -98,12 +100,18 @@ pub(super) struct ServerHealth {
 }
 
 impl ServerHealth {
+    fn has_result(&self) -> bool {
+        self.report.is_some() || self.error.is_some()
+    }
+
     fn role(&self) -> Option<&str> {
         self.report.as_ref().map(|report| &*report.role)
     }
 }
 
 /// One point of the charts: time in ms since 1970, requests a second, the slowest poll in ms, connections, and nodes.
+///
+/// It is a tuple because the HTTP API sends it as an array.
 type Sample = (u64, Option<f64>, Option<f64>, Option<u64>, Option<u64>);
 
 /// The servers of one ensemble, and their recent past.
@@ -143,16 +151,15 @@ impl EnsembleHealth {
         };
         let all = self.servers.len();
         let serving = self.servers.iter().filter(serves).count();
-        let has_result = |server: &&ServerHealth| server.report.is_some() || server.error.is_some();
-        let failing = self.servers.iter().filter(has_result).count() - serving;
-        let responds =
+        let failing = self.servers.iter().filter(|it| it.has_result()).count() - serving;
+        let lacks_quorum =
             |server: &ServerHealth| matches!(server.role(), Some(NO_QUORUM | "read-only"));
         let silent = self.servers.iter().filter(|it| it.error.as_deref() == Some(NO_REPLY)).count();
         let silence = format!("no reply in time from {silent} of {all} servers");
         match (serving, failing) {
             (0, _) if all == 0 || failing < all => (CellState::Checking, None),
             (0, _) if 2 * silent >= all => (CellState::Unknown, Some(silence)),
-            (0, _) if self.servers.iter().any(responds) => {
+            (0, _) if self.servers.iter().any(lacks_quorum) => {
                 (CellState::Down, Some(NO_QUORUM.into()))
             }
             (0, _) => (CellState::Down, Some("no server responds".into())),
@@ -177,7 +184,7 @@ impl EnsembleHealth {
             reports().filter_map(|report| report.connections).reduce(u64::saturating_add),
             reports().filter_map(|report| report.nodes).max(),
         );
-        if self.history.len() == SAMPLES {
+        if self.history.len() == MAX_SAMPLES {
             self.history.pop_front();
         }
         self.history.push_back(sample);
@@ -196,7 +203,8 @@ fn rounded(value: f64) -> f64 {
 pub(super) struct EnsembleMonitor {
     pub(super) health: Arc<Mutex<EnsembleHealth>>,
     pub(super) sampler: TrafficSampler,
-    config: CellConfig,
+    /// The configuration for which it was started.
+    pub(super) config: CellConfig,
     /// When somebody last looked.
     looked: watch::Sender<Instant>,
     _task: JoinSet<()>,
@@ -240,6 +248,7 @@ impl EnsembleMonitor {
 
     /// Keeps the polls frequent for the next seconds.
     pub(super) fn look(&self) {
+        // Only the first look after an idle time wakes the poller, which then asks all servers.
         self.looked.send_if_modified(|last| {
             std::mem::replace(last, Instant::now()).elapsed() > SAMPLE_INTERVAL
         });
@@ -268,7 +277,7 @@ impl PollTarget {
                     .unwrap_or_default())
             }
             PollTarget::Server(server) => {
-                server.ask("srvr", 4096).await.map_err(|err| server.explain(&err))
+                server.ask("srvr", MAX_SRVR_BYTES).await.map_err(|err| server.explain(&err))
             }
         }
     }
@@ -278,7 +287,7 @@ impl PollTarget {
 async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String, PollTarget)> {
     let missing = |why: String| vec![(config.address.to_string(), PollTarget::Missing(why))];
     match (&config.address, servers) {
-        (_, Some(servers)) => match servers.list(GIVE_UP).await {
+        (_, Some(servers)) => match servers.list(POLL_TIMEOUT).await {
             Ok(all) => (all.into_iter())
                 .map(|(host, it)| {
                     (host, it.map(Box::new).map_or_else(PollTarget::Missing, PollTarget::Server))
@@ -313,7 +322,8 @@ impl PolledServer {
     /// Returns when the poll in flight will be late, or else when the server will count as silent.
     fn alarm(&self) -> Option<Instant> {
         let usual = self.took.iter().flatten().min().copied().unwrap_or_default();
-        let wait = if self.is_late { SILENT.max(usual * 3) } else { LATE.max(usual * 3 / 2) };
+        let wait =
+            if self.is_late { SILENT_AFTER.max(usual * 3) } else { LATE_AFTER.max(usual * 3 / 2) };
         Some(self.asked? + wait).filter(|_| self.is_in_flight && self.health.error.is_none())
     }
 
@@ -360,7 +370,7 @@ impl Poller {
                 Some((id, reply)) = self.polls.next() => self.finish(id, reply),
                 found = &mut lookup => {
                     let is_missing = found.iter().any(|it| matches!(it.1, PollTarget::Missing(_)));
-                    lookup = look_up(if is_missing { GIVE_UP } else { LOOKUP_INTERVAL });
+                    lookup = look_up(if is_missing { POLL_TIMEOUT } else { LOOKUP_INTERVAL });
                     self.replace_servers(found);
                 }
                 Ok(()) = looked.changed() => {
@@ -425,14 +435,15 @@ impl Poller {
             let id = server.id;
             let target = server.target.clone();
             self.polls.push(Box::pin(async move {
-                (id, timeout(GIVE_UP, target.srvr()).await.unwrap_or(Err(NO_REPLY.into())))
+                (id, timeout(POLL_TIMEOUT, target.srvr()).await.unwrap_or(Err(NO_REPLY.into())))
             }));
         }
     }
 
-    /// Asks the servers that were not asked since `suspect`.
-    fn ask_others(&mut self, suspect: Option<Instant>) {
-        self.ask(|server| server.asked.zip(suspect).is_some_and(|(own, other)| own + LATE < other));
+    /// Asks the servers whose last poll is clearly older than the suspicious poll that was sent at `suspect_asked`.
+    fn ask_others(&mut self, suspect_asked: Option<Instant>) {
+        let Some(suspect_asked) = suspect_asked else { return };
+        self.ask(|server| server.asked.is_some_and(|asked| asked + LATE_AFTER < suspect_asked));
     }
 
     fn finish(&mut self, id: u64, reply: Result<String, String>) {
@@ -446,6 +457,7 @@ impl Poller {
         }
     }
 
+    /// Handles overdue polls. The first alarm of a poll asks the other servers; the second marks its server as silent.
     fn raise_alarms(&mut self) {
         let now = Instant::now();
         let mut suspect = None;
@@ -459,9 +471,10 @@ impl Poller {
         self.ask_others(suspect);
     }
 
-    fn publish(&self) {
+    /// Returns the servers to show. A host with IPv4 and IPv6 addresses is shown once, by the family that responds.
+    fn shown_servers(&self) -> Vec<ServerHealth> {
         let all = || self.servers.iter().map(|server| &server.health);
-        // A host with IPv4 and IPv6 addresses is shown once, by the family that responds.
+        // If both families respond, or neither does, IPv4 ranks higher.
         let rank = |server: &ServerHealth| {
             let is_v4 = |it: &ServerHealth| it.address.is_some_and(|address| address.is_ipv4());
             let mut family =
@@ -471,15 +484,19 @@ impl Poller {
         let is_shown = |server: &&ServerHealth| {
             all().all(|it| it.host != server.host || rank(it) <= rank(server))
         };
-        let servers: Vec<ServerHealth> = all().filter(is_shown).cloned().collect();
+        all().filter(is_shown).cloned().collect()
+    }
+
+    /// Updates the shared health, and announces if a role has changed, or an error has come or gone.
+    fn publish(&self) {
+        let servers = self.shown_servers();
         let summary = |it: &ServerHealth| (it.role().map(String::from), it.error.is_some());
         let mut health = self.health.lock();
         let has_changed = !servers.iter().map(summary).eq(health.servers.iter().map(summary));
-        let was_known = |it: &ServerHealth| it.report.is_some() || it.error.is_some();
         if servers
             .iter()
             .zip(&health.servers)
-            .any(|(now, before)| was_known(before) && now.role() != before.role())
+            .any(|(now, before)| before.has_result() && now.role() != before.role())
         {
             health.changed_at = Some(wall_millis());
             health.examination.is_due.notify_one();
@@ -522,7 +539,7 @@ mod tests {
         let polls = FuturesUnordered::new();
         let changed = watch::Sender::new(());
         let poller = Poller { servers: Vec::new(), polls, health: health.clone(), changed };
-        let looked = watch::Sender::new(Instant::now() + 1000 * GIVE_UP);
+        let looked = watch::Sender::new(Instant::now() + 1000 * POLL_TIMEOUT);
         let mut tasks = JoinSet::new();
         let ensemble = fake.clone();
         let list = move || {
@@ -540,7 +557,7 @@ mod tests {
         sleep(Duration::from_secs(400)).await;
         assert!((300..320).contains(&fake.requests.load(Ordering::Relaxed)));
         assert_eq!(health.lock().state(false).0, CellState::Up);
-        assert_eq!(health.lock().history.len(), SAMPLES);
+        assert_eq!(health.lock().history.len(), MAX_SAMPLES);
     }
 
     #[tokio::test(start_paused = true)]
@@ -552,7 +569,7 @@ mod tests {
             sleep(Duration::from_millis(1910)).await;
             assert_eq!(health.lock().state(true).0, CellState::Unknown, "frozen at {millis} ms");
             fake.is_frozen.store(false, Ordering::Relaxed);
-            sleep(GIVE_UP + POLL_INTERVAL).await;
+            sleep(POLL_TIMEOUT + POLL_INTERVAL).await;
             assert_eq!(health.lock().state(true).0, CellState::Up);
         }
     }
