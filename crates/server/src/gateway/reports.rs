@@ -110,6 +110,6 @@ impl Host for Core {
                 stalled: age.filter(|age| *age >= WINDOW).map(|age| (pending, age)),
             }
         });
-        Some(top.into_report(now, open, (order, limit)))
+        Some(top.into_report(now, open, order, limit))
     }
 }

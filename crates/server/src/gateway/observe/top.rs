@@ -88,7 +88,10 @@ impl<V> Row<V> {
                 choice.clone_into(candidate);
                 self.lead = votes - self.lead;
             }
-            None => (self.candidate, self.lead) = (Some(choice.to_owned()), votes),
+            None => {
+                self.candidate = Some(choice.to_owned());
+                self.lead = votes;
+            }
         }
     }
 }
@@ -115,7 +118,9 @@ impl<K: Eq + Hash + ToString, V: Clone + PartialEq + ToString> Table<K, V> {
         let mut all: Vec<_> = self.0.values().map(|row| row.usage.measures()).collect();
         // Invariant: `CAPACITY` exceeds `MAX_ROWS`, and there are four measures.
         let thresholds: [u64; 4] = std::array::from_fn(|measure| {
-            all.select_nth_unstable_by_key(MAX_ROWS, |it| std::cmp::Reverse(it[measure])).1[measure]
+            let (_, first_dropped, _) =
+                all.select_nth_unstable_by_key(MAX_ROWS, |it| std::cmp::Reverse(it[measure]));
+            first_dropped[measure]
         });
         let is_large = |row: &Row<V>| {
             row.usage.measures().iter().zip(&thresholds).any(|(own, threshold)| own > threshold)
@@ -128,7 +133,9 @@ impl<K: Eq + Hash + ToString, V: Clone + PartialEq + ToString> Table<K, V> {
         for (key, old) in older.0 {
             let row = self.0.entry(key).or_default();
             row.usage.add(&old.usage);
-            old.candidate.iter().for_each(|candidate| row.vote(candidate, old.lead));
+            if let Some(candidate) = &old.candidate {
+                row.vote(candidate, old.lead);
+            }
         }
         let rows = self.0.into_iter().map(|(key, row)| {
             let busiest = row.candidate.as_ref().map(ToString::to_string);
@@ -175,7 +182,8 @@ pub(crate) struct Top {
 pub(crate) struct TopEntry<'a> {
     address: IpAddr,
     total: &'a mut Usage,
-    own: [&'a mut Row<String>; 2],
+    /// The rows of the client's IP address and of its connection.
+    client_rows: [&'a mut Row<String>; 2],
     paths: &'a mut Table<String, IpAddr>,
 }
 
@@ -188,11 +196,11 @@ impl TopEntry<'_> {
     /// Adds the cost of a request or an event. `path` is empty if it has none.
     pub(crate) fn add(&mut self, path: &str, usage: &Usage) {
         self.total.add(usage);
-        self.own.iter_mut().for_each(|row| row.usage.add(usage));
+        self.client_rows.iter_mut().for_each(|row| row.usage.add(usage));
         if path.is_empty() {
             return;
         }
-        self.own.iter_mut().for_each(|row| row.vote(path, usage.requests));
+        self.client_rows.iter_mut().for_each(|row| row.vote(path, usage.requests));
         let row = match self.paths.0.get_mut(path) {
             Some(row) => row,
             None => self.paths.row(path.into()),
@@ -219,8 +227,8 @@ impl Top {
     pub(crate) fn entry(&mut self, client: SocketAddr, now: Moment) -> TopEntry<'_> {
         self.advance(now);
         let Window { total, clients, connections, paths, .. } = &mut self.current;
-        let own = [clients.row(client.ip()), connections.row(client)];
-        TopEntry { address: client.ip(), total, own, paths }
+        let client_rows = [clients.row(client.ip()), connections.row(client)];
+        TopEntry { address: client.ip(), total, client_rows, paths }
     }
 
     /// Returns the `limit` largest rows of each table.
@@ -228,7 +236,8 @@ impl Top {
         mut self,
         now: Moment,
         open: impl Iterator<Item = OpenConnection>,
-        (order, limit): (TopOrder, usize),
+        order: TopOrder,
+        limit: usize,
     ) -> TopReport {
         self.advance(now);
         let Top { mut current, previous } = self;
@@ -245,7 +254,9 @@ impl Top {
                 connections.entry(address).or_insert_with(|| idle(address.to_string()));
             }
             let mut connection = connections.get_mut(&address);
-            connection.iter_mut().for_each(|row| row.session = Some(format!("{session:#x}")));
+            if let Some(row) = &mut connection {
+                row.session = Some(format!("{session:#x}"));
+            }
             let rows = [Some(&mut total), clients.get_mut(&address.ip()), connection];
             for row in rows.into_iter().flatten() {
                 *row.watches.get_or_insert(0) += watches;
@@ -284,7 +295,7 @@ mod tests {
     }
 
     fn report(top: &Top, now: Moment, order: TopOrder) -> TopReport {
-        top.clone().into_report(now, std::iter::empty(), (order, 10))
+        top.clone().into_report(now, std::iter::empty(), order, 10)
     }
 
     #[test]

@@ -111,11 +111,8 @@ impl Translation {
             return;
         }
         let id = digest_id(&String::from_utf8_lossy(secret.unwrap_or_default()));
-        match self
-            .identities
-            .as_mut()
-            .filter(|_| scheme == "digest" && id.len() <= MAX_IDENTITY_BYTES)
-        {
+        let can_be_named = scheme == "digest" && id.len() <= MAX_IDENTITY_BYTES;
+        match self.identities.as_mut().filter(|_| can_be_named) {
             Some(known) if known.contains(&id) => {}
             Some(known) if known.len() < MAX_IDENTITIES => known.push(id),
             _ => self.identities = None,

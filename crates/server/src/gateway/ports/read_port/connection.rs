@@ -28,10 +28,14 @@ use crate::listener::stream::ClientStream;
 use crate::socket::Socket;
 
 /// How many bytes are read while the machine takes no requests. Reading shows when the client leaves.
-const EARLY_INPUT: usize = 64 << 10;
+const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// A new link, with its route and the server's reply to the handshake.
-type NewLink = (usize, LinkEnd, ConnectResponse);
+struct NewLink {
+    route: usize,
+    link: LinkEnd,
+    greeting: ConnectResponse,
+}
 
 struct Connection {
     machine: Machine,
@@ -85,19 +89,20 @@ pub(crate) async fn serve(
 }
 
 impl Connection {
+    /// Repeats all steps until none makes progress, because each can unblock another. A step returns whether it did.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Infallible, Stop>> {
         loop {
             self.peer.register(cx.waker());
             self.machine.handle(Input::Time(Moment::now()))?;
-            let mut has_news = self.read_links(cx)?;
-            has_news |= self.poll_dial(cx)?;
-            has_news |= self.read_client(cx)?;
+            let mut has_progressed = self.read_links(cx)?;
+            has_progressed |= self.poll_dial(cx)?;
+            has_progressed |= self.read_client(cx)?;
             let was_accepting = self.machine.accepts_requests();
             self.machine.advance()?;
-            has_news |= !was_accepting && self.machine.accepts_requests();
-            has_news |= self.start_commands();
-            has_news |= self.write(cx)?;
-            if !has_news && self.poll_timer(cx).is_pending() {
+            has_progressed |= !was_accepting && self.machine.accepts_requests();
+            has_progressed |= self.start_commands();
+            has_progressed |= self.write(cx)?;
+            if !has_progressed && self.poll_timer(cx).is_pending() {
                 return Poll::Pending;
             }
         }
@@ -114,7 +119,7 @@ impl Connection {
     }
 
     fn read_links(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
-        let mut has_news = false;
+        let mut has_progressed = false;
         let mut unread: usize = self.links.iter().map(|(_, link)| link.unread()).sum();
         for (route, link) in &mut self.links {
             while self.machine.relay(*route).is_some()
@@ -122,7 +127,7 @@ impl Connection {
                 && let others = unread - link.unread()
                 && let Poll::Ready(arrival) = link.poll_next(cx)
             {
-                has_news = true;
+                has_progressed = true;
                 unread = others + link.unread();
                 self.machine.handle(match arrival {
                     Ok(Arrival::Frame(payload)) => Input::LinkFrame { route: *route, payload },
@@ -136,7 +141,7 @@ impl Connection {
         self.excess
             .hold(self.machine.backlog() + unread, &self.core, &self.peer)
             .map_err(|_| Stop::Abort)?;
-        Ok(has_news)
+        Ok(has_progressed)
     }
 
     fn poll_dial(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
@@ -144,7 +149,7 @@ impl Connection {
             return Ok(false);
         };
         self.dial = None;
-        let Some((route, link, greeting)) = opened else {
+        let Some(NewLink { route, link, greeting }) = opened else {
             return self.machine.handle(Input::Dialed(None)).map(|()| true);
         };
         self.machine.handle(Input::Dialed(Some(greeting)))?;
@@ -164,7 +169,7 @@ impl Connection {
                 count += 1;
                 continue;
             }
-            if has_read || (!is_accepting && self.client.socket.unread() >= EARLY_INPUT) {
+            if has_read || (!is_accepting && self.client.socket.unread() >= MAX_READ_AHEAD_BYTES) {
                 break;
             }
             match self.client.socket.poll_fill(cx) {
@@ -224,23 +229,23 @@ impl Connection {
 
     /// Writes to the links and to the client. Returns whether that may have unblocked the machine.
     fn write(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
-        let mut has_news = false;
+        let mut has_progressed = false;
         for (route, link) in &mut self.links {
             let Some(relay) = self.machine.relay(*route) else { continue };
             if link.flush(relay, cx).is_err() {
-                has_news = true;
+                has_progressed = true;
                 self.machine.handle(Input::LinkBroke { route: *route })?;
             }
         }
         self.client.send(self.machine.take_output());
         let is_blocked = self.machine.waits_for_socket();
         match self.client.flush(cx) {
-            Ok(0) => return Ok(has_news),
+            Ok(0) => return Ok(has_progressed),
             Ok(_) => {}
             Err(_) => return Err(Stop::Abort),
         }
         self.machine.handle(Input::Sent { unsent: self.client.unsent() })?;
-        Ok(has_news || is_blocked)
+        Ok(has_progressed || is_blocked)
     }
 
     async fn end(&mut self, stop: Stop) {
@@ -264,7 +269,7 @@ async fn dial(
         match upstream.open(&peer, &handshake, Priority::Reader, deadline).await {
             Ok((link, permit)) => {
                 let greeting = link.session()?;
-                return Some((route, LinkEnd::new(link, permit), greeting));
+                return Some(NewLink { route, link: LinkEnd::new(link, permit), greeting });
             }
             Err(refusal) if refusal.obstacle == Obstacle::Full || deadline.is_past() => {
                 return None;

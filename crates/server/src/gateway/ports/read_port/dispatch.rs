@@ -385,7 +385,7 @@ impl Dispatcher {
         }
         if let (Some(Ok(kinds)), Some(other), Some(path)) =
             (kinds, other_spelling, step.request().and_then(Request::path))
-            && let Some(has_watch) = session.remove_one_spelling((path, &other), kinds)
+            && let Some(has_watch) = session.remove_one_spelling(path, &other, kinds)
         {
             return self.finish(cx, &removal_reply(has_watch));
         }

@@ -364,7 +364,7 @@ impl Machine {
         let Some(session) = &mut route.session else { return Ok(()) };
         match session.relay.receive(payload) {
             Ok(Incoming::Event(zxid, event)) => {
-                session.deliver(&route.translation.mount, (zxid, event), output);
+                session.deliver(&route.translation.mount, zxid, event, output);
                 Ok(())
             }
             Ok(Incoming::Reply(sent, reply)) => {

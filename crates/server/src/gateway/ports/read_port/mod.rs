@@ -43,6 +43,9 @@ pub(super) use self::connection::serve;
 use self::routes::Routes;
 use crate::gateway::upstream::cell::Upstream;
 
+/// The session id in a `WatchTable` that has the watches of only one client.
+const SOLE_WATCHER: i64 = 0;
+
 /// An input of the state machine.
 enum Input {
     /// The time has passed. All further inputs happen then.

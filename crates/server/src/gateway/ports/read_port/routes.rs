@@ -9,6 +9,7 @@ use zkcells::{CellName, Moment};
 use zkcells_wire::server::watch_table::WatchLists;
 use zkcells_wire::{ConnectResponse, Request};
 
+use super::SOLE_WATCHER;
 use super::client::Client;
 use super::session::{DedicatedSession, Purpose, Stage};
 use crate::gateway::cache::entries::WatchUsage;
@@ -159,7 +160,9 @@ impl Route {
     /// Sets watches on the dedicated session. Watches that have missed a change after `since` fire.
     pub(super) fn set_watches(&mut self, lists: WatchLists, since: i64, now: Moment) {
         if let Some(session) = &mut self.session {
-            lists.iter().for_each(|(list, path)| session.watches.add(0, path, list.kinds()));
+            lists
+                .iter()
+                .for_each(|(list, path)| session.watches.add(SOLE_WATCHER, path, list.kinds()));
         }
         for request in lists.into_requests(since) {
             self.send(request, Purpose::Watches, now);
@@ -307,6 +310,6 @@ impl Routes {
 
     /// Returns the watches on dedicated sessions.
     pub(super) fn own_watches(&self) -> WatchUsage {
-        self.sessions().map(|session| WatchUsage::of(&session.watches, 0)).sum()
+        self.sessions().map(|session| WatchUsage::of(&session.watches, SOLE_WATCHER)).sum()
     }
 }

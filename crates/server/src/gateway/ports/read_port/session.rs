@@ -7,6 +7,7 @@ use zkcells::Moment;
 use zkcells_wire::server::watch_table::{Kinds, WatchTable};
 use zkcells_wire::{ErrorCode, OpCode, Request, WatchEvent, raw};
 
+use super::SOLE_WATCHER;
 use super::clock::Clock;
 use crate::gateway::mount::Mount;
 use crate::gateway::ports::relay::{Relay, Sent};
@@ -88,7 +89,7 @@ impl DedicatedSession {
     }
 
     pub(super) fn has_watches(&self) -> bool {
-        self.watches.count_of(0) > 0
+        self.watches.count_of(SOLE_WATCHER) > 0
     }
 
     /// Sends a request with server-side paths.
@@ -128,8 +129,8 @@ impl DedicatedSession {
             && let (added, removed) = change.effect(code)
             && added != removed
         {
-            self.watches.add(0, path, added);
-            self.watches.remove(0, path, removed);
+            self.watches.add(SOLE_WATCHER, path, added);
+            self.watches.remove(SOLE_WATCHER, path, removed);
         }
     }
 
@@ -137,7 +138,8 @@ impl DedicatedSession {
     pub(super) fn deliver(
         &mut self,
         mount: &Mount,
-        (zxid, event): (i64, WatchEvent),
+        zxid: i64,
+        event: WatchEvent,
         output: &mut BytesMut,
     ) {
         let mut is_delivered = false;
@@ -160,14 +162,15 @@ impl DedicatedSession {
     /// Returns whether there were such watches; `None` if the server must decide.
     pub(super) fn remove_one_spelling(
         &mut self,
-        (path, other): (&str, &str),
+        path: &str,
+        other: &str,
         (kinds, remove): (Kinds, Kinds),
     ) -> Option<bool> {
-        if !self.watches.has(0, other, kinds) {
+        if !self.watches.has(SOLE_WATCHER, other, kinds) {
             return None;
         }
-        let has_watch = self.watches.has(0, path, kinds);
-        self.watches.remove(0, path, remove);
+        let has_watch = self.watches.has(SOLE_WATCHER, path, kinds);
+        self.watches.remove(SOLE_WATCHER, path, remove);
         Some(has_watch)
     }
 
@@ -188,6 +191,7 @@ impl DedicatedSession {
         {
             self.last_request = clock.now;
             self.relay.send(Request::Ping {}, Vec::new(), Purpose::Nobody, clock.now);
+            // This only schedules the wake-up for the next ping.
             clock.has_reached(clock.now.plus(interval));
         }
     }

@@ -5,11 +5,15 @@ use zkcells::{Acl, Cells, EventKind, Perms, Stat};
 use zkcells_wire::server::watch_table::{Kinds, List, WatchTable};
 use zkcells_wire::{ErrorCode, MultiRequest, OpCode, Request, Response, WatchEvent, raw};
 
-use super::Context;
 use super::client::Client;
+use super::{Context, SOLE_WATCHER};
 use crate::gateway::cache::entries::WatchUsage;
 use crate::gateway::mount::CONFIG;
 use crate::gateway::ports::watch_change::WatchChange;
+
+/// The modes of `addWatch`.
+const PERSISTENT: i32 = 0;
+const RECURSIVE: i32 = 1;
 
 /// The kinds of watches that a `checkWatches` or `removeWatches` asks about, and the kinds that it removes.
 pub(super) type Removal = Result<(Kinds, Kinds), ErrorCode>;
@@ -86,32 +90,35 @@ impl VirtualNodes {
         let path = request.path().unwrap_or_default();
         if let Some(kinds) = removal(client, request) {
             let (kinds, remove) = kinds?;
-            let has_watch = self.watches.has(0, path, kinds);
-            self.watches.remove(0, path, remove);
+            let has_watch = self.watches.has(SOLE_WATCHER, path, kinds);
+            self.watches.remove(SOLE_WATCHER, path, remove);
             return removal_reply(has_watch);
         }
         let result = match request {
             // It would need a dedicated session in every cell.
-            Request::AddWatch { mode: 1, .. } if matches!(path, "/" | Cells::PREFIX) => {
+            Request::AddWatch { mode: RECURSIVE, .. } if matches!(path, "/" | Cells::PREFIX) => {
                 Err(ErrorCode::UNIMPLEMENTED)
             }
-            Request::AddWatch { mode: 0 | 1, .. } => Ok(Response::AddWatch { error: 0 }),
+            Request::AddWatch { mode: PERSISTENT | RECURSIVE, .. } => {
+                Ok(Response::AddWatch { error: 0 })
+            }
             Request::AddWatch { .. } => Err(ErrorCode::MARSHALLING),
             request => Self::read(client, request),
         };
         let (added, _) = WatchChange::of(request)
             .effect(result.as_ref().err().copied().unwrap_or(ErrorCode::OK));
-        self.watches.add(0, path, added);
+        self.watches.add(SOLE_WATCHER, path, added);
         result
     }
 
     /// Restores a watch outside all cells. The list of cells may have changed while the client was disconnected.
     pub(super) fn restore(&mut self, cx: &mut Context, list: List, path: &str) {
+        // A `pzxid` after the zxid 0 makes a child watch on `/zk` always fire. The other nodes never change.
         let pzxid = i64::from(path == Cells::PREFIX);
         let stat = Self::children(&cx.client, path).map(|_| Stat { pzxid, ..Stat::default() });
         match list.missed(stat, 0) {
             Some(kind) => put_event(cx, kind, path),
-            None => self.watches.add(0, path, list.kinds()),
+            None => self.watches.add(SOLE_WATCHER, path, list.kinds()),
         }
     }
 
@@ -123,7 +130,7 @@ impl VirtualNodes {
     }
 
     pub(super) fn watch_usage(&self) -> WatchUsage {
-        WatchUsage::of(&self.watches, 0)
+        WatchUsage::of(&self.watches, SOLE_WATCHER)
     }
 }
 
