@@ -26,7 +26,7 @@ const ELECTION_TIME: Duration = Duration::from_secs(15);
 
 /// A server counts its sessions from the time at which it joined its leader, in milliseconds and shifted by 16 bits.
 /// So if two session ids are nearer than this, it has not left the quorum between them, unless its machine has rebooted.
-const SAME_TERM: u64 = 1 << 24;
+const SAME_TERM_DISTANCE: u64 = 1 << 24;
 
 /// How much the clocks of two successive leaders may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
@@ -137,32 +137,43 @@ async fn try_to_reserve(
     let first = Proof::start_with_metrics(target, options).await?;
     let (id, _) = first.find(name)?;
     check_spare(&first, id, options)?;
-    let mut claim = ReservationData::new(id);
+    let claim = ReservationData::new(id);
     let (session, check) = exclude_others(&first, target, &claim).await?;
-    let granted = async {
-        // Only a proof from within the reservation counts: another operator may have finished just before.
-        let proof = Proof::start(target, options).await?;
-        let mut proof = proof.with_trees(target, options).await?;
-        // Even a follower needs the others' election ports, to find the leader after its restart.
-        proof.probe_ports(options).await;
-        let others = other_voters(&proof, id);
-        check_spare(&proof, id, options)?;
-        if proof.may_lead(id) {
-            proof.require_all_trees(options)?;
-            proof.check_election(id, &others, options)?;
-        }
-        proof.confirm(&others, target, options).await?;
-        check_spare(&proof, id, options)?;
-        proof.record_all_trees(options);
-        claim.run = run_of(&proof, id);
-        let permit = Permit::new(name, &proof, options)?;
-        reservation::grant(&session, &check, &claim).await?;
-        Ok(permit)
-    };
-    let granted = granted.await;
+    let granted = check_and_grant(&session, &check, claim, target, name, options).await;
     // If the session cannot be closed, it expires, and its check with it.
     let _ = session.close().await;
     granted
+}
+
+/// Checks the members while the node `check` excludes other operators, and turns that node into a reservation.
+async fn check_and_grant(
+    session: &ServerSession,
+    check: &ZkPath,
+    mut claim: ReservationData,
+    target: &Target,
+    name: &str,
+    options: &GateOptions,
+) -> Result<Permit, MemberError> {
+    let id = claim.member;
+    // Only a proof from within the reservation counts: another operator may have finished just before.
+    let proof = Proof::start(target, options).await?;
+    let mut proof = proof.with_trees(target, options).await?;
+    // Even a follower needs the others' election ports, to find the leader after its restart.
+    proof.probe_ports(options).await;
+    let others = other_voters(&proof, id);
+    check_spare(&proof, id, options)?;
+    if proof.may_lead(id) {
+        proof.require_all_trees(options)?;
+        proof.check_election(id, &others, options)?;
+    }
+    proof.confirm(&others, target, options).await?;
+    // `confirm` may have found further problems.
+    check_spare(&proof, id, options)?;
+    proof.record_all_trees(options);
+    claim.run = run_of(&proof, id);
+    let permit = Permit::new(name, &proof, options)?;
+    reservation::grant(session, check, &claim).await?;
+    Ok(permit)
 }
 
 pub(super) fn other_voters(proof: &Proof, id: u64) -> Vec<u64> {
@@ -227,7 +238,8 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
         return Restart::Yes;
     }
     let sessions = before.session.zip(now.session);
-    let is_same_term = sessions.is_some_and(|(earlier, later)| earlier.abs_diff(later) < SAME_TERM);
+    let is_same_term =
+        sessions.is_some_and(|(earlier, later)| earlier.abs_diff(later) < SAME_TERM_DISTANCE);
     // A process loads its tree once, unless it must drop transactions.
     let has_new_load = before.loads.is_some() && now.loads == Some(1);
     if has_new_load && (before.loads, before.load_times) != (now.loads, now.load_times) {
@@ -272,6 +284,7 @@ pub(super) fn check_spare(
     } else {
         ""
     };
+    // The current membership comes last, because its `problems` are used after the loop.
     for membership in memberships.iter().chain([&proof.membership]) {
         let others: Vec<_> =
             membership.voters().map(|it| it.id).filter(|other| *other != id).collect();
@@ -329,9 +342,9 @@ pub async fn wait_for(
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
     let start = Instant::now();
-    let mut seen = Seen::default();
+    let mut history = WaitHistory::default();
     loop {
-        let why = match try_to_readmit(target, member, &mut seen, options).await {
+        let why = match try_to_readmit(target, member, &mut history, options).await {
             Err(MemberError::Unsafe(why)) => why,
             Err(MemberError::Failed(err)) if err.is_transient() || err.may_have_applied() => {
                 err.to_string()
@@ -347,7 +360,7 @@ pub async fn wait_for(
 
 /// What a wait has seen in its earlier attempts.
 #[derive(Default)]
-struct Seen {
+struct WaitHistory {
     /// The paths of the reservations so far. A path is never reused.
     reservations: BTreeSet<String>,
     /// The reservations that existed before each address last refused a connection. Any server there is newer.
@@ -358,7 +371,7 @@ struct Seen {
     has_lacked_metrics: bool,
 }
 
-impl Seen {
+impl WaitHistory {
     fn record(&mut self, survey: &Survey) {
         let refusing = survey.servers.iter().filter(|it| matches!(it.srvr, WordReply::Refused(_)));
         for address in refusing.filter_map(|it| it.address) {
@@ -372,62 +385,72 @@ impl Seen {
 async fn try_to_readmit(
     target: &Target,
     name: &str,
-    seen: &mut Seen,
+    history: &mut WaitHistory,
     options: &GateOptions,
 ) -> Result<Permit, MemberError> {
     let surveyed = Proof::survey(target, options).await?;
-    seen.record(&surveyed.survey);
+    history.record(&surveyed.survey);
     if surveyed.survey.reference().is_some() {
-        seen.outage_start = None;
-    } else if seen.outage_start.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
+        history.outage_start = None;
+    } else if history.outage_start.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
         let remedy = format!(
             "no server in the connect string has committed a test transaction for {}; if member {name} is stopped, \
              start it again now, with its data and its old settings, because the others may be unable to elect a \
              leader without it",
             exact(ELECTION_TIME)
         );
-        if !std::mem::replace(&mut seen.has_reported_outage, true) {
+        if !std::mem::replace(&mut history.has_reported_outage, true) {
             (options.on_message)(&remedy);
         }
         return Err(MemberError::Unsafe(remedy));
     }
-    let mut proof = Proof::of(surveyed, options)?;
+    let proof = Proof::of(surveyed, options)?;
     let metrics = proof.require_metrics();
     // An election that begins during the survey hides the metrics, too, but only once.
-    if std::mem::replace(&mut seen.has_lacked_metrics, metrics.is_err()) {
+    if std::mem::replace(&mut history.has_lacked_metrics, metrics.is_err()) {
         metrics?;
     }
     let (id, _) = proof.find(name)?;
-    let check_healthy = |proof: &Proof| {
-        proof.problem(id).map_or(Ok(()), |problem| Err(MemberError::Unsafe(problem)))
-    };
-    check_healthy(&proof)?;
+    check_healthy(&proof, id)?;
     let session = proof.open(target).await?;
-    let readmitted = async {
-        let reservations = granted_for(&session, id).await?;
-        if !reservations.is_empty() {
-            // A proof from before a reservation may show an earlier process, which would look like a restart.
-            proof = Proof::start(target, options).await?;
-            check_healthy(&proof)?;
-            let leader_time = reservation::leader_time(&session).await?;
-            check_restart(&proof, id, &reservations, leader_time, seen)?;
-        }
-        let mut proof = proof.with_trees(target, options).await?;
-        proof.confirm(&[id], target, options).await?;
-        check_healthy(&proof)?;
-        let mut permit = Permit::new(name, &proof, options)?;
-        let others =
-            proof.reservations().iter().filter(|it| it.is_granted && it.claim.member != id);
-        permit.notes.extend(others.map(|it| format!("{it}; that reservation stays")));
-        for it in reservations {
-            reservation::end(&session, &it.path).await?;
-        }
-        Ok(permit)
-    };
-    let readmitted = readmitted.await;
+    let readmitted = readmit(&session, proof, id, name, target, history, options).await;
     // A session that cannot be closed expires.
     let _ = session.close().await;
     readmitted
+}
+
+fn check_healthy(proof: &Proof, id: u64) -> Result<(), MemberError> {
+    proof.problem(id).map_or(Ok(()), |problem| Err(MemberError::Unsafe(problem)))
+}
+
+/// Confirms that the member `id` is healthy, and has restarted if it is reserved. Then clears its reservations.
+async fn readmit(
+    session: &ServerSession,
+    mut proof: Proof,
+    id: u64,
+    name: &str,
+    target: &Target,
+    history: &WaitHistory,
+    options: &GateOptions,
+) -> Result<Permit, MemberError> {
+    let reservations = granted_for(session, id).await?;
+    if !reservations.is_empty() {
+        // A proof from before a reservation may show an earlier process, which would look like a restart.
+        proof = Proof::start(target, options).await?;
+        check_healthy(&proof, id)?;
+        let leader_time = reservation::leader_time(session).await?;
+        check_restart(&proof, id, &reservations, leader_time, history)?;
+    }
+    let mut proof = proof.with_trees(target, options).await?;
+    proof.confirm(&[id], target, options).await?;
+    check_healthy(&proof, id)?;
+    let mut permit = Permit::new(name, &proof, options)?;
+    let others = proof.reservations().iter().filter(|it| it.is_granted && it.claim.member != id);
+    permit.notes.extend(others.map(|it| format!("{it}; that reservation stays")));
+    for it in reservations {
+        reservation::end(session, &it.path).await?;
+    }
+    Ok(permit)
 }
 
 /// Fails if the member `id` may still be the process that has the `reservations`.
@@ -436,13 +459,13 @@ fn check_restart(
     id: u64,
     reservations: &[Reservation],
     leader_time: i64,
-    seen: &Seen,
+    history: &WaitHistory,
 ) -> Result<(), MemberError> {
     let server = proof.observed(id);
     let uptime = server.and_then(|it| it.metric("uptime")).map(Duration::from_millis);
     // A forwarded port or a load balancer refuses connections for reasons of its own.
     let address = server.filter(|it| it.expected_id == Some(id)).and_then(|it| it.address);
-    let refused = address.and_then(|address| seen.refusing.get(&address));
+    let refused = address.and_then(|address| history.refusing.get(&address));
     for it in reservations {
         // A reservation from after the refusal may be for the process that runs now.
         let was_down = refused.is_some_and(|earlier| earlier.contains(&it.path));
@@ -469,6 +492,20 @@ async fn granted_for(conn: &dyn Conn, id: u64) -> Result<Vec<Reservation>, zkcel
     let mut all = reservation::list(conn).await?;
     all.retain(|it| it.is_granted && it.claim.member == id);
     Ok(all)
+}
+
+/// Deletes the reservations of the member `id`, and returns whether it had any. Fails if only another member has one.
+async fn end_reservations(conn: &dyn Conn, id: u64) -> Result<bool, MemberError> {
+    let reservations = granted_for(conn, id).await?;
+    for it in &reservations {
+        reservation::end(conn, &it.path).await?;
+    }
+    match reservation::list(conn).await?.iter().find(|it| it.is_granted) {
+        Some(other) if reservations.is_empty() => {
+            Err(MemberError::Invalid(format!("member {id} is not reserved; {other}")))
+        }
+        _ => Ok(!reservations.is_empty()),
+    }
 }
 
 /// Clears the reservation of `member` without any check. Returns its id, and whether it was reserved.
@@ -498,22 +535,10 @@ pub async fn release(
         ));
     }
     let (conn, _) = target.connect(options.checks.read_timeout)?;
-    let released = async {
-        let reservations = granted_for(&*conn, id).await?;
-        for it in &reservations {
-            reservation::end(&*conn, &it.path).await?;
-        }
-        match reservation::list(&*conn).await?.iter().find(|it| it.is_granted) {
-            Some(other) if reservations.is_empty() => {
-                Err(MemberError::Invalid(format!("member {id} is not reserved; {other}")))
-            }
-            _ => Ok((id, !reservations.is_empty())),
-        }
-    };
-    let released = released.await;
+    let was_reserved = end_reservations(&*conn, id).await;
     // A session that cannot be closed expires.
     let _ = conn.close().await;
-    released
+    Ok((id, was_reserved?))
 }
 
 #[cfg(test)]
@@ -762,15 +787,15 @@ mod tests {
                 let claim = ReservationData { run, ..ReservationData::default() };
                 let all =
                     [Reservation { path: "stop-1".into(), claim, is_granted: true, age, mtime: 0 }];
-                let mut seen = Seen::default();
+                let mut history = WaitHistory::default();
                 for shown in surveys.split(',') {
-                    seen.record(&Survey {
+                    history.record(&Survey {
                         servers: Vec::from_iter(shown.contains("refused").then(|| stopped.clone())),
                         reservations: shown.contains("reserved").then(|| all.to_vec()),
                         ..Survey::default()
                     });
                 }
-                let result = check_restart(&proof, 1, &all, millis, &seen);
+                let result = check_restart(&proof, 1, &all, millis, &history);
                 assert_eq!(result.is_ok(), is_cleared, "{surveys}, {millis} ms, {age:?}");
             }
         }

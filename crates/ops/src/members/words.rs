@@ -323,18 +323,20 @@ async fn request(
 }
 
 /// Sends `request`, and reads until the server closes the connection. Fails only if nothing has arrived.
+///
+/// After `nudge_after` without a reply to `srvr`, it sends one more byte. The caller limits the total time.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
     limit: usize,
-    patience: Duration,
+    nudge_after: Duration,
 ) -> io::Result<WordReply> {
     let mut reply = Vec::new();
     // If the server has closed the connection, the read reports why.
     let _ = stream.write_all(request.as_bytes()).await;
     let _ = stream.flush().await;
     let mut stream = stream.take(limit as u64 + 1);
-    let mut read = timeout(patience, stream.read_to_end(&mut reply)).await;
+    let mut read = timeout(nudge_after, stream.read_to_end(&mut reply)).await;
     if read.is_err() {
         // A port for TLS waits for a fifth byte before it hangs up, and would look like a frozen server.
         // A longer reply could be cut short, because a server that leaves a byte unread resets the connection.
@@ -431,6 +433,7 @@ fn parse_session(text: &str) -> Option<i64> {
     u64::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok().map(u64::cast_signed)
 }
 
+/// Parses `wchc`: each session id is followed by one indented line for each of its watches.
 fn parse_top_watcher(text: &str) -> Option<(i64, u64)> {
     let mut top: Option<(i64, u64)> = None;
     let mut current = None;
@@ -440,7 +443,9 @@ fn parse_top_watcher(text: &str) -> Option<(i64, u64)> {
             (None, Some((_, watches))) if line.starts_with('\t') => *watches += 1,
             (None, _) => {}
         }
-        if current.map(|it| it.1) > top.map(|it| it.1) {
+        if let Some((_, watches)) = current
+            && top.is_none_or(|(_, most)| watches > most)
+        {
             top = current;
         }
     }
