@@ -30,21 +30,29 @@ pub(super) struct ServerState {
     limits: Limits,
     member: usize,
     pub(super) config: ServerConfig,
-    /// The number of open connections: in all, and by address.
-    open: Mutex<(usize, HashMap<IpAddr, usize>)>,
+    open: Mutex<OpenConnections>,
     /// How long each reply is delayed.
     pub(super) delay: watch::Sender<Duration>,
 }
 
+#[derive(Default)]
+struct OpenConnections {
+    total: usize,
+    by_address: HashMap<IpAddr, usize>,
+}
+
 /// Counts a connection against the limits of a member.
-pub(super) struct Admitted(Arc<ServerState>, IpAddr);
+pub(super) struct Admitted {
+    server: Arc<ServerState>,
+    address: IpAddr,
+}
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        let (total, by_address) = &mut *self.0.open.lock();
+        let OpenConnections { total, by_address } = &mut *self.server.open.lock();
         *total -= 1;
-        if let Some(count @ 2..) = by_address.remove(&self.1) {
-            by_address.insert(self.1, count - 1);
+        if let Some(count @ 2..) = by_address.remove(&self.address) {
+            by_address.insert(self.address, count - 1);
         }
     }
 }
@@ -61,7 +69,8 @@ impl ServerState {
         member: usize,
         config: ServerConfig,
     ) -> Arc<ServerState> {
-        let (open, delay) = Default::default();
+        let open = Mutex::default();
+        let delay = watch::Sender::default();
         Arc::new(ServerState { served, limits, member, config, open, delay })
     }
 
@@ -74,7 +83,7 @@ impl ServerState {
 
     /// Returns `None` if a connection from `address` would exceed a limit.
     pub(super) fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Admitted> {
-        let (total, by_address) = &mut *self.open.lock();
+        let OpenConnections { total, by_address } = &mut *self.open.lock();
         let count = by_address.get(&address).copied().unwrap_or(0);
         let limit = self.config.max_per_address;
         if *total >= self.limits.connections || (limit > 0 && count >= limit) {
@@ -82,7 +91,7 @@ impl ServerState {
         }
         *total += 1;
         by_address.insert(address, count + 1);
-        Some(Admitted(self.clone(), address))
+        Some(Admitted { server: self.clone(), address })
     }
 }
 

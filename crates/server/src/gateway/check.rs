@@ -49,6 +49,7 @@ pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) ->
     problems.into_iter().flatten().collect()
 }
 
+/// Adds the `problems` after which the check can continue. Returns the error that stops it.
 async fn check_cell(
     conn: &MetaConn,
     cells: &Cells,
@@ -70,12 +71,15 @@ async fn check_cell(
 /// Returns an error if `cell` rejects anonymous clients, but admits the gateway by its certificate alone.
 pub(super) async fn check_admission(cells: &Cells, cell: &CellName) -> Option<Error> {
     let config = cells.cell(cell).ok()?;
-    let own = config.tls.clone().filter(|tls| tls.cert.is_some())?;
-    let mut none = own.clone();
-    none.cert = None;
-    none.key = None;
-    read_anonymously(&config, own).await.ok()?;
-    read_anonymously(&config, none).await.err().filter(|it| it.kind() == ErrorKind::AuthFailed)?;
+    let with_cert = config.tls.clone().filter(|tls| tls.cert.is_some())?;
+    let mut without_cert = with_cert.clone();
+    without_cert.cert = None;
+    without_cert.key = None;
+    read_anonymously(&config, with_cert).await.ok()?;
+    read_anonymously(&config, without_cert)
+        .await
+        .err()
+        .filter(|it| it.kind() == ErrorKind::AuthFailed)?;
     Some(Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config).with_detail(
         "its servers admit only clients with a certificate, but this gateway presents its own \
          certificate for every client; require client certificates with --listen-cert and --client-ca",

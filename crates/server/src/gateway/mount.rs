@@ -55,8 +55,10 @@ impl Mount {
     pub(crate) fn to_server<'a>(&'a self, path: &'a str) -> Cow<'a, str> {
         let Some((_, rest)) = self.split(path) else { return INVALID.into() };
         match rest {
+            // On a cell port, the configuration node keeps its path, even if the cell has a root of its own.
             _ if self.is_root() && (self.server.is_empty() || path == CONFIG) => path.into(),
             "/" if self.is_root() => self.server.as_str().into(),
+            // Appended to the root `/a`, the relative path `b` would reach its sibling `/ab`.
             _ if self.is_root() && !path.starts_with('/') => INVALID.into(),
             "" if self.server.is_empty() => "/".into(),
             _ => [&self.server, rest].concat().into(),

@@ -202,7 +202,9 @@ impl NetworkClients {
             {
                 link.out.event(zxid, &WatchEvent::of(event.kind, event.path.to_string()));
                 link.status.sent += 1;
-                self.members.get_mut(link.member).into_iter().for_each(|member| member.sent += 1);
+                if let Some(member) = self.members.get_mut(link.member) {
+                    member.sent += 1;
+                }
             }
         }
     }

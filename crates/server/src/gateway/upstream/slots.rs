@@ -24,7 +24,11 @@ pub(crate) enum Priority {
 }
 
 /// The priority and the number of a connection. The newest reader sorts last.
-type Rank = (Priority, i64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    priority: Priority,
+    key: i64,
+}
 
 /// Receives the limit that was reached, when a reader must close its connection.
 pub(crate) type Displacement = oneshot::Receiver<String>;
@@ -84,7 +88,7 @@ impl ClientSlots {
         }
         table.make_room_for_file(priority)?;
         table.last_key += 1;
-        let rank = (priority, table.last_key);
+        let rank = Rank { priority, key: table.last_key };
         let (displace, displacement) = oneshot::channel();
         table.connections.insert(rank, Occupant { address: None, displace });
         if let Some(address) = address {
@@ -128,7 +132,7 @@ impl SlotTable {
     /// Frees the slot of `last` if that is a reader and `by` is not. Otherwise fails with `why`.
     fn displace(&mut self, last: Option<Rank>, by: Priority, why: String) -> Result<(), String> {
         let reader =
-            last.filter(|(priority, _)| *priority == Priority::Reader && by != Priority::Reader);
+            last.filter(|rank| rank.priority == Priority::Reader && by != Priority::Reader);
         let Some(reader) = reader.and_then(|rank| self.remove(rank)) else { return Err(why) };
         // The reader may be closing already.
         let _ = reader.displace.send(why);
@@ -159,13 +163,13 @@ impl SlotTable {
 impl ConnectionSlot {
     /// Returns a number that no other connection has.
     pub(crate) fn key(&self) -> i64 {
-        self.rank.1
+        self.rank.key
     }
 
     /// Counts the connection against the limit of `address`, which a load balancer has named.
     pub(crate) fn count_for(&self, address: IpAddr) -> Result<(), String> {
         let mut table = self.table.lock();
-        table.make_room_at(address, self.rank.0)?;
+        table.make_room_at(address, self.rank.priority)?;
         table.set_address(self.rank, address);
         Ok(())
     }

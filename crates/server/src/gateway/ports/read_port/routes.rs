@@ -160,9 +160,9 @@ impl Route {
     /// Sets watches on the dedicated session. Watches that have missed a change after `since` fire.
     pub(super) fn set_watches(&mut self, lists: WatchLists, since: i64, now: Moment) {
         if let Some(session) = &mut self.session {
-            lists
-                .iter()
-                .for_each(|(list, path)| session.watches.add(SOLE_WATCHER, path, list.kinds()));
+            for (list, path) in lists.iter() {
+                session.watches.add(SOLE_WATCHER, path, list.kinds());
+            }
         }
         for request in lists.into_requests(since) {
             self.send(request, Purpose::Watches, now);
