@@ -54,13 +54,13 @@ pub(super) async fn write(
     // The journal gets the paths that `zk undo` uses: without a cell after `--server`, and never with `local`.
     let named = Cells::cell_of(path)?;
     let cell = Cells::path_of(&site.cells().cell(&named).map_err(|err| err.at(path))?.name);
-    let is_single = matches!(site.options.writes, Some(CellsOption::Server(_)));
-    let top = if is_single { ZkPath::root() } else { cell.clone() };
+    let is_single_ensemble = matches!(site.options.writes, Some(CellsOption::Server(_)));
+    let top = if is_single_ensemble { ZkPath::root() } else { cell.clone() };
     let job = Job {
         path: path.components().skip(2).fold(top.clone(), |path, name| path.child(name)),
         conn: Arc::new(JobConn {
             source: writer.source.clone(),
-            rebase: is_single.then(|| Rebase::new(top.clone(), cell)),
+            rebase: is_single_ensemble.then(|| Rebase::new(top.clone(), cell)),
             stat: Arc::default(),
         }),
         top,
@@ -98,6 +98,7 @@ impl Job {
 
     async fn run(&self) -> Result<Written, Error> {
         // An edit depends on the version that was read, even if the request accepts any.
+        // So a request without conditions is retried when another write comes between.
         let Expected { czxid, nodes, .. } = self.expected;
         if self.expected.version() == Version::Any && czxid.is_none() && nodes.is_none() {
             let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
@@ -127,7 +128,7 @@ impl Job {
         }
         let (op, name) = self.operation();
         let write = async { self.finish(&conn, begun?).await };
-        self.writer.audited((op, &paths), write).await.map_err(|err| err.with_op(name))
+        self.writer.audited(op, &paths, write).await.map_err(|err| err.with_op(name))
     }
 
     /// Reads the nodes, and returns their edits if they are as the request expects.

@@ -31,7 +31,7 @@ impl Expected {
     }
 
     pub(super) fn is_subtree(&self) -> bool {
-        self.nodes > Some(1)
+        self.nodes.is_some_and(|nodes| nodes > 1)
     }
 
     /// Fails if the node or subtree `top` must not be deleted.
@@ -87,7 +87,8 @@ impl Writer {
     /// Runs `write`, which does `op` to `paths` of one cell, and adds it to the audit log.
     pub(super) async fn audited<T>(
         &self,
-        (op, paths): (OpCode, &[ZkPath]),
+        op: OpCode,
+        paths: &[ZkPath],
         write: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let site = &self.site;
@@ -96,12 +97,15 @@ impl Writer {
         let cell = cell.map(|config| config.name);
         let mut auditor = Auditor::new(site.resources.audit.as_ref(), self.user.address, None);
         if let Some(auditor) = &mut auditor {
-            self.user.name.iter().for_each(|name| auditor.add_identity(&format!("http:{name}")));
-            self.source
-                .user
-                .iter()
-                .for_each(|name| auditor.add_identity(&format!("digest:{name}")));
-            cell.iter().for_each(|cell| auditor.set_cell(cell.clone(), None));
+            if let Some(name) = &self.user.name {
+                auditor.add_identity(&format!("http:{name}"));
+            }
+            if let Some(name) = &self.source.user {
+                auditor.add_identity(&format!("digest:{name}"));
+            }
+            if let Some(cell) = &cell {
+                auditor.set_cell(cell.clone(), None);
+            }
         }
         let part = |path: &ZkPath| {
             let mut names: Vec<&str> = path.as_str().splitn(4, '/').collect();
@@ -118,6 +122,7 @@ impl Writer {
             Ok(_) => "Ok".into(),
             // Some or all of the write may have been applied.
             Err(err) if paths.len() > 1 || err.may_have_applied() => OUTCOME_UNKNOWN.into(),
+            // The log gets the name of the variant, without any fields.
             Err(err) => {
                 format!("{:?}", err.kind()).chars().take_while(char::is_ascii_alphabetic).collect()
             }
