@@ -110,28 +110,36 @@ fn kind(query_type: RecordType) -> Kind {
     }
 }
 
+fn absolute_name(text: &str) -> Option<Name> {
+    Name::from_ascii(format!("{text}.")).ok()
+}
+
 /// Converts `record` to hickory's type. Returns `None` if the record cannot be encoded.
 fn to_dns_record(owner: &Name, record: Record) -> Option<DnsRecord> {
-    let name = |text: &str| Name::from_ascii(format!("{text}.")).ok();
     let data = match record.data {
         RecordData::A(ip) => RData::A(A(ip)),
         RecordData::Aaaa(ip) => RData::AAAA(AAAA(ip)),
-        RecordData::Cname(target) => RData::CNAME(CNAME(name(&target)?)),
-        RecordData::Ns(server) => RData::NS(NS(name(&server)?)),
+        RecordData::Cname(target) => RData::CNAME(CNAME(absolute_name(&target)?)),
+        RecordData::Ns(server) => RData::NS(NS(absolute_name(&server)?)),
         RecordData::Txt(text) => RData::TXT(TXT::try_new([text.into_bytes()].into_iter()).ok()?),
         RecordData::Srv { priority, weight, port, target } => {
-            RData::SRV(SRV::new(priority, weight, port, name(&target)?))
+            RData::SRV(SRV::new(priority, weight, port, absolute_name(&target)?))
         }
         RecordData::Soa { server, contact, serial, negative_ttl } => {
-            let server = name(&server)?;
-            let contact = name(&contact)?;
-            RData::SOA(SOA::new(server, contact, serial, 1800, 600, 3600, negative_ttl))
+            let server = absolute_name(&server)?;
+            let contact = absolute_name(&contact)?;
+            // In seconds. Only secondary servers use these timers.
+            let refresh = 1800;
+            let retry = 600;
+            let expire = 3600;
+            RData::SOA(SOA::new(server, contact, serial, refresh, retry, expire, negative_ttl))
         }
     };
     Some(DnsRecord::from_rdata(owner.clone(), record.ttl, data))
 }
 
 impl Zones {
+    /// Fills `sections` for a query, and follows CNAMEs as long as they stay within the zones.
     fn reply(&self, owner: &Name, query_type: RecordType, sections: &mut Sections) -> ResponseCode {
         let mut owner = owner.clone();
         let kind = kind(query_type);
@@ -157,21 +165,22 @@ impl Zones {
                     sections
                         .answers
                         .extend(records.into_iter().filter_map(|one| to_dns_record(&owner, one)));
+                    if let Some(target) = alias
+                        && let Some(found) = lookup(&target)
+                        && let Some(name) = absolute_name(&target)
+                    {
+                        owner = name;
+                        (zone, answer) = found;
+                        continue;
+                    }
                     // A CNAME target outside the zones is left to the resolver.
-                    let Some(next) = alias.and_then(|target| {
-                        let found = lookup(&target)?;
-                        Some((Name::from_ascii(format!("{target}.")).ok()?, found))
-                    }) else {
-                        return ResponseCode::NoError;
-                    };
-                    (owner, (zone, answer)) = next;
-                    continue;
+                    return ResponseCode::NoError;
                 }
                 Answer::NoRecords => ResponseCode::NoError,
                 Answer::NoName => ResponseCode::NXDomain,
                 _ => return ResponseCode::ServFail,
             };
-            let apex = Name::from_ascii(format!("{}.", zone.domain())).ok();
+            let apex = absolute_name(zone.domain());
             sections.authority.extend(apex.and_then(|apex| to_dns_record(&apex, zone.soa())));
             return code;
         }
