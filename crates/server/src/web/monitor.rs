@@ -30,8 +30,8 @@ use crate::four_letter_words::ServerConfig;
 use crate::members;
 use crate::served::Served;
 
-/// The time between two polls while somebody is looking. With `LATE_AFTER` and `SILENT_AFTER`, a frozen cell shows within 2 s.
-/// With the pings of the web UI's session, an ensemble gets about one request a second.
+/// The time between two polls while somebody is looking. With `LATE_AFTER` and `SILENT_AFTER`, a frozen cell shows
+/// within 2 s. With the pings of the web UI's session, an ensemble gets about one request a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(1300);
 /// After this time without a reply, the other servers are asked. A distant server gets longer.
 const LATE_AFTER: Duration = Duration::from_millis(150);

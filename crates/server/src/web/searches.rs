@@ -297,14 +297,14 @@ pub(super) async fn usage(request: SearchRequest) -> Reply<Response> {
 }
 
 /// A subtree with the size of its data, and its number of nodes.
-struct Part {
+struct SubtreeSize {
     path: ZkPath,
     bytes: u64,
     nodes: u64,
 }
 
 /// Keeps the parts that are among the largest by bytes or by nodes.
-fn keep_largest(parts: &mut Vec<Part>) {
+fn keep_largest(parts: &mut Vec<SubtreeSize>) {
     parts.sort_by_key(|part| Reverse(part.nodes));
     if let Some(rest) = parts.get_mut(MAX_PARTS / 2..) {
         rest.sort_by_key(|part| Reverse(part.bytes));
@@ -318,7 +318,7 @@ async fn send_usage(search: &mut CellSearch) {
     // The parts are the children of a single node, or else the matching nodes.
     let depth =
         roots.first().map_or(0, |it| it.components().count()) + usize::from(search.is_literal);
-    let mut parts = Vec::<Part>::new();
+    let mut parts = Vec::<SubtreeSize>::new();
     let mut total = 0;
     let mut entries = scan_all(&*conn, roots, ScanOptions::default());
     while let Some(found) = entries.next().await {
@@ -329,7 +329,7 @@ async fn send_usage(search: &mut CellSearch) {
             if parts.len() > MAX_COLLECTED_PARTS {
                 keep_largest(&mut parts);
             }
-            parts.push(Part { path, bytes: size, nodes: 1 });
+            parts.push(SubtreeSize { path, bytes: size, nodes: 1 });
         } else if let Some(part) = parts.last_mut() {
             // The scan is depth-first, so a descendant belongs to the latest part.
             part.bytes += size;
@@ -337,8 +337,10 @@ async fn send_usage(search: &mut CellSearch) {
         }
     }
     keep_largest(&mut parts);
-    let part =
-        |it: &Part| json!({ "path": it.path.as_str(), "bytes": it.bytes, "nodes": it.nodes });
+    let part = |it: &SubtreeSize| {
+        let SubtreeSize { path, bytes, nodes } = it;
+        json!({ "path": path.as_str(), "bytes": bytes, "nodes": nodes })
+    };
     let parts: Vec<Value> = parts.iter().map(part).collect();
     let usage =
         json!({ "cell": search.cell, "bytes": total, "nodes": search.nodes, "parts": parts });
