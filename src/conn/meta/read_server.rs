@@ -4,10 +4,13 @@
 //! to the ensemble while the read server is unavailable, or lacks the cell.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::{MaybeDone, maybe_done};
 use parking_lot::Mutex;
 
 use crate::cells::{CellConfig, Cells};
@@ -22,6 +25,9 @@ const FALLBACK_DURATION: Duration = Duration::from_secs(10);
 /// The longest wait for a read from the read server. The rest of the request's time is for the fallback to
 /// the ensemble.
 const READ_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the ensemble may be silent before reads stop falling back to it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that reads through a read server until a request needs a session with the ensemble.
 ///
@@ -39,6 +45,27 @@ struct ReadRouter {
     /// Whether `server` has shown the root of the cell.
     has_root: AtomicBool,
     state: Arc<Mutex<ReadState>>,
+    probe: Mutex<Option<Probe>>,
+}
+
+/// A sync that shows whether the ensemble is down while reads fall back to it.
+///
+/// The reads cannot show that, because they wait until their deadlines, and their callers may drop them earlier.
+struct Probe {
+    reply: MaybeDone<Pending<Reply>>,
+    deadline: Moment,
+}
+
+impl Probe {
+    /// Takes the reply if it has arrived, without waiting.
+    fn poll(&mut self) {
+        tokio::task::unconstrained(&mut self.reply).now_or_never();
+    }
+
+    fn has_failed(mut self) -> bool {
+        self.poll();
+        Pin::new(&mut self.reply).take_output().is_none_or(|reply| shows_outage(&reply))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,12 +84,22 @@ pub(super) struct ReadState {
     /// Grows whenever `target` may have fallen behind what callers have seen.
     epoch: u64,
     needs_sync: bool,
+    /// Whether a fallback has opened a session with the ensemble.
+    has_fallen_back: bool,
+    /// Whether the ensemble has replied to no read since the last [`Probe`] was sent.
+    is_cell_silent: bool,
 }
 
 impl ReadState {
     /// The state of one read that tries the ensemble. Its sync counts for no other read.
-    const TRIAL: ReadState =
-        ReadState { target: Target::Cell, fallback_end: None, epoch: u64::MAX, needs_sync: true };
+    const TRIAL: ReadState = ReadState {
+        target: Target::Cell,
+        fallback_end: None,
+        epoch: u64::MAX,
+        needs_sync: true,
+        has_fallen_back: false,
+        is_cell_silent: false,
+    };
 
     /// Sends all further requests to the ensemble, because the read server may not show their writes.
     pub(super) fn bypass(&mut self) {
@@ -104,13 +141,33 @@ impl ReadState {
 
     /// Sends reads to the ensemble for [`FALLBACK_DURATION`], unless they go there already.
     fn fall_back(&mut self) {
+        self.has_fallen_back = true;
         if self.target == Target::Server {
             self.switch(Target::Cell, Some(Moment::after(FALLBACK_DURATION)));
         }
     }
 
+    /// Whether reads fail if the ensemble is down, although they may be stale: during a fallback, and until its sync.
+    fn needs_probe(&self) -> bool {
+        match self.target {
+            Target::Cell => self.fallback_end.is_some(),
+            Target::Server => self.needs_sync && self.has_fallen_back,
+        }
+    }
+
+    /// Returns to the read server without a sync, which cannot succeed, unless the ensemble was only slow.
+    fn probe_failed(&mut self) {
+        if self.is_cell_silent && self.needs_probe() {
+            self.switch(Target::Server, None);
+            self.needs_sync = false;
+        }
+    }
+
     /// Notes the reply to a read that was sent in the state `sent`, after its sync if it needed one.
     fn replied(&mut self, sent: ReadState) {
+        if sent.target == Target::Cell {
+            self.is_cell_silent = false;
+        }
         if self.epoch == sent.epoch {
             self.needs_sync = false;
         } else if self.target != sent.target {
@@ -137,7 +194,8 @@ impl ReadServer {
         let to_server = Rebase::new(config.mount().to().clone(), Cells::path_of(&config.name));
         let server = Arc::new(ZkConn::new(address, options)?);
         let has_root = AtomicBool::new(false);
-        Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, has_root, state })))
+        let probe = Mutex::default();
+        Ok(ReadServer(Arc::new(ReadRouter { cell, server, to_server, has_root, state, probe })))
     }
 }
 
@@ -155,6 +213,27 @@ impl ReadRouter {
             self.has_root.fetch_or(shows_node(found).unwrap_or(false), Ordering::Relaxed);
         }
         self.has_root.load(Ordering::Relaxed)
+    }
+
+    /// Sends a [`Probe`], unless the last one has not been checked yet.
+    fn start_probe(&self) {
+        let mut probe = self.probe.lock();
+        if probe.is_none() {
+            self.state.lock().is_cell_silent = true;
+            let sync =
+                Request::new(Op::Sync, self.to_server.from().clone()).with_timeout(PROBE_TIMEOUT);
+            let deadline = sync.deadline();
+            // A `MemoryConn` never replies at the first poll.
+            probe.insert(Probe { reply: maybe_done(self.cell.call(sync)), deadline }).poll();
+        }
+    }
+
+    /// Resumes stale reads if the probe has failed. A probe is kept until its deadline, which limits their rate.
+    fn check_probe(&self) {
+        let due = self.probe.lock().take_if(|probe| probe.deadline.is_past());
+        if due.is_some_and(Probe::has_failed) {
+            self.state.lock().probe_failed();
+        }
     }
 
     /// Sends a read to the target of `state`, behind a sync if that is needed.
@@ -201,9 +280,13 @@ fn shows_outage(reply: &Result<Reply>) -> bool {
 
 impl Conn for ReadServer {
     fn call(&self, request: Request) -> Pending<Reply> {
+        self.0.check_probe();
         let state = self.0.state.lock().choose(&request);
         if request.op.is_write() || matches!(request.op, Op::Sync | Op::Session) {
             return self.0.cell.call(request);
+        }
+        if state.needs_probe() {
+            self.0.start_probe();
         }
         if state.target == Target::Cell {
             return self.0.read(request, state);
@@ -282,6 +365,7 @@ mod tests {
             to_server: Rebase::new(ZkPath::root(), ZkPath::root()),
             has_root: AtomicBool::new(false),
             state: Arc::default(),
+            probe: Mutex::default(),
         }))
     }
 
@@ -364,5 +448,48 @@ mod tests {
         conn.0.state.lock().require_sync();
         conn.get("/").await.unwrap_err();
         assert_eq!(conn.get("/").await.unwrap().data, "server");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stale_reads_resume_after_a_fallback_although_callers_drop_their_reads() {
+        let never = || Pending::new(std::future::pending());
+        for idle in [Duration::ZERO, 2 * FALLBACK_DURATION] {
+            let mut conn = failing("", "").await;
+            let router = Arc::get_mut(&mut conn.0).unwrap();
+            router.cell = Intercept::new(router.cell.clone()).on(move |_| Some(never()));
+            router.server = Intercept::new(router.server.clone())
+                .on(move |request| matches!(request.op, Op::Sync).then(never));
+            router.state.lock().fall_back();
+            tokio::time::sleep(idle).await;
+            let read = || tokio::time::timeout(Duration::from_secs(3), conn.get("/"));
+            read().await.unwrap_err();
+            assert_eq!(read().await.unwrap().unwrap().data, "server", "{idle:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reply_from_the_cell_outweighs_a_failed_probe() {
+        let conn = failing("", "sync").await;
+        conn.0.state.lock().fall_back();
+        conn.0.state.lock().needs_sync = false;
+        for _ in 0..2 {
+            assert_eq!(conn.get("/").await.unwrap().data, "cell");
+            tokio::time::sleep(2 * PROBE_TIMEOUT).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_ends_no_fallback_to_a_healthy_cell_and_no_bypass() {
+        for (on_cell, is_bypassed) in [("", false), ("sync", true)] {
+            let conn = failing("", on_cell).await;
+            conn.0.state.lock().fall_back();
+            drop(conn.get("/").start());
+            if is_bypassed {
+                conn.0.state.lock().bypass();
+            }
+            tokio::time::sleep(2 * PROBE_TIMEOUT).await;
+            drop(conn.get("/").start());
+            assert_eq!(conn.0.state.lock().target, Target::Cell, "{on_cell:?}");
+        }
     }
 }
