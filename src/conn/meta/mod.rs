@@ -26,8 +26,9 @@ use pool::{CellRoute, ConnCache};
 ///
 /// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk gateway`), reads go there. The
 /// first request of any other kind opens a session with the cell, which then serves all later requests. They can overtake
-/// pending reads, so await a read before a write that it must not show. A read server does not keep a cell available:
-/// while the cell is down, reads can be stale, and a read that misses the gateway's cache fails.
+/// pending reads, so await a read before a write that it must not show.
+/// **While the gateway cannot reach the cell, it serves stale nodes from its cache**, even if this client can reach the
+/// cell. A read falls back to the cell when it misses that cache, or when the gateway is down.
 /// A read by which this library decides what to write, as in `retry_change`, counts as a write.
 ///
 /// The root of a cell must exist, and a create of `/zk/<cell>` itself makes it. On an empty ensemble,

@@ -27,7 +27,7 @@ The command's environment:
 If the lock is lost, zk terminates the command and all its child processes:
   no server responds          TERM 2s before the lease expires, and KILL when it does.
                               By default, a job survives an outage of 8s; for longer
-                              ones, raise --session-timeout
+                              ones, such as a frozen leader, raise --session-timeout
   node or session is deleted  TERM immediately, and KILL within a second
   zk is killed or stopped     KILL, before another client can get the lock
 
