@@ -97,7 +97,7 @@ pub(crate) async fn run_and_report(
     Ok(released)
 }
 
-/// Fails if `dir` has contenders, which belong to the `other` recipe at `path`.
+/// Fails if `dir` has contenders, which belong to the `other` recipe at `path`, or if `dir` cannot be read.
 ///
 /// A lock and an election queue in different directories. If both check after they have queued, at most one passes.
 pub(crate) async fn check_unshared(
@@ -120,8 +120,8 @@ pub(crate) async fn check_unshared(
             );
             Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
         }
-        Err(err) if err.kind() != ErrorKind::NoAuth => Err(err),
-        _ => Ok(()),
+        Ok(_) => Ok(()),
+        Err(err) => Err(err),
     }
 }
 
