@@ -2,6 +2,9 @@
 //!
 //! A *run* is the requests that are sent together. An edit is *open* while it is pending or its outcome is unknown.
 //!
+//! A [`TreePin`] keeps the requests from reaching another tree after a new session. A *blind* edit is an
+//! [`Edit::Blind`].
+//!
 //! After a lost request or reply, the nodes of its edits are read:
 //!
 //! | a node is | then |
@@ -10,7 +13,7 @@
 //! | as the plan saw it | the edit is sent again |
 //! | anything else | another client has changed it, so the rollout fails |
 //!
-//! The lost copy may still arrive. The writes are conditional, so only one copy succeeds, and the nodes are read again if
+//! The lost request may still arrive. The writes are conditional, so only one succeeds, and the nodes are read again if
 //! the second one fails. Steps of a sequence counter have no condition: a late copy leaves the counter ahead, which is
 //! harmless.
 
@@ -187,7 +190,8 @@ async fn compare_page(
     open.retain(|(index, edit)| is_unknown(*index) || !earlier.is_below_new_node(edit));
     let edits: Vec<_> = open.iter().map(|(_, edit)| *edit).collect();
     let mut nodes = read(conn, &progress.pin, &edits).await?;
-    // Another client's open node must not pass for a protected one whose create was lost.
+    // After the lost create of a protected node, the ACL is compared, too. Otherwise an unprotected node that another
+    // client has created with the same data would pass for the result.
     let protected = open.iter().zip(&mut nodes).filter_map(|((index, edit), node)| {
         let node = node.as_mut().ok()?.as_mut()?;
         (is_unknown(*index) && creates_without(edit, Perms::ALL)).then_some(node)
@@ -221,7 +225,7 @@ async fn compare_page(
         } else if is_unknown
             && matches!((edit, node), (Edit::Create(new), Some(node)) if is_half_created(new, node))
         {
-            // Sending it again makes the second write.
+            // A large node is created empty and then set. The edit stays open, so that sending it again sets the data.
         } else if !progress.may_apply(edit, node) {
             conflicts.push((index, edit, changed_since_plan(edit, node)));
         } else if let Edit::Delete(_) | Edit::Blind(MultiOp::Delete { .. }) = edit {
@@ -301,6 +305,7 @@ pub(super) async fn verify(
         for (edit, node) in applied.into_iter().zip(nodes) {
             // The change may have revoked the READ permission.
             let Ok(node) = node else { continue };
+            // A later edit of this rollout may have replaced the ACL.
             let was_temporary = matches!(edit, Edit::SetAcl { .. })
                 && node.as_ref().is_some_and(|node| progress.has_own_acl(node));
             if !was_temporary && !is_in_place(edit, node.as_ref()) {
@@ -391,14 +396,14 @@ struct CellWriter<'a> {
     supervisor: &'a dyn Supervisor,
     /// The connection on which `samples` were confirmed.
     connection: Option<ConnectionId>,
-    /// One edit of each of the last confirmed requests.
+    /// One edit of each of the last confirmed requests. After a reconnect, their nodes show whether writes were lost.
     samples: Vec<Edit>,
     /// The most edits in the next run. It shrinks to find an edit that the servers refuse, and then grows again.
     max_edits: usize,
 }
 
 impl CellWriter<'_> {
-    /// Writes the open edits of `page`, run by run. After a failure that may settle, compares the nodes and continues.
+    /// Writes the open edits of `page`, run by run. After a lost reply or a race, compares the nodes and retries.
     async fn write_page(&mut self, page: &Page, part: Part) -> Result<()> {
         let CellWriter { conn, plan, supervisor, .. } = *self;
         let open = open_edits(page, self.progress);
@@ -411,7 +416,7 @@ impl CellWriter<'_> {
         let mut needs_comparison = !(is_just_read || plan.edits.is_paged());
         let mut tops: Vec<_> =
             open.iter().filter_map(|(index, edit)| Some((*index, restored_top(edit)?))).collect();
-        let mut fruitless_rounds = 0;
+        let mut stalled_rounds = 0;
         loop {
             if std::mem::take(&mut needs_comparison) {
                 let mut earlier = EarlierEdits::default();
@@ -423,6 +428,7 @@ impl CellWriter<'_> {
             self.skip_forbidden(page)?;
             let open = open_edits(page, self.progress);
             let Some(&(first_index, first)) = open.first() else { return Ok(()) };
+            // An empty tree has no node to identify it yet, so the first request is sent alone.
             let limit = if self.identify_tree().await { MAX_PIPELINED } else { 1 };
             let lengths = self.next_run(&open, limit);
             let run: Vec<_> = open.iter().take(lengths.iter().sum()).copied().collect();
@@ -431,15 +437,15 @@ impl CellWriter<'_> {
             }
             let written = self.write_run(&run, &lengths).await;
             let has_advanced = open_edits(page, self.progress).len() < open.len();
-            fruitless_rounds = if has_advanced { 0 } else { fruitless_rounds + 1 };
+            stalled_rounds = if has_advanced { 0 } else { stalled_rounds + 1 };
             let Err(err) = written else {
                 self.max_edits = self.max_edits.saturating_mul(2);
                 continue;
             };
-            let is_final = err.kind() == ErrorKind::WrongEnsemble;
-            let is_refused = !is_final && !err.may_have_applied() && !err.is_unavailable();
+            let is_other_tree = err.kind() == ErrorKind::WrongEnsemble;
+            let is_refused = !is_other_tree && !err.may_have_applied() && !err.is_unavailable();
             let lost: Vec<_> = unknown_edits(page, self.progress).collect();
-            // A refused edit of unknown outcome may have been applied by its first copy.
+            // If an edit was sent twice, it may have been refused because the first, lost request was applied.
             let may_be_applied = lost.iter().any(|edit| edit.is_conditional());
             // An undo or a rollback continues without a refused edit. Halving the run finds out which edit that is.
             if self.progress.unreverted.is_some() && is_refused && !may_be_applied {
@@ -447,7 +453,7 @@ impl CellWriter<'_> {
                     self.progress.skip(first_index, first, err)?;
                 }
                 self.max_edits = run.len().div_ceil(2);
-                fruitless_rounds = 0;
+                stalled_rounds = 0;
                 continue;
             }
             // A lost blind write could be applied twice, and `remove_all` has already tried again.
@@ -456,10 +462,10 @@ impl CellWriter<'_> {
             // A request may have overtaken the one that creates its parents. An ephemeral node may have expired.
             let may_be_race = matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NotEmpty)
                 && (has_advanced || run.iter().any(|(_, edit)| is_ephemeral_delete(edit)));
-            let may_settle = !lost.is_empty()
+            let may_retry = !lost.is_empty()
                 || may_be_race
                 || (err.is_transient() && err.kind() != ErrorKind::NotSent);
-            if is_final || must_not_resend || !may_settle || fruitless_rounds == MAX_ROUNDS {
+            if is_other_tree || must_not_resend || !may_retry || stalled_rounds == MAX_ROUNDS {
                 return Err(err);
             }
             needs_comparison = true;
@@ -588,7 +594,7 @@ impl CellWriter<'_> {
                     applied.push(index);
                 }
                 Err(err) => {
-                    // An edit that was already `Unknown` stays so, because its first copy may have been applied.
+                    // An edit that was already `Unknown` stays so, because its earlier request may have been applied.
                     if new.binary_search(&index).is_ok() && !err.may_have_applied() {
                         refused.push(index);
                     }
@@ -606,13 +612,14 @@ impl CellWriter<'_> {
             self.samples.extend(sample.cloned());
         }
         progress.advance(applied, EditState::Applied, supervisor);
-        // They may be sent again, so they are recorded only at the end.
+        // Refused edits may be sent again, so the journal gets their state only at the end of the rollout.
         progress.set_states(&refused, EditState::Pending);
         self.narrow_again(published).await?;
         failure.map_or(Ok(()), Err)
     }
 
-    /// Reverts and skips the edits that have `published` newer data, as the stats in their replies show.
+    /// Reverts and skips the edits in `published`. Each has widened the ACL of a node whose data, by the stat in the
+    /// reply, is newer than planned, and so may be private.
     ///
     /// ZooKeeper cannot make a new ACL conditional on the data version.
     async fn narrow_again(&mut self, published: Vec<(usize, &Edit, Stat)>) -> Result<()> {

@@ -24,6 +24,12 @@
 //! # Ok(()) }
 //! ```
 //!
+//! # Terms
+//!
+//! - A *wave* is the cells that are written together. A *canary* is a cell that goes first, to try the change.
+//! - A *rollback* reverts a failed rollout. An *undo* applies the [`Reversal`] of an earlier rollout as a new plan.
+//! - A *move* creates *copies* of nodes, and then deletes the *originals*.
+//!
 //! # Who wins a race
 //!
 //! Other clients win. Before transactions are sent, their nodes are read again, and must have the `czxid` and the
@@ -260,6 +266,7 @@ impl Rollout {
                 let outcome = match (state, report.outcome) {
                     (EditState::Pending | EditState::Skipped, _) => CellOutcome::Unchanged,
                     (EditState::RolledBack, _) => CellOutcome::RolledBack,
+                    // The rollback has read this node, and has found nothing to revert.
                     (EditState::Unknown, CellOutcome::Changed) if !is_unreverted => {
                         CellOutcome::Unchanged
                     }
@@ -342,10 +349,10 @@ impl Rollout {
         // node.
         let must_wait =
             (self.plan.is_atomic() || self.plan.is_move) && self.has_unconfirmed_writes();
-        let stops = failure.as_ref().is_some_and(is_conflict)
+        let stops_at_conflict = failure.as_ref().is_some_and(is_conflict)
             && options.waves.is_empty()
             && self.may_stay_partial();
-        let cells = if failure.is_none() || options.is_undo || must_wait || stops {
+        let cells = if failure.is_none() || options.is_undo || must_wait || stops_at_conflict {
             self.plan.cells().iter().zip(&self.progress).map(present_state).collect()
         } else {
             self.roll_back(conn, supervisor).await
@@ -385,7 +392,7 @@ impl Rollout {
         let total = self.progress.len();
         let sizes = if self.plan.is_move { &[1] } else { &options.waves[..] };
         let waves = waves(sizes, total);
-        // A single page is compared just before it is written.
+        // A plan with one page in one cell needs no comparison here, because it is compared just before it is written.
         let is_paged = self.plan.cells().iter().any(|cell| cell.edits.is_paged());
         if total > 1 || (is_paged && options.age == PlanAge::Unknown) {
             self.compare(conn, supervisor).await?;
@@ -423,6 +430,7 @@ impl Rollout {
         if wave.contains(&last) {
             self.compare(conn, supervisor).await?;
         }
+        // In an undo, an original that one cell could not restore forbids deleting the copies in all cells.
         let copies =
             self.progress.iter().filter_map(|it| Some(it.unreverted.as_ref()?.copies)).max();
         for unreverted in self.progress.iter_mut().filter_map(|it| it.unreverted.as_mut()) {
@@ -450,12 +458,12 @@ impl Rollout {
         }
         // All at once, so that any number of cells that are down cost one deadline.
         let results = future::join_all(tasks).await;
-        self.adopt_names();
+        self.adopt_created_paths();
         results.into_iter().collect()
     }
 
     /// Gives the sequential creates of the plan the paths that they have made.
-    fn adopt_names(&mut self) {
+    fn adopt_created_paths(&mut self) {
         for (cell, progress) in self.progress.iter_mut().enumerate() {
             for (edit, path) in progress.created_paths.drain(..) {
                 self.plan.set_created_path(cell, edit, &path);
@@ -474,7 +482,7 @@ impl Rollout {
         let mut copies = self.copies();
         let mut cells: Vec<_> = self.plan.cells().iter().zip(&self.progress).enumerate().collect();
         while !cells.is_empty() {
-            let wave = cells.split_off(last_wave(&self.plan, cells.len()));
+            let wave = cells.split_off(rollback_wave_start(&self.plan, cells.len()));
             let mut tasks = Vec::new();
             for (_, (plan, progress)) in &wave {
                 tasks.push(reverse::plan(conn, &plan.edits, progress, copies));
@@ -526,7 +534,7 @@ impl Rollout {
         let mut cells: Vec<_> = self.plan.cells().iter().zip(&mut self.progress).collect();
         while !cells.is_empty() {
             let mut tasks = Vec::new();
-            for (plan, progress) in cells.split_off(last_wave(&self.plan, cells.len())) {
+            for (plan, progress) in cells.split_off(rollback_wave_start(&self.plan, cells.len())) {
                 tasks.push(reverse::roll_back(conn, plan, progress, supervisor, copies));
             }
             for (report, known) in future::join_all(tasks).await.into_iter().rev() {
@@ -554,7 +562,7 @@ pub fn is_conflict(err: &Error) -> bool {
 /// Returns the first cell of those that are rolled back next, among the first `cells` of `plan`.
 ///
 /// A move goes back one cell at a time, so that the originals are restored before their copies are deleted.
-fn last_wave(plan: &Plan, cells: usize) -> usize {
+fn rollback_wave_start(plan: &Plan, cells: usize) -> usize {
     if plan.is_move { cells.saturating_sub(1) } else { 0 }
 }
 

@@ -15,6 +15,15 @@ use crate::fields::includes_changes;
 use crate::openness::admits_others;
 
 /// How far one edit has come.
+///
+/// | from | to | when |
+/// |---|---|---|
+/// | `Pending` | `Unknown` | it is about to be sent |
+/// | `Unknown` | `Applied` | the reply confirms it, or its node shows the result |
+/// | `Unknown` | `Pending` | it was refused, and no earlier request for it was lost |
+/// | `Pending` | `Applied` | it deletes an ephemeral node that is already gone |
+/// | `Pending`, `Unknown` | `Skipped` | an undo or a rollback cannot write it |
+/// | `Applied`, `Unknown` | `RolledBack` | it was reverted |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EditState {
@@ -231,6 +240,7 @@ fn follows(before: i32, after: i32) -> bool {
 /// Whether `node` is still the one that the plan saw for `edit`. `None` is a missing node.
 pub(super) fn is_as_planned(edit: &Edit, node: Option<&Entry>) -> bool {
     let Some(Entry { stat, .. }) = node else {
+        // The node of a later ACL may still be missing, because an earlier edit may create it.
         return edit.is_later_acl()
             || !matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_));
     };
@@ -293,6 +303,7 @@ pub(super) fn is_in_place(edit: &Edit, node: Option<&Entry>) -> bool {
         }
         (Edit::SetAcl { acl, .. }, Some(node)) => is_stored_acl(acl, &node.acl),
         (Edit::Set { .. } | Edit::SetAcl { .. }, None) => false,
+        // The owner of an ephemeral node is expected to create it again.
         (Edit::Delete(before), Some(_)) => before.stat.is_ephemeral(),
         _ => true,
     }

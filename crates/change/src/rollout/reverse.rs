@@ -5,6 +5,11 @@
 //!
 //! The edits are visited from the last to the first. A node may have up to three: a temporary ACL or a create, new data,
 //! and its final ACL. The rollback then sets the temporary ACL again, and replaces it at the end.
+//!
+//! - The *inverse* of an edit is the write that reverts it. A node *stays*, or is *left*, if it is not reverted.
+//! - A *temporary ACL* is in force only while a node is written. An [`Edit::later_acl`] replaces it by the final ACL.
+//! - A *redo* is the undo of an undo.
+//! - A move creates *copies*, and deletes their *originals*. See [`Copies`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -249,6 +254,7 @@ impl CellReversal {
         let checks_originals = self.unreverted.copies == Copies::Redundant;
         let is_needed = |(index, edit): &(usize, &Edit)| match progress.state(*index) {
             EditState::Unknown | EditState::Applied => true,
+            // The final ACL was not set, so the node may still have its temporary one.
             EditState::Pending if edit.is_later_acl() => true,
             _ => checks_originals && matches!(edit, Edit::Delete(_)),
         };
@@ -326,10 +332,11 @@ impl CellReversal {
             (Edit::Create(_), None) => {}
             (Edit::Create(new), Some(mut node)) => {
                 let is_unfinished = state == EditState::Unknown && is_half_created(new, &node);
-                let has_counted =
+                // Some applications use the version as a counter, and raise it without changing the data.
+                let has_advanced_counter =
                     Versions::Counters.include(&node) && node.stat.version > new.stat.version;
                 if node.stat.is_ephemeral()
-                    || has_counted
+                    || has_advanced_counter
                     || !(has_data(&node, &new.data) || is_unfinished)
                 {
                     self.leave(edit, CHANGED);
@@ -466,9 +473,11 @@ impl CellReversal {
     /// Notes that `node` has the temporary ACL of `planned`. If it stays, it gets as much of `last` as its data allows.
     fn close_temporary_acl(&mut self, planned: &Entry, last: &[Acl], node: Entry) {
         let mut acl = last.to_vec();
+        // `last` was meant for the planned data, so it must not admit more clients to other data.
         if !has_size_of(&node, planned) || node.data != planned.data {
             acl.retain(|entry| !admits_others(std::slice::from_ref(entry), &node.acl));
         }
+        // Dropping entries must not leave the node without an administrator.
         if acl.len() < last.len() && !grants(&acl, Perms::ADMIN) {
             acl.extend(node.acl.iter().filter(|entry| entry.perms.has(Perms::ADMIN)).cloned());
         }
@@ -499,6 +508,7 @@ impl CellReversal {
         {
             self.leave(edit, NEW_DATA);
         } else {
+            // An earlier inverse restores the data, so this one must expect the node in that state.
             if gets_old_data {
                 node.data = before.data.clone();
                 node.stat.version = node.stat.version.wrapping_add(1);
@@ -515,7 +525,8 @@ impl CellReversal {
         }
     }
 
-    /// Gives `node` the temporary ACL that it has after the writes so far. Returns whether it has one.
+    /// Updates the entry `node` to the temporary ACL that the inverses so far leave it with. Returns whether it has
+    /// one.
     fn predict_acl(&self, node: &mut Entry) -> bool {
         let Some(Edit::SetAcl { before: temporary, .. }) = self.last_acls.get(&node.path) else {
             return false;
@@ -569,7 +580,7 @@ impl CellReversal {
 
     /// Notes that `node` has a temporary ACL, and must end with `acl` if it stays.
     fn set_acl_last(&mut self, mut node: Entry, acl: &[Acl]) {
-        // These edits stay in memory.
+        // Unlike a plan, `last_acls` is never moved to a file, so the data is dropped to save memory.
         node.data = Bytes::new();
         self.last_acls.insert(node.path.clone(), Edit::later_acl(node, acl.to_vec()));
     }
@@ -608,6 +619,7 @@ impl CellReversal {
         Ok(())
     }
 
+    /// Notes that `edit` is not reverted, because another client has changed its node.
     fn leave(&mut self, edit: &Edit, why: &str) {
         self.unreverted.add(edit, stays(edit, why));
     }
@@ -630,7 +642,7 @@ impl CellReversal {
             self.set_acl_last(after_create(&before.path, &acl), &before.acl);
             node.acl = acl;
         }
-        // A leaf matters only to an earlier edit of its ACL.
+        // `restored` is only needed to restore children and to revert ACL edits, so other nodes are left out.
         if before.stat.num_children > 0 || before.stat.aversion != 0 {
             self.restored.insert(key_of(&before.path));
         }

@@ -1,4 +1,8 @@
 //! Turns edits into requests, and sends them.
+//!
+//! A *group* is consecutive edits that are sent as a unit, usually one transaction. A *run* is the groups that are sent
+//! without waiting for each other. ZooKeeper cannot set a sequence counter or a version, so they are *raised* in
+//! *steps* of one: a counter by creating and deleting a child, and a version by setting the data.
 
 use std::collections::HashSet;
 
@@ -65,7 +69,7 @@ fn group_length(edits: &[&Edit]) -> usize {
         }
         batch.extend([op]);
     }
-    // After two lost ACLs of one node, it would not show whether the first was applied.
+    // A group sets each node's ACL only once. If two replies were lost, the node would not show the first outcome.
     let mut paths = HashSet::new();
     let is_other_acl =
         |edit: &&&Edit| matches!(edit, Edit::SetAcl { .. }) && paths.insert(edit.path().clone());

@@ -1,4 +1,7 @@
 //! `UnrevertedNodes`: the nodes that a rollback or an undo leaves as they are, and what follows from that for later writes.
+//!
+//! Such a node *stays*. The *inverse* of an edit is the write that reverts it. Once a node stays, other inverses may be
+//! harmful or bound to fail, which [`UnrevertedNodes::objection`] decides.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,7 +18,9 @@ pub(super) const CHANGED_ACL: &str = "its ACL has been changed since";
 pub(super) const NEW_DATA: &str = "its data has changed since, and its old ACL admits more clients";
 const OTHER_ACL: &str = "its old ACL is not restored, and may have protected its old data";
 
-/// Whether the copies of a move may be deleted.
+/// Whether the rollback of a move may delete the copies that the move has made of the original nodes.
+///
+/// `Redundant` can become `Needed`, but never the reverse. Two states are merged with `max`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Copies {
     /// The plan is not a move, or has not begun.
@@ -59,7 +64,7 @@ impl UnrevertedNodes {
         if matches!(edit, Edit::SetAcl { .. }) {
             self.with_other_acl.insert(key_of(edit.path()));
         }
-        // One conflict stops all edits of its node.
+        // One conflict stops all edits of its node, but is reported only once.
         if is_new || why.kind() != ErrorKind::BadVersion {
             self.add_error(why);
         }
@@ -68,6 +73,7 @@ impl UnrevertedNodes {
     /// Notes that the write `inverse` was skipped, and which later writes need not be tried because of that.
     pub(super) fn skip(&mut self, inverse: &Edit, why: Error) {
         let path = inverse.path();
+        // In the rollback of a move, these writes restore an original, which is now missing or incomplete.
         if matches!(inverse, Edit::Create(_) | Edit::Set { .. })
             || (inverse.is_raise() && why.kind() == ErrorKind::NoNode)
         {
@@ -80,7 +86,7 @@ impl UnrevertedNodes {
                 self.refusals.insert(key_of((path, inverse.kind())), refusal);
             }
         }
-        // These two need a permission on the parent.
+        // A create or a delete needs a permission on the parent, so it would be refused for the siblings, too.
         if let (Edit::Create(_) | Edit::Delete(_), ErrorKind::NoAuth, Some(parent)) =
             (inverse, why.kind(), path.parent())
         {
