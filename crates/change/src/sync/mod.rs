@@ -235,7 +235,8 @@ impl Pass<'_> {
     async fn run(mut self, visit: Visitor<'_>) -> Result<PlannedSync> {
         let Pass { source, target, options, .. } = self;
         let mut identities = Vec::new();
-        // A cut has been read completely, so it does not depend on its session any more.
+        // If the source is deleted while it is read, all nodes of the target look extra. So its roots are identified
+        // now, and checked before deletes are planned. A consistent cut needs no check, because it is already read.
         if !options.keep_extra && !matches!(source.consistency(), Consistency::At(_)) {
             for root in &source.scope().roots {
                 identities.push((root, root_identity(source, root).await?));
@@ -282,7 +283,7 @@ impl Pass<'_> {
                 return Err(Error::new("", entry.path, ErrorKind::BadArguments).with_detail(why));
             }
             self.result.ephemerals += 1;
-            // One of several roots: nothing specifies what its target should contain.
+            // This ephemeral node is a root of the source, so its target is left alone instead of being deleted.
             if self.stack.is_empty() {
                 self.skipped = Some(path);
                 return Ok(());
@@ -423,6 +424,7 @@ impl Pass<'_> {
         if self.stack.is_empty() {
             ancestors = missing_ancestors(self.target.conn, std::slice::from_ref(&path)).await;
         }
+        // Probes try to create a node whose parent exists, so they use the top of the missing subtree.
         let new_top = match self.new_top.take().filter(|top| path.is_in(top)) {
             Some(top) => self.new_top.insert(top),
             None => self.new_top.insert(ancestors.first().unwrap_or(&path).clone()),
@@ -445,6 +447,7 @@ impl Pass<'_> {
         }
         self.create_ancestors(ancestors, &node).await?;
         pending.last_acl = grant_temporarily(&mut node, access);
+        // The create itself raises the sequence counter of the parent.
         if let Some(parent) = self.stack.last_mut() {
             parent.counter_lag = parent.counter_lag.saturating_sub(1);
         }
@@ -628,13 +631,14 @@ fn note(problems: &mut Vec<Error>, why: Error) {
 ///
 /// The subtree is skipped if the copy needs that ACL, but it must not replace the existing ACL.
 fn forget_unneeded_acl(pair: &mut Pair) -> CopyResult {
-    // A directory has only the ACLs that it states.
+    // A source such as a local directory may have no ACL for this node.
     let Some(source) = pair.source.as_mut().filter(|source| !source.acl.is_empty()) else {
         return Ok(());
     };
     let is_needed = match &pair.target {
         None => is_more_open(&Acl::open(), &source.acl),
         Some(target) if !is_more_open(&target.acl, &source.acl) => false,
+        // Any client may replace the source's ACL, so a conflict with it is no reason to skip the subtree.
         Some(target) if is_open(&source.acl) => !is_more_open(&source.acl, &target.acl),
         Some(target) if may_replace(&target.acl, &source.acl) => true,
         Some(_) => return Err(CopyError::Skip(conflicting_acl(&pair.path))),

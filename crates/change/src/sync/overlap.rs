@@ -1,6 +1,9 @@
 //! Rejects a sync between trees that overlap: the copy would be copied again, or the source deleted.
 //!
 //! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
+//!
+//! A *mount* is the top of a chroot or of a cell, which hides its real path on the servers. [`check`] compares the
+//! paths first. If they prove nothing, it looks for nodes with equal stats, and confirms each match by a write.
 
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Reply, Request};
@@ -153,6 +156,7 @@ async fn locate(
 /// No node is older than its parent, so the search skips all subtrees that are newer.
 async fn find_inside(outer: &Subtree<'_>, inner: &Subtree<'_>) -> Result<Vec<(ZkPath, ZkPath)>> {
     let wanted = roots_and_ancestors(inner).await?;
+    // The `czxid` of the newest node whose real ancestors may be hidden. The search descends into no newer node.
     let mut mount_czxid = 0;
     for top in &wanted {
         let has_parent = wanted.iter().any(|other| Some(&other.path) == top.path.parent().as_ref());
