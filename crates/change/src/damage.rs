@@ -62,7 +62,7 @@ pub struct Damage {
 impl Damage {
     /// Assesses `plan`. The path of a cell has `cell_depth` names: 2 in `/zk`, and 0 on a single ensemble.
     ///
-    /// It asks the servers who this client is, but only for an ACL that has neither `world` nor `auth` as administrator.
+    /// It asks the servers who this client is, but only for an ACL that gives `ADMIN` to neither `world` nor `auth`.
     ///
     /// Servers before ZooKeeper 3.7 cannot tell, so the client is then recognized only in `world` and `auth` entries.
     ///
@@ -98,7 +98,7 @@ impl Damage {
     async fn of_cell(conn: &dyn Conn, cell: &CellPlan, cell_depth: usize) -> Result<Damage> {
         let mut damage = Damage::default();
         let mut identities = None;
-        // An ACL may be set in two steps.
+        // A plan may set the ACL of one node twice, so this set keeps the node from being counted twice.
         let mut widened = HashSet::new();
         for edit in cell.edits.without_creates() {
             let edit = edit?;

@@ -86,13 +86,13 @@ impl Proposal {
         let Proposal { change, consent, .. } = &self;
         let plan = change.rollout.plan();
         let mut damage = Damage::of(conn, plan, self.cell_depth).await?;
-        let is_final = damage.final_edits == plan.len();
+        let is_wholly_irreversible = damage.final_edits == plan.len();
         let wants_undo = !change.header.no_undo && !matches!(Journal::from_env(), Ok(None));
         // A rollout may have to be rolled back even without a journal.
         if !wants_undo && change.header.schedule.waves.is_empty() {
             damage.irreversible = Cases::default();
         }
-        // The directory of a quota is not the node that it is named after.
+        // A change to quotas deletes the nodes that store them, not the top nodes to which they apply.
         if consent.accepts_tops || change.header.is_for_quotas {
             damage.tops = Cases::default();
         }
@@ -101,11 +101,13 @@ impl Proposal {
         }
         // On a single ensemble, the children of /zk are plain nodes.
         let spans_cells = plan.cells().len() > 1 && self.cell_depth > 0;
+        let max_nodes = if spans_cells { 0 } else { MAX_NODES_WITHOUT_PROMPT };
+        let prevents_undo = damage.irreversible.count > 0 && wants_undo;
         let needs_confirmation = consent.always_asks
             || damage.tops.count + damage.lockouts.count > 0
-            || (damage.irreversible.count > 0 && wants_undo && !consent.accepts_irreversible)
-            || damage.nodes > if spans_cells { 0 } else { MAX_NODES_WITHOUT_PROMPT };
-        Ok(Assessed { damage, needs_confirmation, is_final, proposal: self })
+            || (prevents_undo && !consent.accepts_irreversible)
+            || damage.nodes > max_nodes;
+        Ok(Assessed { damage, needs_confirmation, is_wholly_irreversible, proposal: self })
     }
 }
 
@@ -116,7 +118,7 @@ pub struct Assessed {
     pub damage: Damage,
     /// Whether the user must confirm the plan.
     pub needs_confirmation: bool,
-    is_final: bool,
+    is_wholly_irreversible: bool,
     proposal: Proposal,
 }
 
@@ -146,7 +148,8 @@ impl Assessed {
             age = PlanAge::Unknown;
             Fingerprint::check_all(conn, &change.reads).await?;
         }
-        // Fingerprints hold only until the first write, except in a canary without edits.
+        // The remaining fingerprints are checked after each wave. The rollout's own writes could change them, so they
+        // are kept only in cells without edits: canaries (cells that go first) that already have the change.
         let canaries = change.rollout.plan().cells().iter().filter(|cell| cell.edits.is_empty());
         let canaries: Vec<_> = canaries.map(|cell| cell.cell.clone()).collect();
         change.reads.retain(|read| canaries.iter().any(|cell| cell == cell_name(&read.path)));
@@ -155,11 +158,12 @@ impl Assessed {
         let journal_error = journal.as_ref().err().filter(|_| !change.header.no_undo).cloned();
         let mut file = match journal.and_then(|it| it.map(|it| it.begin(&change)).transpose()) {
             Ok(file) => file,
-            // Such a change loses nothing with the journal.
+            // The journal would only have listed this change, so the change can do without it.
             Err(_) if change.header.no_undo => None,
             Err(_) if journal_error.is_some() && consent.accepts_no_journal => None,
             Err(err) => return Err(with_journal_advice(err)),
         };
+        // A plan that is risky enough for a confirmation must survive a power loss, so it is synced to disk.
         if self.needs_confirmation
             && let Some(Err(err)) = file.as_ref().map(JournalFile::sync)
             && let Some(file) = file.take()
@@ -169,7 +173,7 @@ impl Assessed {
         }
         Ok(Execution {
             id: file.as_ref().map(|file| file.id),
-            can_be_undone: file.is_some() && !change.header.no_undo && !self.is_final,
+            can_be_undone: file.is_some() && !change.header.no_undo && !self.is_wholly_irreversible,
             change,
             journal_error,
             file: Mutex::new(file),

@@ -134,7 +134,8 @@ impl MissingFields {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FieldEdit {
     /// `FIELD=TEXT`: the field keeps its type. A new field is JSON if the text is, and a string otherwise.
-    /// Beside strings only, that would be a guess, so it is an error.
+    /// It is an error if a new field would not be a string although all its siblings are, because the intended type is
+    /// then unclear.
     Assign(FieldName, String),
     /// `FIELD:=JSON`: the field gets exactly this value.
     Replace(FieldName, String),
@@ -282,21 +283,24 @@ impl FieldEdit {
             return Ok(name.keys.clone());
         }
         let mut readings = readings(text, &whole_value(text), &name.keys);
-        let fewest = readings.iter().map(|it| it.missing.len()).min().unwrap_or(0);
-        readings.retain(|it| it.missing.len() == fewest);
+        // The interpretations that match the most of the name win.
+        let fewest_missing = readings.iter().map(|it| it.missing.len()).min().unwrap_or(0);
+        readings.retain(|it| it.missing.len() == fewest_missing);
         let nested = |it: &Reading<'_>| FieldName::exact([&it.found[..], it.missing].concat());
         let choices = match &readings[..] {
-            [only] if fewest <= 1 => return Ok(nested(only).keys),
-            [only, ..] if fewest > 0 && matches!(self, FieldEdit::Remove(_)) => {
+            [only] if fewest_missing <= 1 => return Ok(nested(only).keys),
+            // There is nothing to remove in any interpretation, so the choice does not matter.
+            [only, ..] if fewest_missing > 0 && matches!(self, FieldEdit::Remove(_)) => {
                 return Ok(nested(only).keys);
             }
+            // Several parts are new. They may mean one key with dots, or nested objects.
             [only] => {
                 let flat = FieldName::exact(only.found.clone()).child(&only.missing.join("."));
                 vec![flat.pointer(), nested(only).pointer()]
             }
             several => several.iter().map(|it| nested(it).pointer()).collect(),
         };
-        if fewest > 0 {
+        if fewest_missing > 0 {
             self.check_missing(missing)?;
         }
         Err(format!("{name} is ambiguous; write {}", choices.join(" or ")))
@@ -361,6 +365,7 @@ impl FieldEdit {
             if let Some(value) = self.new_value(Some(part(text, member.value.clone())))? {
                 return Ok(Some((member.value.clone(), value)));
             }
+            // The edit is a removal, which also takes the comma after or before the member.
             let previous = index.checked_sub(1).and_then(|index| members.get(index));
             let removed = match (previous, members.get(index + 1)) {
                 (_, Some(next)) => member.key_span.start..next.key_span.start,
@@ -416,7 +421,7 @@ impl FieldEdit {
 /// A part of a text, and its replacement.
 type Splice = (Range<usize>, String);
 
-/// One way to read a name with dots.
+/// One interpretation of a name with dots: `a.b` may be the key `a.b`, or the key `b` inside `a`.
 struct Reading<'a> {
     /// The keys that exist.
     found: Vec<String>,
@@ -834,7 +839,8 @@ pub fn compare(cells: &[(String, Vec<(String, String)>)]) -> Vec<FieldValues> {
                 None => values.push((value.map(String::from), vec![cell.clone()])),
             }
         }
-        // A long list is cut, which must not hide that the field is missing. A pair keeps its order: old, then new.
+        // Among equally common values, "missing" comes first, so that it still shows in a shortened list. Two cells
+        // keep their order, because they may stand for the old and the new data.
         let is_pair = cells.len() == 2;
         values.sort_by_key(|(value, cells)| {
             (std::cmp::Reverse(cells.len()), !is_pair && value.is_some())

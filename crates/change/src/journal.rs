@@ -96,7 +96,8 @@ pub struct Header {
     pub copied_by: Option<ChangeId>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
-    /// Whether the journal gets only its title, so that an undo does not pass over it.
+    /// Whether the journal stores only the header. The change cannot be undone then, but is still listed, so that `zk
+    /// undo` does not take an earlier change for the last one.
     pub no_undo: bool,
     /// Whether the plan leaves out a part of what the user has asked for.
     pub is_partial: bool,
@@ -460,6 +461,7 @@ impl Journal {
         }
     }
 
+    /// Deletes the changes that are too old, or fit into none of the budgets of [`Journal`]. `numbers` is newest first.
     fn prune(&self, numbers: &[u64]) {
         /// Room for the changes that have at least `min_deletes`, and how much of it is used.
         struct Budget {
@@ -483,6 +485,7 @@ impl Journal {
                 let kind = || self.list(*number).map(|listed| listed.header.kind);
                 min == 0 || matches!(kind(), Some(Kind::Plan { deletes, .. }) if deletes >= min)
             };
+            // Each budget demands more deletes than the one before, so only the first with room need be tried.
             let with_room = budgets
                 .iter_mut()
                 .find(|it| it.files < MAX_FILES && it.bytes + metadata.len() <= max_bytes);
@@ -549,7 +552,8 @@ impl Journal {
         let mut content = Content::default();
         let mut change = None;
         let length = read_lines(&file, &path, |line| {
-            // The events follow the edits. They are replayed at once, because they are as many.
+            // The events follow the edits, so the plan is complete at the first event. Each event is replayed as it is
+            // read, because there may be too many to keep in memory.
             let Some(event) = content.add(line) else { return };
             change = change
                 .take()

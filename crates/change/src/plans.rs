@@ -76,7 +76,7 @@ impl Secrets {
 #[derive(Debug)]
 pub struct Masking {
     secrets: Secrets,
-    /// They have the default ACLs of new nodes.
+    /// The configuration, which has the default ACL for new nodes in each cell.
     cells: Cells,
     /// The keys of the nodes that get or lose a private ACL.
     private_nodes: HashSet<u64>,
@@ -238,7 +238,7 @@ impl Grouping<'_> {
         match edit {
             _ if !(self.is_shown)(edit) => None,
             Edit::Delete(node) if node.path.parent().is_some_and(is_deleted) => None,
-            // A transaction may write such a node several times, so the order matters.
+            // A transaction may have several blind edits of one node, so they stay in one round, in their order.
             Edit::Blind(_) if self.is_atomic => Some(Round::Others),
             _ if edit.kind() == EditKind::Delete => Some(Round::Deletes),
             _ => Some(Round::Others),
@@ -463,7 +463,7 @@ impl DataPrinter<'_> {
     /// Returns `field: old -> new`, or the items that a long list loses and gains. Without a `field`, it is all data.
     fn value_change(&self, field: &str, old: Option<&str>, new: Option<&str>) -> Vec<Line> {
         let label = if field.is_empty() { String::new() } else { self.unmasked(field, "") + ": " };
-        // An item of a secret would lack the word by which it is masked.
+        // A secret is never split into items, because a single item may lack the word that gets it masked.
         if let (Some(old), Some(new)) = (old, new)
             && old.len().max(new.len()) > MAX_VALUE_CHARS
             && !self.hides(field, old)

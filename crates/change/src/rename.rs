@@ -142,6 +142,7 @@ struct Originals {
 }
 
 impl Originals {
+    /// Plans the delete of the next `node` of a depth-first scan, unless it is `/` or contains an `excluded` subtree.
     fn add(&mut self, node: &Entry, excluded: &[ZkPath]) -> Result<()> {
         let Entry { path, stat, acl, .. } = node;
         if stat.is_ephemeral() {

@@ -1,4 +1,7 @@
 //! Finds the address and the identity that the journal stores for a [`Tree`](crate::journal::Tree).
+//!
+//! The *identity* is the `czxid` and `ctime` of a few nodes. With it, `zk undo` and `zk apply` notice if the address
+//! now leads to another tree, such as an ensemble that was set up anew.
 
 use std::collections::HashSet;
 
@@ -56,6 +59,8 @@ pub async fn lasting_identity(
     let Some((plan, last)) = plan.zip(last_deleted).filter(|_| lasting.is_empty()) else {
         return Ok(lasting);
     };
+    // The plan deletes every identifying node. Afterwards, the tree is recognized by the top nodes that the plan
+    // creates.
     let mut created = Vec::new();
     for edit in plan.edits.iter() {
         if let Edit::Create(node) = edit?
