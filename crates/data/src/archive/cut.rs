@@ -2,6 +2,11 @@
 //!
 //! A scan goes to a temporary file. The nodes that changed meanwhile stay in memory, with the values that
 //! `tree::cut` finds for them, and replace the scanned nodes whenever the cut is read.
+//!
+//! 1. A recursive watch on each root reports changes to the [`Tracker`] of its cell.
+//! 2. The tree is scanned into the [`Spool`], which is the temporary file.
+//! 3. Each tracker reads the changed nodes again, until it knows all their values at one zxid.
+//! 4. A second pass looks for *silent* changes, which fire no watch. If it finds any, step 3 is repeated.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
@@ -162,10 +167,10 @@ async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bo
     let reads: Vec<_> = roots.iter().map(|(root, _)| root_identity(source, root)).collect();
     let identities = try_join_all(reads).await?;
     // The top of each ensemble has the `czxid` 0, so only the session identifies it.
-    Ok(roots
-        .iter()
-        .zip(identities)
-        .all(|((_, before), now)| now == *before || (now.czxid != 0 && now.czxid == before.czxid)))
+    Ok(roots.iter().zip(identities).all(|((_, before), now)| {
+        let is_same_node = now.czxid != 0 && now.czxid == before.czxid;
+        is_same_node || now == *before
+    }))
 }
 
 /// Whether the other roots are still read after this error of one root.
@@ -225,10 +230,11 @@ impl<'a> Cut<'a> {
             }
             let mut checks = Vec::new();
             for (root, before) in &roots {
-                // Without a cut, unread nodes would look deleted.
-                if matches!(cut.consistency, Consistency::Inconsistent(_))
-                    || matches!(cut.changes.get(&TreeOrder(root.clone())), Some(Ok(None)))
-                {
+                // Without a cut, the nodes that were unread when a root or the session was lost would look deleted.
+                let has_no_cut = matches!(cut.consistency, Consistency::Inconsistent(_));
+                let is_deleted =
+                    matches!(cut.changes.get(&TreeOrder(root.clone())), Some(Ok(None)));
+                if has_no_cut || is_deleted {
                     checks.push(check_root_identity(source, root, *before));
                 }
             }
@@ -426,6 +432,7 @@ impl<'a> Cut<'a> {
             let start = spool.end();
             spool.push(entry).map_err(spool_error)?;
             if let Some(CellCut { parts, .. }) = cell {
+                // A record that directly follows the cell's last part extends that part.
                 let start = parts.pop_if(|last| last.end == start).map_or(start, |last| last.start);
                 parts.push(start..spool.end());
             }
@@ -461,7 +468,8 @@ impl<'a> Cut<'a> {
                 }
                 changes => changes?,
             };
-            // The end of a session is not among the recorded events, and a gap may be reported late.
+            // The tracker does not record the end of a session, and may learn of a gap late. So both are checked after
+            // one more round trip.
             match try_join_all(cell.roots.first().map(|root| conn.sync(root).start())).await {
                 Err(err) if err.kind() == ErrorKind::ReadOnly => {
                     return Ok(Err("the server is in read-only mode".into()));
@@ -561,8 +569,9 @@ impl<'a> Cut<'a> {
                 };
                 let (path, entry) = match (old, changes.next_if(|_| order.is_ge())) {
                     (None, None) => return None,
+                    // The node does not exist at the cut.
                     (_, Some((_, Ok(None)))) => continue,
-                    // The descendants of a node that was unreadable have not been scanned.
+                    // An unchanged node is as scanned. An unreadable one stays so, because its subtree was not scanned.
                     (Some(old @ (_, Err(_))), _) | (Some(old), None) => old,
                     (_, Some((path, Ok(Some(entry))))) => (path.0.clone(), Ok(entry.clone())),
                     (_, Some((path, Err(err)))) => (path.0.clone(), Err(err.clone())),

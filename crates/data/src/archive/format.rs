@@ -301,7 +301,7 @@ impl<'a> BackupReader<'a> {
         let mut line: NodeLine = match serde_json::from_slice(&text) {
             Ok(line) => line,
             Err(err) => {
-                // Only the end line may be no node. Any other line is reported as a bad node.
+                // A line that is not a node must be the end line. If it is neither, it is reported as a bad node.
                 return self.check_end(serde_json::from_slice(&text).or(Err(err))?).map(|()| None);
             }
         };
@@ -320,6 +320,7 @@ impl<'a> BackupReader<'a> {
     fn check_order(&mut self, path: &ZkPath) -> io::Result<()> {
         let previous = self.previous.replace(path.clone());
         let root = self.roots.checked_sub(1).and_then(|last| self.header.roots.get(last));
+        // In depth-first order, a node follows its parent or a descendant of its parent, unless it is the next root.
         let has_parent = if root.is_some_and(|root| path.is_in(root)) {
             previous.as_ref().zip(path.parent()).is_some_and(|(it, parent)| it.is_in(&parent))
         } else {

@@ -1,5 +1,8 @@
 //! Reports the ACLs whose hashes a backup lacks, except on the nodes of mirrors.
 //!
+//! Servers hide the password hashes of an ACL from clients without `ADMIN`, so such an ACL cannot be restored.
+//!
+//! A mirror keeps a read-only *copy* of a subtree, and its own state in a sibling whose name ends in [`MIRROR_SUFFIX`].
 //! Only a mirror has `ADMIN` on its copy, and it derives those ACLs from the source, so a backup does not need them.
 
 use std::collections::BTreeSet;
@@ -14,7 +17,8 @@ use super::cut::makes_partial;
 /// How many paths are checked for a copy at once.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// What the first pass over a live tree has seen. It cannot decide, because a copy precedes its mirror's directory.
+/// What the first pass over a live tree has seen. That pass cannot report yet, because it reaches a copy before the
+/// mirror's directory, which shows that it is a copy.
 #[derive(Default)]
 pub(super) struct HiddenAcls {
     has_any: bool,

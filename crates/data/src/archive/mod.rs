@@ -166,7 +166,7 @@ async fn write_lines(
     let mut entries = cut.entries(roots.clone(), scan.clone());
     while let Some(entry) = entries.next().await {
         let line = match &entry {
-            // Readers need a line for each root.
+            // Ephemeral nodes are optional, except for roots, because readers need a line for each root.
             Ok(entry) if entry.stat.is_ephemeral() && !roots.contains(&entry.path) => {
                 options.ephemerals.then(|| NodeLine::of(entry))
             }
@@ -300,6 +300,7 @@ fn select(
             Ok(node) => node,
             Err(err) => return Some(Err(err)),
         };
+        // The roots are sorted and disjoint, so only the last one at or before `path` can contain it.
         let earlier = roots.partition_point(|root| depth_first(root, &path).is_le());
         let root = roots.get(earlier.checked_sub(1)?).filter(|root| path.is_in(root))?;
         let depth = || path.components().count() - root.components().count();

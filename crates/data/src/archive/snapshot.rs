@@ -192,7 +192,7 @@ impl<'a> TreeWriter<'a> {
     /// Writes `entry` at `path`, after the ancestors that the source lacks.
     fn add(&mut self, path: ZkPath, entry: &Entry) -> Result<(), Error> {
         let is_config = path.is_in(&self.config);
-        // Below a chroot, a client may have created a node of that name.
+        // The servers' own nodes have the `czxid` 0. Below a chroot, a client may have created a `/zookeeper`, too.
         let is_of_servers = path == entry.path && entry.stat.czxid == 0;
         if !is_of_servers && (is_config || path.as_str() == "/zookeeper") {
             let why = format!(
@@ -217,8 +217,9 @@ impl<'a> TreeWriter<'a> {
         }
         let acl = if self.options.no_acl { &[] } else { checked_acl(entry)? };
         let stat = Stat {
-            // A backup with a base takes an equal `aversion` for an equal ACL.
+            // Dropping the ACL raises `aversion`, so that a later backup does not reuse the old ACL from its base.
             aversion: entry.stat.aversion.wrapping_add(self.options.no_acl.into()),
+            // Snapshots store the sequence counter in this field.
             cversion: entry.stat.next_sequence().cast_signed(),
             ephemeral_owner: self.owner(&path, entry)?,
             ..entry.stat
@@ -264,7 +265,7 @@ impl<'a> TreeWriter<'a> {
     }
 
     fn write(&mut self, path: ZkPath, data: &[u8], acl: &[Acl], stat: Stat) -> Result<(), Error> {
-        // That distinguishes the servers' own node from an ordinary node below a chroot.
+        // The `czxid` 0 distinguishes the servers' own node from an ordinary node below a chroot.
         let stat = if path == "/zookeeper" { Stat { czxid: 0, ..stat } } else { stat };
         self.parts
             .add_node(path.as_str(), data, acl, &stat)
