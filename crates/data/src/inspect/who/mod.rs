@@ -88,7 +88,9 @@ impl ContenderList {
     }
 }
 
-/// Adds the older contenders with unknown names beside the directory `candidates`, for which its candidates wait.
+/// Adds the contenders of an unknown library to the front of `queue`, if `queue` is in a directory `candidates`.
+///
+/// They are siblings of that directory. Those that are older than the first candidate make all candidates wait.
 async fn with_unknown_leaders(conn: &dyn Conn, mut queue: Vec<Contender>) -> Vec<Contender> {
     let Some(first) = queue.first_mut() else { return queue };
     let dir = first.path.parent().filter(|dir| dir.name() == "candidates");

@@ -1,4 +1,7 @@
 //! Searches a subtree for locks, elections, barriers and other ephemeral nodes.
+//!
+//! First, a [`Search`] walks the subtree in batches, and notes the paths that may be recipes in use. Then only these
+//! paths are inspected as by [`find`], which takes several requests each. A *plain* node belongs to no recipe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,6 +91,7 @@ impl WhoReport {
             }
             first => first?,
         };
+        // `first` already covers `top`, and the subdirectory that has its contenders.
         paths.remove(top);
         if let Finding::Queue(queue) = &first {
             paths.retain(|path| !queue.is_in(path));
@@ -238,12 +242,12 @@ impl Search {
         let step = round.len().div_ceil(SAMPLES_PER_ROUND).max(1);
         let sample: Vec<_> = round.iter().step_by(step).cloned().collect();
         // Even a large leaf is listed, because older servers show the stat of an unreadable node.
-        let mut unlisted = large_nodes(conn, &sample).await;
-        if step > 1 && !unlisted.is_empty() {
-            unlisted = large_nodes(conn, &round).await;
+        let mut to_list = large_nodes(conn, &sample).await;
+        if step > 1 && !to_list.is_empty() {
+            to_list = large_nodes(conn, &round).await;
         }
-        round.retain(|path| !unlisted.contains_key(path));
-        for (path, stat) in &unlisted {
+        round.retain(|path| !to_list.contains_key(path));
+        for (path, stat) in &to_list {
             if is_contender(path) || stat.is_ephemeral() {
                 self.paths.extend(recipe_of(path));
             }
@@ -255,7 +259,7 @@ impl Search {
                 match reply {
                     Ok(ReadReply::Node(node)) => {
                         if node.stat.num_children > 0 {
-                            unlisted.insert(path.clone(), node.stat);
+                            to_list.insert(path.clone(), node.stat);
                         }
                         self.note(path, node);
                     }
@@ -264,7 +268,7 @@ impl Search {
                 }
             }
         }
-        unlisted
+        to_list
     }
 
     async fn read_round(&mut self, conn: &dyn Conn, round: Vec<ZkPath>) {
@@ -298,7 +302,8 @@ impl Search {
             let queues = parents.iter().map(|(path, names)| WorkQueue::find(conn, path, names));
             let queues = join_all(queues.collect::<Vec<_>>()).await;
             for ((path, names), queue) in parents.iter().zip(queues) {
-                // Its items are not searched. After an error they are, which reports the error.
+                // The items of a work queue are not searched. If the lookup has failed, the children are searched as
+                // usual, and their reads report the error.
                 if let Ok(Some(_)) = queue {
                     self.paths.insert(path.clone());
                 } else if !self.down.contains(&Cells::cell_of(path).ok()) {

@@ -39,7 +39,9 @@ impl WorkQueue {
         let (layout, dirs, claims) = if has("items") && only(&NATIVE) {
             let items = path.child("items");
             let buckets = children(conn, &items).await?;
-            if !buckets.iter().all(|name| is_bucket(name)) || buckets.is_empty() && !has("claims") {
+            // An empty `items` alone is too little evidence of a queue.
+            let lacks_evidence = buckets.is_empty() && !has("claims");
+            if lacks_evidence || !buckets.iter().all(|name| is_bucket(name)) {
                 return Ok(None);
             }
             ("native", buckets.iter().map(|name| items.child(name)).collect(), "claims")
