@@ -2,6 +2,8 @@
 //!
 //! A log has a header and then records: a checksum, a length, the transaction, and an end mark. Servers fill the
 //! file with zeros in advance, so a record that was being written when a server was killed ends in zeros.
+//!
+//! Such a record is *torn*. A *digest* is the hash of the whole tree that servers log with a transaction since 3.6.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -29,7 +31,7 @@ const DIGEST_BYTES: usize = 12;
 /// Limits the work of searching a damaged record, whose bytes may look like many records.
 const MAX_CANDIDATES: usize = 16;
 
-/// How many records a repetition may go back.
+/// How many records are remembered, to recognize transactions that were logged twice.
 const MAX_REPEATED: usize = 1 << 16;
 
 // The transaction types, from ZooKeeper's `ZooDefs.OpCode`.
@@ -320,6 +322,7 @@ pub(super) struct Logs {
 impl Logs {
     /// Reads the transactions after `start`, or all transactions.
     pub(super) fn new(files: &[NumberedFile], start: Option<i64>) -> Self {
+        // A log is named after its first zxid, so reading begins in the last log that starts by `start + 1`.
         let is_early = |file: &NumberedFile| Some(file.zxid.saturating_sub(1)) <= start;
         let first = files.iter().rposition(is_early).unwrap_or(0);
         let files = Vec::from_iter(files.iter().skip(first).cloned()).into_iter();
@@ -349,13 +352,14 @@ impl Logs {
         let last = self.last?;
         let zxid = next.zxid;
         // Zxids do not show where an epoch ended, but the digest shows whether the tree has changed since.
-        let is_same_tree = !next.keeps_tree()
+        // The digests are comparable only if `next` itself changes nothing.
+        let may_be_same_tree = !next.keeps_tree()
             || self.digest.zip(next.digest).is_none_or(|(before, after)| before == after);
         let skips_known = || self.known.iter().any(|known| last < *known && *known < zxid);
         let epoch = epoch_of(zxid);
         let starts_later_epoch = epoch > epoch_of(last) && zxid == epoch_start(epoch) + 1;
         if last.checked_add(1) == Some(zxid)
-            || (starts_later_epoch && is_same_tree && !skips_known())
+            || (starts_later_epoch && may_be_same_tree && !skips_known())
         {
             return None;
         }
@@ -413,6 +417,7 @@ impl Logs {
                     self.warnings.push(error(why.into()));
                     continue;
                 }
+                // A running server was still writing this record, so it is the end of the log and not damage.
                 Err(_) if has_grown(&file, offset) => continue,
                 Err(err) => return Err(error(err.to_string())),
             };
@@ -420,6 +425,7 @@ impl Logs {
                 self.current = Some((file, input));
                 continue;
             }
+            // Records up to `start` are skipped only before the first one is returned. Later, they are out of order.
             let is_skipped = self.last == self.start && Some(next.zxid) <= self.start;
             let gap = if is_skipped { None } else { self.gap_before(&next).map(error) };
             self.current = Some((file, input));

@@ -61,7 +61,8 @@ impl Recovery {
     fn apply(&mut self, change: LoggedOp, zxid: i64, top: &ZkPath) {
         match change {
             LoggedOp::Create { path, data, acl, mode, next_sequence } if path.is_in(top) => {
-                // A recovered parent must not repeat the numbers of its successor, either.
+                // The counter of a deleted parent is raised, too. Once recovered, it must not reuse the sequence
+                // numbers of a node that was created in its place.
                 for nodes in [&mut self.present, &mut self.deleted] {
                     if let Some(parent) = path.parent().and_then(|parent| nodes.get_mut(&parent)) {
                         let next = parent.stat.next_sequence().max(next_sequence.cast_unsigned());

@@ -115,9 +115,10 @@ impl Directory<'_> {
     fn read(&self) -> Result<Replayed, Error> {
         let is_old_enough = |file: &&NumberedFile| self.target.is_none_or(|zxid| file.zxid <= zxid);
         let snapshots = self.snapshots.iter().rev().filter(is_old_enough).map(Some);
-        let is_complete = self.logs.first().is_some_and(|log| FIRST_ZXIDS.contains(&log.zxid));
+        let has_first_log = self.logs.first().is_some_and(|log| FIRST_ZXIDS.contains(&log.zxid));
         // The last candidate, `None`, is the tree of a new server. ZooKeeper 3.4 saves no snapshot of it.
-        let initial = (is_complete && self.snapshots.iter().all(|it| it.zxid > 0)).then_some(None);
+        let initial =
+            (has_first_log && self.snapshots.iter().all(|it| it.zxid > 0)).then_some(None);
         // If all candidates fail, the newest one's error is reported, because the others were only fallbacks.
         let mut first_error = None;
         let mut damaged = Vec::new();
@@ -185,7 +186,8 @@ impl Directory<'_> {
                  log, or use --at {zxid:#x}"
             ))));
         }
-        let is_foreign =
+        // A separate log directory may belong to another server, which the digest of the tree reveals.
+        let has_foreign_logs =
             self.has_log_dir && logs.digest.is_some_and(|it| it != snapshot.store.digest());
         let warnings = std::mem::take(&mut logs.warnings);
         // `fuzzy_end` can miss deletes and new ACLs, so the transactions after the target are searched for them.
@@ -204,7 +206,7 @@ impl Directory<'_> {
         let is_newest = self.target.is_none() && file == self.snapshots.last();
         let doubt = if is_newest { None } else { doubt_at(zxid, &self.logs, &self.snapshots) };
         let mismatch = "the last digest in the logs does not match the tree, so they may belong to another server";
-        let doubt = doubt.or(is_foreign.then(|| mismatch.into()));
+        let doubt = doubt.or(has_foreign_logs.then(|| mismatch.into()));
         Ok(Replayed { store: snapshot.store, sessions: snapshot.sessions, zxid, doubt, warnings })
     }
 
@@ -329,7 +331,8 @@ fn last_applied_early(store: &Store, later: impl Iterator<Item = Transaction>) -
 
 /// Returns the owner and id of each node that may be ephemeral.
 ///
-/// That includes TTL nodes, because a session of server 255 that was being closed is missing from its snapshot.
+/// That includes apparent TTL nodes. Session ids of server 255 can look like the mark of a TTL node, and the snapshot's
+/// list of sessions cannot settle that, because it lacks a session that was being closed.
 fn ephemerals_of(store: &Store) -> BTreeSet<(i64, NodeId)> {
     let present = store.ids().filter(|id| store.parent(*id).is_some());
     let owned = present.filter(|id| store.meta(*id).mode() != Some(Mode::Container));
