@@ -37,7 +37,7 @@ pub struct SavedFiles<'a> {
 /// Checks `files`, and the subtrees `roots` of their tree.
 ///
 /// `max_request` is the server's `jute.maxbuffer` in bytes. The function blocks while it lists files, and writes
-/// nothing. Findings about nodes have no time left, because a saved tree has no rate.
+/// nothing. Findings about nodes have no forecast, because a saved tree shows no rate of growth.
 ///
 /// `disk-full` means less than 128 MiB, or no room for two more snapshots. The growth of logs is estimated from the
 /// last week. `will-not-start` finds a bad `myid`, `currentEpoch` or `acceptedEpoch`, and logs in the wrong directory.
@@ -82,11 +82,11 @@ pub async fn check_files(
             let finding = Finding::new(Check::DamagedFile, why).with_severity(Severity::Failure);
             let advice = "if the server has a dataLogDir, pass its zoo.cfg to --offline; otherwise back up the \
                           directory, check the disk, and see the recovery guide";
-            let is_complete =
+            let has_all_files =
                 files.log_dir.is_some() || files.config.is_some() || !files.name.is_dir();
             // This finding cannot be skipped, because the other checks would seem to pass.
             report.add(
-                if is_complete { finding } else { finding.with_advice(advice) },
+                if has_all_files { finding } else { finding.with_advice(advice) },
                 &CheckOptions::default(),
             );
             report.checks.leave(&checks, "the tree cannot be read");

@@ -1,4 +1,10 @@
 //! The doctor: adds the checks of clients, settings and nodes to a survey of the members.
+//!
+//! A [`Survey`] is what was observed on each server of an ensemble. A server is *committing* if it has committed a
+//! transaction for the survey.
+//!
+//! Each report has a checklist: `require` adds checks to it, `complete` marks them as made, and `leave` marks them as
+//! unchecked, with the reason.
 
 mod files;
 mod mirrors;
@@ -176,6 +182,7 @@ impl<'a> Exam<'a> {
                 observed.has_timed_out |= prober.take_timeout();
             }
         }
+        // `judge` replaces this report, unless the target has no servers.
         Exam { options, surveyed, report: in_memory() }
     }
 
@@ -257,6 +264,7 @@ impl<'a> Exam<'a> {
                     Finding::new(Check::Configuration, evidence).with_severity(Severity::Notice),
                 );
             }
+            // An unset property means the default limit, but only if the server's properties could be read at all.
             let limit = server
                 .property("jute.maxbuffer")
                 .map_or(Some(MAX_REQUEST as u64), parse_java_number);
@@ -319,6 +327,7 @@ impl<'a> Exam<'a> {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
         let options = self.options;
+        // A missing root is normal on an unused ensemble. The top nodes show whether the cell is misconfigured instead.
         if conn.exists(&root).await.is_ok_and(|stat| stat.is_none()) {
             let chroot = target.hosts().map_or(ZkPath::root(), |hosts| hosts.chroot().clone());
             let top = TopLevel::of(conn.children(&chroot).await)?;

@@ -43,7 +43,9 @@ pub(super) struct NearLimit {
     seen: Instant,
 }
 
-/// Returns how many versions a node has had, and at which count the next trouble comes: a negative version, then -1.
+/// Returns how many versions a node has used, and the next limit.
+///
+/// After the first limit, the version turns negative. At the second, it is -1, which requests use for "any version".
 pub(super) fn versions(stat: &Stat) -> (u64, u64) {
     let limit = if stat.version < 0 { u32::MAX.into() } else { MAX_COUNTER };
     (stat.version.cast_unsigned().into(), limit)
@@ -114,6 +116,7 @@ impl NearLimit {
         match self.gauge {
             Gauge::Sequence => Some(stat.next_sequence().into()),
             Gauge::Version => Some(versions(&stat).0),
+            // The names are not listed again. Their size is estimated from the new number of children.
             Gauge::Listing { children } => {
                 self.used.checked_mul(stat.num_children.try_into().ok()?)?.checked_div(children)
             }

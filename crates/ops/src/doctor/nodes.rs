@@ -1,7 +1,10 @@
 //! `NodeChecks`: all checks of nodes, in one pass over a tree.
 //!
 //! Memory holds the ancestors of the current node, one entry for each session with ephemeral nodes, and a bounded
-//! number of candidates for each check.
+//! number of possible findings for each check.
+//!
+//! A *suspect* is a lock or a contender that can only be judged after further reads, which are sent in batches. A
+//! *copy* is the read-only subtree that a mirror writes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
