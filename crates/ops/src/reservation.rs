@@ -84,7 +84,7 @@ impl ReservationData {
     }
 }
 
-/// A stored claim.
+/// A `check-` or `stop-` node, as it was read.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Reservation {
     pub(crate) path: String,
@@ -170,7 +170,8 @@ pub(crate) async fn grant(
     claim: &ReservationData,
 ) -> Result<(), Error> {
     let directory = ZkPath::new(DIRECTORY)?;
-    // An operator who lists the directory meanwhile may see neither node. The new version then stops it.
+    // An operator who reads the directory meanwhile may see neither node. Raising the version makes the transaction in
+    // its `begin` fail.
     let steps = Multi::new().delete(check, Version::Any).set(&directory, "", Version::Any);
     let path = directory.child(&format!("stop-{:032x}", fastrand::u128(..)));
     conn.multi(steps.create(path, claim.to_json(), Mode::Persistent)).await.map(drop)

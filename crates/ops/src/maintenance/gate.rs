@@ -1,4 +1,8 @@
 //! The gate around a restart: `can_stop` before it, and `wait_for` after it.
+//!
+//! The *gate* lets one member stop at a time. It decides on a [`Proof`], which is a fresh health check of all members,
+//! and stores its approval in the ensemble as a [`Reservation`]. A member can be *spared* if the others keep a quorum
+//! without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -198,6 +202,7 @@ async fn exclude_others(
     Err(err)
 }
 
+/// Returns the refusal for an operator who is blocked by the reservation `other`.
 pub(super) fn in_the_way(other: &Reservation) -> MemberError {
     let member = other.claim.member;
     if !other.is_granted {
@@ -208,6 +213,7 @@ pub(super) fn in_the_way(other: &Reservation) -> MemberError {
     ))
 }
 
+/// Returns the values that identify the current process of the member `id`.
 fn run_of(proof: &Proof, id: u64) -> Run {
     let server = proof.observed(id);
     let metric = |name| server.and_then(|it| it.metric(name));
@@ -240,7 +246,8 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
     let sessions = before.session.zip(now.session);
     let is_same_term =
         sessions.is_some_and(|(earlier, later)| earlier.abs_diff(later) < SAME_TERM_DISTANCE);
-    // A process loads its tree once, unless it must drop transactions.
+    // A process loads its tree once, unless it must drop transactions. So if the server reports a single load, and its
+    // figures differ from the earlier ones, it is a new process.
     let has_new_load = before.loads.is_some() && now.loads == Some(1);
     if has_new_load && (before.loads, before.load_times) != (now.loads, now.load_times) {
         return Restart::Yes;
@@ -254,7 +261,7 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
     if now.loads.is_none_or(|loads| loads == 0) {
         return Restart::Unclear("it has rejoined, but srst has reset its counters");
     }
-    // The old process would have looked for a leader once more.
+    // To rejoin, the old process would have entered another election, so its count would have grown.
     match (before.elections, now.elections) {
         (Some(earlier), Some(later)) if later <= earlier => Restart::Yes,
         (None, Some(1)) => Restart::Yes,
@@ -304,7 +311,8 @@ pub(super) fn check_spare(
             )));
         }
     }
-    // Stopping an observer or a stopped voter takes nothing away. Any other may vote, though it fails this client.
+    // Stopping an observer or a voter that is down costs no vote. Any other member may still be voting, even if it has
+    // failed the checks of this client.
     let is_down = proof.report.member(id).is_some_and(|it| it.state == MemberState::Down);
     if is_down || proof.membership.voters().all(|it| it.id != id) {
         return Ok(());
@@ -363,7 +371,8 @@ pub async fn wait_for(
 struct WaitHistory {
     /// The paths of the reservations so far. A path is never reused.
     reservations: BTreeSet<String>,
-    /// The reservations that existed before each address last refused a connection. Any server there is newer.
+    /// For each address, the reservations that existed before it last refused a connection. A server that runs there
+    /// now has started after those reservations.
     refusing: BTreeMap<SocketAddr, BTreeSet<String>>,
     /// Since when no server has committed.
     outage_start: Option<Instant>,
@@ -406,8 +415,10 @@ async fn try_to_readmit(
     }
     let proof = Proof::of(surveyed, options)?;
     let metrics = proof.require_metrics();
-    // An election that begins during the survey hides the metrics, too, but only once.
-    if std::mem::replace(&mut history.has_lacked_metrics, metrics.is_err()) {
+    // An election during the survey also hides the metrics, so they must be missing in two attempts in a row.
+    let lacked_metrics_before =
+        std::mem::replace(&mut history.has_lacked_metrics, metrics.is_err());
+    if lacked_metrics_before {
         metrics?;
     }
     let (id, _) = proof.find(name)?;

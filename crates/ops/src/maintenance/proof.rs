@@ -2,6 +2,10 @@
 //!
 //! A member is *healthy* if the configuration has it, a transaction commits through its own session, and it writes its
 //! log. Only `mntr` or the admin server shows the last, so gates need one of them.
+//!
+//! A *gate* is `can_stop` or `wait_for`. It begins with [`Proof::start`], which probes all servers (a *survey*). It
+//! then adds the slower checks that it needs, such as [`Proof::with_trees`], and ends with [`Proof::confirm`], because
+//! a member may have failed meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,7 +42,8 @@ const OF_EACH_MEMBER: [Check; 5] = [
 const BEFORE_ELECTION: [Check; 4] =
     [Check::AddressesDiffer, Check::NextElection, Check::CertificateExpires, Check::DiskFull];
 
-/// No election is caused while a voter's certificate has less time left, because it may be the quorum's, too.
+/// The leader may not stop if a voter's client port has a certificate with less time left, because the voter may use
+/// the same certificate for the election.
 const MIN_CERTIFICATE_TIME: Duration = Duration::from_secs(600);
 /// How many nodes are compared between two messages.
 const NODES_PER_MESSAGE: usize = 500_000;
@@ -274,7 +279,8 @@ impl Proof {
         }
         let Some(trees) = &self.surveyed.survey.trees else { return Ok(()) };
         let compared = trees.groups.concat();
-        // Private or busy nodes are only unchecked, because a refusal would make operators skip the other nodes, too.
+        // Only a member that was left out causes a refusal. Unreadable or busy nodes do not, because operators would
+        // then skip the whole comparison.
         let lacks_member = self.indexes.keys().any(|id| !compared.contains(id));
         match self.why_tree_unchecked().filter(|_| lacks_member) {
             Some(why) => Err(self.uncompared(&format!("{why}, or allow hash"))),
@@ -485,7 +491,7 @@ impl Proof {
         self.surveyed.survey.servers.get(*self.indexes.get(&id)?)
     }
 
-    /// Returns the first of `voters` about whose address they and the leader `leaving` disagree.
+    /// Describes the first conflict about the address of one of `voters`, among them and the leader `leaving`.
     fn conflicting_address(&self, leaving: u64, voters: &[u64]) -> Option<String> {
         let roster = Roster::of(&self.surveyed.survey);
         voters.iter().copied().find_map(|id| {

@@ -26,6 +26,7 @@ pub struct RollingRestart<'a> {
     target: &'a Target,
     options: &'a GateOptions,
     remaining: Vec<MemberStatus>,
+    /// The epoch that the ensemble should be in. Any other epoch reveals an unplanned election.
     epoch: i64,
 }
 
@@ -58,6 +59,7 @@ impl<'a> RollingRestart<'a> {
             let is_healthy = it.id.is_some_and(|id| proof.problem(id).is_none());
             // A member with a closed port blocks the stop of the other voters.
             let is_blocked = it.id.is_some_and(|id| proof.check_others(id).is_err());
+            // `false` sorts first, so the leader comes last, and unhealthy members come first.
             (it.id == proof.leader, is_healthy, is_blocked, !is_observer(it), it.id)
         });
         remaining.dedup();
