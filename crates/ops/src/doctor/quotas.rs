@@ -41,7 +41,7 @@ const RESOURCES: [Resource; 2] = [
 pub(super) enum Enforcement {
     On,
     Off,
-    /// It can be tried on a quota that is used up.
+    /// The servers do not show the setting. If a quota is used up, [`try_to_exceed`] can find it out.
     Unknown,
     /// There is no server.
     NotApplicable,

@@ -239,7 +239,8 @@ impl Obstacles {
                 Some("the last transaction is unknown, so the epochs were not compared".into());
             return;
         };
-        // A server writes a missing file anew, and completes a write that a crash has interrupted.
+        // A server recreates a missing file from the epoch of its last transaction, so both values default to `logged`.
+        // It also completes a write of `currentEpoch` that a crash has interrupted.
         let is_interrupted = store.join("currentEpoch.tmp").exists();
         let current =
             current.filter(|current| !is_interrupted || *current >= logged).unwrap_or(logged);

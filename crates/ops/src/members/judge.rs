@@ -1,4 +1,8 @@
 //! Turns a survey into a report, without I/O.
+//!
+//! A [`Survey`] has the raw replies of each address, and its [`Roster`] has one [`Row`] for each server. A server
+//! *commits* if a test transaction has succeeded through it. Each check adds findings, or is left unchecked with a
+//! reason. `conclude` then derives the verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -94,7 +98,7 @@ impl Survey {
         report.checks.require(&SURVEY_CHECKS, options);
         report.client_certificate_expiry = self.client_certificate_expiry;
         let mut judge = Judge { survey: self, roster: Roster::of(self), options, report };
-        judge.record_gaps();
+        judge.record_unchecked();
         judge.states();
         judge.membership();
         judge.next_election();
@@ -117,7 +121,7 @@ impl Judge<'_> {
         }
     }
 
-    fn leave(&mut self, checks: &[Check], reason: &str) {
+    fn leave_unchecked(&mut self, checks: &[Check], reason: &str) {
         self.report.checks.leave(checks, reason);
     }
 
@@ -144,16 +148,19 @@ impl Judge<'_> {
     }
 
     /// Records for each check whether every server could be examined.
-    fn record_gaps(&mut self) {
-        let picture = self.why_incomplete();
+    fn record_unchecked(&mut self) {
+        let why_incomplete = self.why_incomplete();
         for check in SURVEY_CHECKS {
             let why_unchecked = match check {
                 Check::NoQuorum if self.commits() || self.lacks_quorum() => None,
-                Check::NoQuorum => picture.clone(),
+                Check::NoQuorum => why_incomplete.clone(),
                 Check::Configuration => None,
                 _ if !self.commits() => Some(NO_SERVER.into()),
                 Check::Reservation => None,
-                _ if check <= Check::StaleConnectString && picture.is_some() => picture.clone(),
+                // The checks that are declared up to this one need a view of the whole ensemble.
+                _ if check <= Check::StaleConnectString && why_incomplete.is_some() => {
+                    why_incomplete.clone()
+                }
                 _ => self.roster.rows.iter().find_map(|row| self.survey.why_unchecked(check, row)),
             };
             self.report.checks.record(check, why_unchecked);
@@ -306,7 +313,7 @@ impl Judge<'_> {
         let Some(membership) = &self.roster.membership else {
             self.add(findings);
             if self.roster.leader().is_none_or(|row| row.status.role != Some(Role::Standalone)) {
-                self.leave(&NEED_MEMBERSHIP, NO_MEMBERSHIP);
+                self.leave_unchecked(&NEED_MEMBERSHIP, NO_MEMBERSHIP);
             }
             return;
         };
@@ -424,7 +431,7 @@ impl Judge<'_> {
         }
         self.add(findings);
         if self.roster.voters().count() > 1 {
-            self.leave(&[Check::NextElection], NO_VIEW_OF_PEERS);
+            self.leave_unchecked(&[Check::NextElection], NO_VIEW_OF_PEERS);
         }
     }
 
@@ -453,7 +460,8 @@ impl Judge<'_> {
 
     fn reservations(&mut self) {
         let Some(reservations) = &self.survey.reservations else {
-            return self.leave(&[Check::Reservation], "/zkcells/maintenance could not be read");
+            return self
+                .leave_unchecked(&[Check::Reservation], "/zkcells/maintenance could not be read");
         };
         for it in reservations.iter().filter(|it| it.is_granted) {
             let severity = if it.age < FORGOTTEN { Severity::Notice } else { Severity::Warning };
@@ -596,7 +604,7 @@ impl Judge<'_> {
 
     fn settings(&mut self) {
         let servers: Vec<_> = self.roster.committing().collect();
-        let those = |has: &dyn Fn(&Observed) -> bool| {
+        let members_with = |has: &dyn Fn(&Observed) -> bool| {
             let members: Vec<_> =
                 servers.iter().filter(|(_, it)| has(it)).map(|(status, _)| status).collect();
             (!members.is_empty()).then(|| listed(members))
@@ -605,7 +613,7 @@ impl Judge<'_> {
         let is_local = |it: &Observed| {
             it.resumption == Some(Resumption::LocalSession) || it.metric("local_sessions") > Some(0)
         };
-        if let Some(members) = those(&is_local) {
+        if let Some(members) = members_with(&is_local) {
             findings.push(Finding::new(
                 Check::LocalSessions,
                 format!("new sessions are local on {members}"),
@@ -615,16 +623,16 @@ impl Judge<'_> {
             let never_syncs = it.growth(FLUSHES) > Some(0) && it.metric("cnt_fsynctime") == Some(0);
             never_syncs || it.property("zookeeper.forceSync") == Some("no")
         };
-        if let Some(members) = those(&skips_fsync) {
+        if let Some(members) = members_with(&skips_fsync) {
             let evidence =
                 format!("forceSync=no on {members}: a power failure loses confirmed writes");
             findings.push(Finding::new(Check::UnsafeSetting, evidence));
         }
-        if let Some(members) = those(&|it| it.property("zookeeper.skipACL") == Some("yes")) {
+        if let Some(members) = members_with(&|it| it.property("zookeeper.skipACL") == Some("yes")) {
             let evidence = format!("skipACL=yes on {members}: every client has all permissions");
             findings.push(Finding::new(Check::UnsafeSetting, evidence));
         }
-        if let Some(members) = those(&|it| it.admin_problem.is_some()) {
+        if let Some(members) = members_with(&|it| it.admin_problem.is_some()) {
             let why =
                 servers.iter().find_map(|(_, it)| it.admin_problem.as_deref()).unwrap_or_default();
             let evidence = format!("no admin server was found for {members}; {why}");
@@ -681,7 +689,7 @@ impl Judge<'_> {
             let reason = format!(
                 "the {watches} watches of {status} were not listed; zk doctor lists up to 500,000, if wchc is allowed"
             );
-            self.leave(&[Check::BusyClient], &reason);
+            self.leave_unchecked(&[Check::BusyClient], &reason);
         }
     }
 
@@ -695,13 +703,14 @@ impl Judge<'_> {
         let may_have_lost_voter = roster.leader().is_some()
             && roster.balancer_problem().is_none()
             && roster.lost_followers() != Some(0);
-        let is_counted = may_have_lost_voter || !roster.voters().any(|row| self.is_unknown(row));
+        let can_count_spares =
+            may_have_lost_voter || !roster.voters().any(|row| self.is_unknown(row));
         let is_standalone =
             roster.leader().is_some_and(|row| row.status.role == Some(Role::Standalone));
         self.report.voters =
             if is_standalone { Some(1) } else { roster.membership.as_ref().map(|_| voters) };
         self.report.spare_voters = match majority {
-            Some(majority) if is_counted => Some(healthy.saturating_sub(majority)),
+            Some(majority) if can_count_spares => Some(healthy.saturating_sub(majority)),
             _ => is_standalone.then_some(0),
         };
         let share = format!("{healthy} of {}", counted(voters as u64, "voter"));
@@ -717,15 +726,16 @@ impl Judge<'_> {
                 format!("{} ok", counted(servers.count() as u64, "server"))
             }
         };
-        let picture = self.why_incomplete();
-        self.report.verdict = match picture {
+        let why_incomplete = self.why_incomplete();
+        self.report.verdict = match why_incomplete {
             Some(_) => Verdict::Unknown,
             // The findings about these voters may have been skipped.
             None if healthy < voters => Verdict::Degraded,
             None => Verdict::Healthy,
         };
-        self.report.summary = picture.unwrap_or(summary);
-        // "Degraded" and "failing" say that the ensemble works.
+        self.report.summary = why_incomplete.unwrap_or(summary);
+        // The verdicts "degraded" and "failing" imply that the ensemble works. So findings change the verdict only if
+        // it is known whether there is a quorum.
         if self.commits() || self.lacks_quorum() {
             self.apply_findings();
         }

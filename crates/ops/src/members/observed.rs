@@ -1,4 +1,6 @@
 //! `Survey`: what was observed at the servers of an ensemble, without conclusions.
+//!
+//! A server *commits* if its [`WriteTest`] has succeeded. It is *foreign* if it belongs to another ensemble.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -165,8 +167,11 @@ impl Survey {
             };
             let is_alone =
                 !has_followers && support <= 1 && own.is_none_or(|voters| voters.len() <= 1);
+            // A server without peers ranks last if some follower or observer commits, because that shows a larger
+            // ensemble.
             let has_rival = is_alone && committing().any(|it| !it.leads());
-            // An address that no configuration has may be a load balancer's.
+            // The lowest rank wins, and `false` sorts first. The last field prefers an address from a configuration,
+            // because any other may be a load balancer's.
             (has_rival, !server.leads(), Reverse(support), server.expected_id.is_none())
         };
         let candidates = self.servers.iter().enumerate().filter(|(_, it)| commits(it));
@@ -187,7 +192,7 @@ impl Survey {
         let mut followers = self.servers.iter().filter(follows);
         let is_confirmed = followers.clone().any(|it| it.membership() == reference.membership());
         let is_reliable = is_confirmed || !reference.may_list_old_members();
-        Some(followers.next().filter(|_| !is_reliable).unwrap_or(reference))
+        Some(if is_reliable { reference } else { followers.next().unwrap_or(reference) })
     }
 
     /// Returns the members of the ensemble; `None` if no server lists any.

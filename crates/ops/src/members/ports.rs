@@ -15,7 +15,8 @@ impl Survey {
     /// Connects to the election port of each voter that commits, and to the quorum port of each follower.
     pub(crate) async fn add_peer_ports(&mut self) {
         let roster = Roster::of(self);
-        // The leader's lines come first. It often has 0.0.0.0 in its own, and then another member's is used.
+        // The `server.N` lines of the leader's configuration are preferred. The leader often lists itself as 0.0.0.0,
+        // so the lines of the other members serve as a fallback.
         let others = roster.committing().filter_map(|(_, it)| it.membership());
         let lines: Vec<Member> =
             roster.membership.clone().into_iter().chain(others).flat_map(|it| it.members).collect();

@@ -1,4 +1,7 @@
 //! `Roster`: decides which address of a survey is which member, and what state each server is in.
+//!
+//! An address is *listed* if the connect string has it. Other addresses were discovered in the configuration of a
+//! server. Several addresses may lead to one server, and the address of a load balancer may lead to several.
 
 use zkcells_wire::membership::{Member, Membership};
 
@@ -76,7 +79,9 @@ impl<'a> Roster<'a> {
                 unattributed.push(Row { status, seen: None, is_listed: true });
             } else if has_mixed_replies(server) {
                 roster.balancer = Some(server);
-            } else if !is_unused_family(server, survey) && !roster.is_false_lead(server, survey) {
+            } else if !is_unused_family(server, survey)
+                && !roster.is_wrongly_discovered(server, survey)
+            {
                 roster.add(index, server, survey);
             }
         }
@@ -100,8 +105,8 @@ impl<'a> Roster<'a> {
         roster
     }
 
-    /// Whether only a list of members that does not count has led to `server`.
-    fn is_false_lead(&self, server: &Observed, survey: &Survey) -> bool {
+    /// Whether `server` was tried only because an outdated or foreign list of members names it.
+    fn is_wrongly_discovered(&self, server: &Observed, survey: &Survey) -> bool {
         let is_there = |membership: &Membership, member: &Member| match server.source {
             Source::Guess => server.host.rsplit_once(':').is_some_and(|(host, _)| {
                 [membership.host_of(member), &member.host].contains(&host)
@@ -130,7 +135,7 @@ impl<'a> Roster<'a> {
         let is_listed = server.source == Source::ConnectString;
         let mut row =
             Row { status, seen: Some(SurveyEntry { index, observed: server }), is_listed };
-        if says_nothing(server, survey) {
+        if is_inconclusive(server, survey) {
             return;
         }
         let is_own = |row: &Row<'_>| row.status.state != MemberState::Foreign;
@@ -197,7 +202,7 @@ impl<'a> Roster<'a> {
         }
     }
 
-    /// Adds the members at which no address has arrived.
+    /// Adds a row for each member that no address has led to.
     fn add_missing_members(&mut self, survey: &Survey) {
         let Some(membership) = &self.membership else { return };
         let has_row = |id| {
@@ -221,7 +226,7 @@ impl<'a> Roster<'a> {
             let tried = survey
                 .servers
                 .iter()
-                .find(|it| it.expected_id == Some(id) && says_nothing(it, survey));
+                .find(|it| it.expected_id == Some(id) && is_inconclusive(it, survey));
             let problem = tried.and_then(|it| Some((&it.host, state_of(it, survey).1?)));
             status.problem = Some(match problem {
                 Some((host, why)) => format!("{host}: {why}"),
@@ -361,7 +366,7 @@ fn is_standalone(row: &Row<'_>) -> bool {
 }
 
 /// Whether `server` is an address from a configuration that leads nowhere from here, and may be fine elsewhere.
-fn says_nothing(server: &Observed, survey: &Survey) -> bool {
+fn is_inconclusive(server: &Observed, survey: &Survey) -> bool {
     // The same guess leads to another member, so it is right for this one, too.
     let is_good_guess =
         || survey.servers.iter().any(|it| it.expected_id.is_some() && it.session().is_some());

@@ -289,7 +289,8 @@ impl<'a> Surveyor<'a> {
                 Err(_) => WriteTest::TimedOut,
             });
             if let Some(before) = before {
-                // After a write test that timed out, the disk has had its time.
+                // Polls until the server has flushed its log. Without a commit, one poll is enough: there may be
+                // nothing to flush, or the write test has already waited for the whole timeout.
                 let wait =
                     if observed.session().is_some() { probe_timeout } else { Duration::ZERO };
                 let mut polls = Polls::during(wait);
@@ -360,6 +361,7 @@ impl<'a> Surveyor<'a> {
         }
         join_all(comparisons).await;
 
+        // Different node counts may only be due to concurrent writes, so they are read again at a stable zxid.
         let counts = survey.servers.iter().filter(|it| it.session().is_some());
         let counts: HashSet<_> = counts.map(|it| it.latest().nodes).collect();
         if counts.len() > 1 {

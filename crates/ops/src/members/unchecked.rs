@@ -1,4 +1,6 @@
 //! Explains why a check cannot be run for one server. Reports and gates share this logic, for different servers.
+//!
+//! A *word* is a four-letter command such as `mntr`, which a server refuses unless it is in its whitelist.
 
 use super::observed::{Observed, PortState, Survey};
 use super::roster::{Row, SurveyEntry};
@@ -31,7 +33,7 @@ impl Survey {
             return Some(format!("{}, so its tree was not compared", row.status.with_problem()));
         }
         let SurveyEntry { index, observed: server } = row.seen.filter(|_| row.commits())?;
-        let is_alone = server.first().mode == Some("standalone");
+        let is_standalone = server.first().mode == Some("standalone");
         let reason = if server.has_timed_out { WORD_TIMED_OUT } else { WORD_REFUSED };
         let needs_word = |is_known: bool| (!is_known).then(|| reason.to_string());
         let needs_metric = |is_known: bool| match server.metrics {
@@ -50,7 +52,7 @@ impl Survey {
             | Check::SettingsDiffer
             | Check::ConfigsDiffer
             | Check::PeerPort
-                if is_alone =>
+                if is_standalone =>
             {
                 None
             }
@@ -80,8 +82,8 @@ impl Survey {
                 .clone()
                 .or((!is_compared).then(|| format!("{} was not compared", row.status)));
         }
-        let others = self.servers.iter().filter(|it| it.session().is_some());
-        if others.count() < 2 {
+        let committing = self.servers.iter().filter(|it| it.session().is_some());
+        if committing.count() < 2 {
             return None;
         }
         if server.has_digests() == Some(false) {
@@ -95,10 +97,10 @@ impl Survey {
             return Some(format!("{} shows no digest yet; use zk doctor --compare", row.status));
         }
         // A follower compares its digest with the leader's after each transaction, and counts the mismatches.
-        let has_alarm = server.growth("digest_mismatches_count").is_some();
+        let reports_mismatches = server.growth("digest_mismatches_count").is_some();
         // That count also stays at 0 without digests, so it proves nothing alone.
-        let is_compared =
-            server.has_digests() == Some(true) && (has_alarm || self.common_digests().is_some());
+        let is_compared = server.has_digests() == Some(true)
+            && (reports_mismatches || self.common_digests().is_some());
         let reason = if server.has_timed_out {
             WORD_TIMED_OUT
         } else {

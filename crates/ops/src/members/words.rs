@@ -164,11 +164,14 @@ impl Prober {
         for tls in [None, Some(https)] {
             let found = ports.iter().map(|port| self.admin_at(*port, tls));
             attempts = join_all(found).await;
-            // Another server on the same host has another client port. The port for TLS is not shown.
-            let is_only = transport == Transport::Tls && ports.len() == 1;
+            // The client port in the reply tells apart the servers of one host. The reply lacks the port for TLS, so
+            // with TLS a single candidate is accepted without that check.
+            let is_sole_tls_candidate = transport == Transport::Tls && ports.len() == 1;
             let own_port = self.server.address().port();
             let is_own = |it: &Result<(ProbedServer, Value), String>| {
-                it.as_ref().is_ok_and(|(_, reply)| is_only || reply["client_port"] == own_port)
+                it.as_ref().is_ok_and(|(_, reply)| {
+                    is_sole_tls_candidate || reply["client_port"] == own_port
+                })
             };
             if let Some(position) = attempts.iter().position(is_own) {
                 self.admin = attempts.swap_remove(position).ok().map(|(admin, _)| admin);

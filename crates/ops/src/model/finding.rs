@@ -63,6 +63,7 @@ macro_rules! checks {
     };
 }
 
+// The order matters: it sorts findings, and `decides_verdict` and `members::judge` select checks with `<=`.
 checks! {
     NoQuorum, "no-quorum", Failure, "No server serves, and most refuse connections or report that they have no quorum.",
         "start a majority of the voters, with their data directories unchanged; if one does not start, run \"zk doctor --offline zoo.cfg\" there; if a majority is lost for good, see \"Recover a lost quorum\" in the operating guide";
