@@ -2,6 +2,10 @@
 //!
 //! A node name may have dots, so several nodes can have the same DNS name. The node with the longest path wins,
 //! so that a node `db.prod` cannot add addresses to a protected `prod/db`.
+//!
+//! The node `<root>/prod/db` has the name `db.prod` and the *depth* 2. A *member* is a node that also adds its entries
+//! to its parent's name, such as an ephemeral instance of a service. A cell's *generation* grows each time its nodes
+//! are read anew, so that the leftovers of earlier reads can be dropped.
 
 use std::collections::{HashMap, HashSet};
 
@@ -68,8 +72,9 @@ impl Index {
                 return;
             }
             let sources = self.0.entry(name.into()).or_default();
-            let is_rival = |other: &NameSource| other.depth > 0 && other.depth != depth;
-            if member.is_none() && depth > 0 && sources.iter().any(is_rival) {
+            let is_rival =
+                |other: &NameSource| other.depth != BETWEEN_NODES && other.depth != depth;
+            if member.is_none() && depth != BETWEEN_NODES && sources.iter().any(is_rival) {
                 let name = name.to_owned();
                 report(path, move |path| {
                     warn!(
@@ -85,6 +90,7 @@ impl Index {
         };
         if path != root {
             warn_about_name(path, &labels, is_member);
+            // The last name is the parent's. It is always taken off the list, but only a member adds to it.
             if let Some(parent) = names.pop().filter(|_| is_member) {
                 add(&parent, depth - 1, Some(&labels), &service.entries);
             }
@@ -121,7 +127,7 @@ impl Index {
 pub(super) struct UnreadableNames {
     /// The names of these nodes, with their depths. Any name below them may exist, too.
     own: HashMap<String, usize>,
-    /// The names up to their parents', of which they may be members.
+    /// The shorter names of each such node, up to its parent's name, because the node may be a member there.
     above: HashSet<String>,
 }
 
@@ -144,6 +150,7 @@ impl UnreadableNames {
 
     /// Whether an unreadable node may have `name` at a longer path than `source`, and so would win.
     pub(super) fn outranks(&self, name: &str, source: &NameSource) -> bool {
+        // An unreadable node with a suffix of `name` may have one level of descendants for each remaining label.
         let suffixes = std::iter::successors(Some(name), |it| Some(it.split_once('.')?.1));
         suffixes
             .enumerate()

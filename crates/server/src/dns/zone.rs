@@ -302,7 +302,8 @@ impl ZoneData {
             }
             Change::Deleted(path) => {
                 names.index.remove(cell, root, &path);
-                // The state reports a revoked permission only later. Until then, a rival would get the name.
+                // A revoked permission first shows as a deletion, and only later in the state. Meanwhile, a node with a
+                // shorter path must not take over the DNS name.
                 if view.unreadable().iter().any(|unreadable| path.is_in(unreadable)) {
                     names.cells[cell].unreadable.add(root, &path);
                 }
@@ -310,6 +311,7 @@ impl ZoneData {
             Change::State(_, state) => {
                 let known = &mut names.cells[cell];
                 let is_live = matches!(state, State::Live | State::Partial(_));
+                // If the view was already down, `seen` stays, so that its entries keep aging.
                 if is_live || known.is_live {
                     known.seen = Some(Moment::now().minus(view.age()));
                 }
@@ -363,9 +365,9 @@ impl ZoneData {
             Some(seen) => cell.is_live || seen.elapsed() <= max_stale,
             None => false,
         };
-        let is_hidden = names.cells.iter().any(|cell| cell.unreadable.contains(&key));
+        let may_be_unreadable = names.cells.iter().any(|cell| cell.unreadable.contains(&key));
         // Resolvers cache a negative answer, so a name is denied only if no cell can have it.
-        let not_found = if !is_hidden && names.cells.iter().all(is_usable) {
+        let not_found = if !may_be_unreadable && names.cells.iter().all(is_usable) {
             Answer::NoName
         } else {
             Answer::Unknown
@@ -383,7 +385,7 @@ impl ZoneData {
                 source.entries.iter().map(move |entry| NamedEntry { member, entry })
             })
             .collect();
-        if is_hidden && !is_apex && entries.is_empty() {
+        if may_be_unreadable && !is_apex && entries.is_empty() {
             return Answer::Unknown;
         }
         let mut records = Vec::new();
