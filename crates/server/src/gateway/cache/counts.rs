@@ -34,6 +34,7 @@ impl CacheCounts {
         self.misses += 1;
     }
 
+    /// Returns how much a read adds to a counter: 0 if it uses up a prefetch, which was already counted, or else 1.
     fn unless_prefetched(&mut self) -> u64 {
         let count = u64::from(self.prefetched == 0);
         self.prefetched = self.prefetched.saturating_sub(1);

@@ -2,6 +2,15 @@
 //!
 //! An entry is kept only while the link has a data watch and a child watch on its node, so any change
 //! invalidates it. Changes without an event, such as a new ACL, are found by rereading the node.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | link | the gateway's one session with the cell, which its anonymous readers share |
+//! | entry | the cached values of a node. A [`CachedNode`] outlives its entry while clients watch it |
+//! | fetch | a read that the link sends to fill an entry |
+//! | armed | a watch that the link has set on the server. The watches of clients exist only here |
+//! | key | the number of a client's connection |
+//! | spelling | which name a client has used for the cell: 0 for its real name, 1 for `local` |
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -331,7 +340,7 @@ impl LinkCache {
 
     /// Stores the result of the oldest fetch of `path`. Waiters get it even if it is not cached.
     pub(crate) fn finish_fetch(&mut self, path: &Arc<str>, found: &ReadResult, fetched: Freshness) {
-        self.unweigh(path);
+        self.release_weight(path);
         let Some(node) = self.nodes.get_mut(path) else { return };
         let Some(Fetch { part, waiters }) = node.fetches.pop_front() else { return };
         node.fetches.shrink_to_fit();
@@ -365,6 +374,7 @@ impl LinkCache {
         self.total.fetch_add(weight, Ordering::Relaxed);
         // This must precede the watches of the waiters, which get the new state and so have missed nothing.
         self.fire_missed(path, seen, now);
+        // The waiters share the cost of the fetch.
         let bytes = found.result.as_ref().map_or(0, |(body, _)| body.len()) / waiters.len().max(1);
         for waiter in waiters {
             if let Some(peer) = self.subscribers.get(&waiter.0.key).map(|it| it.peer.clone()) {
@@ -455,7 +465,7 @@ impl LinkCache {
     }
 
     /// Subtracts a node's size from the cache usage.
-    fn unweigh(&mut self, path: &str) {
+    fn release_weight(&mut self, path: &str) {
         let Some(node) = self.nodes.get_mut(path).filter(|node| node.weight > 0) else { return };
         let weight = std::mem::take(&mut node.weight) as u64;
         self.by_age.remove(&node.fetched.reply);
@@ -466,7 +476,7 @@ impl LinkCache {
     /// Drops the entry of `path`, and the node if no client needs it. Returns whether the link's watches on
     /// it should be removed.
     pub(crate) fn evict(&mut self, path: &str) -> bool {
-        self.unweigh(path);
+        self.release_weight(path);
         let Some(node) = self.nodes.get_mut(path) else { return false };
         node.entry = None;
         node.kept = Kinds::NONE;
@@ -492,12 +502,14 @@ impl LinkCache {
         let mut unused = Vec::new();
         for (path, node) in &self.nodes {
             let Freshness { at, reply, .. } = node.fetched;
-            if (at > refresh.max(expiry) && node.weight > 0) || !node.fetches.is_empty() {
+            let is_recent = at > refresh.max(expiry);
+            let is_in_budget = node.weight > 0;
+            if (is_recent && is_in_budget) || !node.fetches.is_empty() {
                 continue;
             }
             if self.watches.is_watched(path) {
                 watched.extend((at <= refresh).then(|| (reply, path.clone())));
-            } else if at <= expiry || node.weight == 0 {
+            } else if at <= expiry || !is_in_budget {
                 unused.push((reply, path.clone()));
             }
         }
@@ -516,7 +528,7 @@ impl LinkCache {
             let armed = lists.iter().filter(|list| node.armed.has(list.kinds()));
             watches.extend(armed.map(|list| (*list, path.to_string())));
         }
-        // A seed of the simulation must repeat its run.
+        // The order of a hash map is random, but the simulation must be reproducible from its seed.
         watches.sort_by(|one, other| one.1.cmp(&other.1));
         watches.into_iter().collect()
     }
@@ -565,7 +577,7 @@ impl LinkCache {
         taken
     }
 
-    /// Returns whether `reader` has such a watch. With `remove`, it is removed.
+    /// Returns whether `reader` has a watch of `kinds` on `path`. Then removes its watches of the kinds `remove`.
     pub(crate) fn has_watch(
         &mut self,
         reader: CacheReader,

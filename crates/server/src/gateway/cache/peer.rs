@@ -1,4 +1,7 @@
 //! `Peer`: the handle through which other tasks reach the task of a client connection.
+//!
+//! A *shared link* is the gateway's session with a cell, which anonymous readers share. A *route* is the index of a
+//! cell among those that one client uses. A *spelling* says whether the client has used the cell's name or `local`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! The header zxids of the read port tell any gateway which events a client has missed between two connections.
+//!
+//! The read port serves many cells, but a client remembers only one zxid. So each reply header has a [`ClientPosition`]
+//! in place of a real zxid. A cell's *history* is its sequence of transactions, which starts anew if its data is wiped.
 
 use ring::digest::{SHA256, digest};
 
@@ -116,6 +119,7 @@ impl ClientPosition {
             return RelativePosition::Unknown;
         }
         let distance = newest.wrapping_sub(self.zxid) & Self::ZXID_MASK;
+        // A client that is ahead gives a distance that has wrapped around, or that leads to a negative zxid.
         if distance > Self::ZXID_MASK / 2 || distance > newest {
             RelativePosition::Ahead
         } else {

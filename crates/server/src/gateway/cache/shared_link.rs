@@ -5,6 +5,9 @@
 //!
 //! Everything happens under one lock and in the order of the link's frames. So a client's inbox has an event
 //! after the result that set the watch, and before any result that shows the change.
+//!
+//! The *ACL bound* is the maximum age of an entry, because a new ACL raises no event. The *sync link* is a second
+//! session, so that a `sync` does not hold up reads. [`super::entries`] defines the terms of the cache.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -48,6 +51,14 @@ const REFRESH_RATE: u32 = 2000;
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state of a shared link.
+///
+/// | call | new phase |
+/// |---|---|
+/// | `on_connected` | `Up` |
+/// | `on_enforcing` | `Enforcing` |
+/// | `on_broken` | `Stale` |
+/// | `on_refused` | `Down`, but `Stale` stays |
+/// | `retire` | `Down` |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// The first attempt to connect has not finished.
@@ -148,7 +159,7 @@ struct Requests {
     /// Events wait for the next reply, which comes after all events of their transaction.
     staged: Vec<(Arc<str>, EventKind, i64)>,
     /// Since when the server has sent nothing although a reply is due.
-    asked: Option<Moment>,
+    silent_since: Option<Moment>,
 }
 
 impl Requests {
@@ -190,6 +201,7 @@ struct SharedLinkState {
     zxid: i64,
     /// The same, unless that only marks the start of an epoch.
     last_transaction: i64,
+    /// The number of replies so far, which is the sequence number of the latest.
     replies: u64,
     is_retired: bool,
 }
@@ -258,7 +270,7 @@ impl SharedLinkState {
         }
     }
 
-    fn fetch_for_nobody(&mut self, node: (&str, Part), now: Moment) {
+    fn fetch_in_background(&mut self, node: (&str, Part), now: Moment) {
         let fetch = self.begin_fetch(node, now, None);
         self.send_fetches(fetch);
     }
@@ -271,10 +283,10 @@ impl SharedLinkState {
         let missing = self.cache.missing_part(&path);
         match missing.map(|part| (part, self.cache.expected_bytes(&path, part))) {
             // The size of the part is unknown until the stat is cached again.
-            Some((_, None)) => self.fetch_for_nobody((&path, Part::Stat), now),
+            Some((_, None)) => self.fetch_in_background((&path, Part::Stat), now),
             Some((part, Some(bytes))) if bytes <= self.refreshes.allowed_bytes => {
                 self.refreshes.allowed_bytes -= bytes;
-                self.fetch_for_nobody((&path, part), now);
+                self.fetch_in_background((&path, part), now);
             }
             _ => {
                 // No part is missing, or it is too large for this tick, so only the stat is checked.
@@ -645,14 +657,19 @@ impl SharedLink {
     /// Notes that the link has broken. If its server was silent, the outage has begun with that silence.
     pub(crate) fn on_broken(&self, now: Moment) {
         let mut state = self.state.lock();
-        self.set_status(Phase::Stale, state.requests.asked.unwrap_or(now), now);
+        self.set_status(Phase::Stale, state.requests.silent_since.unwrap_or(now), now);
         state.requests = Requests::default();
         state.cache.announce_break();
     }
 
     /// Returns how long the server has sent nothing although a reply is due.
     pub(crate) fn silence(&self, now: Moment) -> Duration {
-        self.state.lock().requests.asked.map(|asked| now.duration_since(asked)).unwrap_or_default()
+        self.state
+            .lock()
+            .requests
+            .silent_since
+            .map(|since| now.duration_since(since))
+            .unwrap_or_default()
     }
 
     /// Returns how often [`on_tick`](Self::on_tick) is due on a link that is pinged at `ping_interval`.
@@ -666,6 +683,7 @@ impl SharedLink {
         let bound = self.options.acl_bound();
         // A round of refreshes ends before the next one is listed.
         let is_between_rounds = state.refreshes.paths.is_empty();
+        // Refreshing at 70 % of the bound leaves time before the entry expires. `Duration::MAX` selects no node.
         let age = if is_between_rounds {
             (bound * 7 / 10).max(MIN_REFRESH_INTERVAL)
         } else {
@@ -734,7 +752,7 @@ impl SharedLink {
             requests.ping_if_idle();
         }
         if !requests.in_flight.is_empty() {
-            requests.asked.get_or_insert(now);
+            requests.silent_since.get_or_insert(now);
         }
         std::mem::take(&mut requests.output)
     }
@@ -742,7 +760,7 @@ impl SharedLink {
     /// Notes that bytes have arrived, and handles the frames that they complete.
     pub(crate) fn on_input(&self, frames: Vec<Bytes>, now: Moment) -> io::Result<()> {
         let state = &mut *self.state.lock();
-        state.requests.asked = None;
+        state.requests.silent_since = None;
         for payload in frames {
             let reply = RawReply::split(payload).map_err(io::Error::other)?;
             let Some(event) = reply.event().map_err(io::Error::other)? else {
@@ -800,7 +818,7 @@ impl SharedLink {
                 // If the stat has changed or is unknown, a fetch replaces the entry and fires the watches that have
                 // missed a change.
                 if !exists_has_watch || !state.cache.renew(&path, stat, fetched) {
-                    state.fetch_for_nobody((&path, Part::Stat), now);
+                    state.fetch_in_background((&path, Part::Stat), now);
                 }
             }
             SharedPurpose::Client(key) => {
