@@ -1,4 +1,7 @@
 //! The ZooKeeper ports of a gateway: accepts connections within the limits, and responds to four-letter commands.
+//!
+//! At a connection limit, a client of a cell port *displaces* a client of the read port, which is disconnected. The
+//! former may hold locks, whereas a session of the read port never expires.
 
 use std::net::SocketAddr;
 use std::pin::pin;

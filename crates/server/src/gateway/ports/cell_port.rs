@@ -1,4 +1,6 @@
 //! A connection to a cell port. The client's session is the cell's own, so the gateway keeps no state about it.
+//!
+//! A *cell port* shows one cell as `/`. Each client has its own *link*, which is a connection to a server of that cell.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -175,6 +177,8 @@ async fn open_link(
             return Err(refusal);
         }
         let has_displaced = refusal.obstacle == Obstacle::Full && upstream.displace_reader();
+        // Retries begin only if a reader has made room. They then continue, because the server may take a while to
+        // notice the closed connection.
         if !has_displaced && retries == 0 {
             return Err(refusal);
         }
@@ -285,6 +289,7 @@ impl CellPortConnection {
             Ok(request) => PortPurpose::Relay(xid, WatchChange::of(request)),
             Err(code) => PortPurpose::Refuse(xid, *code),
         };
+        // An undecodable request is replaced by a harmless read, so that its error is sent in the right order.
         let request =
             decoded.unwrap_or_else(|_| Request::Exists { path: "/".into(), watch: false });
         if matches!(request.op(), OpCode::SetWatches | OpCode::SetWatches2)

@@ -1,4 +1,5 @@
-//! The sockets of a connection, on either kind of port: the client's end, and a link of its own to a cell.
+//! The sockets of a connection, on either kind of port: the client's socket, and its own connections to servers
+//! (*links*).
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +20,7 @@ use crate::gateway::upstream::link::{MAX_REPLY, ServerLink};
 use crate::listener::stream::ClientStream;
 use crate::socket::Socket;
 
-/// How many bytes of replies all connections together may hold, beyond what each may always hold.
+/// How many bytes of replies all connections together may hold beyond their allowances. See [`ExcessShare`].
 const MAX_EXCESS_BYTES: usize = 256 << 20;
 
 /// The connection to a client.
@@ -27,14 +28,15 @@ pub(super) struct ClientEnd {
     pub(super) socket: Socket<ClientStream>,
     pub(super) meter: Meter,
     /// The number of bytes that the socket has taken.
-    written: u64,
-    /// The writes whose replies are in the output, each with the value that `written` has after its reply.
+    sent_bytes: u64,
+    /// The audit log entries of requests whose replies are still unsent. Each is logged when `sent_bytes` reaches the
+    /// number beside it.
     receipts: VecDeque<(u64, Receipt)>,
 }
 
 impl ClientEnd {
     pub(super) fn new(socket: Socket<ClientStream>, meter: Meter) -> Self {
-        ClientEnd { socket, meter, written: 0, receipts: VecDeque::new() }
+        ClientEnd { socket, meter, sent_bytes: 0, receipts: VecDeque::new() }
     }
 
     pub(super) fn unsent(&self) -> usize {
@@ -47,9 +49,9 @@ impl ClientEnd {
         self.socket.output.unsplit(frames);
     }
 
-    /// Logs the writes of `receipts` once the socket has taken the output so far, which has their replies.
+    /// Adds `receipts` to the audit log once the socket has taken the current output, which contains their replies.
     pub(super) fn log_when_sent(&mut self, receipts: impl Iterator<Item = Receipt>) {
-        let end = self.written + self.unsent() as u64;
+        let end = self.sent_bytes + self.unsent() as u64;
         self.receipts.extend(receipts.map(|receipt| (end, receipt)));
     }
 
@@ -58,14 +60,15 @@ impl ClientEnd {
         if self.unsent() == 0 {
             return Ok(0);
         }
+        // `write_all` does not wait: what the socket cannot take now stays in the output.
         let written = self.socket.write_all(cx)?;
-        self.on_written(written);
+        self.on_sent(written);
         Ok(written)
     }
 
-    fn on_written(&mut self, bytes: usize) {
-        self.written += bytes as u64;
-        while self.receipts.front().is_some_and(|(end, _)| *end <= self.written) {
+    fn on_sent(&mut self, bytes: usize) {
+        self.sent_bytes += bytes as u64;
+        while self.receipts.front().is_some_and(|(end, _)| *end <= self.sent_bytes) {
             if let Some((_, receipt)) = self.receipts.pop_front() {
                 receipt.log_reply();
             }
@@ -76,7 +79,7 @@ impl ClientEnd {
     pub(super) async fn close(&mut self) {
         let before = self.unsent();
         self.socket.close().await;
-        self.on_written(before - self.unsent());
+        self.on_sent(before - self.unsent());
     }
 }
 
@@ -140,7 +143,8 @@ impl LinkEnd {
 
 /// One connection's part in the bytes of large replies that the gateway holds.
 ///
-/// A client that does not read can make its connection hold one reply of up to 64 MiB. This bounds the sum.
+/// Each connection has an *allowance*: its limit of unsent bytes, plus one frame. A client that does not read can
+/// exceed that by one reply of up to 64 MiB, so the excess of all connections is limited to [`MAX_EXCESS_BYTES`].
 pub(super) struct ExcessShare {
     bytes: usize,
     total: Arc<AtomicUsize>,
@@ -154,7 +158,9 @@ impl ExcessShare {
     /// Notes that the connection `peer` holds `bytes` of replies. Fails if it must close, because the sum is too large.
     pub(super) fn hold(&mut self, bytes: usize, core: &Core, peer: &Peer) -> io::Result<()> {
         let limits = &core.options.limits;
-        if self.set(bytes.saturating_sub(limits.unsent.saturating_add(limits.frame))) {
+        let allowance = limits.unsent.saturating_add(limits.frame);
+        let fits = self.set(bytes.saturating_sub(allowance));
+        if fits {
             return Ok(());
         }
         core.refuse(
@@ -164,7 +170,9 @@ impl ExcessShare {
         Err(io::ErrorKind::OutOfMemory.into())
     }
 
-    /// Notes that the connection holds `bytes` beyond its allowance. Returns `false` if it has grown past the sum.
+    /// Notes that the connection holds `bytes` beyond its allowance.
+    ///
+    /// Returns `false` if that is more than before, and the total now exceeds [`MAX_EXCESS_BYTES`].
     fn set(&mut self, bytes: usize) -> bool {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes > before {
@@ -189,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_connection_that_grows_past_the_sum_is_refused() {
+    fn only_the_connection_that_grows_past_the_limit_is_refused() {
         let total = Arc::default();
         let mut first = ExcessShare::new(Arc::clone(&total));
         let mut second = ExcessShare::new(Arc::clone(&total));

@@ -62,7 +62,8 @@ impl Client {
             password,
         };
         let position = ClientPosition::decode(request.last_zxid_seen);
-        // Otherwise its main cell has another history or other paths here, and the client gets a new one.
+        // The position says how far the client has read in one cell, which its tag identifies. If the tag does not
+        // identify a cell of this gateway, the position is useless, and the client starts without one.
         if position.tag.is_some_and(|tag| client.is_tag_of_one_cell(tag)) {
             client.position = position;
         }
@@ -86,6 +87,7 @@ impl Client {
     /// Whether a port in this state is right for the client.
     pub(super) fn is_served_at(&self, health: Health) -> bool {
         match health {
+            // A client that was told of read-only mode must reconnect to leave that mode.
             Health::Serving => self.read_only != ReadOnly::Announced,
             Health::ReadOnly => self.allows_read_only(),
             Health::Down => false,
@@ -100,7 +102,9 @@ impl Client {
             && (health == Health::Serving || self.core.upstreams().iter().all(has_given_up))
     }
 
-    /// Returns how long a cell may be unreachable before the client is notified. A server may be silent for 2T/3.
+    /// Returns how long a cell may be unreachable before the client is notified.
+    ///
+    /// This is less than the two thirds of the session timeout for which a client tolerates a silent server.
     pub(super) fn patience(&self) -> Duration {
         self.timeout / 2
     }

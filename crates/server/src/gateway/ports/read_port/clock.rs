@@ -7,7 +7,8 @@ use zkcells::Moment;
 pub(super) struct Clock {
     pub(super) now: Moment,
     pub(super) last_heard: Moment,
-    /// From then on, no request is read, and the connection closes once the others have replies.
+    /// When the client must reconnect. From then on, no request is read, and the connection closes once the pending
+    /// requests have replies.
     leave_at: Option<Moment>,
     /// When the machine must run again, even without an input.
     wake_at: Moment,
@@ -28,7 +29,7 @@ impl Clock {
         self.leave_at
     }
 
-    /// Forgets all earlier wishes to run again, and wakes the machine at `limit`.
+    /// Cancels the scheduled wake-up, and schedules one at `limit`.
     pub(super) fn reset_wake(&mut self, limit: Moment) {
         self.wake_at = limit;
     }

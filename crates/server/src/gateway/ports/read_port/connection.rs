@@ -1,4 +1,9 @@
 //! The task of a connection to the read port. It owns the sockets and the timer, and decides nothing.
+//!
+//! The [`Machine`] makes the decisions. A *route* is the index of a cell among those that the client uses. Most clients
+//! read through a session that they share, whose socket belongs to another task. A client that cannot share it, for
+//! example because it has credentials, gets a *dedicated session* in that cell. This task opens (*dials*) and owns the
+//! *link* of such a session, which is its connection to a server.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -118,17 +123,19 @@ impl Connection {
         self.timer.as_mut().poll(cx)
     }
 
+    /// Passes what the servers have sent to the machine, as long as it has room for more output to the client.
     fn read_links(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
         let mut has_progressed = false;
         let mut unread: usize = self.links.iter().map(|(_, link)| link.unread()).sum();
         for (route, link) in &mut self.links {
+            let unread_elsewhere = unread - link.unread();
+            // A route has no relay once the machine has closed its session, which any input may cause.
             while self.machine.relay(*route).is_some()
                 && !self.machine.is_backlogged()
-                && let others = unread - link.unread()
                 && let Poll::Ready(arrival) = link.poll_next(cx)
             {
                 has_progressed = true;
-                unread = others + link.unread();
+                unread = unread_elsewhere + link.unread();
                 self.machine.handle(match arrival {
                     Ok(Arrival::Frame(payload)) => Input::LinkFrame { route: *route, payload },
                     Ok(Arrival::Bytes) => Input::LinkBytes { route: *route },
@@ -169,7 +176,10 @@ impl Connection {
                 count += 1;
                 continue;
             }
-            if has_read || (!is_accepting && self.client.socket.unread() >= MAX_READ_AHEAD_BYTES) {
+            let is_buffer_full =
+                !is_accepting && self.client.socket.unread() >= MAX_READ_AHEAD_BYTES;
+            // The socket is read once per call, so that a client that keeps sending cannot starve the other steps.
+            if has_read || is_buffer_full {
                 break;
             }
             match self.client.socket.poll_fill(cx) {
@@ -223,6 +233,7 @@ impl Connection {
                 }
             }
         }
+        // Cancels the dial if the machine has given up on it.
         self.dial.take_if(|_| !self.machine.is_dialing());
         has_commands
     }
@@ -238,14 +249,15 @@ impl Connection {
             }
         }
         self.client.send(self.machine.take_output());
-        let is_blocked = self.machine.waits_for_socket();
+        let was_blocked = self.machine.waits_for_socket();
         match self.client.flush(cx) {
             Ok(0) => return Ok(has_progressed),
             Ok(_) => {}
             Err(_) => return Err(Stop::Abort),
         }
         self.machine.handle(Input::Sent { unsent: self.client.unsent() })?;
-        Ok(has_progressed || is_blocked)
+        // The socket has taken some bytes, so a machine that was waiting for it may now continue.
+        Ok(has_progressed || was_blocked)
     }
 
     async fn end(&mut self, stop: Stop) {

@@ -2,6 +2,19 @@
 //!
 //! A request starts when all earlier ones have replies, or were sent on the same link. So replies
 //! and events keep their order.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | step | an item of the [`Queue`]: a request, or a part of one |
+//! | route | how this client reaches one cell: by the shared link, or by a dedicated session |
+//! | shared link | the gateway's anonymous session with a cell, which has the cache |
+//! | sync link | a second session beside the shared link, which carries the `sync` requests |
+//! | dedicated session | a session for this client alone, for example because it has credentials or reads in bulk |
+//! | catch-up | a `sync` before the first use of a route, so that the client reads nothing older than it has seen |
+//! | position | the [`ClientPosition`] in reply headers, which says up to which zxid the client has all events |
+//! | enforcing | a cell that rejects anonymous sessions |
+//!
+//! `etc/docs/read-port.md` states the rules and their time limits.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -34,7 +47,7 @@ const MAX_FORWARDED: usize = 64;
 /// The limit keeps bulk reads from delaying the other clients of that link.
 const MAX_UNKNOWN_SIZES: usize = 4;
 
-/// A client that waits for more such values reads in bulk.
+/// A client whose queue asks for more values of unknown size than this counts as a bulk reader.
 const MAX_WAITING_SIZES: usize = 16;
 
 /// How many steps of one client are looked at ahead of their turn.
@@ -99,7 +112,7 @@ pub(super) struct Dispatcher {
     /// Since when the client has waited for a reply of the sync link.
     syncing_since: Option<Moment>,
     /// Whether the client has used a cell that this gateway does not know.
-    has_missed_a_cell: bool,
+    has_used_unknown_cell: bool,
     /// The unknown cells whose watches were not restored. If a reload adds one, a read could overtake its event.
     unwatched_cells: BTreeSet<String>,
 }
@@ -136,7 +149,7 @@ impl Dispatcher {
         let next = match target {
             Target::Cell(index) => self.start_in_cell(cx, index, is_idle)?,
             Target::UnknownCell(name) => {
-                self.miss_cell(cx, &name);
+                self.note_unknown_cell(cx, &name);
                 self.fail(cx)?
             }
             Target::Gateway => self.respond(cx)?,
@@ -247,7 +260,8 @@ impl Dispatcher {
             let waited = cx.clock.now.duration_since(step.arrived);
             self.queue.pop();
             cx.routes[index].impact = OutageImpact::WatchesLost;
-            // The client has just been notified, and has most likely come from another gateway.
+            // A client that restores watches has just reconnected, most likely from another gateway. It already knows
+            // of the outage, so it is not disconnected again at once.
             let grace = (cx.client.timeout * 2 / 3).saturating_sub(waited);
             cx.clock.leave_within(stale_time.unwrap_or(grace));
             return Ok(Next::Continue);
@@ -272,15 +286,15 @@ impl Dispatcher {
         Ok(self.finish(cx, &Err(ErrorCode::CONNECTION_LOSS)))
     }
 
-    fn miss_cell(&mut self, cx: &Context, name: &CellName) {
-        self.has_missed_a_cell = true;
+    fn note_unknown_cell(&mut self, cx: &Context, name: &CellName) {
+        self.has_used_unknown_cell = true;
         cx.client.core.warn_of_unknown_cell(cx.client.peer.address, name);
     }
 
-    /// Fires the watches on the list of cells. A client that has missed a cell may find it now.
+    /// Fires the watches on the list of cells. A client that has used an unknown cell reconnects, as it may exist now.
     pub(super) fn on_cells_changed(&mut self, cx: &mut Context) {
         self.virtual_nodes.on_cells_changed(cx);
-        if self.has_missed_a_cell {
+        if self.has_used_unknown_cell {
             cx.clock.leave_within(Duration::ZERO);
         }
     }
@@ -369,18 +383,23 @@ impl Dispatcher {
     fn start_on_session(&mut self, cx: &mut Context, is_idle: bool) -> Next {
         let route = &mut cx.routes[self.current];
         let Some(step) = self.queue.next() else { return Next::Wait };
-        let is_returning = matches!(route.reading, Reading::Bulk { repeats: REPEATS_TO_RETURN.. })
-            && step.cached_read().is_some()
-            && route.could_share(&cx.client);
+        let returns_to_shared_link =
+            matches!(route.reading, Reading::Bulk { repeats: REPEATS_TO_RETURN.. })
+                && step.cached_read().is_some()
+                && route.could_share(&cx.client);
+        // A client can watch one node under both `/zk/local` and the cell's name, but the server has one watch for
+        // both. So the gateway may have to reply to a `checkWatches` or `removeWatches` itself.
         let kinds = step.request().and_then(|request| removal(&cx.client, request));
         let other_spelling =
             kinds.and_then(|_| route.mount().other_spelling(step.request()?.path()?));
         let Some(session) = &mut route.session else { return Next::Wait };
         // A hang-up would lose the replies in flight, and a reply from the gateway would overtake them.
-        if session.relay.is_full() || (!is_idle && (is_returning || other_spelling.is_some())) {
+        if session.relay.is_full()
+            || (!is_idle && (returns_to_shared_link || other_spelling.is_some()))
+        {
             return Next::Wait;
         }
-        if is_returning {
+        if returns_to_shared_link {
             return Next::HangUp(self.current);
         }
         if let (Some(Ok(kinds)), Some(other), Some(path)) =
@@ -486,14 +505,15 @@ impl Dispatcher {
                 false => self.forward(cx),
             };
         }
-        let kinds = step.request().map(|request| removal(&cx.client, request));
-        // The server does not know the watches of single clients, so the gateway checks and removes them itself. The
-        // only step here without a request is a part of a `setWatches`.
-        match kinds {
-            Some(None) => self.forward(cx),
-            _ if !is_first => Ok(Next::Wait),
-            Some(Some(kinds)) => Ok(self.remove_shared_watch(cx, kinds)),
-            None => Ok(self.split_watches(cx)),
+        let Some(request) = step.request() else {
+            // The only step here without a request is a part of a `setWatches`.
+            return Ok(if is_first { self.split_watches(cx) } else { Next::Wait });
+        };
+        match removal(&cx.client, request) {
+            // The server does not know the watches of single clients, so the gateway checks and removes them itself.
+            Some(kinds) if is_first => Ok(self.remove_shared_watch(cx, kinds)),
+            Some(_) => Ok(Next::Wait),
+            None => self.forward(cx),
         }
     }
 
@@ -554,6 +574,7 @@ impl Dispatcher {
         }
     }
 
+    /// Lets a step wait that the shared link has not taken, or fails it if its cell has been down for too long.
     fn on_not_sent(&mut self, cx: &mut Context, why: &NotSent) -> Result<Next, Stop> {
         if matches!(why, NotSent::Down) && self.queue.in_flight == InFlight::Nothing {
             let upstream = cx.routes[self.current].upstream();
@@ -602,6 +623,7 @@ impl Dispatcher {
         let Some(path) = request.path().filter(|path| route.translation.is_config(path)) else {
             return raw::put_reply_with(&mut cx.output, (xid, zxid, ErrorCode::OK), put_body);
         };
+        // The reply for `/zookeeper/config` must be translated, which hides the addresses of the servers.
         let mut whole = BytesMut::new();
         put_body(&mut whole);
         let reply = RawReply { xid, zxid, code: ErrorCode::OK, body: whole.freeze() };
@@ -905,7 +927,7 @@ impl Dispatcher {
             match cx.routes.locate(&cx.client, &path) {
                 Place::Virtual => self.virtual_nodes.restore(cx, list, &path),
                 Place::Unknown(name) => {
-                    self.miss_cell(cx, &name);
+                    self.note_unknown_cell(cx, &name);
                     cx.clock.leave_within(cx.client.timeout * 2 / 3);
                     self.unwatched_cells.insert(name.as_str().into());
                     if self.unwatched_cells.len() > MAX_UNWATCHED_CELLS {

@@ -1,6 +1,10 @@
 //! `Machine`: all decisions for one connection to the read port. Inputs and the time go in, frames and commands come out.
 //!
 //! A session has no state beyond its connection, so a resumed one starts like a new one.
+//!
+//! A *route* is how the client reaches one cell: by the *shared link*, which is the gateway's anonymous session with
+//! the cache, or by a *dedicated session* of its own. To *dial* is to open such a session, and to *hang up* is to close
+//! it. A client is *leaving* once it is due to be disconnected, which makes it reconnect. T is its session timeout.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -47,7 +51,7 @@ impl Machine {
     /// Returns `None` if the connection must close without a reply, so that the client tries another gateway.
     pub(super) fn new(mut client: Client, now: Moment) -> Option<Machine> {
         let health = client.core.health(now);
-        // Like a server without a quorum.
+        // A server without a quorum also closes the connection without a reply.
         if !client.is_served_at(health) {
             client.core.refuse(client.peer.address, "all cells are down");
             return None;
@@ -158,7 +162,8 @@ fn greeting(client: &Client) -> BytesMut {
     let timeout = i32::try_from(client.timeout.as_millis()).unwrap_or(i32::MAX);
     let session_id = client.password.session_id();
     client.peer.set_session(session_id, timeout.into());
-    // Clients would refuse a port that is always read-only, or search for a writable server.
+    // The port rejects writes, but announces read-only mode only during an outage. Otherwise clients would refuse the
+    // port, or keep searching for a writable server.
     let read_only = match client.read_only {
         ReadOnly::Unknown => None,
         mode => Some(mode == ReadOnly::Announced),
@@ -214,7 +219,8 @@ impl Machine {
         cx.clock.last_heard = cx.clock.now;
         let work = match request {
             Ok(Request::Ping {}) => {
-                // Another gateway may still reach the cells.
+                // A client without a working dedicated session is disconnected if this gateway no longer suits it, for
+                // example because all cells are down. Another gateway may still reach them.
                 let has_link = cx.routes.sessions().any(|session| session.stage != Stage::ReadOnly);
                 if !has_link && cx.client.should_leave(cx.clock.now) {
                     return Err(Stop::Disconnect);
