@@ -1,4 +1,7 @@
 //! `Mount`: maps the paths of a client to the paths on the servers of a cell, and back.
+//!
+//! For example, if the cell `nyc` has the root `/prod`, the node `/prod/app` is `/zk/nyc/app` on the read port, and
+//! `/app` on a cell port. If `nyc` is the local cell, `/zk/local/app` is a second *spelling* of that path.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -151,8 +151,9 @@ impl Backlog {
                     }
                 }
             }
-            // A new file may have room for the number of dropped lines.
-            if state.lines.is_empty() && !(is_reopening && state.dropped > state.reported) {
+            // After a reopen, dropped lines are reported even if no line is waiting, because writes may succeed again.
+            let must_report_drops = is_reopening && state.dropped > state.reported;
+            if state.lines.is_empty() && !must_report_drops {
                 if state.is_closed {
                     return;
                 }

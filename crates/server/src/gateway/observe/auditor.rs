@@ -24,7 +24,8 @@ const MAX_IDENTITY_BYTES: usize = 256;
 /// The last identity of a client that has claimed more than are logged.
 const MORE_IDENTITIES: &str = "…";
 
-/// How many operations of a failed multi are logged. It has changed nothing, and needs no permission.
+/// How many operations of a failed multi are logged. It has changed nothing, and any client could flood the log with
+/// it.
 const MAX_FAILED_PARTS: usize = 100;
 
 /// How many bytes of a path are logged.

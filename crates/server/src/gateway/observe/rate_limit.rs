@@ -55,6 +55,7 @@ impl Budget {
     pub(crate) fn spend(&self, requests: usize, now: Moment) -> Duration {
         let cost = self.interval.saturating_mul(requests.try_into().unwrap_or(u32::MAX));
         let mut spent = self.spent.lock();
+        // Each request moves `spent` forward by one interval. Time before `now` is credit, and time after it is debt.
         *spent = (*spent).max(now.minus(BURST)).plus(cost).min(now.plus(MAX_DEBT));
         spent.duration_since(now)
     }
