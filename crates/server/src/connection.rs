@@ -123,6 +123,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Waits until the unsent frames of a connection that has closed are given up.
+/// That happens after [`LAST_FRAMES_TIMEOUT`], or as soon as the connection must close immediately.
 async fn abandoned(out: &Outbox) {
     out.ended(ConnectionEnd::WhenSent).await;
     // Either way, the connection closes.
@@ -195,11 +196,11 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin>(
             return Ok(());
         }
         let takes_requests = end == ConnectionEnd::Open && delayed.bytes <= shared.limits.unsent;
-        let resumed = async { timeout(pause.unwrap_or_default(), delay.changed()).await };
+        let pause_ended = async { timeout(pause.unwrap_or_default(), delay.changed()).await };
         tokio::select! {
             read = socket.fill(), if takes_requests => read?,
             () = out.changed() => {}
-            _ = resumed, if pause.is_some() => {}
+            _ = pause_ended, if pause.is_some() => {}
         }
     }
 }

@@ -23,9 +23,10 @@ use super::served::{InitialTree, RequestFault, Served};
 use super::socket::listen_error;
 use super::{connection, socket};
 
-/// How often, and with which pause, a start tries a port that is in use. A process that is being spawned has a copy
+/// How often a start tries a port that is in use. A process that is being spawned has a copy
 /// of each socket for a moment.
-const BIND_ATTEMPTS: (usize, Duration) = (500, Duration::from_millis(10));
+const BIND_ATTEMPTS: usize = 500;
+const BIND_PAUSE: Duration = Duration::from_millis(10);
 
 /// One member of a [`Server`](super::Server), at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -194,12 +195,12 @@ impl ServedEnsemble {
 }
 
 async fn listen_again(address: SocketAddr) -> io::Result<TcpListener> {
-    let (mut attempts, pause) = BIND_ATTEMPTS;
+    let mut attempts = BIND_ATTEMPTS;
     loop {
         attempts -= 1;
         match socket::listen(address).await {
             Err(err) if err.kind() == io::ErrorKind::AddrInUse && attempts > 0 => {
-                sleep(pause).await
+                sleep(BIND_PAUSE).await
             }
             bound => return bound.map(|(listener, _)| listener),
         }
