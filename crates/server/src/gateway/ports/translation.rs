@@ -1,6 +1,9 @@
 //! Translates requests and replies between a client and the servers of a cell.
 //!
 //! Only these change: paths, the content of `/zookeeper/config`, and ACLs if the gateway has a client certificate.
+//!
+//! Servers replace an ACL entry of the scheme `auth` with all identities of the session, which would include that
+//! certificate. So the gateway tracks the client's own identities, and expands such entries itself.
 
 use std::sync::Arc;
 
@@ -54,7 +57,7 @@ impl Translation {
             Request::SetWatches2 { data, exist, child, persistent, recursive, .. } => {
                 self.translate_watch_lists([data, exist, child, persistent, recursive]);
             }
-            // All are requested, because `translate_result` applies the prefix to the translated paths.
+            // The server lists all of the session's ephemeral nodes. `translate_result` filters the translated paths.
             Request::GetEphemerals { prefix } => paths.push(std::mem::replace(prefix, "/".into())),
             Request::Auth { scheme, auth, .. } => self.remember_identity(scheme, auth.0.as_deref()),
             Request::Sasl { .. } => self.sasl = SaslIdentity::Unknown,
@@ -241,7 +244,7 @@ impl Translation {
         }
     }
 
-    /// Whether `path` is the node that clients must see as empty.
+    /// Whether `path` is `/zookeeper/config`. It reads as empty, or Curator would connect to the servers directly.
     pub(super) fn is_config(&self, path: &str) -> bool {
         path.ends_with("/config") && self.mount.to_server(path) == CONFIG
     }

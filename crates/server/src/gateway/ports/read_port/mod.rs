@@ -2,6 +2,9 @@
 //!
 //! `etc/docs/read-port.md` explains the design. T is the client's session timeout.
 //!
+//! A *link* is a connection to a server. A client has one *route* to each cell that it uses: either the *shared link*,
+//! whose session and cache serve many clients, or a *dedicated session* on a link of its own.
+//!
 //! ```text
 //!   client frames ──┐                 ┌──▶ frames for the client, and for its links
 //!   link frames ────┤                 │
@@ -48,7 +51,7 @@ const SOLE_WATCHER: i64 = 0;
 
 /// An input of the state machine.
 enum Input {
-    /// The time has passed. All further inputs happen then.
+    /// The clock has reached this time, which applies to the inputs that follow.
     Time(Moment),
     /// Bytes of the client have arrived.
     ClientBytes,
@@ -101,7 +104,7 @@ struct Context {
 }
 
 impl Context {
-    /// Adds a reply that shows nothing new of any cell.
+    /// Adds a reply to the output, without advancing the zxid that the client sees in reply headers.
     fn reply(&mut self, xid: i32, result: &Result<Response, ErrorCode>) {
         raw::put_reply(&mut self.output, xid, self.client.position.encode(), result);
     }
@@ -111,7 +114,8 @@ impl Context {
     /// Recipes start again only after a reconnect, and Curator gives up its session if none follows.
     fn on_connection_loss(&mut self) -> Result<(), Stop> {
         self.clock.leave_within(self.client.timeout / 4);
-        // go-zookeeper has such a handshake. It does not know that code, and retries only after a real disconnect.
+        // A handshake without the read-only flag suggests go-zookeeper. That library does not know the code
+        // `ConnectionLoss`, and retries only after a real disconnect.
         if self.client.read_only == ReadOnly::Unknown { Err(Stop::Disconnect) } else { Ok(()) }
     }
 }

@@ -1,4 +1,7 @@
 //! `Queue`: the requests of a client that have not been completed or sent on a dedicated session.
+//!
+//! Each entry is a *step*: a whole request, or one part of a request that was split. A `usize` in [`Work`] is the index
+//! of a [route](super::routes), which is the client's way to one cell.
 
 use std::collections::VecDeque;
 
@@ -36,13 +39,14 @@ pub(super) struct QueuedRequest {
     pub(super) work: Work,
 }
 
+/// What a step does.
 pub(super) enum Work {
     Request(Request),
     /// The reply is known already.
     Reply(Result<Response, ErrorCode>),
-    /// The part of a request that spans cells for this route. Its result is collected.
+    /// One route's part of a request that spans cells. Its result is kept for the `Collect` step that follows.
     Part(usize, Request),
-    /// The reply to that request, from the results of its parts.
+    /// Replies to a request that spans cells, by combining the results of its parts.
     Collect(Request),
     /// The part of a `setWatches` for one route, with the header zxid that the client has seen.
     Watches(usize, Box<WatchLists>, ClientPosition),
@@ -63,9 +67,9 @@ impl QueuedRequest {
         matches!(self.request(), Some(Request::Sync { .. }))
     }
 
-    /// Returns what the step needs of its route, whoever its client is.
+    /// Returns the kind of link that the step itself needs, regardless of the client's credentials and load.
     pub(super) fn required_link(&self) -> LinkRequirement {
-        let is_plain = |(list, path): (List, &String)| {
+        let is_shareable = |(list, path): (List, &String)| {
             !matches!(list, List::Persistent | List::Recursive) && path.len() < MAX_SHARED_REQUEST
         };
         match (self.request(), &self.work) {
@@ -73,7 +77,7 @@ impl QueuedRequest {
             (Some(Request::MultiRead { ops }), _) if ops.0.len() > MAX_SHARED_READS => {
                 LinkRequirement::Session
             }
-            (_, Work::Watches(_, lists, _)) if !lists.iter().all(is_plain) => {
+            (_, Work::Watches(_, lists, _)) if !lists.iter().all(is_shareable) => {
                 LinkRequirement::Session
             }
             (Some(_), _) if self.bytes > MAX_SHARED_REQUEST => LinkRequirement::Session,
@@ -97,7 +101,7 @@ impl QueuedRequest {
         })
     }
 
-    /// Returns for how many nodes the reply has a value of unknown size.
+    /// Returns how many values of unknown size the reply will have: node data, lists of children, or ACLs.
     pub(super) fn unknown_sizes(&self) -> usize {
         match self.request() {
             Some(Request::MultiRead { ops }) => ops.0.len(),
@@ -149,7 +153,7 @@ impl Queue {
         self.steps.push_back(step);
     }
 
-    /// Puts `works` before all steps, as the parts of the step `whole`.
+    /// Puts `works`, each with its size, before all steps. `whole` is the xid and arrival time of their request.
     pub(super) fn push_parts(
         &mut self,
         whole: (i32, Moment),
@@ -174,13 +178,13 @@ impl Queue {
         }
     }
 
-    /// Whether the steps in flight wait for the sync link.
+    /// Whether the steps in flight wait for a `sync`, which normally takes another link than reads do.
     pub(super) fn is_syncing(&self) -> bool {
         self.in_flight == InFlight::CatchUp
             || (self.forwarded() > 0 && self.first().is_some_and(QueuedRequest::is_sync))
     }
 
-    /// Returns the step that starts next. There is none while the first one waits for something else than its reply.
+    /// Returns the first step that has not started; `None` if a catch-up or a fetch blocks the queue.
     pub(super) fn next(&self) -> Option<&QueuedRequest> {
         let is_blocked = matches!(self.in_flight, InFlight::CatchUp | InFlight::Fetch);
         self.steps.get(self.forwarded()).filter(|_| !is_blocked)

@@ -1,4 +1,9 @@
 //! A client has exactly one route to each cell, the shared link or a dedicated session.
+//!
+//! The *shared link* is the gateway's anonymous session with the cell, whose cache serves many clients. A route starts
+//! there. [`Route::install`] moves it to a [`DedicatedSession`], which serves only this client, and
+//! [`Route::remove_session`] moves it back. Either kind *catches up* with a `sync` before its first use, so that the
+//! client does not read older data than it has seen.
 
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
@@ -32,20 +37,26 @@ const MAX_LARGE_BYTES: usize = 1 << 20;
 const LARGE_REPLY_MEMORY: Duration = Duration::from_secs(10);
 
 /// How many watches on nodes that no other client reads are restored on a shared link. Each costs it a request, and
-/// another one for each ACL bound.
+/// another one in each interval of `--acl-bound`.
 const MAX_RESTORED_ALONE: usize = 1000;
 
 /// The same for all watches on nodes that are not cached.
 const MAX_RESTORED: usize = 4000;
 
 /// How much a client reads from a cell.
+///
+/// | from | to | when |
+/// |---|---|---|
+/// | `Light` | `Bulk` | its [`Load`] passes a limit, or it queues many reads that bypass the cache |
+/// | `Bulk` | `Crowded` | no dedicated session could be opened |
+/// | any | `Light` | its dedicated session is removed |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reading {
     /// Little enough for the shared link.
     Light(Load),
-    /// Too much. This many reads in a row could have come from the cache.
+    /// So much that it should have a dedicated session. The last `repeats` reads could have come from the cache.
     Bulk { repeats: usize },
-    /// Too much, but the cell has no connection to spare.
+    /// As much as `Bulk`, but it stays on the shared link, because the cell has no connection to spare.
     Crowded,
 }
 
@@ -106,14 +117,16 @@ pub(super) struct Route {
     pub(super) is_entered: bool,
     /// Whether the client has sent a `sync` for this cell.
     pub(super) has_synced: bool,
-    /// The number of the shared link's reply to the client's last `sync`. Older entries are not used.
+    /// The sequence number of the shared link's reply to the client's last `sync`. The client uses only cache entries
+    /// that were fetched after that reply.
     pub(super) synced: u64,
-    /// The history of the cell to which the replies belong, as of the messages that the client has taken.
+    /// Identifies the history of the cell, as of the last message that this connection has taken from the shared link.
     pub(super) tag: Option<Tag>,
     pub(super) reading: Reading,
     pub(super) impact: OutageImpact,
     /// When the client is disconnected if it has watches on the shared link, and that is still down.
     pub(super) watch_deadline: Option<Moment>,
+    /// Identifies the client in the cache of the shared link.
     key: i64,
     _subscription: Subscription,
 }
@@ -127,7 +140,8 @@ impl Route {
         &self.translation.mount
     }
 
-    /// Whether the route has a dedicated session only because the client has read much.
+    /// Whether the route has a dedicated session, but nothing that the shared link could not take over: the client has
+    /// no credentials and no watches there, and the cell does not enforce authentication.
     pub(super) fn could_share(&self, client: &Client) -> bool {
         let is_plain = |it: &DedicatedSession| it.stage == Stage::Open && !it.has_watches();
         self.session.as_deref().is_some_and(is_plain)
@@ -169,7 +183,8 @@ impl Route {
         }
     }
 
-    /// Moves the client from the shared link to the session of `greeting`, with its credentials and its watches.
+    /// Moves the client, with its credentials and its watches, from the shared link to a new dedicated session.
+    /// `greeting` is the server's reply to the handshake of that session.
     pub(super) fn install(&mut self, client: &Client, greeting: &ConnectResponse, now: Moment) {
         let upstream = self.upstream().clone();
         let (watches, zxid) = upstream.shared.detach(self.key);
@@ -179,6 +194,8 @@ impl Route {
             _ if upstream.is_enforcing() => Stage::Unauthenticated,
             _ => Stage::Open,
         };
+        // The watches have seen all events up to `zxid`, so the new server must have reached it. A zxid that is not a
+        // transaction cannot be demanded, because followers never report it.
         let catch_up = if watches.is_empty() || !is_transaction(zxid) { 0 } else { zxid };
         let timeout = Duration::from_millis(greeting.timeout.unsigned_abs().into());
         self.session = Some(Box::new(DedicatedSession::new(stage, catch_up, timeout, now)));
@@ -187,10 +204,10 @@ impl Route {
         for auth in &client.credentials {
             self.send(auth.clone(), Purpose::Credentials, now);
         }
-        let spelled = watches.into_iter().filter_map(|(spelling, list, path)| {
+        let with_client_paths = watches.into_iter().filter_map(|(spelling, list, path)| {
             Some((list, self.mount().to_client(spelling, &path)?))
         });
-        self.set_watches(spelled.collect(), zxid, now);
+        self.set_watches(with_client_paths.collect(), zxid, now);
         // The audit log of a cell has only the gateway's address and this id.
         let client = client.peer.address;
         zkcells::internal::telemetry::send(Level::INFO, move || {
@@ -269,7 +286,7 @@ impl Routes {
         let Some(name) = named() else { return Place::Virtual };
         match client.core.upstream(name.as_str()) {
             Some(upstream) => {
-                let index = self.to(client, upstream);
+                let index = self.find_or_add(client, upstream);
                 // A name can be valid, and still not be spelled as the cell is.
                 if self[index].mount().split(path).is_some() {
                     Place::Cell(index)
@@ -283,7 +300,7 @@ impl Routes {
     }
 
     /// Returns the route to `upstream`, and adds it if necessary.
-    fn to(&mut self, client: &Client, upstream: Arc<Upstream>) -> usize {
+    fn find_or_add(&mut self, client: &Client, upstream: Arc<Upstream>) -> usize {
         if let Some(index) =
             self.0.iter().position(|route| route.upstream().name() == upstream.name())
         {

@@ -1,6 +1,7 @@
 //! `ScatterGather`: splits a request that spans cells into one part for each, and makes one reply of their results.
 //!
-//! A write has at most one part: the `exists` that decides which error it gets.
+//! A cell is identified by the index of its [route](super::routes).
+//! The read port rejects writes, so a write has at most one part: the `exists` that decides which error it gets.
 
 use zkcells_wire::{ErrorCode, MultiRequest, MultiResult, Request, Response};
 
@@ -30,7 +31,7 @@ pub(super) fn parts(cx: &mut Context, request: &Request) -> Vec<(usize, Request)
     let places = places(cx, request);
     for index in cx.routes.indexes() {
         let route = &cx.routes[index];
-        // Other cells catch up at the client's first request to them.
+        // A `sync` goes only to the cells in use. Any other cell gets a `sync` before the client's first read there.
         let is_in_use =
             route.session.is_some() || (route.is_entered && !route.upstream().is_enforcing());
         let part = match request {

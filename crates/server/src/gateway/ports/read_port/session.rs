@@ -1,4 +1,7 @@
 //! `DedicatedSession`: a session in one cell that reads for one client, and closes with that client's connection.
+//!
+//! The local cell has two *spellings*: `/zk/<name>` and `/zk/local`. Its server has one watch for both, so the session
+//! keeps its own table of watches to give each event the path that the client has used.
 
 use std::time::Duration;
 
@@ -28,13 +31,13 @@ pub(super) enum Stage {
 pub(super) enum Purpose {
     /// The client, with this xid.
     Client(i32, WatchChange),
-    /// The reply to a request that spans cells.
+    /// `ScatterGather`, because this is one part of a request that spans cells.
     Part,
     /// Nobody, but the session is useless if it fails.
     Credentials,
     /// As `Credentials`. The client's next request waits for the events of this `setWatches`.
     Watches,
-    /// Nobody. A server behind this zxid is useless.
+    /// Nobody. This is the session's first `sync`. The session is dropped if the reply has a lower zxid than this.
     CatchUp(i64),
     Nobody,
 }
@@ -104,7 +107,7 @@ impl DedicatedSession {
             if self.stage == Stage::Unauthenticated {
                 self.stage = Stage::Open;
             }
-            // Servers do not count it as a sign of life.
+            // `last_request` stays as it is, because an `auth` does not keep a session alive.
             return self.relay.send(request, paths, purpose, now);
         }
         if let Some(zxid) = self.catch_up.take() {
@@ -151,15 +154,17 @@ impl DedicatedSession {
                 is_delivered = true;
             }
         }
-        // A node on two lists of a `setWatches` has two events, and the first has fired both watches.
+        // A node that was on two lists of a `setWatches` gets two events. The first has removed both watches from the
+        // table, so the second matches none. It is delivered with the same spelling as the first.
         if !is_delivered && let Some(path) = mount.to_client(self.last_spelling, &event.path) {
             raw::put_event(output, zxid, &WatchEvent { path, ..event });
         }
     }
 
-    /// Removes the watches of one spelling, if the server's watch also serves the `other` spelling of the path.
+    /// Handles a `checkWatches` or `removeWatches` for `path` locally, if the server's watch must stay because the
+    /// client also watches the `other` spelling. The request asks about `kinds`, and removes `remove`.
     ///
-    /// Returns whether there were such watches; `None` if the server must decide.
+    /// Returns whether `path` had such a watch; `None` if the request must go to the server.
     pub(super) fn remove_one_spelling(
         &mut self,
         path: &str,
