@@ -1,4 +1,8 @@
 //! `Upstream`: a cell behind the gateway, with its shared link. It opens the links of clients.
+//!
+//! A *link* is a connection to a server. *Readers*, the clients of the read port, normally use the [`SharedLink`] and
+//! its cache. Each client of a cell port has a link of its own, and so do some readers. The *root* is the node on the
+//! servers at which the cell's tree begins.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -110,6 +114,12 @@ impl Drop for LinkPermit {
 }
 
 /// What the shared link has found out about the root of its cell.
+///
+/// | from | to | when |
+/// |---|---|---|
+/// | `Unchecked` | `Missing` | a new shared link finds no root, and may not create it |
+/// | `Unchecked`, `Missing` | `Usable` | it finds the root or an empty ensemble, or the cell enforces authentication |
+/// | `Usable` | `Unchecked` | the servers may have another tree: see [`Upstream::doubt_root`] |
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RootState {
     Unchecked,
@@ -129,7 +139,8 @@ pub(crate) struct Upstream {
     /// The cell at `/`.
     pub(crate) as_root: Arc<Mount>,
     pub(crate) shared: SharedLink,
-    /// What the paths of the cell mean at this gateway. A zxid from another gateway counts only if that has the same.
+    /// The cell's name, its root and the name of the local cell, which together decide what a client's paths mean. They
+    /// are hashed into the tag in header zxids, so a zxid from a gateway with other values is not trusted.
     pub(crate) meaning: String,
     dialer: Mutex<Arc<LinkDialer>>,
     /// The open links of clients, the newest last.
@@ -145,8 +156,10 @@ pub(crate) struct Upstream {
     readers_paused_until: Mutex<Option<Moment>>,
     /// The subjects of the gateway's certificate, as the servers spell them.
     subjects: Mutex<Option<Vec<String>>>,
-    has_root: OnceCell<()>,
+    /// Is set once [`ensure_root`](Self::ensure_root) has completed, whether or not it has created anything.
+    root_ensured: OnceCell<()>,
     root_state: Mutex<RootState>,
+    /// Whether `root_state` has ever gone back from `Usable` to `Unchecked`.
     had_usable_root: AtomicBool,
 }
 
@@ -214,7 +227,7 @@ impl Upstream {
             obstacle: Mutex::default(),
             readers_paused_until: Mutex::default(),
             subjects: Mutex::default(),
-            has_root: OnceCell::new(),
+            root_ensured: OnceCell::new(),
             had_usable_root: AtomicBool::new(false),
             root_state: Mutex::new(if config.may_lack_root() {
                 RootState::Unchecked
@@ -274,6 +287,7 @@ impl Upstream {
         Subscription(self.clone(), peer.key)
     }
 
+    /// Whether the cell enforces authentication, so that the anonymous shared link cannot be used.
     pub(crate) fn is_enforcing(&self) -> bool {
         self.shared.status().phase == Phase::Enforcing
     }
@@ -348,6 +362,8 @@ impl Upstream {
         if self.root_state() == RootState::Missing {
             return Err(Refusal::new(ErrorKind::NoCellRoot.to_string()));
         }
+        // The servers have no connection left for the shared link. Only a session that could expire may compete with
+        // it.
         if priority != Priority::ResumingWriter && *self.obstacle.lock() == Some(Obstacle::Full) {
             return Err(full("the shared link goes first"));
         }
@@ -424,7 +440,7 @@ impl Upstream {
             let mut link = self.dial(&handshake(DEFAULT_TIMEOUT, None), deadline).await.ok()?;
             let request = Request::WhoAmI {};
             let reply = link.call(&request).await.ok()?.decode(request.op());
-            // Otherwise the session expires.
+            // If this fails, the session expires by itself.
             let _ = link.call(&Request::CloseSession {}).await;
             let Ok(Response::WhoAmI { identities }) = reply else { return None };
             let own = identities.into_iter().filter(|identity| identity.scheme == "x509");
@@ -456,10 +472,12 @@ impl Upstream {
 
     /// Returns the requests that create the root again on a wiped ensemble, if a cell port has needed it.
     pub(super) fn root_recreates(&self) -> Vec<Request> {
-        if self.has_root.initialized() { self.root_creates() } else { Vec::new() }
+        if self.root_ensured.initialized() { self.root_creates() } else { Vec::new() }
     }
 
-    /// Creates the cell's root once, if the ensemble is empty and anyone may create it. Clients of a cell port cannot.
+    /// Creates the cell's root once, if the ensemble is empty and anyone may create it.
+    ///
+    /// Clients of a cell port cannot create it themselves, because they see it as `/`.
     pub(crate) async fn ensure_root(&self) {
         let ensure = async || {
             let creates = self.root_creates();
@@ -477,8 +495,8 @@ impl Upstream {
             }
             Ok::<(), Unavailable>(())
         };
-        // The next client tries again.
-        let _ = self.has_root.get_or_try_init(ensure).await;
+        // After a failure, the next client tries again.
+        let _ = self.root_ensured.get_or_try_init(ensure).await;
     }
 
     /// Returns the requests whose replies [`top_level_of`] needs.

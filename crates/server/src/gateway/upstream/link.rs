@@ -256,6 +256,7 @@ async fn open_any(
     let mut obstacle = Obstacle::Down;
     let mut has_who_am_i = false;
     let mut hosts: HashMap<SocketAddr, String> = HashMap::new();
+    // `dial` probes the servers before it connects, and reports the result, a *survey*, only to this callback.
     let on_survey = |survey: &ProbedEnsemble| {
         hosts.extend(survey.servers.iter().map(|it| (it.address(), it.host().to_string())));
         has_who_am_i = survey.version.as_deref().is_some_and(all_have_who_am_i);
@@ -275,6 +276,7 @@ async fn open_any(
         }
         Err(why) => why,
     };
+    // No server with a quorum was reached, so a client that allows read-only mode gets a read-only server.
     if obstacle == Obstacle::ReadOnly && request.read_only == Some(true) {
         let survey = servers.survey(Moment::now().minus(PROBE_TIMEOUT), PROBE_TIMEOUT).await;
         for server in &survey.read_only {

@@ -1,5 +1,8 @@
 //! The task of a cell: it connects the shared link, moves its bytes, and replaces it when it breaks.
 //!
+//! The *shared link* is the connection that the clients of the read port share. A [`Tag`] identifies one history of the
+//! cell: two zxids can be compared only if they have the same tag.
+//!
 //! A new link resumes the session of the last one and sets its watches again, as a client does. Watchers are disconnected
 //! at once if the cell may have been wiped or restored, and otherwise after half of their session timeout.
 //!
@@ -124,7 +127,7 @@ pub(super) async fn keep_connected(upstream: &Upstream) {
                 ));
             }
             Ok(Connected::Enforcing) => {
-                // An anonymous link cannot check it. The check at the start does, with credentials.
+                // An anonymous link cannot check the root. The gateway's startup check does that, with credentials.
                 upstream.set_root_state(RootState::Usable);
                 shared.on_enforcing(Moment::now());
                 last = None;
@@ -194,6 +197,7 @@ async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infa
                     return Poll::Ready(Err(io::Error::other("the server has stopped replying")));
                 }
                 shared.on_tick(ticks.period(), now);
+                // The ping is sent now if it would be overdue at the next tick.
                 if now.duration_since(heard) + ticks.period() > ping_interval {
                     shared.ping();
                 }
@@ -274,7 +278,7 @@ async fn prepare(
     let session = link.session().ok_or(LinkFailed)?;
     let known = upstream.shared.last_transaction();
     let is_behind = zxid < known;
-    // An in-memory server that has restarted gives out the same ids again.
+    // The password is compared, too, because a restarted in-memory server gives out the same session ids again.
     let is_resumed = last.is_some_and(|last| {
         last.session.session_id == session.session_id && last.session.passwd == session.passwd
     });
@@ -286,7 +290,8 @@ async fn prepare(
         Some(last) if is_resumed && !is_behind => (last.clone(), true),
         _ => {
             let anchor = read_anchor(upstream, &mut link).await?;
-            // Gateways agree on the tag of a cell, unless one has lost its session: a restore keeps the anchor.
+            // The first link derives the tag from the anchor, so that all gateways agree. A later link cannot rule out
+            // a restore, which keeps the anchor, so it takes a random tag.
             let tag = match (last, anchor) {
                 (None, Some(anchor)) => Some(Tag::of(&format!("{} {anchor:?}", upstream.meaning))),
                 _ => Tag::random(),
@@ -298,12 +303,12 @@ async fn prepare(
     };
     // After a long outage, the watches are dropped and their clients reconnect. Otherwise, a `setWatches` that keeps
     // failing would keep the cell down.
-    let is_late = upstream
+    let is_long_outage = upstream
         .shared
         .status()
         .down_since()
         .is_some_and(|it| it.elapsed() > upstream.settings.max_timeout);
-    if is_same_tree && !is_late {
+    if is_same_tree && !is_long_outage {
         zxid = restore_watches(upstream, &mut link, known, zxid).await?;
     } else if last.is_some() && !is_same_tree {
         upstream.warn("it may have been restored or wiped, so its readers are disconnected");
@@ -312,7 +317,7 @@ async fn prepare(
     let continuity = match last {
         None => Continuity::Fresh,
         Some(_) if !is_same_tree => Continuity::Broken,
-        Some(_) if is_late => Continuity::Fresh,
+        Some(_) if is_long_outage => Continuity::Fresh,
         Some(_) => Continuity::Restored(missed),
     };
     Ok(ReadyLink { link, zxid, lineage, continuity })
@@ -396,6 +401,7 @@ async fn await_root(upstream: &Upstream, link: &mut ServerLink) -> Result<(), Li
         let zk = call(link, &zk_exists).await?;
         let top_level = top_level_of(&listed, &zk).ok_or(LinkFailed)?;
         let Some(why) = upstream.config.explain_missing_root(&top_level) else {
+            // The ensemble is empty, so a missing root is not a sign of a wrong configuration.
             for create in upstream.root_recreates() {
                 call(link, &create).await?;
             }

@@ -4,7 +4,7 @@
 //! leader would therefore stop all reads, although a follower still serves them.
 //!
 //! The reply to a `sync` has a zxid that covers all earlier writes. So the clients get their replies once the shared
-//! link has seen that zxid, too. Only if it lags, or if the sync link fails, does it send their requests itself.
+//! link has seen that zxid, too. If it lags, or the sync link fails, the shared link sends their requests itself.
 //! A later `sync` may then overtake one of the same client. That is safe, because its success covers the earlier one.
 
 use std::convert::Infallible;
@@ -30,6 +30,7 @@ pub(super) async fn run(upstream: &Upstream, server: Option<SocketAddr>) -> Infa
     let shared = &upstream.shared;
     loop {
         let mut opening = pin!(open(upstream, server));
+        // Until the sync link is open, the shared link sends the `sync` requests itself.
         let link = loop {
             tokio::select! {
                 biased;
@@ -95,6 +96,7 @@ async fn reaches(shared: &SharedLink, zxid: i64) -> bool {
     if zxid <= 0 || ClientPosition::is_header(zxid) {
         return false;
     }
+    // Every reply has the server's latest zxid, so a cheap read brings the shared link up to date.
     if shared.zxid() < zxid
         && let Some(replies) = shared.submit(&[Request::Exists { path: "/".into(), watch: false }])
     {
