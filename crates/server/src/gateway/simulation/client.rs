@@ -59,11 +59,11 @@ pub(super) struct Role {
     pub(super) has_credentials: bool,
     /// Whether it closes its session after some steps.
     pub(super) is_short_lived: bool,
-    /// Whether it breaks ZooKeeper's rules, and keeps its lock while it is disconnected. This is for a control.
+    /// Whether it wrongly keeps its lock while it is disconnected. A test uses this to show that the checks can fail.
     pub(super) ignores_disconnects: bool,
 }
 
-/// What the faults of a run give a client no reason to lose. Each includes the one before it.
+/// What a client must keep despite the faults of a run. Each variant includes the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Keeps {
     Nothing,
@@ -144,7 +144,7 @@ struct Connection {
     last_sent: Instant,
     last_heard: Instant,
     /// When the last completed request was sent.
-    last_proof: Instant,
+    last_completed_sent: Instant,
 }
 
 impl Connection {
@@ -250,7 +250,7 @@ impl Client {
         let mut connection = None;
         // Only the time ends it.
         let _ = timeout_at(end, self.keep_connected(&mut connection)).await;
-        if self.last_success.elapsed() > Duration::from_secs(15) && !self.is_silent() {
+        if self.last_success.elapsed() > Duration::from_secs(15) && !self.only_watches() {
             self.violated(Violation::NoProgress, format_args!("no request has succeeded"));
         }
         if self.role.is_short_lived {
@@ -271,7 +271,7 @@ impl Client {
         }
     }
 
-    fn is_silent(&self) -> bool {
+    fn only_watches(&self) -> bool {
         !self.role.polls && !self.role.writes && !self.role.locks
     }
 
@@ -308,9 +308,9 @@ impl Client {
         is_due
     }
 
-    fn on_lost_session(&self, how: &str, is_wrong: bool) {
+    fn on_lost_session(&self, how: &str, is_violation: bool) {
         self.note(format_args!("{how}"));
-        if is_wrong && self.session.handshake.session_id != 0 {
+        if is_violation && self.session.handshake.session_id != 0 {
             self.violated(Violation::LostSession, format_args!("{how}"));
         }
     }
@@ -329,6 +329,7 @@ impl Client {
         let greeting = socket.frame(usize::MAX).await.map_err(|_| End::Broken)?;
         let greeting = ConnectResponse::decode(greeting).unwrap();
         if greeting.timeout == 0 {
+            // Sessions of the read port must never expire.
             self.on_lost_session(
                 "has expired",
                 self.keeps >= Keeps::Session || self.role.port.is_none(),
@@ -350,7 +351,7 @@ impl Client {
             last_xid: 0,
             last_sent: now,
             last_heard: now,
-            last_proof: opened,
+            last_completed_sent: opened,
         };
         if self.role.has_credentials {
             let auth = Hidden::from(&b"user:secret"[..]);
@@ -412,7 +413,7 @@ impl Client {
             self.read_watched_nodes(connection);
             let now = Instant::now();
             if next_step <= now {
-                let pause = if self.is_silent() { 5000 } else { fastrand::u64(100..2500) };
+                let pause = if self.only_watches() { 5000 } else { fastrand::u64(100..2500) };
                 next_step = now + Duration::from_millis(pause);
                 self.step(connection);
             }
@@ -442,8 +443,8 @@ impl Client {
 
     /// Records until when the client considers itself the lock holder.
     ///
-    /// A reply that the network has delayed proves little, on a direct connection, too. So the time also counts from
-    /// the request.
+    /// Clients give up a connection after 2/3 of the session timeout without a frame. But a delayed reply proves only
+    /// that the session was alive after its request was sent. So the lease also ends 5/6 of the timeout after that.
     fn update_lease(&self, connection: &Connection) {
         let Some(cell) = self.role.port else { return };
         let cannot_know = self.history().was_replaced(cell, self.session.number);
@@ -452,7 +453,8 @@ impl Client {
             return;
         }
         let sixth = self.role.timeout / 6;
-        let until = (connection.last_heard + sixth * 4).min(connection.last_proof + sixth * 5);
+        let until =
+            (connection.last_heard + sixth * 4).min(connection.last_completed_sent + sixth * 5);
         let forever = until + Duration::from_secs(3600);
         self.history().hold(
             self.id,
@@ -461,6 +463,7 @@ impl Client {
         );
     }
 
+    /// Reports a violation if the event of a watch is overdue.
     fn check_watches(&self, connection: &Connection) {
         let limit = self.role.timeout + Duration::from_secs(1);
         for (path, watch) in &self.session.watches {
@@ -468,6 +471,7 @@ impl Client {
             let outdated = if connection.node(path) == *node {
                 self.history().outdated_since(node, *seen)
             } else {
+                // At this gateway, `local` is another cell, so the event has been due since the reconnect.
                 Some(connection.opened)
             };
             let Some(start) = outdated.map(|at| at.max(connection.opened)) else { continue };
@@ -580,7 +584,8 @@ impl Client {
         match reply.xid {
             xid::AUTH => return None,
             xid::PING => {
-                connection.last_proof = connection.last_proof.max(connection.pings.pop_front()?);
+                connection.last_completed_sent =
+                    connection.last_completed_sent.max(connection.pings.pop_front()?);
                 return None;
             }
             _ => {}
@@ -589,7 +594,7 @@ impl Client {
             self.violated(Violation::Order, format_args!("a reply with the xid {}", reply.xid));
             return Some(End::Broken);
         };
-        connection.last_proof = connection.last_proof.max(call.sent);
+        connection.last_completed_sent = connection.last_completed_sent.max(call.sent);
         if reply.zxid > 0 && self.role.library != Library::ZkConn {
             self.session.handshake.last_zxid_seen = reply.zxid;
         }

@@ -47,7 +47,7 @@ pub(super) fn client_host(client: usize) -> HostId {
     CELLS.len() + GATEWAYS + client
 }
 
-/// An aged ensemble in memory.
+/// An ensemble in memory that looks as if it had run for years: see [`MemoryEnsemble::with_age`].
 pub(super) struct Cell {
     pub(super) ensemble: MemoryEnsemble,
     /// A connection that no fault hits.
@@ -300,6 +300,7 @@ impl Fleet {
                 killed.process.kill();
                 sleep(duration).await;
                 let current = self.gateway(gateway);
+                // If two kills overlap, only the first to end starts a new process.
                 if current.number == killed.number {
                     current.process.kill();
                     let started = self.start_gateway(gateway, current.configuration);

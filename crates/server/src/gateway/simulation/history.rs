@@ -135,6 +135,7 @@ impl History {
     /// Returns for how long after `start` the host `from` has been able to reach `to`.
     pub(super) fn time_in_reach(&self, from: HostId, to: HostId, start: Instant) -> Duration {
         let now = Instant::now();
+        // Silences are ordered by their start, but may overlap. This keeps any time from being counted twice.
         let mut counted_to = start;
         let mut silent = Duration::ZERO;
         for (host, other, time) in &self.silences {
@@ -171,7 +172,7 @@ impl History {
         self.absent.entry(session).or_insert_with(Instant::now);
     }
 
-    /// Returns for how long `cell` has had no reason to keep `session`.
+    /// Returns how long `session` has been disconnected, at most since `cell` last renewed all session timeouts.
     pub(super) fn absence(&self, session: u64, cell: usize) -> Duration {
         let since = self.absent.get(&session).map(|since| self.renewed[cell].max(*since));
         since.map(|since| since.elapsed()).unwrap_or_default()

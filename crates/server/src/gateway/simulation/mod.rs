@@ -1,6 +1,6 @@
 //! A deterministic simulation of the read port and the cell ports, on Tokio's paused clock.
 //!
-//! A run lasts one virtual minute. It has up to three real gateways, three aged cells in memory, and six clients. Faults
+//! A run lasts one virtual minute. It has up to three real gateways, three cells in memory, and six clients. Faults
 //! happen in its first half, and everything must have recovered at its end. The seed decides all of it.
 //!
 //! | variable | effect |
@@ -70,7 +70,7 @@ enum Scope {
 }
 
 impl Scope {
-    fn spares(self, role: &Role) -> Keeps {
+    fn must_keep(self, role: &Role) -> Keeps {
         match self {
             Scope::Any => Keeps::Nothing,
             Scope::OneCell(cell) if role.port == Some(cell) => Keeps::Nothing,
@@ -141,6 +141,7 @@ impl RunPlan {
         let is_replaced =
             self.faults.iter().any(|it| matches!(it.1, Fault::Restore { .. } | Fault::Wipe { .. }));
         let mut later = Vec::new();
+        // Faults 0 to 6 hit only `cell`. A run has at most one restore or wipe.
         let faults = match fastrand::u8(..if self.scope == Scope::Any { 17 } else { 7 }) {
             0 => vec![Fault::LoseQuorum { cell }],
             1 => vec![Fault::Cut { from: host, to: cell }],
@@ -240,7 +241,7 @@ async fn execute(plan: RunPlan) -> RunResult {
     let mut clients = Vec::new();
     for (id, role) in plan.roles.into_iter().enumerate() {
         fleet.history.lock().note(format_args!("client {id}: {role:?}"));
-        let keeps = plan.scope.spares(&role);
+        let keeps = plan.scope.must_keep(&role);
         let client = Client::new(&fleet, (id, CLIENTS), role, keeps);
         clients.push(tokio::spawn(client.run(start + LENGTH)));
     }
