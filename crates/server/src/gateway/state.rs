@@ -26,8 +26,11 @@ use crate::listener::log::{ClientLog, Warnings};
 use crate::listener::tls::ListenerTls;
 use crate::web::site::Resources;
 
-/// How many file descriptors clients cannot take: for the process, and for each cell's links and probes.
-const RESERVED_FILES: (u64, u64) = (128, 16);
+/// How many file descriptors are kept from clients for the process itself.
+const RESERVED_FILES: u64 = 128;
+
+/// How many more are kept for the links and probes of each cell.
+const RESERVED_FILES_PER_CELL: u64 = 16;
 
 /// How many HTTP connections may be open. They get at most an eighth of the file descriptors.
 const MAX_HTTP_CONNECTIONS: usize = 1024;
@@ -35,8 +38,7 @@ const MAX_HTTP_CONNECTIONS: usize = 1024;
 pub(super) struct Core {
     pub(super) options: GatewayBuilder,
     pub(super) settings: Arc<GatewaySettings>,
-    /// The configuration, and its cells by name.
-    cells: Mutex<(Cells, BTreeMap<String, RunningCell>)>,
+    cells: Mutex<CurrentCells>,
     /// The connections that have sent a handshake.
     /// Ordered, so that a seed of the simulation always notifies them in the same order.
     pub(super) clients: Mutex<BTreeMap<i64, Arc<Peer>>>,
@@ -63,6 +65,12 @@ pub(super) struct Core {
     http_files: usize,
 }
 
+/// The configuration, and its cells by name. A reload changes both under one lock.
+struct CurrentCells {
+    config: Cells,
+    running: BTreeMap<String, RunningCell>,
+}
+
 /// The kind of a port.
 #[derive(Clone, Debug)]
 pub(super) enum PortKind {
@@ -85,7 +93,7 @@ impl Core {
         let cells = options.cells.clone();
         let files = process::max_open_files().unwrap_or(u64::MAX);
         let reserved =
-            (RESERVED_FILES.0 + RESERVED_FILES.1 * cells.known().len() as u64).min(files / 2);
+            (RESERVED_FILES + RESERVED_FILES_PER_CELL * cells.known().len() as u64).min(files / 2);
         let files = usize::try_from(files - reserved).unwrap_or(usize::MAX);
         let http_files = (files / 8).min(MAX_HTTP_CONNECTIONS);
         let log = Arc::new(ClientLog::default());
@@ -107,7 +115,7 @@ impl Core {
             warnings: Warnings::default(),
         });
         let core = Core {
-            cells: Mutex::new((cells.clone(), BTreeMap::new())),
+            cells: Mutex::new(CurrentCells { config: cells.clone(), running: BTreeMap::new() }),
             clients: Mutex::default(),
             cell_ports: Mutex::default(),
             excess_bytes: Arc::default(),
@@ -134,7 +142,7 @@ impl Core {
     }
 
     pub(super) fn cells(&self) -> Cells {
-        self.cells.lock().0.clone()
+        self.cells.lock().config.clone()
     }
 
     /// Switches to another configuration. Clients are disconnected if their cell cannot keep its links.
@@ -146,7 +154,7 @@ impl Core {
         let known = if self.options.has_zookeeper_ports { cells.known() } else { Vec::new() };
         for name in &known {
             let config = cells.cell(name)?;
-            if current.1.get(name.as_str()).is_some_and(|cell| cell.can_adopt(&config)) {
+            if current.running.get(name.as_str()).is_some_and(|cell| cell.can_adopt(&config)) {
                 kept.push(config);
             } else {
                 started.push((name.to_string(), RunningCell::start(config, &self.settings)?));
@@ -154,14 +162,14 @@ impl Core {
         }
         // Nothing can fail from here on.
         for config in kept {
-            if let Some(cell) = current.1.get_mut(config.name.as_str()) {
+            if let Some(cell) = current.running.get_mut(config.name.as_str()) {
                 cell.adopt(config);
             }
         }
-        let has_other_names = current.0.known() != known;
-        current.1.retain(|name, _| known.iter().any(|cell| cell.as_str() == name));
-        current.1.extend(started);
-        current.0 = cells;
+        let has_other_names = current.config.known() != known;
+        current.running.retain(|name, _| known.iter().any(|cell| cell.as_str() == name));
+        current.running.extend(started);
+        current.config = cells;
         drop(current);
         if has_other_names {
             self.peers().iter().for_each(|peer| peer.post(PeerMessage::CellsChanged));
@@ -191,7 +199,7 @@ impl Core {
     pub(super) fn upstream(&self, cell: &str) -> Option<Arc<Upstream>> {
         let local = self.settings.local.as_ref().filter(|_| cell == CellName::local().as_str());
         let name = local.map_or(cell, CellName::as_str);
-        self.cells.lock().1.get(name).map(RunningCell::upstream)
+        self.cells.lock().running.get(name).map(RunningCell::upstream)
     }
 
     /// Logs that a client uses a cell that this gateway does not know. The client only sees that it is unavailable.
@@ -208,7 +216,7 @@ impl Core {
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
-        self.cells.lock().1.values().map(RunningCell::upstream).collect()
+        self.cells.lock().running.values().map(RunningCell::upstream).collect()
     }
 
     pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
@@ -227,6 +235,7 @@ impl Core {
     /// Returns the session timeout for a client of the read port that asks for `millis`.
     pub(super) fn grant(&self, millis: i32) -> Duration {
         let asked = Duration::from_millis(millis.try_into().unwrap_or_default());
+        // As in ZooKeeper, the range is 2 to 20 ticks.
         asked.clamp(self.settings.max_timeout / 10, self.settings.max_timeout)
     }
 
@@ -234,7 +243,7 @@ impl Core {
     pub(super) fn health(&self, now: Moment) -> Health {
         let cells = self.cells.lock();
         let mut health = Health::Down;
-        for upstream in cells.1.values().map(RunningCell::upstream) {
+        for upstream in cells.running.values().map(RunningCell::upstream) {
             if upstream.is_healthy(now) {
                 return Health::Serving;
             }
@@ -329,7 +338,7 @@ impl Core {
     pub(super) fn stop(&self) {
         self.is_draining.store(true, Ordering::SeqCst);
         self.peers().iter().for_each(|peer| peer.cut());
-        self.cells.lock().1.clear();
+        self.cells.lock().running.clear();
     }
 
     pub(super) fn count_requests(&self, peer: &Peer, count: u64) {
