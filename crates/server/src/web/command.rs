@@ -26,6 +26,7 @@ const KEEPS_LAYOUT: &str = "This changes only fields. It leaves out your changes
 pub(super) struct TextEdit {
     /// The path below each cell.
     path: String,
+    /// The node's data before and after the edit.
     from: String,
     to: String,
 }
@@ -56,7 +57,8 @@ impl TextEdit {
         if edits.iter().any(|edit| matches!(edit, FieldEdit::Remove(_))) {
             arguments.push("-f".into());
         }
-        if patch(MissingFields::default()).is_none() {
+        let adds_fields = patch(MissingFields::default()).is_none();
+        if adds_fields {
             arguments.push("--create".into());
         }
         let mut warnings = Vec::new();

@@ -1,4 +1,4 @@
-//! `Examination`: has the doctor check the members of an ensemble again and again.
+//! `Examination`: periodically runs the server checks of `zk doctor` on the members of an ensemble.
 
 use std::sync::Arc;
 use std::time::Duration;

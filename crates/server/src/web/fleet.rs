@@ -1,4 +1,7 @@
 //! `Fleet`: the health of all cells, for the overview and for the metrics. Nothing is polled until it is first needed.
+//!
+//! Health has two sources: an [`EnsembleMonitor`] polls the servers of each ensemble, and a read of each cell's root
+//! shows whether the cell can be used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,17 +69,17 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Returns the health of all `cells`, sorted by name, for somebody who is looking. `source` reads their roots.
+    /// Returns the health of all `cells`, sorted by name, and keeps their polls frequent. `source` reads their roots.
     pub(super) fn look(&self, cells: &Cells, source: &Arc<HttpSource>) -> Vec<MonitoredCell> {
-        let all = self.survey(cells, |cell| cell.read_root(source, &self.changed));
+        let all = self.reconcile(cells, |cell| cell.read_root(source, &self.changed));
         all.iter().for_each(|cell| cell.monitor.look());
         all
     }
 
-    /// Returns the doctor's latest reports about the ensembles of `cells`.
+    /// Returns the latest `zk doctor` reports about the ensembles of `cells`.
     pub(super) fn reports(&self, cells: &Cells) -> Vec<EnsembleReport> {
         let mut reports = Vec::new();
-        for cell in self.survey(cells, |_| {}) {
+        for cell in self.reconcile(cells, |_| {}) {
             let report = cell.monitor.health.lock().examination.report();
             let cell = cell.config.name;
             reports.extend(report.map(|report| EnsembleReport { cell, report }));
@@ -96,8 +99,8 @@ impl Fleet {
         *self.state.lock() = FleetState::default();
     }
 
-    /// Watches exactly `cells`, and lets `refresh` start further tasks for each.
-    fn survey(&self, cells: &Cells, refresh: impl Fn(&mut WatchedCell)) -> Vec<MonitoredCell> {
+    /// Starts and stops monitors to match `cells`, and returns their health. `refresh` may start tasks for each cell.
+    fn reconcile(&self, cells: &Cells, refresh: impl Fn(&mut WatchedCell)) -> Vec<MonitoredCell> {
         let mut state = self.state.lock();
         // Whatever is not moved back is dropped, which stops its tasks.
         let mut old = std::mem::take(&mut *state);
@@ -112,6 +115,7 @@ impl Fleet {
                 all.iter().find(|it| is_same_ensemble(&it.config, &config)).cloned()
             };
             let start = || Arc::new(EnsembleMonitor::start(config.clone(), self.changed.clone()));
+            // Cells on one ensemble share a monitor. A monitor that was running before is reused.
             let monitor = find(&state.monitors).unwrap_or_else(|| {
                 let monitor = find(&old.monitors).unwrap_or_else(start);
                 state.monitors.push(monitor.clone());

@@ -102,6 +102,7 @@ impl Job {
         let Expected { czxid, nodes, .. } = self.expected;
         if self.expected.version() == Version::Any && czxid.is_none() && nodes.is_none() {
             let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
+            // That many requests can run at once, and each may win the race before this one does.
             for _ in 0..MAX_JOURNALED_WRITES {
                 match self.attempt().await {
                     Err(err) if err.kind() == ErrorKind::BadVersion && !err.may_have_applied() => {}
@@ -136,7 +137,7 @@ impl Job {
         let Job { path, expected, .. } = self;
         let mut plan = Plan::default();
         match &self.write {
-            // A `czxid` needs an existing node, so this fails in one way or the other.
+            // A `czxid` condition needs an existing node, so this create fails whether or not the node exists.
             Write::Create(_) if expected.czxid.is_some() => {
                 read_with_acl(conn, path).await?;
                 return Err(Error::new("", path, ErrorKind::NodeExists));
@@ -165,7 +166,8 @@ impl Job {
     /// Plans the write, and stores it in the journal.
     async fn begin(&self, conn: &dyn Conn) -> Result<Execution, Error> {
         let Job { path, top, .. } = self;
-        // The pin comes first, so that no write reaches a tree that has taken the place of the planned one.
+        // The pin records the identity of the cell's tree. It is taken before the plan, so that nothing is written if
+        // another tree replaces the planned one.
         let pin = TreePin::take(conn, path).await?;
         let plan = self.plan(conn).await?;
         let age = if plan.len() == 1 { PlanAge::JustRead } else { PlanAge::Unknown };
@@ -188,7 +190,7 @@ impl Job {
         proposal.age = age;
         let begun = proposal.assess(conn).await?.begin(conn, Approval::InAdvance).await;
         begun.map_err(|err| {
-            // `zk ui` does not have that option.
+            // `zk ui` has no `--no-undo`, so the advice becomes "set ZK_JOURNAL to another directory, or to off".
             let why = err.detail().unwrap_or_default().replace("add --no-undo", "to off");
             err.with_detail(why)
         })
@@ -208,7 +210,7 @@ impl Job {
             Some(CellOutcome::RolledBack) => {
                 let state = "clients may have seen the change, but it was rolled back";
                 let kind = match failure.kind() {
-                    // That describes only the last request.
+                    // `NotSent` would claim that nothing was written, but it describes only the last request.
                     ErrorKind::NotSent => ErrorKind::ConnectionLoss,
                     kind => kind,
                 };

@@ -2,7 +2,7 @@
 //!
 //! The servers of an ensemble take turns, so it gets less than one request a second, however many pages are open.
 //! If a reply is late, or shows a new role, the other servers are asked at once. These polls notice an outage quickly,
-//! and feed the charts. What is wrong with the members is reported by the doctor: see `examination`.
+//! and feed the charts. What is wrong with the members is reported by the checks of `zk doctor`: see `examination`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -158,6 +158,7 @@ impl EnsembleHealth {
         let silence = format!("no reply in time from {silent} of {all} servers");
         match (serving, failing) {
             (0, _) if all == 0 || failing < all => (CellState::Checking, None),
+            // The silent servers may only be slow, or cut off from the gateway.
             (0, _) if 2 * silent >= all => (CellState::Unknown, Some(silence)),
             (0, _) if self.servers.iter().any(lacks_quorum) => {
                 (CellState::Down, Some(NO_QUORUM.into()))
@@ -205,7 +206,7 @@ pub(super) struct EnsembleMonitor {
     pub(super) sampler: TrafficSampler,
     /// The configuration for which it was started.
     pub(super) config: CellConfig,
-    /// When somebody last looked.
+    /// When an HTTP client last asked for the health of the cells.
     looked: watch::Sender<Instant>,
     _task: JoinSet<()>,
 }
@@ -304,6 +305,15 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
 }
 
 /// One server, with its poll in flight.
+///
+/// | state | fields | next state without a reply |
+/// |---|---|---|
+/// | idle | not `is_in_flight` | asked, at its turn |
+/// | asked | `is_in_flight` | late, after [`LATE_AFTER`]; the other servers are then asked |
+/// | late | also `is_late` | silent, after [`SILENT_AFTER`] |
+/// | silent | also `health.error` | idle, after [`POLL_TIMEOUT`] |
+///
+/// All times count from `asked`. A reply makes the server idle. A server that already has an error never becomes late.
 struct PolledServer {
     id: u64,
     target: Arc<PollTarget>,

@@ -36,7 +36,7 @@ const MAX_ERRORS: usize = 20;
 const MAX_LOCK_NODES: usize = 20_000;
 /// How many nodes `/v1/match` reads at once.
 const NODES_PER_READ: usize = 32;
-/// How many of the largest parts `/v1/usage` names for one cell.
+/// How many of the largest subtrees, called parts, `/v1/usage` names for one cell.
 const MAX_PARTS: usize = 100;
 /// How many parts are collected before the small ones are dropped, so that sorting is rare.
 const MAX_COLLECTED_PARTS: usize = 10 * MAX_PARTS;
@@ -102,7 +102,7 @@ impl CellSearch {
             self.reported = Instant::now();
             self.send("progress", json!({ "cell": self.cell, "nodes": self.nodes })).await;
         }
-        // A scan of a cell in memory never waits.
+        // This lets other tasks run, because a scan of a cell in memory never waits.
         tokio::task::consume_budget().await;
         match found {
             Ok(entry) => {
@@ -201,7 +201,7 @@ pub(super) fn events_of_cells(
     Ok(stream::once(ready(first)).chain(stream::select(received, working)).boxed())
 }
 
-/// Sends the matching nodes with a hash of their data. If a cell can have only one, it also has its data as text.
+/// Sends the matching nodes with a hash of their data. Without a wildcard below the cell, it adds the decoded data.
 pub(super) async fn matching(request: SearchRequest) -> Reply<Response> {
     in_each_cell(request, |search| send_matching(search).boxed())
 }
@@ -303,7 +303,7 @@ struct SubtreeSize {
     nodes: u64,
 }
 
-/// Keeps the parts that are among the largest by bytes or by nodes.
+/// Keeps `MAX_PARTS` parts: half of them have the most nodes, and the others have the most bytes among the rest.
 fn keep_largest(parts: &mut Vec<SubtreeSize>) {
     parts.sort_by_key(|part| Reverse(part.nodes));
     if let Some(rest) = parts.get_mut(MAX_PARTS / 2..) {

@@ -173,7 +173,10 @@ impl ChangedPaths {
     /// Adds a path to `changed` with the root that it concerns. `None` stands for missed events.
     fn add(&self, changed: &mut BTreeSet<(ZkPath, ZkPath)>, path: Option<ZkPath>) {
         for root in &self.roots {
-            if path.as_ref().is_none_or(|path| path.is_in(root) || root.is_in(path)) {
+            let concerns_root =
+                path.as_ref().is_none_or(|path| path.is_in(root) || root.is_in(path));
+            if concerns_root {
+                // After missed events, or in a full batch, the root stands for everything below it.
                 let named = path.as_ref().filter(|_| changed.len() < MAX_CHANGED).unwrap_or(root);
                 changed.insert((root.clone(), named.clone()));
             }
@@ -190,7 +193,7 @@ impl ChangedPaths {
             }
         }
         sleep(BATCH_WINDOW).await;
-        // Not more than have arrived: the cell may be faster than this loop.
+        // Only the paths that have already arrived are taken, because a busy cell could keep this loop running forever.
         for _ in 0..self.receiver.len() {
             match self.receiver.try_recv() {
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
