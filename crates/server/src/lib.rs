@@ -518,9 +518,9 @@ impl ServerBuilder {
         }
         served.start_serving(self.settings, self.members);
         let (_alive, is_alive) = watch::channel(());
-        let unbound = ServerState::new(served.clone(), self.limits);
+        let expiring = ServerState::new(served.clone(), self.limits);
         let ensemble = Arc::new(ServedEnsemble::start(served, self.tree, members, is_alive));
-        let ticks = async move { unbound.expire_sessions().await };
+        let ticks = async move { expiring.expire_sessions().await };
         let tasks = vec![tokio::spawn(ticks).abort_handle()];
         let allowed_hosts = AllowedHosts::new(&self.allowed_hosts);
         Ok(Server { address, ensemble, _alive, allowed_hosts, tasks })

@@ -192,7 +192,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         Ok(written)
     }
 
-    /// Writes as much of the output as possible now.
+    /// Offers the whole output to the stream without waiting. Returns how many bytes it took, which may be only a part.
     pub(super) fn write_all(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
         self.write(cx, self.output.len())
     }

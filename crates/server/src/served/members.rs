@@ -65,15 +65,20 @@ impl State<'_> {
                 interrupted.push(index);
             }
         }
-        let is_hit = |member: Option<usize>| member.is_some_and(|it| interrupted.contains(&it));
-        for session in served.sessions_where(|it| is_hit(it.link.as_ref().map(|it| it.member))) {
+        let is_interrupted =
+            |member: Option<usize>| member.is_some_and(|it| interrupted.contains(&it));
+        for session in
+            served.sessions_where(|it| is_interrupted(it.link.as_ref().map(|it| it.member)))
+        {
             served.disconnect(session, ConnectionEnd::Now);
         }
-        served.clients.retain(|_, client| !is_hit(client.local_to));
+        // A local session is known only to its member, and does not survive that member's interruption.
+        served.clients.retain(|_, client| !is_interrupted(client.local_to));
         if leader.is_some() && leader != old_leader {
             // A new leader gives each session its whole timeout.
             served.clients.values_mut().for_each(|client| client.last_request = now);
             if count > 1 {
+                // An election starts a new epoch, which is the upper 32 bits of a zxid.
                 let zxid = self.store().zxid();
                 let next_epoch = ((zxid >> 32) + 1) << 32;
                 self.skip_zxids(next_epoch - zxid);

@@ -86,6 +86,7 @@ impl Served {
             let is_read_only = state.served.mode(member) == MemberMode::ReadOnly;
             let has_local_sessions = state.store().local_sessions() != LocalSessions::Disabled;
             let server_id = state.store().first_server_id() + member as i64;
+            // A local or read-only session is known only to the member that opens it. `None` is a global session.
             let local_to = match state.served.mode(member) {
                 MemberMode::Leader | MemberMode::Follower if has_local_sessions => Some(member),
                 MemberMode::Standalone | MemberMode::Leader | MemberMode::Follower => None,
@@ -97,7 +98,7 @@ impl Served {
             let timeout = i64::from(request.timeout).max(min).min(max);
             let session = match request.session_id {
                 0 => {
-                    // Opening a session uses a zxid, unless no quorum knows it.
+                    // Opening a global session is a transaction, so it uses a zxid.
                     if local_to.is_none() {
                         state.skip_zxids(1);
                     }
@@ -120,7 +121,7 @@ impl Served {
             let zxid = state.store().zxid();
             let served = &mut *state.served;
             let known = served.clients.get(&session);
-            // Only a quorum can resume its sessions.
+            // A read-only member cannot resume a global session, because that needs a quorum.
             if is_read_only && known.is_some_and(|client| client.local_to.is_none()) {
                 return None;
             }
@@ -142,6 +143,7 @@ impl Served {
                 read_only: request.read_only.map(|_| is_read_only),
             };
             out.payload(&response.encode());
+            // A resumed session loses its previous connection.
             served.disconnect(session, ConnectionEnd::Now);
             served.last_connection += 1;
             let attached = Attached { session, connection: served.last_connection };

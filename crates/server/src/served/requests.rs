@@ -36,18 +36,20 @@ impl Served {
         let Ok((xid, op, payload)) = raw::split_request(payload) else {
             return out.end(ConnectionEnd::Now);
         };
-        let known = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
-        let request = known.map(|op| Request::decode_start(op, payload));
-        self.locked(|state| state.respond(from, (xid, known), request, out));
+        // `check` is implemented only inside a multi.
+        let known_op = OpCode::try_from(op).ok().filter(|op| *op != OpCode::Check);
+        let request = known_op.map(|op| Request::decode_start(op, payload));
+        self.locked(|state| state.respond(from, (xid, known_op), request, out));
     }
 }
 
 impl State<'_> {
-    /// `known` is the opcode, and `request` its parsed request, unless a server does not implement that opcode.
+    /// Executes `request`, and adds its reply to `out`. `known_op` and `request` are `None` for an unimplemented
+    /// opcode.
     fn respond(
         &mut self,
         from: Attached,
-        (xid, known): (i32, Option<OpCode>),
+        (xid, known_op): (i32, Option<OpCode>),
         request: Option<Result<Request, WireError>>,
         out: &Outbox,
     ) {
@@ -55,7 +57,8 @@ impl State<'_> {
         let now = self.now();
         // The session has ended, or has moved to another connection.
         let Some(client) = self.served.client(from) else { return out.end(ConnectionEnd::Now) };
-        if !matches!(known, Some(OpCode::Auth | OpCode::Sasl)) {
+        // As in ZooKeeper, authentication does not keep a session alive.
+        if !matches!(known_op, Some(OpCode::Auth | OpCode::Sasl)) {
             client.last_request = now;
         }
         let Some(link) = &client.link else { return out.end(ConnectionEnd::Now) };
@@ -110,12 +113,12 @@ impl State<'_> {
             }
             Some(Ok(request)) => {
                 self.upgrade_session(from, &request);
-                let result = self.reply(&caller, request);
+                let result = self.execute(&caller, request);
                 out.reply(xid, self.store().zxid(), &result);
             }
         }
         let zxid = self.store().zxid();
-        self.served.count_reply(from, known, (xid, zxid), now);
+        self.served.count_reply(from, known_op, (xid, zxid), now);
     }
 }
 
@@ -187,7 +190,7 @@ impl State<'_> {
         Ok(Hidden::from(message.as_bytes()))
     }
 
-    fn reply(&mut self, caller: &Caller, request: Request) -> Result<Response, ErrorCode> {
+    fn execute(&mut self, caller: &Caller, request: Request) -> Result<Response, ErrorCode> {
         Ok(match request {
             Request::GetData { path, watch } => {
                 let record = self.readable(caller, &path)?;
@@ -281,7 +284,7 @@ impl State<'_> {
             {
                 return Err(ErrorCode::QUOTA_EXCEEDED);
             }
-            Request::Multi { ops } => self.multi_reply(caller, ops)?,
+            Request::Multi { ops } => self.execute_multi(caller, ops)?,
             Request::MultiRead { ops } => {
                 let mut results = Vec::new();
                 for mut read in ops.0 {
@@ -292,7 +295,7 @@ impl State<'_> {
                         }
                         _ => return Err(ErrorCode::MARSHALLING),
                     }
-                    results.push(self.reply(caller, read));
+                    results.push(self.execute(caller, read));
                 }
                 Response::MultiRead { results: MultiResult(results) }
             }
@@ -304,7 +307,7 @@ impl State<'_> {
         })
     }
 
-    fn multi_reply(&mut self, caller: &Caller, ops: MultiRequest) -> Result<Response, ErrorCode> {
+    fn execute_multi(&mut self, caller: &Caller, ops: MultiRequest) -> Result<Response, ErrorCode> {
         // In older versions, a multi treats `create2` as `create`, which returns no stat.
         let has_create2 = zkcells_wire::rules::has_create2_in_multi(self.store().version());
         let is_malformed = |op: &Request| match op {
@@ -365,6 +368,7 @@ impl State<'_> {
                 {
                     error = ErrorCode::SESSION_EXPIRED;
                 }
+                // In a failed multi, every result is an error. The operations that were rolled back have the code 0.
                 let each = (0..count).map(|index| match index.cmp(&failed) {
                     std::cmp::Ordering::Less => Err(ErrorCode::OK),
                     std::cmp::Ordering::Equal => Err(error),
@@ -464,6 +468,7 @@ fn apply_write(writes: &mut Transaction<'_>, request: Request) -> Result<Respons
     })
 }
 
+/// Creates a node. If `lifetime` is set, it decides the kind of node, and `mode` only whether the name is sequential.
 fn create(
     writes: &mut Transaction<'_>,
     path: &str,
@@ -484,8 +489,8 @@ fn acl_entries(acl: Option<Vec<Acl>>) -> Vec<zkcells::Acl> {
 
 /// Returns the mode for `flags` and a TTL in milliseconds; -1 means no TTL.
 fn create_mode(flags: i32, ttl: i64) -> Result<Mode, ErrorCode> {
-    let is_ttl = has_ttl(flags);
-    if is_ttl && !(1..=MAX_TTL_MILLIS).contains(&ttl) || !is_ttl && ttl >= 0 {
+    let is_ttl_valid = if has_ttl(flags) { (1..=MAX_TTL_MILLIS).contains(&ttl) } else { ttl < 0 };
+    if !is_ttl_valid {
         return Err(ErrorCode::BAD_ARGUMENTS);
     }
     let ttl = Duration::from_millis(ttl.try_into().unwrap_or_default());
