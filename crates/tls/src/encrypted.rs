@@ -54,11 +54,13 @@ pub(crate) fn read_pkcs12(
     })?;
     let mut chosen = Vec::new();
     if part == StorePart::Trusted {
-        // OpenSSL does not mark certificates as trusted.
+        // As in Java, the certificate of a private key, which has a `local_key_id`, is trusted, too. OpenSSL does not
+        // mark certificates as trusted, so in a store without keys all of them count.
         let trusted =
             certs.iter().filter(|bag| bag.trusted || bag.local_key_id.is_some() || keys.is_empty());
         chosen.extend(trusted.map(|bag| &bag.cert));
     } else {
+        // The chain starts at the certificate of the private key, and follows the issuers.
         let leaf = certs.iter().find(|bag| bag.local_key_id.is_some()).or(certs.first());
         let mut next = leaf.map(|bag| &bag.cert);
         while let Some(cert) = next {
@@ -96,6 +98,7 @@ pub(crate) fn read_jks(
     for alias in store.aliases() {
         let mut chain = store.get_private_key_entry_certificate_chain(&alias).unwrap_or_default();
         if part == StorePart::Trusted {
+            // Of a private key's chain, only the key's own certificate is trusted.
             chain.truncate(1);
             chain.extend(store.get_trusted_certificate_entry(&alias).map(|it| it.certificate));
         }

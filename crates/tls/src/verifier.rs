@@ -1,6 +1,6 @@
 //! Verifies the certificates of servers, and of the gateway's clients, against CAs that the user has named.
 //!
-//! `webpki` verifies ordinary certificates. It refuses some that Java accepts, and those are verified here:
+//! `webpki` verifies ordinary certificates. It refuses some *unusual* ones that Java accepts, which are verified here:
 //!
 //! | certificate | rule |
 //! |---|---|
@@ -114,6 +114,7 @@ impl TrustStore {
             return Ok(name);
         }
         let ordinary = (!is_unusual).then(|| self.verify_ordinary(der, intermediates, role, now));
+        // `webpki` fails with these two errors for `anyExtendedKeyUsage` and for critical policies, which Java accepts.
         let verdict = match ordinary {
             None
             | Some(Err(
