@@ -89,6 +89,7 @@ impl Membership {
         let ports: Vec<u16> =
             listed.iter().filter_map(|it| split_port(it).ok()).map(|it| it.1).collect();
         let is_listed = |other: &Member| other.client_port.is_some_and(|it| ports.contains(&it));
+        // A `client_port` is normally not for TLS. A TLS client uses these ports only if it was configured with one.
         let has_usable_ports = transport == Transport::Plain || self.members.iter().any(is_listed);
         if has_usable_ports && member.client_port.is_some() && !self.has_private_port(member) {
             return member.client_address();
@@ -114,7 +115,7 @@ impl Membership {
     }
 }
 
-/// Whether `address`, a `host:port`, is spelled as one of the machine that uses it.
+/// Whether `address`, a `host:port`, is a loopback address or `localhost`. Names are not resolved.
 pub fn is_loopback(address: &str) -> bool {
     ["127.", "localhost:", "[::1]", "[0:0:0:0:0:0:0:1]"].iter().any(|it| address.starts_with(it))
 }

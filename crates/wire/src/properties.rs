@@ -15,6 +15,7 @@ pub fn parse(text: &str) -> BTreeMap<String, String> {
             continue;
         }
         let mut line = line.to_string();
+        // An odd number of backslashes at the end continues the line.
         while (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
             line.pop();
             line += lines.next().unwrap_or_default();
