@@ -26,7 +26,7 @@ struct UnsentFrames {
     end: ConnectionEnd,
 }
 
-/// Whether and when the connection closes.
+/// Whether and when the connection closes. A greater value is more urgent, and replaces a lesser one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionEnd {
     /// The connection stays open.

@@ -18,8 +18,10 @@ impl Kinds {
     pub const DATA: Kinds = Kinds(1);
     /// A one-shot child watch.
     pub const CHILDREN: Kinds = Kinds(2);
-    /// A persistent watch: 4 stands for events of the node, and 8 for its list of children.
-    pub const PERSISTENT: Kinds = Kinds(4 | 8);
+    /// A persistent watch: events of the node and of its list of children.
+    pub const PERSISTENT: Kinds = Kinds(Kinds::PERSISTENT_DATA.0 | Kinds::PERSISTENT_CHILDREN.0);
+    const PERSISTENT_DATA: Kinds = Kinds(4);
+    const PERSISTENT_CHILDREN: Kinds = Kinds(8);
     /// A persistent recursive watch: events of the node and of all nodes below it.
     pub const RECURSIVE: Kinds = Kinds(16);
     /// Watches of all kinds.
@@ -62,7 +64,7 @@ impl Kinds {
     }
 }
 
-/// One of the lists in a `setWatches`.
+/// One of the lists in a `setWatches`, with which a client restores its watches after a reconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum List {
     /// Data watches on existing nodes.
@@ -255,8 +257,8 @@ impl WatchTable {
         }
         let kinds_fired = match kind {
             EventKind::Deleted => Kinds::ANY,
-            EventKind::ChildrenChanged => Kinds(2 | 8),
-            _ => Kinds(1 | 4 | 16),
+            EventKind::ChildrenChanged => Kinds::CHILDREN.with(Kinds::PERSISTENT_CHILDREN),
+            _ => Kinds::DATA.with(Kinds::PERSISTENT_DATA).with(Kinds::RECURSIVE),
         };
         let once = Kinds::ended_by(kind);
         if let Some(sessions) = self.by_path.get(path) {
@@ -275,7 +277,7 @@ impl WatchTable {
                 );
             }
         }
-        // Also, the order of a hash table would differ between two runs of a simulation.
+        // `dedup` needs the sort. It also makes simulations repeatable, which the order of a hash table is not.
         fired.sort_unstable();
         fired.dedup();
         fired
