@@ -42,7 +42,8 @@ impl DirectoryConn {
             return;
         }
         let created = std::mem::take(&mut *self.created.lock());
-        // A new directory repeats the names of nodes, so a delayed copy of the release could delete the next holder.
+        // After an interrupted connection, a delayed duplicate of the release may still arrive. A new directory would
+        // repeat the names of nodes, so that duplicate could delete the node of the next holder.
         if created.is_empty()
             || !self.inner.session(&self.path).await.is_ok_and(|it| it.interruptions() == 0)
         {

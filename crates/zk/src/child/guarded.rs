@@ -1,6 +1,8 @@
 //! Runs the child command of `zk lock`, `elect` and `queue work` while the lock, leadership or claim is held.
 //!
 //! If the lease is lost or about to expire, all processes of the job get TERM and then KILL.
+//!
+//! The command runs under a [`supervisor`] process, to which this process sends signals and the deadline of the lease.
 
 use std::fs::File;
 use std::io::IsTerminal as _;
@@ -177,7 +179,8 @@ pub(crate) async fn supervise(
     }
     // Processes remain if the supervisor was killed, or took them for daemons before it learned of the stop.
     let is_stopped = monitor.lost.is_some() || monitor.signal.is_some();
-    if status.code().is_none() || (is_stopped && args.leave_daemons) {
+    let was_supervisor_killed = status.code().is_none();
+    if was_supervisor_killed || (is_stopped && args.leave_daemons) {
         monitor.job.kill_by(Moment::now());
         monitor.wait(signals).await;
     }
@@ -247,8 +250,9 @@ struct Monitor<'a> {
 impl Monitor<'_> {
     /// Waits until the supervisor has exited, and stops the job if the lock is lost or a signal arrives.
     async fn wait(&mut self, signals: &mut Signals) -> ExitStatus {
-        // If servers do not confirm the lease, the loss is assumed. Servers may still report its real cause.
-        let mut is_reported = false;
+        // `self.lost` is already set when an unrenewed lease is about to expire. The guard is still awaited after that,
+        // because a confirmed loss brings KILL forward.
+        let mut has_guard_reported_loss = false;
         loop {
             let grace = self.grace();
             let lease_end = self.guard.valid_until();
@@ -273,8 +277,8 @@ impl Monitor<'_> {
                     }
                 }
                 status = self.job.wait() => return status,
-                loss = self.guard.lost(), if !is_reported => {
-                    is_reported = true;
+                loss = self.guard.lost(), if !has_guard_reported_loss => {
+                    has_guard_reported_loss = true;
                     self.handle_loss(loss);
                 }
                 () = sleep(next.clamp(MIN_TICK, MAX_TICK)) => {}
@@ -299,7 +303,7 @@ impl Monitor<'_> {
         if loss != Loss::Unproven {
             self.lease_end = self.lease_end.min(Moment::after(GRACE_AFTER_LOSS));
         }
-        // The supervisor may be stopped, and this process may block on stderr. So both kill the job.
+        // Both processes kill the job, because the supervisor may be suspended, and this process may block on stderr.
         self.job.kill_by(self.lease_end);
         self.send_deadline();
         if self.lost.is_none() {

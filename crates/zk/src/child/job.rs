@@ -2,6 +2,23 @@
 //!
 //! As under `flock`, the command stays in the process group of `zk`. So it can use the terminal, also in a pipeline,
 //! and Ctrl-C reaches both the command and the calling script.
+//!
+//! The *command* is the process that is started, and the *job* also includes its descendants. A *stop signal* is HUP,
+//! INT or TERM. *Background work* is a process that the command does not wait for, such as an orphan.
+//!
+//! A signal from another process is forwarded only after [`SignalSource::delay`], because its sender may signal the
+//! job, too. *Witnesses* are idle child processes that report such signals, so that no process gets one twice.
+//!
+//! The first row that applies gives the exit code:
+//!
+//! | case | exit code |
+//! |---|---|
+//! | the command has failed, or was killed | its own, as in shells |
+//! | the time for KILL has come | 137 |
+//! | a stop signal has cut background work short | 128 plus the number of the signal |
+//! | otherwise | 0 |
+//!
+//! If both middle rows apply, a stop signal that arrives after the last KILL sets the code.
 
 use std::io;
 use std::process::{Command, ExitStatus};
@@ -12,7 +29,7 @@ use zkcells::Moment;
 
 use super::signals::{self, Signals};
 use crate::exit::FAILED;
-use crate::sys::command::exit_code;
+use crate::sys::command;
 use crate::sys::processes::{Processes, reap_daemons};
 use crate::sys::signals::{Reach, Signal, SignalSource};
 use crate::term::output::print_message;
@@ -48,6 +65,7 @@ pub(crate) enum Awaited {
 /// (`stop_signal`), the command exits before its descendants (`command_exited_at`), and KILL is scheduled (`kill_at`).
 pub(crate) struct Job {
     processes: Processes,
+    /// Starts as the caller's choice, and becomes `AllProcesses` once the job is being stopped or killed.
     awaited: Awaited,
     kill_after: Duration,
     /// The last signal that asked the job to stop.
@@ -112,20 +130,24 @@ impl Job {
         }
     }
 
+    /// Schedules `signal` for the processes that it should reach. A stop signal also begins to stop the job, unless the
+    /// job is a service.
     pub(super) fn forward(&mut self, signal: Signal, source: SignalSource) {
         let is_service = self.awaited == Awaited::Service;
         let is_reload = is_service && signal == Signal::Hangup;
         let stops = signal.asks_to_stop() && !is_reload;
         let reach = match (signal, source) {
             _ if !stops => Reach::Command,
-            // The command may want its workers to finish. After the loss of a lock, there is no time for that.
+            // The command may want its workers to finish.
             (Signal::Terminate, SignalSource::Process) => Reach::CommandFirst,
+            // This includes the TERM that `zk` itself sends when it has lost a lock, which leaves no time to finish.
             _ => Reach::All,
         };
         self.processes.signal(signal, source, reach);
         if stops && !is_service {
             self.stop_signal = Some(signal);
-            // This is decided now, because chance decides whether a command exits before the children that stop with it.
+            // This is decided before the signal takes effect. Afterwards, even a child that the command waits for may
+            // outlive it by chance, and would look like background work.
             if self.had_background_work() {
                 self.failure_code = Some(signals::exit_code(signal));
             }
@@ -147,16 +169,18 @@ impl Job {
     pub(crate) async fn wait(&mut self) -> ExitStatus {
         loop {
             let status = self.processes.reap();
-            let next_signal = self.processes.send_due_signals();
+            let next_forward_at = self.processes.send_due_signals();
             if let Some(status) = status {
-                // The processes that a service leaves behind must still get its signal.
-                if self.has_ended() && (next_signal.is_none() || self.processes.have_exited()) {
+                // A service has ended with its command, but the processes that it leaves behind must still get a
+                // delayed signal.
+                if self.has_ended() && (next_forward_at.is_none() || self.processes.have_exited()) {
                     return status;
                 }
                 self.handle_remaining();
             }
             let mut pause = self.kill_at.map_or(MAX_TICK, Moment::remaining);
-            if pause.is_zero() {
+            let is_kill_due = pause.is_zero();
+            if is_kill_due {
                 self.failure_code = Some(KILLED);
                 self.processes.kill();
                 if self.kill_at.is_some_and(|since| since.plus(REPORT_AFTER).is_past()) {
@@ -164,7 +188,7 @@ impl Job {
                     pause = MAX_TICK;
                 }
             }
-            pause = pause.min(next_signal.map_or(MAX_TICK, Moment::remaining));
+            pause = pause.min(next_forward_at.map_or(MAX_TICK, Moment::remaining));
             tokio::select! {
                 () = self.processes.changed() => {}
                 () = sleep(pause.clamp(MIN_TICK, MAX_TICK)) => {}
@@ -174,19 +198,23 @@ impl Job {
 
     /// Returns the exit code for the command's `status`. A job whose background work was stopped has not succeeded.
     pub(crate) fn exit_code(&self, status: ExitStatus) -> u8 {
-        // The command may have left work in the background while the signal was held back.
-        let stop = self.stop_signal.filter(|_| self.processes.has_stopped_orphan());
-        let failure_code = self.failure_code.or(stop.map(signals::exit_code));
-        failure_code.filter(|_| status.success()).or(exit_code(status)).unwrap_or(FAILED)
+        if !status.success() {
+            return command::exit_code(status).unwrap_or(FAILED);
+        }
+        // `failure_code` covers the background work that existed when a stop signal arrived. A process can also
+        // become an orphan later, before the signal is forwarded to it.
+        let signal_to_orphan = self.stop_signal.filter(|_| self.processes.has_stopped_orphan());
+        self.failure_code.or(signal_to_orphan.map(signals::exit_code)).unwrap_or(0)
     }
 
-    /// Prepares for [`stop_for_all`](Self::stop_for_all). The end of the job then also waits for its witnesses.
-    pub(super) fn track_stop_for_all(&mut self) {
+    /// Prepares for [`job_wide_stop_signal`](Self::job_wide_stop_signal). The end of the job then also waits for the
+    /// last reports of its witnesses.
+    pub(super) fn track_job_wide_stop(&mut self) {
         self.processes.track_stop_for_all();
     }
 
     /// Returns a signal that asked all processes of this ended job to stop, and not only its command.
-    pub(super) fn stop_for_all(&mut self) -> Option<Signal> {
+    pub(super) fn job_wide_stop_signal(&mut self) -> Option<Signal> {
         self.processes.stop_for_all()
     }
 
@@ -197,7 +225,8 @@ impl Job {
 
     /// Whether there were processes that the command did not wait for, so that its exit status does not cover them.
     fn had_background_work(&self) -> bool {
-        self.command_exited_at.is_some() || self.processes.had_orphans()
+        let has_outlived_command = self.command_exited_at.is_some();
+        has_outlived_command || self.processes.had_orphans()
     }
 
     fn has_ended(&mut self) -> bool {

@@ -47,14 +47,14 @@ const CLOCK_TOLERANCE_MS: i64 = 5000;
 enum Claim {
     /// The command is due, and the record now names this process.
     Due,
-    /// This run already has the period.
+    /// This earlier run has already used the period.
     Taken(LastRun),
 }
 
 /// The result of an attempt that got the lock.
 enum Attempt {
     Run(Guard),
-    /// The lock was released again, because this run already has the period.
+    /// The lock was released again, because this earlier run has already used the period.
     Skip(LastRun),
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct SuperviseArgs {
 pub(crate) enum AfterStop {
     /// A clean shutdown.
     Succeed,
-    /// Nothing, so the job fails: a script's trap may exit with 0 although the signal has killed its worker.
+    /// It proves nothing, so the job fails: a script's trap may exit with 0 although the signal has killed its worker.
     Fail,
 }
 
@@ -114,6 +114,7 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
     let mut own_signals = Signals::for_jobs()?;
     let mut messages = read_messages(File::open(&args.feed)?)?;
     let mut deadline = Duration::ZERO;
+    // The command starts only with a deadline in the future, which shows that the lease is still valid.
     while deadline <= since_boot() {
         // If the parent has exited, the file may belong to another process with its id.
         let message = if supervisor::is_parent(args.parent) { messages.recv().await } else { None };
@@ -135,13 +136,14 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
         let status = wait(&mut job, deadline, &mut messages).await;
         return Ok(job.exit_code(status));
     }
-    job.track_stop_for_all();
-    // This process was in the job's group until the witnesses had started, so it got the signals that they missed.
-    // The runtime delivers them only while this task waits.
+    job.track_job_wide_stop();
+    // The job's witnesses (see `job.rs`) miss a signal to its process group that arrives before they have started. This
+    // process was in that group until then, so it got such a signal itself.
+    // The runtime delivers signals only while this task waits.
     tokio::task::yield_now().await;
     let early_stop = own_signals.recv().now_or_never();
     let status = wait(&mut job, deadline, &mut messages).await;
-    Ok(match early_stop.or(job.stop_for_all()) {
+    Ok(match early_stop.or(job.job_wide_stop_signal()) {
         Some(signal) if status.success() => signals::exit_code(signal),
         _ => job.exit_code(status),
     })
