@@ -1,4 +1,8 @@
 //! Plans changes to the data of nodes, for `zk set`, `patch`, `edit`, `cp`, `unzip` and `dns set`.
+//!
+//! [`update`] computes the new data from the old data, while a [`Put`] overwrites it. A write is normally conditional
+//! on the version that was read. A *blind* write is not, and cannot be undone. It is used for nodes that are
+//! unreadable, or that other clients keep changing.
 
 use std::collections::BTreeMap;
 
@@ -88,7 +92,8 @@ pub(crate) struct Put {
     pub(crate) data: Bytes,
     /// The ACL if the node is new. Empty for the default ACL.
     pub(crate) acl: Vec<Acl>,
-    /// With `acl`: the `czxid` and `aversion` of the existing node, whose ACL is at least as strict.
+    /// The `czxid` and `aversion` of the existing node when the caller checked that its ACL is at least as strict as
+    /// `acl`. `None` if the node was missing, or if `acl` is empty.
     pub(crate) checked: Option<(i64, i32)>,
     /// Whether only a wildcard has led to the node.
     pub(crate) is_match: bool,
@@ -176,8 +181,9 @@ pub(crate) struct Puts<'a> {
     rules: PutRules,
     unplanned: Vec<Put>,
     unplanned_bytes: usize,
-    /// The number of planned puts, and the paths of the puts that are skipped because their nodes are missing.
+    /// The number of puts that were planned early, and dropped to save memory.
     planned: usize,
+    /// The wildcard matches that are skipped because their nodes are missing.
     missing: Vec<ZkPath>,
 }
 
@@ -212,7 +218,7 @@ impl<'a> Puts<'a> {
             self.plan(if is_blind { WriteMode::Blind } else { WriteMode::Conditional }).await;
             report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;
             if self.planned > 0 {
-                // The first puts are gone, so it cannot be planned again.
+                // The first puts were dropped, so the change cannot be planned again after a conflict.
                 return self.planner.run(context).await.map(drop);
             }
             self.planner.execute(context).await?;

@@ -1,4 +1,7 @@
 //! `zk restore --deleted`: creates the missing nodes of a subtree again, from the files of a server.
+//!
+//! A [`Deletion`] is a run of deletes by one session in the transaction logs. *Saved* paths and nodes are in the
+//! server's files, and *live* ones are in the running cell. The paths differ if the cell has a root or a chroot.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -67,7 +70,7 @@ pub(crate) async fn restore(
     }
     // Children come first, as in a recursive delete.
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
-    // This is the undo of a rollout that has deleted all these nodes.
+    // The restore is planned as the undo of an imaginary rollout that has deleted all these nodes.
     let deletes =
         Rollout::with_state(nodes.into_iter().map(Edit::Delete).collect(), EditState::Applied);
     let mut planner = Planner::new(conn.clone(), args, text);
@@ -80,7 +83,8 @@ pub(crate) async fn restore(
     if let Some(err) = reversal.unreachable.pop() {
         return Err(err.into());
     }
-    // The end of the logs includes the deletion itself, but it may be damaged.
+    // The checks below use the tree at the end of the logs, which includes the deletion itself. If the logs are damaged
+    // and the user has chosen a deletion, the tree before that deletion is used instead.
     let latest = match OfflineConn::open(directory, &files.options_to_end()) {
         Err(gap) if chosen.is_none() => return Err(files.refuse(context, gap)),
         latest => latest.or_else(|_| OfflineConn::open(directory, &files.options))?,
@@ -242,6 +246,7 @@ fn fill_empty_nodes(reversal: &mut Reversal) -> Result<(), Error> {
         let is_its_conflict = |err: &&mut Error| {
             err.path() == edit.path().as_str() && err.kind() == ErrorKind::BadVersion
         };
+        // The node gets its data after all, so a warning replaces its conflict.
         if let Some(err) = reversal.unreverted.iter_mut().find(is_its_conflict) {
             *err = may_be_container(edit.path());
         }
@@ -302,6 +307,7 @@ async fn check_history(
                 has_match |= now.czxid != 0 || now.pzxid == then.pzxid;
                 may_follow(&now, &then, end)
             }
+            // The files do not have this node, so it must have been created after their end.
             _ => now.czxid > end,
         };
         if !is_possible {

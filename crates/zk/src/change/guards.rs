@@ -1,4 +1,9 @@
 //! Refuses a copy whose source is inconsistent, or whose counters would take too many writes.
+//!
+//! A copy keeps sequence counters and some data versions, because applications rely on them never going back. ZooKeeper
+//! cannot set them, so the copy raises them with repeated writes, called *steps*.
+//!
+//! A [`Cut`] is a tree as it was at one zxid in each cell, although it was read while clients wrote to it.
 
 use std::time::Duration;
 
@@ -40,7 +45,10 @@ pub(crate) struct StepArgs {
 }
 
 impl GuardArgs {
-    /// Reads `source` as a consistent cut. Without one, only a plan may continue, unless the user allows more.
+    /// Reads `source` as a cut.
+    ///
+    /// Without `--allow-inconsistent`, it fails if each read was interrupted, or if the cut is inconsistent and this is
+    /// not a dry run.
     pub(crate) async fn cut<'a>(
         self,
         source: &'a Location,
@@ -59,7 +67,7 @@ impl GuardArgs {
         self.check_consistency(&cut, options).map(|()| cut)
     }
 
-    /// Fails if `source` is inconsistent, unless this is a plan or the user allows it.
+    /// Fails if `source` is inconsistent, unless this is a dry run or the user allows it.
     pub(crate) fn check_consistency(
         self,
         source: &dyn tree::Source,
@@ -83,7 +91,7 @@ impl GuardArgs {
 }
 
 impl StepArgs {
-    /// Fails if the copy to `target` has too many `steps`. A plan that is only shown states their cost instead.
+    /// Fails if the copy to `target` has too many `steps`. A dry run states their cost instead.
     pub(crate) fn check(
         self,
         steps: u64,

@@ -1,4 +1,8 @@
 //! Ties a stored change to the trees on which it was planned. An address is not an identity.
+//!
+//! The same servers may later hold another tree, and the same tree may move to other servers. So the journal stores a
+//! [`Tree`] for each cell, with some nodes that identify it, and `zk undo` and `zk apply` compare those. While a
+//! command runs, a *pin* ([`TreePin`]) keeps its writes on the tree that it has read.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -142,7 +146,7 @@ fn address_of(context: &Context, path: &ZkPath) -> Option<NodeAddress> {
     Some(NodeAddress { servers: place.servers, server_path: place.server_path?.to_string() })
 }
 
-/// Members are replaced one by one, so one common server is enough.
+/// Whether `tree` was stored with this address. One common server is enough, because members are replaced one by one.
 fn is_address_of(tree: &Tree, NodeAddress { servers, server_path }: &NodeAddress) -> bool {
     *server_path == tree.server_path
         && servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
@@ -174,20 +178,21 @@ pub(crate) async fn find_trees(
     change.trees.keys().cloned().zip(join_all(found).await).collect()
 }
 
+/// Compares one stored `tree` with the live one. The two connections differ only for a change to quotas.
 async fn find_tree(
     context: &Context,
-    written: &dyn Conn,
-    nodes: &dyn Conn,
+    write_conn: &dyn Conn,
+    nodes_conn: &dyn Conn,
     tree: &Tree,
 ) -> Result<Current, Error> {
     let path = ZkPath::new(&tree.path)?;
     // The pin comes first, so that no write reaches a tree that has taken the place of the compared one.
-    let pin = TreePin::take(written, &path).await?;
+    let pin = TreePin::take(write_conn, &path).await?;
     let renamed = rename_of(context, tree).and_then(|rename| rename.apply(&path));
     let path = renamed.unwrap_or(path);
     let address = address_of(context, &path);
     let has_same_address = address.as_ref().is_some_and(|address| is_address_of(tree, address));
-    let recognition = match tree.identity.recognize(nodes).await? {
+    let recognition = match tree.identity.recognize(nodes_conn).await? {
         Recognition::Unknown if has_same_address => Recognition::Same,
         Recognition::Unknown => Recognition::Other,
         known => known,

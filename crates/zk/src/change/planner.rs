@@ -1,4 +1,8 @@
 //! `Planner`: collects the edits of a subcommand, and hands them to the executor.
+//!
+//! - A *pin* ([`TreePin`]) identifies the tree of a cell before it is read, so that no write reaches another tree.
+//! - A *canary* is a cell named by `--first`, on which a rollout is tried before the others.
+//! - A [`Fingerprint`] is a hash of nodes that were read. It shows later whether they have changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -46,7 +50,7 @@ const MAX_CONFLICTS_OF_QUIET_NODES: u32 = 5;
 pub(crate) enum Found {
     Node(Entry),
     Missing,
-    /// The permission to write does not include the permission to read.
+    /// The ACL denies reads. It may still allow a write.
     Unreadable(Error),
 }
 
@@ -86,9 +90,11 @@ struct Draft {
 }
 
 enum State {
+    /// The first state, and the state after a conflict that is retried. Only `execute` leaves it.
     NeedsAttempt,
     /// The nodes are as this plan wants them.
     Applied(Plan),
+    /// The plan was only shown, or has failed.
     NotApplied,
 }
 
@@ -163,7 +169,7 @@ impl<'a> Planner<'a> {
         is_busy
     }
 
-    /// Notes that a cell or a node cannot take the change.
+    /// Notes that a cell or a node cannot take the change. A cell that is down is noted only once.
     pub(crate) fn fail(&mut self, err: Error) {
         let is_known =
             |known: &Error| known.is_unavailable() && cell_of(known.path()) == cell_of(err.path());
@@ -290,7 +296,8 @@ impl<'a> Planner<'a> {
         let first = join3(ahead.next(), missing_ancestors(&*conn, may_be_new), acls);
         let (mut read, missing, acls) = self.while_pinning(paths, first).await;
         let mut acls = acls.into_iter();
-        // A new node must follow the new parents that the same change names, so creates then wait for the end.
+        // If `paths` has both a new node and its new parent, the parent must be created first, with its own data. So
+        // the creates are then collected, and added after the loop.
         let names_parents = paths.iter().any(|path| missing.contains(path));
         let mut creates = Vec::new();
         for (position, path) in paths.iter().enumerate() {
@@ -368,7 +375,8 @@ impl<'a> Planner<'a> {
     /// Returns the draft with the ACLs that its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
         let mut draft = std::mem::take(&mut self.draft);
-        // Other subcommands also fail on nodes that they only read.
+        // If a mirror's read-only copy has denied access, the error says where to write instead. Other subcommands get
+        // no such advice, because their failures may be about nodes that they only read.
         if matches!(context.subcommand(), "acl" | "chmod" | "mv" | "rm") {
             let shown = draft.failures.iter_mut().take(MAX_FAILURES);
             let lookups: Vec<_> = shown.map(|err| name_source(&*self.conn, err)).collect();
@@ -531,8 +539,9 @@ impl Draft {
         args: &PlanArgs,
     ) -> Result<Vec<String>, Stop> {
         let stop = |kind, why: String| Err(Stop::Failed(Error::from(kind).with_detail(why)));
-        // The subcommand has reported arguments that it could not use.
-        if self.failures.is_empty() && (!context.has_failed() || self.plan.is_empty()) {
+        // Arguments that the subcommand has already reported as unusable also make a plan incomplete.
+        let lacks_arguments = context.has_failed() && !self.plan.is_empty();
+        if self.failures.is_empty() && !lacks_arguments {
             return Ok(Vec::new());
         }
         let mut failures = std::mem::take(&mut self.failures);
@@ -571,7 +580,7 @@ impl Draft {
             );
         }
         context.count_difference();
-        // Half of a move must not be dropped.
+        // A move keeps the edits of a cell that is down. Otherwise it could delete nodes without copying them.
         let is_move = self.plan.is_move;
         for cell in down.iter().filter(|_| !is_move) {
             self.plan.remove_cell(cell);

@@ -1,4 +1,7 @@
 //! Finds the quotas above and below a node, because ZooKeeper does not support nested quotas.
+//!
+//! The quota of the node `/a` is stored in its *directory*, `/zookeeper/quota/a`. A [`Route`] maps nodes to
+//! directories.
 
 use futures::future::try_join_all;
 use zkcells::internal::if_exists;

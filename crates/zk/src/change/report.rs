@@ -1,4 +1,7 @@
 //! Prints plans, and the results of rollouts.
+//!
+//! A [`Group`] is an edit that is printed once for all cells that have it. A *wave* is a set of cells that a rollout
+//! writes before it pauses or runs its check.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -48,7 +51,8 @@ pub(crate) struct View {
     pub(crate) is_small: bool,
     /// Whether `--yes` was given, so that a rollout does not ask between its waves.
     pub(crate) is_unattended: bool,
-    /// Whether it is a plain create or set of one node, which is confirmed only on a terminal, so that cron sends no mail.
+    /// Whether it is a plain create or set of one node. Its success is reported only on a terminal, so that cron sends
+    /// no mail.
     pub(crate) is_routine: bool,
     /// Whether it is an undo, whose cells are shown as rolled back.
     pub(crate) is_undo: bool,
@@ -120,7 +124,8 @@ fn name(group: &Group, max_cells: usize) -> String {
     }
 }
 
-/// Prints the edits of `plan`. Only above a prompt is anything shortened, and the list then goes to the terminal in any case.
+/// Prints the edits of `plan`. If a prompt follows, a long list is shortened, and it goes to the terminal even if the
+/// output is redirected.
 pub(super) fn print_plan(
     context: &mut Context,
     plan: &Plan,

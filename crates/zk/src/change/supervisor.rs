@@ -1,4 +1,6 @@
 //! What `zk` does during a rollout: it shows progress, pauses, runs the user's check, and asks between waves.
+//!
+//! A *wave* is a set of cells that are written together.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -87,10 +89,10 @@ impl Checker {
         &self,
         wave: &[CellPlan],
         next: &[CellPlan],
-        left: usize,
+        cells_left: usize,
     ) -> Result<(), Error> {
-        self.pause_and_check(wave, left).await?;
-        if !self.asks || left == 0 {
+        self.pause_and_check(wave, cells_left).await?;
+        if !self.asks || cells_left == 0 {
             return Ok(());
         }
         let cells = cell_names(next)?;
@@ -102,7 +104,7 @@ impl Checker {
         Ok(())
     }
 
-    async fn pause_and_check(&self, wave: &[CellPlan], left: usize) -> Result<(), Error> {
+    async fn pause_and_check(&self, wave: &[CellPlan], cells_left: usize) -> Result<(), Error> {
         let Schedule { waves, pause, command, .. } = &self.schedule;
         let cells = cell_names(wave)?;
         if !waves.is_empty() && !cells.is_empty() {
@@ -111,12 +113,13 @@ impl Checker {
             } else {
                 "wrote"
             };
-            print_message(format!("{action} {cells}; {} left", counted(left, "cell")));
+            print_message(format!("{action} {cells}; {} left", counted(cells_left, "cell")));
         }
-        if let Some(pause) = pause.filter(|_| left > 0 || command.is_some()) {
+        if let Some(pause) = pause.filter(|_| cells_left > 0 || command.is_some()) {
             tokio::time::sleep(pause).await;
         }
         let Some(command) = command else { return Ok(()) };
+        // The check may print to the terminal, so no progress is drawn while it runs.
         let was_taken = std::mem::replace(&mut progress::hide().is_taken, true);
         let checked = self.run_check(command, &cells).await;
         progress::hide().is_taken = was_taken;
@@ -159,8 +162,8 @@ impl Supervisor for Checker {
         &'a self,
         wave: &'a [CellPlan],
         next: &'a [CellPlan],
-        left: usize,
+        cells_left: usize,
     ) -> BoxFuture<'a, Result<(), Error>> {
-        self.after_wave(wave, next, left).boxed()
+        self.after_wave(wave, next, cells_left).boxed()
     }
 }

@@ -73,20 +73,24 @@ pub(crate) async fn expand(
     let is_address = address::is_address(text);
     let text = address::path(text);
     let names: Vec<&str> = target::trimmed(text).split('/').collect();
-    let candidates =
-        names.len() - usize::from(last == LastName::IsNew && names.len() > cell_depth() + 1);
-    let (expanded, new) = names.split_at(candidates);
+    // `names` begins with the empty text before the first slash.
+    let ends_with_new_name = last == LastName::IsNew && names.len() > cell_depth() + 1;
+    let (expanded, new) = names.split_at(names.len() - usize::from(ends_with_new_name));
     if !expanded.iter().any(|name| has_wildcard(name)) {
         return Ok(None);
     }
+    // The name of a new node must not have a wildcard.
     target::literal(&format!("/{}", new.concat()))
         .map_err(|err| err.at(text.escape_debug().to_string()))?;
     let pattern = target::pattern(target::trimmed(text))?;
     context.expect_cells(std::slice::from_ref(&pattern));
     let mut failures = Vec::new();
-    let tops = match names.split_at(pattern.wildcard_depth() + 1).0 {
+    let (up_to_last_wildcard, _) = names.split_at(pattern.wildcard_depth() + 1);
+    let tops = match up_to_last_wildcard {
+        // The pattern has only braces, which need no search.
         [_] => vec![ZkPath::root()],
-        // This saves a round trip, and includes the cells that have never been written.
+        // Only the cell is a wildcard, so the configuration has the matches. That saves a round trip, and includes the
+        // cells that have never been written.
         [_, "zk", _] if !context.is_single_ensemble && !is_address => {
             let listed = context.cells.listed().iter().map(ToString::to_string).collect();
             let list = ZkPath::new(Cells::PREFIX)?;

@@ -1,4 +1,7 @@
 //! Takes a change through the executor on a terminal: warns, shows the plan, asks, and reports.
+//!
+//! A change is *small* if it is applied without a confirmation. Its [`Damage`] lists what deserves a warning, such as
+//! edits that cannot be undone.
 
 use std::io::{self, BufWriter, IsTerminal as _};
 use std::path::Path;
@@ -64,7 +67,8 @@ pub(crate) async fn approve(
 ) -> Result<Option<Approved>, Stop> {
     let assessed = proposal.assess(conn).await?;
     warn_about(&assessed.damage);
-    // A copy hides its hashes, so this is where a change to it shows before the user is asked.
+    // A mirror's read-only copy hides the password hashes in its ACLs, which can make a change to it irreversible. So
+    // this is the chance to say where to write instead, before the user is asked.
     if let Some(why) = assessed.damage.irreversible.first.first()
         && !args.confirm.yes
         && let Some(advice) = copy_advice::advice(conn, why.path()).await
@@ -262,7 +266,9 @@ pub(crate) async fn write(
     {
         print_message(format!("an unconfirmed write may still arrive; zk undo {id} looks again"));
     }
-    if matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]) {
+    let is_only_cell_unchanged =
+        matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]);
+    if is_only_cell_unchanged {
         if !is_conflict(&failure) {
             return Err(failure.into());
         }

@@ -1,4 +1,6 @@
 //! Plans the copies of one tree, for `zk sync`, `restore` and `cp -r`.
+//!
+//! The source is a directory of files, or a tree of nodes. [`guards`](super::guards) explains *cuts* and *steps*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,7 +75,7 @@ impl TreeCopy<'_> {
             planner.depend_on(&self.source.scope().roots, Depth::Subtree).await;
         }
         let cut = match self.guards.cut(self.source, self.options).await {
-            // It may be one of several sources.
+            // Other sources of the command may still be copied, so the planner decides whether this stops the change.
             Err(err) if err.kind() == ErrorKind::NoNode || err.is_unavailable() => {
                 planner.fail(err);
                 return Ok(());
@@ -89,6 +91,7 @@ impl TreeCopy<'_> {
             }
             let target = Subtree { conn: &*conn, scope: Scope::new([path.clone()]) };
             let scope = compared_scope(&cut, &target.scope);
+            // `read_all` records the identity of only the cell of `path`, but this target may span several cells.
             if Arc::ptr_eq(&conn, &context.conn) && scope.roots.iter().any(is_cell_list) {
                 let cells: Vec<_> =
                     places_of(context, &scope).into_iter().map(|it| it.path).collect();
@@ -174,6 +177,7 @@ impl TreeCopy<'_> {
         let mut new_top: Option<ZkPath> = None;
         let mut visit = |pair: &Pair| match (&pair.target, &pair.source) {
             (Some(old), Some(new)) if pair.data_differs() => self.json.check_data(old, &new.data),
+            // Parents come before their children, so this is the top of another new subtree.
             (None, Some(new)) if new_top.as_ref().is_none_or(|it| !pair.path.is_in(it)) => {
                 new_top = Some(pair.path.clone());
                 parents.extend(pair.path.parent().filter(|_| new.acl.is_empty()));
