@@ -291,8 +291,10 @@ impl AclUpdate {
             ));
         }
         let mut before = Entry::new(path.clone(), Bytes::new(), stat).with_acl(old);
-        let is_stored = !self.plan.no_undo && !self.plan.confirm.dry_run;
-        if is_stored && stat.data_length > 0 && admits_others(&before.acl, &acl) {
+        let is_journaled = !self.plan.no_undo && !self.plan.confirm.dry_run;
+        // An undo that widens the ACL must not expose newer data, so the journal needs the data for a comparison.
+        let undo_widens_acl = admits_others(&before.acl, &acl);
+        if is_journaled && stat.data_length > 0 && undo_widens_acl {
             // If the data cannot be read, an undo compares only its version.
             before.data = conn.get(path).await.unwrap_or_default().data;
         }

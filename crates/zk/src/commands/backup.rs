@@ -89,7 +89,7 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         }
     };
     let found = target::resolve_with(context, &*conn, &nodes, on_failed).await;
-    // On another host, `local` is another cell.
+    // The backup stores the real name of the cell, because `local` is another cell on another host.
     let mut roots: Vec<_> = found.iter().map(|it| resolve_local(context, &it.path)).collect();
     for (root, _) in &mut failed {
         *root = resolve_local(context, root);
@@ -103,7 +103,7 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         missing.into_iter().for_each(|err| context.report(err));
         return Ok(Selection { roots, failed });
     }
-    // A cell without a match may have lost its root.
+    // A cell without a match may have been wiped. If its root node is missing, the backup records it as failed.
     let list = CellList::find(&*conn).await?;
     let mut unmatched = Vec::new();
     for cell in list.cells(&*conn).await? {

@@ -1,6 +1,14 @@
 //! `zk cp`: copies data between nodes and files, or between cells.
 //!
 //! A copy never grants more permissions than its source.
+//!
+//! A node is *protected* if its ACL is stricter than the open ACL. After expanding both sides, [`run`] takes one of
+//! four paths:
+//!
+//! | | to nodes | to files |
+//! |---|---|---|
+//! | with `-r` | [`plan_tree`] | [`write_directories`] |
+//! | without | [`read_puts`] | [`write_files`] |
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -302,10 +310,12 @@ async fn write_directory(
     let mut entries = source.entries(scope.roots, scan);
     let mut written = 0;
     let mut ephemerals = 0;
-    let mut skipped = None;
+    let mut failed_subtree = None;
     while let Some(entry) = entries.next().await {
         let entry = match entry {
-            Ok(entry) if skipped.as_ref().is_some_and(|path| entry.path.is_in(path)) => continue,
+            Ok(entry) if failed_subtree.as_ref().is_some_and(|path| entry.path.is_in(path)) => {
+                continue;
+            }
             Ok(entry) if entry.stat.is_ephemeral() => {
                 ephemerals += 1;
                 writer.keep_parent_of(&entry.path).map_err(|err| file_error(&top, err))?;
@@ -326,7 +336,7 @@ async fn write_directory(
             Ok(file)
         });
         let Some(file) = context.check(Missing::Report, file) else {
-            skipped = Some(entry.path);
+            failed_subtree = Some(entry.path);
             continue;
         };
         written += 1;
@@ -484,7 +494,8 @@ async fn with_protection(
     Ok(content)
 }
 
-/// Adds the writes that copy all sources of `reader` to `puts`. Other copies become failures of its planner.
+/// Adds a write to `puts` for each copy of a source of `reader`. Unreadable sources and refused destinations become
+/// failures of the planner.
 async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: SourceReader<'_>) {
     let conn = puts.planner.conn.clone();
     loop {

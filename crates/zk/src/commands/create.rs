@@ -62,8 +62,9 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
     let error = |path: &ZkPath, kind| explain(Error::new("", path, kind), path, &options);
     let create = |path: &ZkPath| Edit::create(path.clone(), data.clone(), options.clone());
     while planner.needs_attempt() {
+        // Ephemeral nodes were handled above, so this node is sequential.
         if let Some(path) = &only_path {
-            // A sequential node has no name yet, so its parent is read.
+            // It has no name yet, so its parent is read.
             let mut parent_of = |_, parent: &ZkPath, found| match (found, parents) {
                 // Plans leave out the root of a cell.
                 _ if parent.components().count() <= cell_depth() => Ok(None),

@@ -108,7 +108,7 @@ impl DoctorArgs {
         };
         let mut options = self.probe.options(context);
         options.skipped = Check::ALL.iter().copied().filter(is_skipped).collect();
-        // Other checks would seem to pass for a cell that cannot be used.
+        // These two are never skipped, because the other checks would seem to pass for a cell that cannot be used.
         options.skipped.retain(|check| ![Check::NoQuorum, Check::Configuration].contains(check));
         options.compares_trees = self.compare;
         options.warn_at = self.warn_at;
@@ -122,6 +122,7 @@ impl DoctorArgs {
 pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), Stop> {
     let options = args.options(context);
     let places = places(context, if args.damage.is_some() { &[] } else { &args.places }).await?;
+    // Each result is a report and a survey, which has the raw replies of the servers. Files have no survey.
     let mut results = match &args.offline_name {
         Some(name) => {
             let damage = args.damage.as_ref().map(with_causes).unwrap_or_default();
@@ -158,13 +159,13 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
     let reports: Vec<&Report> = results.iter().map(|(report, _)| report).collect();
     let is_unknown =
         results.iter().any(|(it, survey)| survey.is_some() && it.verdict == Verdict::Unknown);
-    let has_gaps =
+    let is_incomplete =
         is_unknown || (args.strict && reports.iter().any(|it| !it.unchecked().is_empty()));
     match reports.iter().filter_map(|report| report.worst()).max() {
         Some(Severity::Failure) => context.exit_with(FAILED),
         _ if context.exit_code() == FAILED => {}
         Some(Severity::Warning) => context.exit_with(PARTIAL),
-        _ if has_gaps => context.exit_with(PARTIAL),
+        _ if is_incomplete => context.exit_with(PARTIAL),
         _ => {}
     }
     let out = &mut context.out;
@@ -238,6 +239,7 @@ async fn places(
         }
     }
     if texts.is_empty() || !names.is_empty() {
+        // For `cells_named`, an empty list stands for all cells.
         let names: Vec<String> = if texts.iter().any(is_everything) {
             Vec::new()
         } else {

@@ -83,6 +83,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         matches => matches?,
     };
     if args.force && matches.is_pattern {
+        // With -f, even the nodes that braces spell out may be missing.
         matches.named.clear();
     }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
@@ -114,7 +115,8 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     Ok(())
 }
 
-/// Returns the first of `matches` that exists. Fails if the others differ from it, and it has no fields.
+/// Returns the first of `matches` that exists. If it is not a JSON object or `KEY=VALUE` lines, edits cannot be merged
+/// by field, so this fails unless all matches have the same data.
 async fn first_node(
     conn: &dyn Conn,
     matches: &Matches,

@@ -61,7 +61,10 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
         election = election.with_layout(names);
     }
     let campaign = with_timeout(election.campaign(), timeout);
-    if names.is_some_and(|names| !matches!(names, Layout::Native | Layout::Vitess)) {
+    // In the layouts of other libraries, the candidates are the children of `path`, and there is no node `leader`.
+    let has_foreign_layout =
+        names.is_some_and(|names| !matches!(names, Layout::Native | Layout::Vitess));
+    if has_foreign_layout {
         let released = guarded::run(context, &path, &run, campaign).await?;
         conn.remove_unused(released).await;
         return Ok(());
@@ -74,7 +77,7 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
         Ok(guard)
     };
     let released = guarded::run(context, &path, &run, campaign).await;
-    // An unreachable cell would delay the exit.
+    // The --info text is not removed from an unreachable cell, because that would delay the exit.
     let is_reachable = match &released {
         Ok(released) => *released == Released::Released,
         Err(stop) => !matches!(stop, Stop::Failed(err) if err.is_unavailable()),

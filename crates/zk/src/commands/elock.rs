@@ -65,7 +65,8 @@ pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), St
     Ok(())
 }
 
-/// Deletes the node, unless it was replaced. A process that was stopped gets its signal before it learns of that.
+/// Deletes the node, unless it was replaced. If this process was suspended, it may handle a signal before it learns
+/// that it has lost the node.
 async fn delete(conn: &ScopedConn, path: &ZkPath, czxid: i64) -> Result<(), Error> {
     match conn.exists(path).await? {
         Some(stat) if stat.czxid == czxid => conn.delete(path, Version::Any).await,

@@ -2,6 +2,9 @@
 //!
 //! The mirrors log their own states. After a signal, `lifecycle` drops them and closes their sessions, which releases
 //! their locks.
+//!
+//! A mirror is *refused* if it has stopped for any reason but `WrongEnsemble`, from which it recovers by itself. Each
+//! copy has a `state` node, which an operator deletes to let a stopped mirror resume.
 
 use std::collections::{BTreeMap, BTreeSet};
 #[cfg(feature = "servers")]
@@ -105,7 +108,8 @@ impl FollowArgs {
             None => None,
         };
         let security = sides.target();
-        // Applications have the credentials of a cell, so they would get the mirror's permissions.
+        // The mirror does not use a cell's configured credentials. Applications have those too, and so could write the
+        // copy.
         let target_cells = context.cells.without_cell_credentials()?;
         let source = MirrorSide::open(context, &context.cells, from, &sides.source())?;
         let copies = MirrorSide::open(context, &target_cells, to, &security)?;
@@ -353,7 +357,7 @@ struct Mirrors {
 struct Running {
     mirror: Mirror,
     started: Instant,
-    /// Whether the log has the command that ends its current stop.
+    /// Whether the [`ResumeCommand`] was logged since the mirror last stopped.
     has_advised: bool,
 }
 
@@ -387,7 +391,8 @@ impl Mirrors {
                 if refused == copies.len() {
                     return Err(err);
                 }
-                // A restart would impose these options when the state is deleted for another reason.
+                // A mirror whose options differ from the copy's is not restarted. It would impose its options as soon
+                // as the `state` node is deleted for another reason.
                 let has_other_options = is_about_copy && err.kind() == ErrorKind::Config;
                 if has_other_options || running.started.elapsed() < RESTART_INTERVAL {
                     continue;

@@ -118,16 +118,17 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
     let path = target::literal(&args.run.path)?;
     let layout = args.names.unwrap_or_default();
     let conn = DirectoryConn::new(context.conn.clone(), &path, layout);
-    let mut is_taken = false;
+    let mut has_wait_timed_out = false;
     let acquire = async {
         let acquired = acquire(conn.clone(), &path, &args).await;
-        let guard = acquired.inspect_err(|err| is_taken = err.kind() == ErrorKind::Timeout)?;
+        let guard =
+            acquired.inspect_err(|err| has_wait_timed_out = err.kind() == ErrorKind::Timeout)?;
         guarded::check_unshared(&guard, &path, &path.child("candidates"), "an election").await?;
         Ok(guard)
     };
     let done = if let Some(period) = args.once_per {
         once_per::check_layout(&path, layout).map_err(Stop::Usage)?;
-        // The record of the run keeps the directories in use.
+        // No directory is removed afterwards, because the record of the run stays in them.
         once_per::run(context, &path, &args.run, period, args.conflict_exit_code, acquire).await
     } else {
         let released = guarded::run(context, &path, &args.run, acquire).await;
@@ -136,9 +137,9 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
         }
         released.map(drop)
     };
-    // A timeout after the lock was acquired is no skip.
+    // --conflict-exit-code applies only to the wait for the lock, and not to a request that times out later.
     context.conflict_exit_code =
-        args.conflict_exit_code.filter(|_| is_taken && args.timeout.is_some());
+        args.conflict_exit_code.filter(|_| has_wait_timed_out && args.timeout.is_some());
     done
 }
 

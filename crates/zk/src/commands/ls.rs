@@ -73,6 +73,8 @@ pub(super) async fn run(context: &mut Context, mut args: LsArgs) -> Result<(), S
     } else {
         children(context, targets).await
     };
+    // Stats and previews are read ahead in the order of `lists`, so the loop below must consume them under the same
+    // conditions.
     let unknown = lists.iter().flat_map(|list| &list.nodes).filter(|node| needs_stat(&args, node));
     let reads = unknown.map(|node| Read::Exists(node.path.clone())).collect();
     let mut stats = context.read_all(reads, stat).await.into_iter();

@@ -1,4 +1,7 @@
 //! `zk member`: gates for restarts, and rolling restarts.
+//!
+//! A *gate* checks that the ensemble can spare a member, or that the member has rejoined. Its approval is a [`Permit`].
+//! Between the two checks the member is *reserved*, so that no other member gets an approval to stop.
 
 use std::ffi::OsString;
 use std::process::Stdio;

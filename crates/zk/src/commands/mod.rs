@@ -295,6 +295,8 @@ impl Subcommand {
     }
 
     /// Whether the subcommand may create nodes in a `multi`, which only a tunnel makes safe for all server versions.
+    ///
+    /// A tunnel is the library's proxy on localhost, which turns each `create2` in a `multi` into a `create`.
     pub(super) fn needs_tunnel(&self) -> bool {
         match self {
             Self::Cells(args) => args.edits_file(),

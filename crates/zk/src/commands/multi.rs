@@ -130,7 +130,10 @@ async fn plan(conn: &dyn Conn, ops: &[MultiOp], json: JsonArgs) -> Result<Vec<Ed
     edits.into_iter().enumerate().map(name).collect()
 }
 
-/// Returns the edit for `op`. Unless it `is_only_write` of its node, the node before it is not known.
+/// Returns the edit for `op`.
+///
+/// If the transaction writes the node more than once, or the node is unreadable, its state before `op` is unknown. The
+/// edit is then *blind*: `op` is sent as it is, and cannot be undone.
 async fn plan_op(
     conn: &dyn Conn,
     op: &MultiOp,

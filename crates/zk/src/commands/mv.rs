@@ -207,6 +207,7 @@ impl Moves<'_> {
         Ok(deletes)
     }
 
+    /// Moves nodes within one connection as one change, and as one transaction if possible.
     async fn run(&self, context: &mut Context) -> Result<(), Stop> {
         let conn = &self.source.conn;
         let subject = format!("{} {}", self.args.subject(), address::path(&self.args.destination));
@@ -262,7 +263,8 @@ impl Moves<'_> {
         Ok(true)
     }
 
-    /// A change has one connection, so the copy is one change, and the delete is the next. One prompt covers both.
+    /// Moves nodes between two connections. A change has only one connection, so the copy is one change, and the delete
+    /// is the next. Both are approved before either is written.
     async fn run_in_two_changes(&self, context: &mut Context) -> Result<(), Stop> {
         let args = self.args;
         if args.plan.save.is_some() || args.plan.is_rollout() {

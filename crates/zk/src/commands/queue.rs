@@ -264,6 +264,7 @@ async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
     if args.lines {
         let mut stored = Stored { path: &path, lines: 0, sent: 0 };
         put_lines(&queue, &args, max_bytes, &mut stored).await?;
+        // All input is stored, so dropping `stored` must report nothing.
         stored.lines = 0;
         stored.sent = 0;
         return context.out.item(|| Item::new(&path));
@@ -354,12 +355,13 @@ async fn put_lines(
             let why = format!("line {number} has more than {max_bytes} bytes");
             return Err(failed(ErrorKind::TooLarge).with_detail(why));
         }
+        // A long line gets a transaction of its own.
         let is_long = line.len() > READ_BYTES;
         if is_long {
             stored.store(queue, args, &mut batch, number - 1).await?;
         }
         batch.extend((!line.is_empty()).then_some(line));
-        // The next line may take long to arrive, or never come.
+        // The batch is also stored if no complete line is buffered, because the next one may take long, or never come.
         if is_long || batch.len() >= max_lines || !input.buffer().contains(&b'\n') {
             stored.store(queue, args, &mut batch, number).await?;
         }
@@ -498,7 +500,8 @@ async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
     let path = target::literal(&args.run.path)?;
     let queue = args.layout.open(context, &path)?;
     let queue = args.max_attempts.into_iter().fold(queue, Queue::with_max_attempts);
-    // Before any claim: a worker that is restarted again and again would use up the attempts of all items.
+    // The program is looked up before any claim. Otherwise a worker that lacks it, and is restarted again and again,
+    // would use up the attempts of all items.
     if let Some(program) = args.run.command.first()
         && let Err(err) = find_program(program)
     {
@@ -571,7 +574,8 @@ async fn process(
         print_message(format_args!("queue work {path}: {name}: exit code {code}; {consequence}"));
     };
     let last_attempt = claim.attempt().filter(|n| args.max_attempts.is_some_and(|max| *n >= max));
-    let done = if lost.is_some() || code != 0 && signal.is_some() {
+    let was_interrupted = code != 0 && signal.is_some();
+    let done = if lost.is_some() || was_interrupted {
         claim.release().await;
         Ok(Next::Again)
     } else if code == 0 {

@@ -1,6 +1,9 @@
 //! `zk quota`: shows and changes subtree quotas.
 //!
 //! Quotas are stored below `/zookeeper/quota`, outside every chroot. `zkcells_wire::quota` describes their nodes.
+//!
+//! The *directory* of the node `/a` is `/zookeeper/quota/a`. [`Routes`] is a connection on which each path leads to its
+//! directory.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -170,7 +173,7 @@ async fn print(context: &mut Context, nodes: &PathArgs) -> Result<(), Stop> {
 async fn rows_of(nodes: &dyn Conn, routes: &Routes, path: &ZkPath) -> Result<Vec<Row>, Error> {
     let route = routes.of(path)?;
     let directories = related(route, path).await?;
-    // A quota outlives its node.
+    // A quota outlives its node, so a missing node is an error only if no quota was found.
     if directories.is_empty() && path != route.rebase.from() {
         check_exists(nodes, path).await?;
     }
@@ -296,7 +299,9 @@ impl QuotaChange<'_> {
         let directory = route.rebase.apply(path).ok_or(ErrorKind::BadPath)?;
         let is_reserved =
             directory.components().any(|name| [LIMITS_NODE, STATS_NODE].contains(&name));
-        if is_reserved || matches!(directory.components().nth(2), None | Some("zookeeper")) {
+        // The first two names are `/zookeeper/quota`.
+        let is_root_or_internal = matches!(directory.components().nth(2), None | Some("zookeeper"));
+        if is_reserved || is_root_or_internal {
             return refused("ZooKeeper allows no quota on its root or its internal nodes");
         }
         let limits = path.child(LIMITS_NODE);

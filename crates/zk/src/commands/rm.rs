@@ -57,14 +57,14 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     planner.consent.accepts_tops = args.force_top;
     let (mut targets, failures) = target::resolve_all(context, &args.nodes).await;
     failures.into_iter().for_each(|err| planner.fail(err));
-    // The number of targets below each node.
+    // Without -r: how many children of each node are deleted, too.
     let mut children: HashMap<ZkPath, i32> = HashMap::new();
     let named: HashSet<ZkPath> = targets.iter().map(|target| target.path.clone()).collect();
     let mut seen = HashSet::new();
     targets.retain(|target| {
         let mut ancestors = std::iter::successors(target.path.parent(), ZkPath::parent);
-        let is_included = args.recursive && ancestors.any(|path| named.contains(&path));
-        !is_included && seen.insert(target.path.clone())
+        let is_below_other_target = args.recursive && ancestors.any(|path| named.contains(&path));
+        !is_below_other_target && seen.insert(target.path.clone())
     });
     if !args.recursive {
         // Children must be deleted before their parents.
@@ -96,7 +96,7 @@ struct Removal<'a> {
     conn: &'a dyn Conn,
     args: &'a RmArgs,
     children: &'a HashMap<ZkPath, i32>,
-    /// Whether the only node is deleted at any version.
+    /// Whether other clients keep changing the only target, so that it is deleted at any version.
     is_busy: bool,
 }
 
@@ -128,7 +128,7 @@ impl Removal<'_> {
     async fn plan_node(&self, path: &ZkPath) -> Result<Edit, Error> {
         let blind = Edit::Blind(MultiOp::Delete { path: path.clone(), version: Version::Any });
         let node = match read_with_acl(self.conn, path).await {
-            // The permission to delete a node belongs to its parent.
+            // An unreadable node may still be deleted, because its parent's ACL decides that.
             Err(err) if err.kind() == ErrorKind::NoAuth => return Ok(blind),
             node => node?,
         };

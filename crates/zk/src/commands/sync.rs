@@ -1,4 +1,9 @@
 //! `zk sync` and `zk restore`: make a subtree match another tree.
+//!
+//! [`TreeCopy`] plans the copy. Most of this file refuses targets that are probably mistakes.
+//!
+//! A tree consists of subtrees, its *roots*. Its *top* is the only root, or else `/`. A [`Place`] has the servers of a
+//! subtree and its path there, which differs from its path in `zk` if the cell has a chroot or a `root`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -256,7 +261,8 @@ async fn apply(
     let deletes = !flags.keep && (copy.prune || copy.source.as_directory().is_none());
     if is_one_tree {
         check_top(copy.source, target, flags).await?;
-    } else if let Some(top) = paths.iter().find(|path| is_top(path) && deletes && !flags.force_top)
+    } else if let Some(top) =
+        paths.iter().find(|path| is_cell_or_above(path) && deletes && !flags.force_top)
     {
         let from = display_name(copy.source.scope().top());
         let advice =
@@ -356,7 +362,10 @@ fn top_on_servers(source: &Location) -> Option<ZkPath> {
     })
 }
 
-/// Returns the path of `source` on its servers, unless that is the saved path. The only cell in `/zk` becomes the top.
+/// Returns where `--data-dir` puts the top of `source` by default: at its path on the saved servers. Returns `None` if
+/// that is its path in the backup.
+///
+/// If no such path exists and `source` has only one place, such as one cell in `/zk`, it is narrowed to that place.
 fn default_snapshot_target(source: &mut Location) -> Result<Option<ZkPath>, Stop> {
     let places = selected_places(source);
     if let ([only], None) = (&places[..], top_on_servers(source)) {
@@ -404,6 +413,7 @@ fn check_overlap(context: &Context, source: &Location, target: &Scope) -> Result
             }
         }
     }
+    // If `inner` lies within `outer` on one server, then `alias` is the path that reaches it through `outer`.
     for ((host, server_path), paths) in &subtrees {
         let Some(inner) = paths.last() else { continue };
         for ancestor in std::iter::successors(Some(server_path.clone()), ZkPath::parent) {
@@ -510,8 +520,9 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
     };
     let from = source.scope().top();
     let to = target.scope().top();
-    let is_same_level = is_top(&from) && from.components().count() == to.components().count();
-    if is_top(&to) && !is_same_level {
+    let is_same_level =
+        is_cell_or_above(&from) && from.components().count() == to.components().count();
+    if is_cell_or_above(&to) && !is_same_level {
         return refuse(&to, &display_name(from));
     }
     let scope = compared_scope(source, target.scope());
@@ -526,6 +537,7 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
     {
         ensembles.retain(|it| !it.is_root());
     }
+    // Only a whole ensemble may replace a whole ensemble. `mounts` has the tops of cells, chroots and ensembles.
     let reserved = Reserved::find(target.conn(), &scope).await?;
     let checks = reserved.mounts.iter().map(|top| has_server_nodes(target, top));
     for (top, has_nodes) in reserved.mounts.iter().zip(join_all(checks).await) {
@@ -552,6 +564,7 @@ async fn check_cells(
     let list = ZkPath::new(Cells::PREFIX)?;
     let Some(conn) = target.conn().filter(|_| scope.contains(&list)) else { return Ok(()) };
     let cells = CellList::find(conn).await?.cells(conn).await?;
+    // It starts with all cells of the target, by their paths in the source. The loop removes those that are found.
     let mut lacking: BTreeMap<_, _> = cells
         .iter()
         .filter(|cell| scope.contains(cell))
@@ -683,7 +696,7 @@ fn check_target(text: &str) -> Result<(), Stop> {
 }
 
 /// Whether `path` is a whole ensemble, all cells, or one cell.
-fn is_top(path: &ZkPath) -> bool {
+fn is_cell_or_above(path: &ZkPath) -> bool {
     matches!(path.components().collect::<Vec<_>>()[..], [] | ["zk"] | ["zk", _])
 }
 

@@ -77,9 +77,10 @@ pub(super) async fn run(
             format!("the cell {other} has these nodes already; use it, or choose another --root");
         return Err(Error::new("", name.as_str(), ErrorKind::Config).with_detail(why).into());
     }
-    // Any other missing root may be a typo.
+    // A missing root is created only if it is `/zk/<name>`, or if the ensemble is empty. Any other may be a typo.
     let is_named_after_cell = root == top && !matches!(top_level, TopLevel::NoChroot);
-    if is_named_after_cell || cell.explain_missing_root(&top_level).is_none() {
+    let is_ensemble_empty = cell.explain_missing_root(&top_level).is_none();
+    if is_named_after_cell || is_ensemble_empty {
         tree::ensure_path(&*conn, &root).await?;
     } else if !exists(&*conn, &root).await? {
         let missing = hosts.on_servers(&root);
@@ -93,7 +94,7 @@ pub(super) async fn run(
         fs::create_dir_all(directory).map_err(|err| file_error(directory, err))?;
     }
     while_locked(&file, || {
-        // The file may have changed while the servers were asked.
+        // This repeats the check of the name, because the file may have changed while the servers were asked.
         configuration.file_for_new(&name)?;
         append(&file, &line).map_err(|err| file_error(&file, err))
     })?;
@@ -204,7 +205,7 @@ fn append(file: &Path, line: &str) -> io::Result<()> {
     };
     let written = end_with(&format!("{comma}\n  {line}\n}}\n"));
     if written.is_err() {
-        // The old end needs no new space on a full disk.
+        // The old end is restored. That needs no new space, so it works on a full disk.
         end_with(old.split_at(kept.len()).1)?;
     }
     written

@@ -151,7 +151,8 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     table_with_header(&mut context.out, header, &rows)
 }
 
-/// Checks the members of the cells that have responded.
+/// Checks the members of the cells that have responded. `states` has an entry for each of `cells`, which is `None` with
+/// `--no-connect`.
 async fn add_verdicts(
     cells: &[CellConfig],
     states: &mut [Option<Result<Probe, Error>>],

@@ -1,4 +1,7 @@
 //! `zk diff PATTERN`: compares the fields of the same nodes in several cells.
+//!
+//! A node has *drift* if a field differs between cells, or if a cell lacks the node. If most cells agree on a field,
+//! the others are *outliers*.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -82,6 +85,7 @@ impl Fleet {
         excluded: &[String],
     ) -> Result<(), Stop> {
         let conn = context.conn.clone();
+        // The scans run in rounds, each with at most `MAX_TREES_OF_SESSION` scans for the same servers.
         let mut scans_by_address = HashMap::new();
         let mut rounds: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for target in targets {
@@ -90,7 +94,7 @@ impl Fleet {
             let mut options = ScanOptions::default();
             options.excluded = location.scope().excluded.clone();
             let top = target.path.clone();
-            // Only a node that may not be read lets the scan continue.
+            // The scan continues after `NoAuth`. Any other error ends it, and so counts for the whole subtree.
             let name_subtree = move |err: Error| match err.kind() {
                 ErrorKind::NoAuth => err,
                 _ => err.at(&top),
@@ -113,7 +117,7 @@ impl Fleet {
     }
 }
 
-/// Returns the rule for the data of `node`, which is private if it is private in any cell.
+/// Returns how to mask the data of `node`, which is private if it is private in any cell.
 async fn secrets_of(conn: &dyn Conn, node: &ComparedNode<'_>, secrets: Secrets) -> Secrets {
     if secrets == Secrets::Shown {
         return secrets;
@@ -177,7 +181,8 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     let mut drifted = 0;
     let mut nodes = Vec::new();
     for node in fleet.comparison.nodes(&cells) {
-        if !is_recursive || is_one_node || !node.has_equal_data() || !node.missing.is_empty() {
+        let is_same_everywhere = node.has_equal_data() && node.missing.is_empty();
+        if !is_recursive || is_one_node || !is_same_everywhere {
             nodes.push(node);
         }
     }

@@ -181,7 +181,7 @@ fn check_several_subtrees(backup: &Location, other: &Location) -> Result<(), Sto
     Ok(())
 }
 
-/// Returns the rule for the data of `node`, whose ACL is read from `tree` if the comparison has left it out.
+/// Returns how to mask the data of `node`, whose ACL is read from `tree` if the comparison has left it out.
 async fn secrets_of(tree: &dyn Source, node: &Entry, secrets: Secrets) -> Secrets {
     if secrets != Secrets::Masked || !node.acl.is_empty() {
         return secrets.under(&node.acl);
@@ -230,7 +230,8 @@ fn print_details(
         });
         let has_secret = |entry: &Entry, text: &str| secrets.hides(entry.path.as_str(), "", text);
         if kind == "data" && (has_secret(source, &old) || has_secret(target, &new)) {
-            // The context of a line does not show its field, so it cannot be masked.
+            // A line diff cannot be masked, because a line may not show its field. So this prints the differences as a
+            // plan does.
             let path = if has_secret(source, "") { &source.path } else { &target.path };
             let lines = plans::differences(path, &source.data, &target.data, secrets);
             lines.iter().try_for_each(|line| out.line(format!("    {line}")))?;

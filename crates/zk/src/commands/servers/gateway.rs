@@ -220,7 +220,8 @@ pub(super) async fn run(
         move || info!(target: "zkcells::serve", version, ports, local_cell, "started"),
     );
     notify_systemd(ServiceState::Ready);
-    // In the background: a restart must be quick, and no client may prevent it by storing an ACL.
+    // The cells are checked in the background, and problems are only logged. A restart must be quick, and no client may
+    // prevent it by storing an ACL that fails the check.
     let mut check = std::pin::pin!(async {
         for problem in options.check().await {
             log_problem("the check found a problem", &problem);

@@ -159,6 +159,7 @@ fn exec_with_server(program: &OsString, args: &ServerCommand) -> io::Result<u8> 
     let mut command = Command::new(resolve(program));
     command.args(args.command().iter().skip(1));
     let mut lines = server.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
+    // The first line of the server ends with its address. With --control, the second ends with the control address.
     let has_control = matches!(args, ServerCommand::TestServer(args) if args.control.is_some());
     let server_names = ["ZK_SERVER", OWN_SERVER_VARIABLE];
     for (names, is_wanted) in [(&server_names[..], true), (&["ZK_CONTROL"], has_control)] {
@@ -200,6 +201,7 @@ pub(crate) async fn run(
     // Each client needs a file descriptor, and the soft limit is often 1,024. If it cannot be raised, the
     // gateway reports when it is reached.
     process::raise_max_open_files();
+    // With --server, the only cell is served as `/`.
     let root = server.as_ref().map(|_| CellName::local());
     let served = async {
         let served = match args {

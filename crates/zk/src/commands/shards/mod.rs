@@ -111,7 +111,9 @@ async fn watch(context: &mut Context, targets: &[NodeTarget]) -> Result<(), Stop
         }
         let all_failed = states.iter().all(|state| matches!(state, Some(Err(_))));
         let none_works = !states.iter().any(|state| matches!(state, Some(Ok(()))));
-        if !is_changed || (is_first && none_works && !all_failed) {
+        // The first output waits until one watch works. If all fail instead, it prints the errors and exits.
+        let awaits_first_watch = is_first && none_works && !all_failed;
+        if !is_changed || awaits_first_watch {
             continue;
         }
         context.out.clear()?;
@@ -167,9 +169,9 @@ fn generation(holders: &[&ShardContender]) -> (String, Vec<Vec<String>>) {
     let range_count = holders.iter().find_map(|one| one.of).unwrap_or(0);
     let mut rows = Vec::new();
     for index in 0..range_count {
-        let held = rows.len();
+        let rows_before = rows.len();
         rows.extend(holders.iter().filter(|one| one.index == Some(index)).map(|one| row(one)));
-        if rows.len() == held {
+        if rows.len() == rows_before {
             let number = index.to_string();
             let range = range(index, range_count);
             rows.push(vec![number, range, "-".into(), "-".into(), "free".into()]);

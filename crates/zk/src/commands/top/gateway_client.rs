@@ -29,11 +29,12 @@ pub(super) struct GatewayClient {
 impl GatewayClient {
     pub(super) fn new(url: &str, args: &TopArgs, tls: Option<Tls>) -> Result<Self, String> {
         let expected = "expected a URL without credentials, such as http://gateway.example:8080";
-        let scheme = if url.contains("://") { "" } else { "http://" };
+        let has_scheme = url.contains("://");
+        let scheme = if has_scheme { "" } else { "http://" };
         let url: Uri = [scheme, url].concat().parse().map_err(|_| expected)?;
         let authority = url.authority().filter(|it| !it.as_str().contains('@')).ok_or(expected)?;
         let (tls, default_port) = match url.scheme_str() {
-            Some("http") if !scheme.is_empty() => (None, 8080),
+            Some("http") if !has_scheme => (None, 8080),
             Some("http") => (None, 80),
             Some("https") => (Some(tls.unwrap_or_default()), 443),
             _ => return Err(expected.into()),
