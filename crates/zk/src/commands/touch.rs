@@ -54,6 +54,7 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
             }
             Found::Missing if args.only_existing => Err(Error::new("", path, ErrorKind::NoNode)),
             Found::Missing => {
+                // If another client creates the node first, its `mzxid` is above 0, so it counts as touched.
                 first_seen.insert(path.clone(), 0);
                 Ok(Some(Edit::create(path.clone(), Bytes::new(), CreateOptions::default())))
             }

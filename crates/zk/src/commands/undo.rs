@@ -1,4 +1,9 @@
 //! `zk undo` and `zk apply`: revert a change in the journal, and apply a saved plan.
+//!
+//! An undo is a change of its own, so it can be undone, too. A change is *in place* until it is rolled back.
+//!
+//! The name of a cell may lead to other servers than when the change was planned. So both subcommands first identify
+//! the tree of each cell, and then *pin* it, which keeps their writes in that tree.
 
 use std::path::Path;
 
@@ -162,7 +167,10 @@ fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = 
     std::iter::successors(change.header.undoes, undone)
 }
 
-/// Fails if the change `id` has made the copies of a move, and the delete of the originals or its redo is in place.
+/// Fails if undoing the change `id` could delete the only copy of moved nodes.
+///
+/// Such a move is two changes: the first makes the copies, and the second deletes the originals. The first must not be
+/// undone while the second is in place.
 fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
     // A repeated move has made the same copies. Its title shows that even if its first node or its address differs.
     let title = |id| journal.find(id).map(|it| it.header.title);
@@ -173,11 +181,12 @@ fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
     let is_same_move = |copy| title(copy) == title(id) || places(copy) == places(id);
     for change in journal.changes()?.take_while(|later| later.id > id) {
         let reverted: Vec<_> = reverted_changes(journal, &change).collect();
-        let first = reverted
+        // In a chain of undos, the oldest change is the delete that names its copy.
+        let copied_by = reverted
             .last()
             .map_or(change.header.copied_by, |first| journal.find(*first)?.header.copied_by);
         // After an even number of undos, the delete is in place again.
-        if first.is_some_and(is_same_move)
+        if copied_by.is_some_and(is_same_move)
             && reverted.len().is_multiple_of(2)
             && change.ending != Some(Ending::RolledBack)
         {
@@ -289,7 +298,8 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     Ok(())
 }
 
-/// See [`needs_second_round`].
+/// An undo that restores ACLs may be planned a second time, as when that makes more nodes readable. See
+/// [`needs_second_round`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Round {
     First,
@@ -317,8 +327,9 @@ async fn roll_back(
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut unreverted, unreachable, mut finished, .. } =
         original.rollout.reversal(&*conn).await;
-    if let Some(local) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
-        return Err(local.clone().into());
+    // An I/O error is a problem of this machine, not an outage that `--partial` may skip.
+    if let Some(io_error) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
+        return Err(io_error.clone().into());
     }
     if !unreachable.is_empty() && !args.partial {
         unreachable.into_iter().for_each(|err| context.print(err));
@@ -351,7 +362,8 @@ async fn roll_back(
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
         let Some(approved) = approved.await? else { return Ok(None) };
         let plan = approved.assessed.change().rollout.plan();
-        // The originals that exist are not in the plan, so its writes would not notice that they are gone.
+        // While the user reviewed the plan, another client may have deleted an original of the move. The plan has no
+        // edits for originals that existed, so only planning again shows that.
         if plan.is_move
             && approved.approval == Approval::AfterReview
             && !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan)

@@ -143,7 +143,8 @@ fn warn_if_missing(unseen: &mut Vec<ZkPath>, change: &Change) {
     }
 }
 
-/// Ends `changes` if the subtree fails before it has been read, as with wrong credentials. Later failures may pass.
+/// Ends `changes` if the subtree fails before its first read, as with wrong credentials. A later failure does not end
+/// the stream, because it may be temporary.
 fn until_rejected(changes: impl Stream<Item = Change> + Unpin) -> impl Stream<Item = Change> {
     futures::stream::unfold(Some((changes, false)), |state| async move {
         let (mut changes, was_live) = state?;

@@ -273,6 +273,7 @@ fn show_group(members: &[Holder], out: &mut Output) -> Result<(), Stop> {
     out.line(format_args!("a group with {}", counted(members.len(), "member")))?;
     let row = |Holder { path, node, who }: &Holder| {
         let id = member_id(path, &node.data);
+        // The id of a Kazoo member is its data, which is not printed twice.
         let data = who.as_deref().filter(|_| id == path.name()).unwrap_or("-");
         vec![printable(&id), since(&node.stat), session(&node.stat), data.to_owned()]
     };
