@@ -6,6 +6,9 @@
 //!
 //! The top may have a file `zknode.acls` with ACLs, and a directory `zknode.cells` with a directory for each cell that
 //! has files of its own.
+//!
+//! The *top* is the directory or file that the user has named. If it is a part of a larger tree, the directories above
+//! it are its *outer* directories, and their `zknode.acls` applies unless the top has its own.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
@@ -127,7 +130,7 @@ pub(crate) fn stated_acl(file: &Path, max_bytes: usize) -> Result<Option<Vec<Acl
 }
 
 /// Whether the tree of the ACL file `file` has the path `names`, in common or in one cell.
-fn is_beside(file: &Path, names: &[&str]) -> bool {
+fn exists_in_tree_of(file: &Path, names: &[&str]) -> bool {
     let top = file.with_file_name("");
     let cells = fs::read_dir(top.join(CELLS_DIRECTORY)).into_iter().flatten().flatten();
     let mut tops = cells.map(|cell| cell.path()).chain([top]);
@@ -213,7 +216,9 @@ impl Directory {
         for (link, rest) in links {
             // The links of a volume lead to the same names, under the same ACL file.
             let files = link.parent().and_then(volume_files);
-            if !files.is_some_and(|it| real.starts_with(&it) && it.join(ACL_FILE).exists()) {
+            let has_same_acl_file =
+                files.is_some_and(|it| real.starts_with(&it) && it.join(ACL_FILE).exists());
+            if !has_same_acl_file {
                 directory.check_link(&root, &link, &rest)?;
             }
         }
@@ -266,23 +271,25 @@ impl Directory {
             let inner = names.iter().skip(outer.len());
             let path = inner.fold(root.clone(), |path, name| path.child(name));
             let mut nodes = self.nodes.iter().chain(self.cells.values().flatten());
-            if names.iter().zip(outer).any(|(name, outer)| name != outer) {
+            let is_for_other_subtree = names.iter().zip(outer).any(|(name, outer)| name != outer);
+            if is_for_other_subtree {
                 continue;
             }
             // The top is not among the nodes if it is a FIFO or a device.
             if path == *root || nodes.any(|(node, _)| *node == path) {
                 acls.push((names.len(), (path, parse_acl(entries).map_err(failed)?)));
-            } else if prefix.is_none() || !is_beside(file, &names) {
+            } else if prefix.is_none() || !exists_in_tree_of(file, &names) {
                 return Err(failed(format!(
                     "there is no file or directory {}",
                     below.escape_debug()
                 )));
             }
         }
-        // Of two lines for one path, the later one counts.
+        // The deepest path comes first. The sort is stable, so of two lines for one path, the later one comes first.
         acls.sort_by_key(|(depth, _)| *depth);
         let mut acls: Vec<_> = acls.into_iter().rev().map(|(_, stated)| stated).collect();
-        // All lines above the top have its path now. The overridden ones must not count in a comparison.
+        // Lines for ancestors of the top were all mapped to `root`. Only the one that applies is kept, because
+        // `check_link` compares these lists.
         acls.dedup_by(|one, other| one.0 == other.0);
         Ok(acls)
     }
@@ -571,7 +578,7 @@ impl DirectoryWriter {
         }
         let is_plain = !below.contains(char::is_whitespace) && !below.starts_with(['#', '"']);
         let below = if is_plain { below } else { serde_json::Value::from(below).to_string() };
-        // It has password hashes.
+        // Only its owner may read the file, because ACLs contain password hashes.
         let mut file = top.file(ACL_FILE.as_ref(), 0o600)?.ok_or_else(in_the_way)?;
         file.seek(SeekFrom::End(0))?;
         let separator = if std::mem::take(&mut self.lacks_line_end) { "\n" } else { "" };
@@ -588,7 +595,7 @@ impl DirectoryWriter {
         }
     }
 
-    /// The user has named the top, so it may be a symbolic link.
+    /// Writes `entry` as the top. The user has named that path, so a symbolic link is followed.
     fn write_top(&self, entry: &Entry, readers: Readers) -> io::Result<Option<OpenDirectory>> {
         self.top.parent().map_or(Ok(()), fs::create_dir_all)?;
         let top = self.top.canonicalize().unwrap_or_else(|_| self.top.clone());

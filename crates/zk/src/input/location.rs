@@ -378,7 +378,7 @@ fn unsaved_ancestor(conn: &OfflineConn, path: &ZkPath) -> Option<Error> {
     Some(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
 }
 
-/// Returns the error for a request for versions that a backup does not have.
+/// Returns the error for `--versions` with a directory of files.
 pub(crate) fn no_versions() -> Stop {
     let err = Error::new("", "--versions", ErrorKind::BadArguments);
     Stop::Usage(err.with_detail("directories of files have no versions"))

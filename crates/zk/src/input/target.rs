@@ -1,6 +1,7 @@
 //! Expands the PATH arguments of `zk`, which may contain wildcards, into one `NodeTarget` per node.
 //!
-//! A path that is spelled out, also in braces, is handled or reported. Only `*`, `?` and `[…]` may match nothing.
+//! A path that is spelled out must exist, so `/app/{a,b}` reports a missing `/app/b`. Only `*`, `?` and `[…]` skip
+//! missing nodes.
 
 use std::collections::HashSet;
 
@@ -182,7 +183,8 @@ pub(crate) async fn resolve_with(
 
 /// Returns the paths that `pattern` spells out, and that its search has neither `found` nor `failed` to check.
 ///
-/// If every path needs a wildcard, it prints the names in braces for which nothing matches.
+/// A pattern such as `/zk/*/{a,b}` spells out no whole path. If it has matches, a warning is printed for each of its
+/// names that is in none of them.
 pub(crate) fn missing_names(pattern: &Pattern, found: &[ZkPath], failed: &[Failed]) -> Vec<ZkPath> {
     let mut named = pattern.named_below(ZkPath::root());
     if named.is_empty() {
