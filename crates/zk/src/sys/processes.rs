@@ -7,7 +7,19 @@
 //! was in the previous listing.
 //!
 //! A signal is not forwarded to a process that got it from its sender, because a second one would kill its cleanup.
-//! Witnesses show who got it. Without their report, as on a system without a shell, the signal is forwarded.
+//! Two idle child processes, each a [`Witness`], show who got it: one is in the process group in which the command
+//! starts (the *shared group*), and the other in a separate group.
+//!
+//! | the signal came from | witnesses that got it | processes that have it already |
+//! |---|---|---|
+//! | the keyboard | not consulted | the shared group |
+//! | another process | both | all |
+//! | another process | only the one in the shared group | the shared group |
+//! | another process | neither, or there is no shell to run them | none |
+//! | `zk` itself | not consulted | none |
+//!
+//! An *orphan* is a descendant of the command whose parent has exited. A *request to stop* is a signal that is meant to
+//! end the whole job, so its [`Reach`] is more than the command.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -39,12 +51,14 @@ pub(crate) struct Processes {
     found: Vec<Process>,
     /// Whether the last attempt to list has failed, as `ps` does at the limit of processes.
     is_listing_stale: bool,
+    /// Whether the kernel still knew a child of this process at the last `reap`.
     has_children: bool,
     had_orphans: bool,
     has_stopped_orphan: bool,
     /// A request to stop that went to all processes at once.
     stop_for_all: Option<signals::Signal>,
     tracks_stop_for_all: bool,
+    /// Receives SIGCHLD.
     exits: unix::Signal,
     witnesses: Vec<Witness>,
     pending: Vec<PendingSignal>,
@@ -122,7 +136,7 @@ impl Processes {
     /// A new group is not enough: the command's exit could then orphan the old group, to which the kernel sends HUP if
     /// one of its members is stopped.
     pub(crate) fn detach(&mut self) {
-        // Fails for the leader of a group, as which a supervisor starts on macOS.
+        // `setsid` fails for the leader of a process group, which a supervisor can be on macOS.
         if setsid().is_err() {
             self.own_group = getpid();
         }
@@ -242,7 +256,9 @@ impl Processes {
             let next = self.pending.remove(index);
             // Requests to stop are merged, because `timeout` sends two to `zk`.
             self.pending.retain(|it| {
-                it.signal != next.signal || it.reach == Reach::Command || it.reach > next.reach
+                let is_request_to_stop = it.reach != Reach::Command;
+                let is_covered_by_next = it.signal == next.signal && it.reach <= next.reach;
+                !(is_request_to_stop && is_covered_by_next)
             });
             let all = self.list();
             let targets = if next.reach == Reach::Command { self.running_command() } else { all };
@@ -258,6 +274,7 @@ impl Processes {
                     let _ = kill_process(pid, next.signal.into());
                     self.has_stopped_orphan |= orphans.contains(&pid);
                 }
+                // A suspended process handles a signal only after it is continued.
                 let _ = kill_process(pid, Signal::CONT);
             }
             if next.signal == signals::Signal::Terminate {
@@ -283,6 +300,8 @@ impl Processes {
         let is_for_group = pending.source == SignalSource::Keyboard || was_seen(Group::Shared);
         let mut reached = pending.reached.clone();
         for process in &self.found {
+            // The child of a process that has got the signal may be doing its cleanup, unless it was already running in
+            // another group when the signal arrived.
             let is_cleanup = !pending.outsiders.contains(&process.pid)
                 && process.parent.is_some_and(|it| reached.contains(&it));
             let is_addressed = process.group == self.shared_group || was_seen(Group::Separate);
@@ -332,6 +351,7 @@ impl Processes {
             .into_iter()
             .partition(|it| it.parent == Some(own) || (!ADOPTS_ORPHANS && is_orphan(it)));
         let mut pids = Vec::new();
+        // This is a breadth-first search, whose queue is the part of `found` that is not in `pids` yet.
         while let Some(parent) = found.get(pids.len()).map(|it| it.pid) {
             pids.push(parent);
             found.extend(rest.extract_if(.., |it| it.parent == Some(parent)));

@@ -54,7 +54,10 @@ pub(crate) enum SignalSource {
 }
 
 impl SignalSource {
-    /// Returns how long a signal is held back, because `timeout` and systemd signal first `zk` and then the job.
+    /// Returns how long `zk` waits before it forwards a signal.
+    ///
+    /// `timeout` and systemd signal first `zk` and then the job. After the wait, `zk` can see that, and does not send
+    /// the signal a second time.
     pub(crate) fn delay(self) -> Duration {
         if self == SignalSource::Process { Duration::from_millis(200) } else { Duration::ZERO }
     }
