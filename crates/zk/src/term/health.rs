@@ -85,16 +85,16 @@ pub(crate) fn by_reason(unchecked: &[Unchecked]) -> Vec<(String, String)> {
     groups.into_iter().map(|(checks, reason)| (named(checks), printable(reason))).collect()
 }
 
-/// Prints what was not checked. Cells with the same gap share a line.
+/// Prints what was not checked. Cells share a line if the same checks were skipped for the same reason.
 pub(crate) fn print_unchecked(out: &mut Output, reports: &[&Report]) -> Result<(), Stop> {
     const MAX_NAMED: usize = 5;
-    let mut gaps = BTreeMap::<(String, String), Vec<String>>::new();
+    let mut cells_by_omission = BTreeMap::<(String, String), Vec<String>>::new();
     for report in reports {
-        for gap in by_reason(&report.unchecked()) {
-            gaps.entry(gap).or_default().push(printable(&report.cell));
+        for omission in by_reason(&report.unchecked()) {
+            cells_by_omission.entry(omission).or_default().push(printable(&report.cell));
         }
     }
-    for ((checks, reason), cells) in gaps {
+    for ((checks, reason), cells) in cells_by_omission {
         let place = match cells.len() {
             _ if reports.len() == 1 => String::new(),
             count if count > MAX_NAMED => format!(" in {count} cells"),

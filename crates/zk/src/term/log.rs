@@ -133,6 +133,7 @@ fn has_field(metadata: &Metadata<'_>, name: &str) -> bool {
     metadata.fields().field(name).is_some()
 }
 
+/// Whether an event has the fields that [`DefaultEvents::Early`] selects.
 fn is_early(metadata: &Metadata<'_>) -> bool {
     has_field(metadata, "advice") || has_field(metadata, "warning")
 }

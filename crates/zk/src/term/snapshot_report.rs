@@ -38,9 +38,8 @@ pub(crate) async fn run(
     let written = archive::write_snapshot(source, data_dir, options, |entry| match entry {
         Ok(entry) => {
             progress.add(1);
-            if entry.path.components().nth(2).is_none()
-                || source.scope().roots.contains(&entry.path)
-            {
+            let is_cell_or_above = entry.path.components().nth(2).is_none();
+            if is_cell_or_above || source.scope().roots.contains(&entry.path) {
                 cells.extend(Cells::cell_of(&entry.path).ok().map(|cell| cell.to_string()));
             }
         }
