@@ -53,7 +53,7 @@ pub(super) struct RunMode {
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) conn: Arc<dyn Conn>,
-    /// The same connection.
+    /// `conn` with its concrete type.
     fan_out: Arc<FanOut>,
     /// The tree of `--offline`, which `conn` serves.
     pub(super) offline: Option<OfflineConn>,
@@ -353,7 +353,10 @@ impl Context {
         if self.tally.has_bad_pattern { USAGE } else { code }
     }
 
-    /// Prints the error that has stopped the subcommand, unless it is a silent skip. Returns the exit code.
+    /// Prints the error that has stopped the subcommand, and returns the exit code.
+    ///
+    /// A wait that other clients have held up gives `NOT_ACQUIRED`, or silently `conflict_exit_code` if that is set. If
+    /// its cell turns out to be down, it gives `FAILED`, like all other errors.
     async fn report_failure(&self, err: Error) -> u8 {
         let was_held_up = self.waits
             && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists)
@@ -371,7 +374,8 @@ impl Context {
         }
         self.print(err.clone());
         let Some(outage) = outage else { return NOT_ACQUIRED };
-        if err.detail().is_none() || err.detail() != outage.detail() {
+        let has_printed_reason = err.detail().is_some() && err.detail() == outage.detail();
+        if !has_printed_reason {
             self.print(outage);
         }
         FAILED

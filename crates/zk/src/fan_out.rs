@@ -30,11 +30,14 @@ pub(crate) struct FanOut {
     cells: Mutex<HashMap<CellName, SilentCell>>,
 }
 
+/// The state of a cell that has not responded yet. Once a probe gets a response, the cell is forgotten.
 enum SilentCell {
+    /// A pattern covers the cell, but no probe has been sent.
     Expected,
-    /// With the deadline of the probe.
+    /// A probe is in flight. Reads share its deadline.
     Probed(Probe, Instant),
-    /// With the next probe, through which a subcommand that keeps running notices the recovery.
+    /// The last probe has failed, so requests fail at once. They start another probe, through which a subcommand that
+    /// keeps running notices the recovery.
     Down(Failure, Option<Probe>),
 }
 

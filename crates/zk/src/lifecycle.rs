@@ -86,7 +86,7 @@ fn default_events(args: &Args) -> DefaultEvents {
         // It causes outages on purpose, and reports them itself.
         Subcommand::Member(_) => DefaultEvents::Off,
         Subcommand::Watch(_) => DefaultEvents::Warnings,
-        // A worker reports the items that it sets aside in this way.
+        // A worker logs such a warning for each item that it sets aside.
         Subcommand::Queue(queue) if queue.is_worker() => DefaultEvents::Early,
         _ if args.run_mode().give_up_after.is_none() => DefaultEvents::Early,
         _ => DefaultEvents::Off,
@@ -119,7 +119,7 @@ fn open_offline(args: &mut Args) -> Result<Option<OfflineConn>, Error> {
 }
 
 async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
-    // Before signals are handled, so that they end a long read.
+    // This comes before the signal handlers, so that a signal still kills the process during a long read.
     let offline = open_offline(&mut args)?;
     let mut signals = Signals::new().map_err(start_error)?;
     let mode = args.run_mode();
@@ -140,7 +140,7 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     };
     let owner = SignalOwner::default();
     let mut context = Context::new(conn.clone(), cells, timeout, owner.clone(), mode);
-    // A backup reports that itself.
+    // `zk backup` reports an inconsistent source itself.
     let is_backup = matches!(args.subcommand, Subcommand::Backup(_));
     let consistency = offline.as_ref().filter(|_| !is_backup).map(Source::consistency);
     context.offline = offline;
@@ -185,8 +185,10 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
             (signals::exit_code(signal), timeout.min(CLOSE_TIMEOUT_ON_ABORT))
         }
     };
-    // Forgets signals that the subcommand has handled.
-    let fresh = if owner.claim(SignalHandler::Process) { None } else { Signals::new().ok() };
+    // If the subcommand has handled signals, they are still queued in `signals`, and would interrupt the closing of the
+    // sessions. A new listener starts without them.
+    let is_owned_by_subcommand = !owner.claim(SignalHandler::Process);
+    let fresh = if is_owned_by_subcommand { Signals::new().ok() } else { None };
     let mut signals = fresh.unwrap_or(signals);
     let extra_conns = std::mem::take(&mut *extra_conns.lock());
     let closed = futures::future::join_all(extra_conns.values().chain([&conn]).map(Conn::close));

@@ -206,22 +206,25 @@ fn without_short_verbose(subcommand: Command) -> Command {
 fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
     remove_hidden_suggestions(&mut err, words);
     let text = |kind| err.get(kind).map(ToString::to_string).unwrap_or_default();
+    // The usage line in the error shows which subcommand clap was parsing.
     let usage = text(ContextKind::Usage);
     let is_top_level = usage.contains(&format!("{} [OPTIONS]", program()));
     let typed_flag = text(ContextKind::InvalidArg);
-    let typed = text(ContextKind::InvalidSubcommand).to_lowercase();
+    let typed_subcommand = text(ContextKind::InvalidSubcommand).to_lowercase();
     let zk = program();
-    let tip = if matches!(&*typed, "serve" | "server") {
+    let subcommand_tip = if matches!(&*typed_subcommand, "serve" | "server") {
         Some(format!("use '{zk} gateway', '{zk} ui' or '{zk} test-server'"))
     } else {
-        let foreign = FOREIGN_COMMANDS.iter().find(|(subcommand, _)| *subcommand == typed);
+        let foreign =
+            FOREIGN_COMMANDS.iter().find(|(subcommand, _)| *subcommand == typed_subcommand);
         foreign.map(|(_, ours)| format!("use '{zk} {ours}'"))
     };
     let foreign_flag = FOREIGN_FLAGS.iter().find(|(subcommand, flag, _)| {
-        (*flag == typed_flag || *flag == typed) && usage.contains(&format!("{zk} {subcommand} "))
+        (*flag == typed_flag || *flag == typed_subcommand)
+            && usage.contains(&format!("{zk} {subcommand} "))
     });
     let flag_tip = foreign_flag.map(|(.., ours)| format!("use '{zk} {ours}'"));
-    if let Some(tip) = tip.filter(|_| is_top_level).or(flag_tip) {
+    if let Some(tip) = subcommand_tip.filter(|_| is_top_level).or(flag_tip) {
         err.remove(ContextKind::SuggestedSubcommand);
         err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }

@@ -1,4 +1,6 @@
 //! `ReadPortAdvice`: names the cell port to use when a gateway's read port rejects a write.
+//!
+//! The *read port* of a gateway serves all cells, but rejects writes. A *cell port* serves one cell, and accepts them.
 
 use std::fmt;
 use std::sync::Arc;
