@@ -67,7 +67,8 @@ impl FileEntries {
 
     /// Adds the keys of `later`. Every override goes through here. The error is one line of text.
     ///
-    /// A cell that is replaced loses its read server, which reads the old ensemble. It must not lose its security.
+    /// A cell that is replaced loses its read server, because that reads the old ensemble. It is an error if the
+    /// replacement drops a setting such as TLS: see [`lost_setting`].
     pub(super) fn extend(&mut self, later: FileEntries) -> Result<(), String> {
         for (key, new) in &later.cells {
             let is_new = !self.cells.contains_key(key);
@@ -196,7 +197,7 @@ pub(super) fn check_global_keys<'a>(
     }
 }
 
-/// Whether the key `one` is used in place of the key `other`.
+/// Whether the key `one` is used in place of the key `other`. `global` hides each `<cell>-global`.
 fn hides(one: &str, other: &str) -> bool {
     one == other || (one == "global" && other.ends_with("-global"))
 }

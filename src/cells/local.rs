@@ -84,7 +84,7 @@ fn parse(name: &str) -> Result<CellName, String> {
 
 /// Returns the cell of a host name. Only the part before the first dot counts, in lower case.
 ///
-/// The longest configured cell wins that the name starts with, unless it ends inside a word or a number. Otherwise
+/// The result is the longest configured cell that the name starts with, in whole words and numbers. Without one,
 /// the guess is the part before the first `-`, or else the leading letters, as in Vitess.
 fn cell_of_host(host: &str, is_configured: impl Fn(&str) -> bool) -> Result<CellName> {
     let lower = host.to_lowercase();

@@ -205,7 +205,8 @@ impl Cells {
     /// `Config` if a file cannot be read, is invalid, or no longer exists.
     pub fn reload(&self) -> Result<Cells> {
         let next = self.0.settings.clone().build_with(self.0.embedded.clone())?;
-        // A default file is optional, but one that is being replaced must not take its cells and their locks along.
+        // A default file is optional, but it may be missing only for a moment while it is replaced. Accepting that
+        // would remove its cells, and so release their locks.
         for file in &self.0.files {
             if next.0.stamps.contains_key(file) && !next.0.files.contains(file) {
                 let why =
