@@ -7,6 +7,9 @@
 //! Correctness does not depend on which entries `moka` keeps. Each entry has the [stamp](stamps) that its
 //! path had before the read, and is valid only while that stamp is current. So a late reply cannot hide a
 //! change.
+//!
+//! A [`Ticket`] holds that stamp, and also becomes invalid when the watch may have missed events. A [`WatchedSubtree`]
+//! is what one watch covers: a cell, or a whole ensemble.
 
 mod entry;
 mod options;
@@ -308,15 +311,13 @@ impl ReplySource {
 
 impl CacheState {
     fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
-        let kind = match &request.op {
+        let cacheable_kind = match &request.op {
             // A read for a specific session must reach that session.
             _ if request.session.is_some() && !request.op.is_write() => None,
-            // Only the inner connection can report the route.
-            _ if request.provenance.is_some()
-                || (request.pin.is_some() && !matches!(request.op, Op::Sync)) =>
-            {
-                None
-            }
+            // Only the inner connection knows to which cell and root a request is routed.
+            _ if request.provenance.is_some() => None,
+            // The same holds for a pinned request, but a sync must still invalidate entries.
+            _ if request.pin.is_some() && !matches!(request.op, Op::Sync) => None,
             Op::Get(LeaveWatch::No) => Some(ReadKind::Node),
             Op::Exists(LeaveWatch::No) => Some(ReadKind::Stat),
             Op::Children(LeaveWatch::No) => Some(ReadKind::Children),
@@ -326,7 +327,7 @@ impl CacheState {
             Op::Sync => return self.sync(request),
             _ => None,
         };
-        let Some(kind) = kind else {
+        let Some(kind) = cacheable_kind else {
             return if request.op.is_write() {
                 self.write(request)
             } else {
@@ -447,7 +448,8 @@ impl CacheState {
             let stored = ticket.clone();
             let sent = Moment::now();
             let read = self.conn.call(request.clone());
-            // If that call panicked, an earlier guard would deadlock on `fills`.
+            // The guard locks `fills` when it is dropped. It is created after the call, so that a panic in the call
+            // cannot deadlock.
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             // The read of a scan waits behind that scan and can outlast its deadline, so no other read may join it.

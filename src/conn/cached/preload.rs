@@ -37,7 +37,7 @@ async fn keep_loaded(cache: Weak<CacheState>, path: ZkPath) {
         live.preload(path.clone()).await;
         drop(live);
         tokio::select! {
-            // An unknown cell may report this again at once.
+            // The pause avoids a busy loop, because each failed attempt to watch an unknown cell counts as a gap.
             () = missed => sleep(MIN_INTERVAL).await,
             () = sleep(interval) => {}
         }
@@ -53,6 +53,7 @@ impl CacheState {
             let mut parents = Vec::new();
             for paths in level.chunks(MAX_NODES_PER_REQUEST) {
                 let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
+                // The operation is a placeholder, which `read_many` replaces.
                 let request = Request::new(Op::Session, paths[0].clone()).in_scan();
                 // After an error, the next round reads them.
                 let Ok(Reply::Many(found)) = self.read_many(&request, reads, max_age).await else {

@@ -2,6 +2,9 @@
 //!
 //! `Subtrees` owns the watches. The cache takes a `Ticket` before each read and stores it with the reply. The
 //! ticket becomes invalid when the path changes or the watch may have missed events.
+//!
+//! A [`Period`] is an interval in which a watch has missed no event. Each gap starts a new period, which invalidates
+//! all earlier tickets of that subtree.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -246,7 +249,8 @@ impl WatchConsumer for Invalidator<'_> {
         self.subtree.set_status(WatchStatus::Unwatched);
         // `moka` frees expired entries only when it is used, which a removed cell no longer is.
         self.subtree.entries.run_pending_tasks();
-        let last_status = match err.as_ref().map(Error::kind) {
+        let final_status = match err.as_ref().map(Error::kind) {
+            // A connection that routes by cell has no cell for `/`.
             Some(ErrorKind::UnknownCell) if self.root.is_root() => WatchStatus::HasCells,
             Some(ErrorKind::Unsupported | ErrorKind::Closed) => WatchStatus::Unwatchable,
             Some(ErrorKind::UnknownCell)
@@ -256,7 +260,7 @@ impl WatchConsumer for Invalidator<'_> {
             }
             _ => return Rewatch::AfterBackoff,
         };
-        self.subtree.set_status(last_status);
+        self.subtree.set_status(final_status);
         Rewatch::Never
     }
 }
@@ -304,7 +308,8 @@ impl SubtreeTable {
                     _ => Affected::NodeAndParent,
                 };
                 watched.invalidate(watched.relative(event.path.as_str()), affected);
-                // No `contain`: `deliver_to` turns a panic into a gap, so the listener learns that it missed a change.
+                // Unlike in the other calls of the listener, a panic is not caught here. `deliver_to` turns it into a
+                // gap, so the listener learns that it has missed a change.
                 (table.listener)(Notification::Changed(&event));
             }
             _ => {
