@@ -13,6 +13,22 @@
 //!
 //! The last two rules would fail idempotent writes, so the later write waits for their results instead (`waits_for`).
 //! A release also waits for reorderable writes, which no later write stops.
+//!
+//! # Terms
+//!
+//! - An *ordered* write has a `Request::turn`, which is its position among the writes of its cell. It fails after a
+//!   lost write of its task. A *reorderable* request is exempt from its task's order.
+//! - A call is *overtaken* if a later write forbids sending it again, as in the last two rules.
+//! - A call is *withdrawn* if no caller waits for its reply any more.
+//!
+//! # The state of a write
+//!
+//! | after | `is_attempt_unresolved` | `may_be_applied` |
+//! |---|---|---|
+//! | `new` | false | false |
+//! | `sending` | true | unchanged |
+//! | `had_no_effect`, or `resolved` as `NotApplied` | false | unchanged |
+//! | `resolved` as `Repeatable` | false | true from then on |
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -39,7 +55,7 @@ const MAX_LARGE_RESENDS: usize = 2;
 pub(crate) struct Job<S = ()> {
     pub(crate) request: Arc<Request>,
     pub(crate) state: S,
-    /// The bound of `SeenZxids` when the request was sent.
+    /// A zxid from before the request was sent, from `SeenZxids`. If the write is applied, it gets a higher one.
     pub(crate) zxid_before: i64,
     /// Set when the reply to a write is lost.
     pub(crate) issuer: IssuingSession,
@@ -58,7 +74,9 @@ pub(crate) struct Job<S = ()> {
     /// The session in which this write was sent.
     sent_in: Option<i64>,
     /// Whether the last attempt of this write is not known to have failed.
-    is_in_doubt: bool,
+    is_attempt_unresolved: bool,
+    /// Whether this is any kind of release. `request.is_release` is narrower: it covers the node of a guard, but not
+    /// the other ephemeral nodes that `detect_release` finds.
     is_release: bool,
 }
 
@@ -81,7 +99,7 @@ impl<S: Default> Job<S> {
             breaks: 0,
             is_overtaken: false,
             sent_in: None,
-            is_in_doubt: false,
+            is_attempt_unresolved: false,
         };
         (job, pending)
     }
@@ -139,7 +157,8 @@ impl<S> Job<S> {
 
     /// Whether this call must wait for the result of an `earlier` call in flight, which may have to be resent.
     pub(crate) fn waits_for(&self, earlier: &Self) -> bool {
-        // Releases of one kind do not wait for each other, or a session could send only one per round trip.
+        // A plain delete of an ephemeral node does not wait for an earlier release, or a session could send only one
+        // per round trip. For the same reason, `delays_releases` is false for the release of a guard.
         let are_peers = earlier.is_release && !self.request.is_release;
         let waits = hinders_repetition(&earlier.request, &self.request)
             || (self.is_release && !are_peers && earlier.delays_releases());
@@ -170,17 +189,17 @@ impl<S> Job<S> {
 
     /// Notes that the request is about to be sent in `session`.
     pub(crate) fn sending(&mut self, session: i64) {
-        debug_assert!(!self.is_in_doubt, "a lost write is resent without its check");
+        debug_assert!(!self.is_attempt_unresolved, "a lost write is resent without its check");
         debug_assert!(self.sent_in.is_none_or(|it| it == session), "a write changes its session");
         if self.request.op.is_write() && !self.request.only_checks() {
             self.sent_in = Some(session);
-            self.is_in_doubt = true;
+            self.is_attempt_unresolved = true;
         }
     }
 
     /// Notes that the server has replied without changing anything, and that the request will be sent again.
     pub(crate) fn had_no_effect(&mut self) {
-        self.is_in_doubt = false;
+        self.is_attempt_unresolved = false;
         self.is_overtaken = false;
     }
 
@@ -222,7 +241,8 @@ impl<S> Job<S> {
         S: 'a,
     {
         self.breaks += usize::from(self.request.wire_size() > LARGE_REQUEST_BYTES);
-        // A write that conflicts with an idempotent write has waited for its result.
+        // Earlier idempotent writes are not marked as overtaken: if this write conflicted with one, it has waited for
+        // that result before it was sent.
         let earlier = earlier.filter(|job| !job.request.may_repeat());
         let broke = "the connection broke";
         match outcome {
@@ -247,11 +267,11 @@ impl<S> Job<S> {
     /// Returns this write for another attempt, unless its caller is gone or no attempts remain.
     fn for_next_attempt(mut self) -> Option<Self> {
         if self.is_withdrawn() {
-            // This stops the writes behind it.
+            // No caller sees this error, but it makes the later writes of the task fail.
             self.fail_without_reply("the connection broke");
             return None;
         }
-        self.is_in_doubt = false;
+        self.is_attempt_unresolved = false;
         if self.breaks > MAX_LARGE_RESENDS {
             self.fail(ErrorKind::NotSent, "the connection broke at each attempt");
             return None;
@@ -358,7 +378,7 @@ impl<S> Job<S> {
     pub(crate) fn keep_if_needed(&mut self) -> bool {
         let is_needed = !self.is_withdrawn() || self.outlives_caller();
         if !is_needed {
-            // This stops the writes behind it.
+            // No caller sees this error, but it makes the later writes of the task fail.
             self.fail_without_reply("the connection broke");
         }
         is_needed
@@ -369,7 +389,7 @@ impl<S> Drop for Job<S> {
     /// Without a reply, the caller gets `Closed`, which would claim that a sent write was not applied.
     fn drop(&mut self) {
         // This may run during a panic, so it calls no metrics recorder.
-        if (self.is_in_doubt || self.may_be_applied)
+        if (self.is_attempt_unresolved || self.may_be_applied)
             && let Some(responder) = self.responder.take()
         {
             self.request.report_failure(ErrorKind::OutcomeUnknown);

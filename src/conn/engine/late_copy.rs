@@ -15,6 +15,9 @@
 //! | otherwise | possible |
 //!
 //! A gateway does not show what its servers are, so the second and the fifth row do not apply there.
+//!
+//! A *late copy* is such a forwarded write. A *local session* is known only to its own server, until its first
+//! ephemeral node *upgrades* it to a session that the whole ensemble knows.
 
 use crate::conn::options::SessionOptions;
 use crate::model::{Op, Request};

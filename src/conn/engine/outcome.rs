@@ -9,6 +9,9 @@
 //!
 //! The checks compare zxids with `zxid_before`, the highest zxid seen when the write was sent. A node whose
 //! `mzxid` is not higher was not set by the write. A parent whose `pzxid` is not higher got no child from it.
+//!
+//! A *late copy* is the first attempt of a write, which a follower may still forward after the check. The *id* of a
+//! create is a unique text in the node's name or data, by which its creator recognizes the node.
 
 use super::late_copy::{IssuingSession, LateCopy};
 use super::node_batch::NodeBatch;
@@ -66,16 +69,20 @@ pub(crate) async fn resolve(
     if has_session_ended || !matches!(request.op, Op::Create { .. } | Op::Delete { .. }) {
         return Ok(WriteOutcome::Repeatable);
     }
-    // A second create or delete would be rejected, so its result counts, whichever client has caused it.
+    // A second create or delete would be rejected. So the write counts as applied if the node is as it should be, even
+    // if another client has caused that.
     if matches!(request.op, Op::Delete { .. }) {
         return resolve_idempotent_delete(conn, &request.path, issuer, zxid_before).await;
     }
+    let has_expected_owner = |stat: &Stat, options: &CreateOptions| {
+        let owner = stat.is_ephemeral().then_some(stat.ephemeral_owner);
+        owner == options.mode.is_ephemeral().then_some(issuer.session)
+    };
     Ok(match (&request.op, conn.get_opt(&request.path).await) {
         (Op::Create { data, options }, Ok(Some(node)))
             if node.data == *data
                 && node.stat.czxid > zxid_before
-                && node.stat.is_ephemeral().then_some(node.stat.ephemeral_owner)
-                    == options.mode.is_ephemeral().then_some(issuer.session) =>
+                && has_expected_owner(&node.stat, options) =>
         {
             let stat = at_creation(&node.stat, data);
             WriteOutcome::Applied(Reply::Created(request.path.clone(), stat))
@@ -121,7 +128,8 @@ async fn resolve_by_evidence(
     if request.only_checks() {
         return Ok(WriteOutcome::NotApplied);
     }
-    // This is read first, because the late copy can arrive between two reads.
+    // The version is read before the outcome. In the other order, a late copy that arrives between the two reads would
+    // look like a write that was not applied and no longer can be.
     let guard = match late_copy {
         LateCopy::Impossible => return resolve_so_far(conn, request, zxid_before).await,
         LateCopy::Possible => version_guard(conn, request).await?,
@@ -229,7 +237,7 @@ impl Resolver<'_> {
             match op {
                 MultiOp::Create { path, options, .. } if options.mode.is_sequential() => {
                     paths.push(parent_of(path));
-                    // The check of this operation reports an error.
+                    // An error is ignored here, because the check of this operation gets it again.
                     if has_id_in_name(path, options) {
                         paths.extend(self.candidates(path).await.unwrap_or_default());
                     }

@@ -1,6 +1,13 @@
 //! `OwnedNode`: a handle that deletes its node when dropped. Recipes use it to clean up their nodes.
 //!
 //! The deletion continues in the background until the node is gone or its session has ended.
+//!
+//! | how the ownership ends | what happens to the node |
+//! |---|---|
+//! | `delete`, or drop | It is deleted. If its name may have been reused, a read identifies it first. |
+//! | `confirm_gone` | It is believed to be gone, and is deleted only if a read still finds it. |
+//! | `disown` | It stays. |
+//! | `take` | Another `OwnedNode` owns it. |
 
 use std::fmt;
 use std::pin::Pin;
@@ -311,6 +318,8 @@ fn owner_only_stat(session: i64) -> Stat {
 impl Owned {
     /// Queues the first request.
     fn start_deletion(mut self) -> BoxFuture<'static, Removed> {
+        // A persistent node survives its session. So when this deletion ends, it drops a second owner without a
+        // session, which deletes the node if it still exists.
         if let Some(conn) = self.unbound_conn.take() {
             let leftover = OwnedNode::from_parts(conn, None, &self.path, &self.stat);
             self._cleanup = Some(Box::new(leftover));
@@ -318,7 +327,8 @@ impl Owned {
         let is_connected = |session: &Session| session.state() == SessionState::Connected;
         // An expired lease no longer reports the deletion of its node.
         let is_unproven = self.lease.as_ref().and_then(Lease::loss) == Some(Loss::Unproven);
-        // Then, and without a `czxid` or a connection, the node is read first: another client may have reused its name.
+        // Another client may have reused the name. So the node is read before it is deleted, unless its lease has not
+        // expired, its `czxid` is known, and its session is connected.
         let may_skip_read =
             !is_unproven && self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
         let pending_delete = may_skip_read.then(|| self.send_delete());

@@ -1,10 +1,17 @@
 //! `UnsentCalls`: the bounded queue in which calls wait for a session.
 //!
-//! Single calls leave in the order in which they were queued. The exception is a write that needs the result of an earlier
-//! call, which blocks only the later calls of its own task. So the first call of each task stands in a `Line`, as does a
-//! write that may overtake its task's releases.
+//! A call is either a *bulk read* or a *single* call, which is any other: see [`Scheduling`]. A *release* deletes the
+//! node of a guard, or another ephemeral node of the session: see [`super::job`].
 //!
-//! Bulk reads have their own lines. They wait for the earlier single calls of their task, but block no single call.
+//! Single calls leave in the order in which they were queued. The exception is a write that needs the result of an
+//! earlier call, which blocks only the later calls of its own task. Bulk reads wait for the earlier single calls of
+//! their task, but block no single call.
+//!
+//! Two indexes find the next call without a scan:
+//!
+//! - A `Sequence` has the calls of one task with one `Scheduling`. Its *heads* wait for no other call in it. They are
+//!   its first call, and a write that may overtake the releases before it.
+//! - A [`Line`] has the heads of one kind, from all sequences.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -26,13 +33,15 @@ pub(crate) fn queue_is_full(request: &Request) -> Error {
     request.error(ErrorKind::NotSent).with_detail(why)
 }
 
-/// Calls that wait for the same thing.
+/// A kind of call. Each kind queues separately, because it waits for something else than the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     /// Single calls other than releases.
     Single,
     Release,
+    /// Bulk reads that do not queue behind scans, such as the update of a view.
     Short,
+    /// All other bulk reads.
     Scan,
 }
 
@@ -185,17 +194,19 @@ impl<S: Default> UnsentCalls<S> {
         let is_ready = |&position: &u64| {
             let Some(call) = self.get(position) else { return false };
             if !call.request.op.is_write() {
-                // Such a release lists the nodes of a closed cell, whose watches and leases end with it.
+                // A read is ready, unless it is marked as a release. That read lists the nodes of a closed cell, whose
+                // watches and leases end with it, so all earlier calls go first.
                 return !call.is_release() || self.is_front(position);
             }
-            let is_early =
+            let would_overtake_write =
                 call.is_release() && self.writes.first().is_some_and(|first| *first < position);
-            !is_early && !waits(position, call)
+            !would_overtake_write && !waits(position, call)
         };
         let releases = &self.lines[Line::Release as usize];
-        // The releases of guards wait for other releases, which therefore must not queue behind them.
-        let without_guard = self.writes.first().filter(|first| releases.contains(*first));
-        let release = releases.first().into_iter().chain(without_guard).copied().find(is_ready);
+        // The release of a guard waits for earlier plain deletes of ephemeral nodes, which are in both `writes` and
+        // `releases`. Such a delete must not queue behind a guard's release, so it is a candidate, too.
+        let plain_delete = self.writes.first().filter(|first| releases.contains(*first));
+        let release = releases.first().into_iter().chain(plain_delete).copied().find(is_ready);
         let other = self.lines[Line::Single as usize].iter().copied().find(is_ready);
         release.into_iter().chain(other).min()
     }
