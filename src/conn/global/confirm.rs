@@ -1,6 +1,7 @@
 //! How a `GlobalConn` learns that a copy has its writes.
 //!
-//! A position cannot show that, because deletes and ACL changes return no zxid. So it sends the mirror a request:
+//! Comparing zxids cannot show that, because deletes and ACL changes return none. So it sends the mirror a *request*,
+//! which is an ephemeral node on the copy's ensemble:
 //!
 //! ```text
 //! GlobalConn   create wait/<id> with the paths ─▶ watch it ───────────────────▶ deleted: check the session
@@ -9,6 +10,9 @@
 //!
 //! Only the mirror may delete a request. So that none pile up while it is stuck, a connection has at most one on each
 //! copy, and the writes that wait meanwhile share the next.
+//!
+//! If the mirror has *skipped* a path, because it excludes or cannot copy the node, it sets the data of the request. A
+//! running mirror holds the copy's *lock* node, so a missing lock means that no reply will come.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -57,7 +61,7 @@ struct WriteQueue {
     last_request: Option<ZkPath>,
     /// Why the last request could not be made.
     problem: Option<String>,
-    /// The first and the last of the latest checks that have found no lock.
+    /// When the mirror's lock was first and last found missing, in the current series of such checks.
     unlocked: Option<(Moment, Moment)>,
 }
 
@@ -82,6 +86,7 @@ enum Outcome {
 impl WriteQueue {
     /// Notes that a check from `start` has found no lock. Returns for how long the lock has been missing.
     fn note_unlocked(&mut self, start: Moment) -> Duration {
+        // After a long time without checks, the series starts again, because a mirror may have run meanwhile.
         let recent = self.unlocked.filter(|(_, last)| start < last.plus(GIVE_UP_AFTER));
         let first = recent.map_or_else(Moment::now, |(first, _)| first);
         self.unlocked = Some((first, Moment::now()));
@@ -203,7 +208,8 @@ impl TreeCopy {
                         return Outcome::NoMirror;
                     }
                 }
-                // Silent servers use up the probe's time, and may still reply before the deadline of the write.
+                // An early `NotSent` means that the servers refuse connections. Silent servers would use up the probe's
+                // time instead, and may still reply before the deadline of the write.
                 Err(err)
                     if err.kind() == ErrorKind::NotSent
                         && start.elapsed() < DEFAULT_TIMEOUT / 2 =>

@@ -77,9 +77,11 @@ pub struct GlobalConn {
     top: ZkPath,
     copies: Arc<[TreeCopy]>,
     compares_reads: bool,
-    /// The replies of the source are awaited in the background, so it cannot tell when a caller has seen a lost write.
+    /// Fails the writes behind a lost write. `source` cannot do that alone: its replies are awaited in the background,
+    /// so it does not know when the caller has seen the loss.
     order: WriteOrder,
-    /// Each call that waits for the copies has a receiver. It is `None` once the connection is closed.
+    /// Lets `close` wait for the calls that consult the copies, each of which holds a receiver. It is `None` once the
+    /// connection is closed.
     open: Mutex<Option<watch::Sender<()>>>,
 }
 
