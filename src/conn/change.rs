@@ -118,7 +118,7 @@ pub(super) async fn change<C: Conn + ?Sized, D: Into<Bytes>>(
     limit: Option<Moment>,
     mut compute: impl FnMut(Option<&Node>) -> Result<Option<D>, BoxError>,
 ) -> Result<Changed> {
-    let deadline = limit.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT));
+    let retry_until = limit.unwrap_or_else(|| Moment::after(DEFAULT_TIMEOUT));
     let path = path.map_err(|err| err.with_op(OPERATION))?;
     options.create.mode.check_for_existing(OPERATION, &path)?;
     if options.is_exactly_once && options.create.mode != Mode::Persistent {
@@ -126,7 +126,7 @@ pub(super) async fn change<C: Conn + ?Sized, D: Into<Bytes>>(
         return Err(Error::new(OPERATION, &path, ErrorKind::BadArguments).with_detail(why));
     }
     let pin = BindingPin::default();
-    let mut attempt = ChangeAttempt { conn, path, options, deadline, limit, pin, conflicts: 0 };
+    let mut attempt = ChangeAttempt { conn, path, options, retry_until, limit, pin, conflicts: 0 };
     loop {
         let old = attempt.get().await?;
         let data =
@@ -154,9 +154,10 @@ struct ChangeAttempt<'a, C: ?Sized> {
     path: ZkPath,
     options: ChangeOptions,
     /// When to stop trying again.
-    deadline: Moment,
+    retry_until: Moment,
     /// The caller's deadline, which each request gets.
     limit: Option<Moment>,
+    /// Keeps all requests in one cell and root, even if the configuration is reloaded.
     pin: BindingPin,
     /// How many tries have failed because of other clients.
     conflicts: u32,
@@ -185,6 +186,7 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
             );
             match created.await {
                 Ok(Some(stat)) => return Ok(Some(Changed::Created(Node { data, stat }))),
+                // The ACL forbids a receipt, so the node is created without one.
                 Ok(None) => {}
                 Err(err) if err.kind() == ErrorKind::NodeExists => return Ok(None),
                 Err(err) => return Err(self.error(Err(err))),
@@ -249,12 +251,12 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
 
     /// Waits after repeated conflicts, so that other clients can finish.
     async fn pause(&self) -> Result<()> {
-        backoff::after_conflicts(self.conflicts, self.deadline.remaining()).await;
+        backoff::after_conflicts(self.conflicts, self.retry_until.remaining()).await;
         if self.is_out_of_time() { Err(self.contended()) } else { Ok(()) }
     }
 
     fn is_out_of_time(&self) -> bool {
-        self.conflicts > 0 && self.deadline.is_past()
+        self.conflicts > 0 && self.retry_until.is_past()
     }
 
     fn contended(&self) -> Error {
