@@ -153,19 +153,19 @@ impl EnsembleState {
             }
             let emptied = self.emptied_containers();
             // If this check finds nothing, the other overdue checks would find nothing either: skip them.
-            let checks = if emptied.is_empty() {
+            let skipped_checks = if emptied.is_empty() {
                 (now - self.next_container_check) / self.container_check_interval
             } else {
                 0
             };
-            self.next_container_check += (checks + 1) * self.container_check_interval;
+            self.next_container_check += (skipped_checks + 1) * self.container_check_interval;
             for path in emptied {
                 self.delete_nodes(&[path]);
             }
         }
     }
 
-    /// Only a served ensemble can lose its quorum.
+    /// Whether the ensemble has a quorum. Only a test server in front of it can simulate the loss of the quorum.
     fn has_quorum(&self) -> bool {
         self.frontends.iter().all(|it| it.has_quorum())
     }

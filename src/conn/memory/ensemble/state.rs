@@ -20,7 +20,7 @@ use crate::model::{
     Session, SessionSender, TreeWatch, Watch, ZkPath, null,
 };
 
-/// A session on the ensemble.
+/// The session of a `MemoryConn`. "Local" means in-process here, and is unrelated to [`LocalSessions`].
 pub(super) struct LocalClient {
     pub(super) session: Session,
     pub(super) identities: Arc<[ClientIdentity]>,
@@ -47,7 +47,7 @@ pub struct EnsembleState {
     /// The seed of `MemoryEnsemble::with_age`.
     pub(super) age: Option<u64>,
     pub(crate) local_sessions: LocalSessions,
-    /// The clients of servers.
+    /// The test servers in front of this ensemble, which keep the sessions and watches of their network clients.
     pub(super) frontends: Vec<Arc<dyn Frontend>>,
     /// The version of ZooKeeper that the ensemble follows.
     pub(crate) version: [u32; 3],

@@ -204,6 +204,7 @@ impl DataTree {
         };
         parent_record.children.insert(path.name().into());
         parent_record.next = parent_record.next.wrapping_add(1);
+        // This is false only if the counter has wrapped; see `commit`.
         if parent_record.next > parent_record.creates {
             parent_record.creates = parent_record.next;
             parent_record.pzxid = record.czxid;

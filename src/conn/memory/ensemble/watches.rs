@@ -181,7 +181,8 @@ impl LocalWatches {
         }
         let NodeChange { event, acl, .. } = change;
         let is_notified = |registration: &Registration| {
-            // A lease has no renewals here, which would end it without an event.
+            // Leases ignore the ACL. On real servers a renewal would detect the deletion, but there are no renewals
+            // here.
             matches!(registration.watcher, LocalWatcher::Lease(_))
                 || access::allows(acl, Perms::READ, identities(registration.session))
         };

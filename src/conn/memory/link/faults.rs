@@ -256,6 +256,7 @@ impl MemoryConn {
     /// ```
     pub fn late_event(&self, delay: Duration) {
         self.link.events.delay_next(delay);
+        // This starts the timer that will deliver the event.
         self.link.update(|_, _| {});
     }
 

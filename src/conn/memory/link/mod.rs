@@ -8,6 +8,8 @@
 //!
 //! While the link is up and no fault is injected, a reply is ready when its call returns. Otherwise
 //! the call waits for the link (`waiting`), for its reply (`delayed`), or for its outcome (`unresolved`).
+//!
+//! Such a call is a [`Job`], as in `ZkConn`, so both connections follow the same rules after a lost reply.
 
 mod conn;
 mod faults;
@@ -69,7 +71,8 @@ struct LinkState {
     is_timer_running: bool,
     /// The id of the last session whose end was added to `counts`.
     counted_session: i64,
-    /// The id of the last session that has asked for an ephemeral node.
+    /// The id of the last session that has asked for an ephemeral node. If servers have local sessions, which only one
+    /// server knows, that request *upgrades* the session to a global one.
     upgraded_session: i64,
 }
 
@@ -155,6 +158,7 @@ impl MemoryLink {
         }
         let abandon = self.abandon_callback(&request);
         let (mut job, pending) = Job::new(request, abandon);
+        // Deleting one of the session's ephemeral nodes may release a lock, so such a call has stricter ordering rules.
         job.detect_release(|path| self.ensemble.state().is_own_node(state.session.id(), path));
         state.next_seq += 1;
         let seq = state.next_seq;
@@ -191,7 +195,7 @@ impl MemoryLink {
     /// Executes the waiting calls in order, while the link is up.
     fn execute_waiting(&self, state: &mut LinkState) {
         while matches!(state.status, LinkStatus::Up)
-            && let Some((seq, mut job)) = state.pop_ready()
+            && let Some((seq, mut job)) = state.pop_sendable()
         {
             if job.is_withdrawn() {
                 continue;
@@ -214,10 +218,13 @@ impl MemoryLink {
             let take_fault = |targets: &mut Vec<Target>| {
                 kind.is_some_and(|kind| Target::take_first_match(targets, kind, &paths))
             };
+            job.sending(session);
+            // If an earlier read loses its delayed reply, it must not be repeated and then show this write.
+            job.mark_overwritten(state.delayed.iter_mut().map(|it| &mut it.job));
+            // If this reply is lost, `resolve_outcomes` needs the zxid to recognize later changes of the nodes, and the
+            // issuer to decide whether the write could still arrive late.
             job.zxid_before = state.zxids.bound(&job.request.path);
             let is_own = |path: &ZkPath| self.ensemble.state().is_own_node(session, path);
-            job.sending(session);
-            job.mark_overwritten(state.delayed.iter_mut().map(|it| &mut it.job));
             job.issuer = IssuingSession {
                 session,
                 may_be_upgraded: state.upgraded_session == session,
@@ -293,12 +300,14 @@ impl MemoryLink {
 
 impl LinkState {
     /// Removes the first waiting call that needs no earlier result.
-    fn pop_ready(&mut self) -> Option<(u64, Job)> {
-        let reads = Line::BULK.into_iter().filter_map(|line| self.waiting.first_in(line));
-        let single = self.waiting.first_single(|seq, write| {
+    fn pop_sendable(&mut self) -> Option<(u64, Job)> {
+        // The queue keeps bulk reads, such as scans, apart from all other ("single") calls. The oldest head goes first.
+        let bulk_reads = Line::BULK.into_iter().filter_map(|line| self.waiting.first_in(line));
+        let must_wait = |seq: u64, write: &Job| {
             self.delayed.iter().any(|it| it.seq < seq && write.waits_for(&it.job))
-        });
-        let seq = reads.chain(single).min()?;
+        };
+        let single = self.waiting.first_single(must_wait);
+        let seq = bulk_reads.chain(single).min()?;
         Some((seq, self.waiting.dequeue(seq)?))
     }
 
@@ -328,6 +337,8 @@ impl LinkState {
     }
 
     /// Queues a call whose reply was lost: a read in `waiting`, a write in `unresolved`.
+    ///
+    /// A write is given up instead if nothing needs its outcome any more; see [`Job::keep_if_needed`].
     fn requeue(&mut self, seq: u64, mut job: Job) {
         if !job.request.op.is_write() {
             self.waiting.insert(seq, job);

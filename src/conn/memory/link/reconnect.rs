@@ -41,6 +41,7 @@ impl MemoryLink {
         // Delayed events are delivered with the changes that were missed.
         self.events.flush();
         let session = state.session.id();
+        // Each reconnect simulates a move to another server, which does not know a local session.
         if self.ensemble.state().is_local(session) {
             self.ensemble.expire(session);
         }
