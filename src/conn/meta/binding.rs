@@ -1,7 +1,8 @@
 //! `Binding`: what a name in paths, such as `local`, stands for until a reload changes that.
 //!
-//! The end of a binding looks like the end of a session to those who watch through that name, even if the session
-//! continues under another name. So views and caches start again, and need not know about reloads.
+//! A reload *ends* a binding if it gives the name another cell, root or connection. Watches that were set through that
+//! name then report the end of the session, even if the session continues under another name. So views and caches start
+//! again, and need not know about reloads.
 
 use std::fmt;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ impl Binding {
     }
 
     /// Whether `cell` has the name and the root for which this was made.
-    pub(super) fn is_to(&self, cell: &CellConfig) -> bool {
+    pub(super) fn points_to(&self, cell: &CellConfig) -> bool {
         self.mount == cell.mount()
     }
 
@@ -80,11 +81,13 @@ pub(super) struct BoundConn {
 
 impl Conn for BoundConn {
     fn call(&self, request: Request) -> Pending<Reply> {
+        // A sender that remembers the reply must be able to tell when the name leads elsewhere.
         if let Some(provenance) = &request.provenance {
             let binding = self.binding.clone();
             provenance.add(move || !binding.has_ended());
         }
         let op = &request.op;
+        // A pin ties the requests of one operation, such as a read and its write, to the binding of the first request.
         let has_moved = request.pin.as_ref().is_some_and(|pin| {
             let binding = self.binding.clone();
             !pin.admit(move || !binding.has_ended())
@@ -104,7 +107,8 @@ impl Conn for BoundConn {
         let ended = self.binding.ended.clone();
         let binding = self.binding.clone();
         let convert = move |err: Error| match err.kind() {
-            // That error would stop a view for good, although the tree is open.
+            // The reload has closed only the old connection. `Closed` would stop a view permanently, so ask for a
+            // retry.
             ErrorKind::Closed if binding.has_ended() => reloaded(name, err.path()),
             _ => err,
         };

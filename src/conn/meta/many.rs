@@ -131,7 +131,8 @@ impl MetaConn {
         let caller_paths: Vec<_> = ops.iter().map(|op| op.path().clone()).collect();
         let mut rebased_ops = Vec::with_capacity(ops.len());
         for (op, route) in ops.iter().zip(&routes) {
-            // The request passes only the binding of its first path.
+            // `BoundConn` notifies only the binding of the first path, but other paths may use an alias of the cell. A
+            // reload must know each name through which an ephemeral node was created.
             if op.creates_ephemeral() && !route.binding.admit_owned_node() {
                 return Err(reloaded("multi", op.path().as_str()));
             }

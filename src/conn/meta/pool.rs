@@ -1,6 +1,15 @@
 //! `ConnCache`: the connection pool of `MetaConn`, with one connection per cell, created on first use.
 //!
 //! For a cache of node data, see `CachedConn`.
+//!
+//! A request of a `MetaConn` passes through these layers:
+//!
+//! | layer | one for each | job |
+//! |---|---|---|
+//! | [`CellRoute`], [`BoundConn`] | name in paths | maps paths; ends watches if a reload redirects the name |
+//! | [`RootCheck`], if needed | cell | reports a missing root |
+//! | [`ReadServer`], if configured | cell | sends reads to a gateway |
+//! | [`CellConnection`] | cell | talks to the ensemble |
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -63,7 +72,8 @@ struct PoolState {
     slots: Option<BTreeMap<CellName, Slot>>,
     /// Keyed by the name that callers use. Cleared when a connection is outdated.
     routes: HashMap<Box<str>, Arc<CellRoute>>,
-    read_targets: HashMap<CellName, Arc<Mutex<ReadState>>>,
+    /// For each cell, whether reads go to its read server or to its ensemble.
+    read_states: HashMap<CellName, Arc<Mutex<ReadState>>>,
     /// Connections that the user has supplied in place of an address.
     supplied: HashMap<CellName, Arc<dyn Conn>>,
 }
@@ -103,7 +113,7 @@ impl ConnCache {
             bindings: HashMap::new(),
             slots: Some(BTreeMap::new()),
             routes: HashMap::new(),
-            read_targets: HashMap::new(),
+            read_states: HashMap::new(),
             supplied: HashMap::new(),
         };
         ConnCache(Arc::new(Pool { dialer, state: Mutex::new(state) }))
@@ -178,7 +188,8 @@ impl ConnCache {
     pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>> {
         let state = &mut *self.0.state.lock();
         let config = state.cells.cell(cell)?;
-        state.read_targets.entry(config.name.clone()).or_default().lock().bypass();
+        // The caller may write through this connection, and a read server might not show those writes yet.
+        state.read_states.entry(config.name.clone()).or_default().lock().bypass();
         self.0.conn(state, config)
     }
 
@@ -204,6 +215,7 @@ impl ConnCache {
         true
     }
 
+    /// Installs `cells`, ends the outdated bindings, and then keeps, moves or closes each connection.
     fn apply(state: &mut PoolState, cells: Cells) {
         state.cell_list.reloaded(&state.cells, &cells);
         state.cells = cells.clone();
@@ -212,7 +224,7 @@ impl ConnCache {
         // The cells with ephemeral nodes whose paths now lead elsewhere. Only the end of the session releases those.
         let mut stranded = Vec::new();
         for (name, binding) in &state.bindings {
-            let is_current = cells.cell(name).is_ok_and(|cell| binding.is_to(&cell));
+            let is_current = cells.cell(name).is_ok_and(|cell| binding.points_to(&cell));
             if !is_current && binding.end() {
                 stranded.push(binding.cell.clone());
             }
@@ -228,13 +240,13 @@ impl ConnCache {
             })
         };
         slots.retain(|name, slot| {
-            // It cannot be dialled again, so it stays open for later configurations.
+            // A supplied connection cannot be dialled again, so it stays open for later configurations.
             if state.supplied.contains_key(name) {
                 slot.routed = None;
                 return true;
             }
             let stays = !stranded.contains(name)
-                && cells.cell(name).is_ok_and(|cell| slot.change_address(cell, may_move_together));
+                && cells.cell(name).is_ok_and(|cell| slot.reconfigure(cell, may_move_together));
             if !stays {
                 for binding in state.bindings.values().filter(|binding| binding.cell == *name) {
                     binding.end();
@@ -271,7 +283,7 @@ impl Slot {
     /// Changes the configuration. Returns whether the connection can still be used.
     ///
     /// `may_move` indicates whether the session may move from one address to another.
-    fn change_address(
+    fn reconfigure(
         &mut self,
         cell: CellConfig,
         may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
@@ -311,12 +323,12 @@ impl Pool {
             return Ok(conn.clone());
         }
         // Earlier reads went to another connection, which may have been ahead of this one.
-        let target = state.read_targets.entry(cell.name.clone());
+        let target = state.read_states.entry(cell.name.clone());
         let target = target.and_modify(|target| target.lock().require_sync()).or_default().clone();
         let conn = match &read_server {
             Some(address) => Arc::new(ReadServer::new(ensemble.clone(), cell, address, target)?),
             None => {
-                // A reload may add a read server.
+                // If a reload adds a read server, reads must stay with the ensemble, which may have received writes.
                 target.lock().bypass();
                 ensemble.clone()
             }
@@ -336,7 +348,7 @@ impl Pool {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(place) => {
                 let dialled = match state.supplied.get(&name) {
-                    // It was closed. A test must not reach the configured servers instead.
+                    // The supplied connection was closed. It is used anyway, so that a test never reaches real servers.
                     Some(conn) => CellConnection::new(conn.clone()),
                     None => self.dialer.dial(&cell)?,
                 };

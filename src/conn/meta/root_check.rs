@@ -1,4 +1,7 @@
-//! `RootCheck`: gives a cell its `Root`, which may be missing only on an empty ensemble.
+//! `RootCheck`: checks that the root node of a cell exists, by means of [`Root`].
+//!
+//! On an empty ensemble, a missing root has just not been created yet. On an ensemble *in use*, which has other nodes,
+//! it probably means that the configuration is wrong.
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,6 +43,7 @@ fn look_up(ensemble: &dyn Conn, config: Arc<CellConfig>, exists: Request) -> Pen
         Reply::Children(children, _) => Ok(children),
         _ => Err(Error::unexpected_reply("children", "/")),
     });
+    // An empty `/zk` does not count as a sign of use, so its stat is needed, too.
     let zk = exists.subrequest(Op::Exists(LeaveWatch::No), ZkPath::root().child("zk"));
     let zk = ensemble.call(zk);
     let found = ensemble.call(exists);
