@@ -70,6 +70,7 @@ enum Protocol {
 }
 
 impl Handshakes {
+    /// Returns the state of the address of `server`, which is created on first use.
     pub(super) fn with(&self, server: &ProbedServer) -> Arc<Contact> {
         let mut addresses = self.addresses.lock();
         if addresses.len() > MAX_ADDRESSES {
@@ -178,6 +179,7 @@ impl Contact {
         history.wait = (took * 2).clamp(shortest, MAX_WAIT);
     }
 
+    /// Whether the address has only been silent, and so should be tested for other protocols such as HTTP.
     pub(super) fn may_be_foreign(&self) -> bool {
         self.history.lock().protocol == Protocol::Suspect
     }

@@ -2,6 +2,14 @@
 //!
 //! The client crate gets one address at a time. It would use only the first address of a name, and
 //! wait for a silent one for 2/5 of a session timeout.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | probe | the command `srvr` on a connection of its own, which shows whether an address serves clients |
+//! | survey | concurrent probes of all addresses |
+//! | attempt | a handshake that asks one address for the session |
+//! | round | an attempt at each candidate that a survey has found; see [`Rounds`] |
+//! | dial | rounds until an attempt succeeds. A lone address may get an attempt first; see [`Probing`] |
 
 mod handshakes;
 pub(super) mod preference;
@@ -209,7 +217,8 @@ pub(super) async fn dial(
         };
         contact.record(&result, start.elapsed());
         if result == ProbeResult::Silent {
-            // If the probe is fast, this is a load balancer with a silent server, and the caller has little time left.
+            // The caller has little time left, so the next attempts get the shortest limit. They only follow a response
+            // to a probe, which suggests a load balancer with one silent server.
             first_wait = Duration::ZERO;
         }
     }
@@ -259,7 +268,7 @@ impl Dial<'_> {
             let wait = (wait + server.round_trips()).min(longest);
             match self.attempt(&server, wait).await {
                 Ok(dialled) if is_serving => return Ok(dialled),
-                Ok(dialled) => return Ok(self.with_kind(dialled).await),
+                Ok(dialled) => return Ok(self.with_server_kind(dialled).await),
                 Err(Failure::OfDial(err)) => return Err(err),
                 Err(Failure::OfServer(result)) if result.is_about_credentials() => {
                     rounds.rejected()
@@ -317,7 +326,7 @@ impl Dial<'_> {
 
     /// Probes a server that has granted a session without having responded to its probe, because it may just have started.
     /// Its kind decides which writes are sent again.
-    async fn with_kind(&self, mut dialled: Dialled) -> Dialled {
+    async fn with_server_kind(&self, mut dialled: Dialled) -> Dialled {
         if dialled.is_shortened || matches!(self.wanted, WantedSession::First) {
             return dialled;
         }
@@ -522,12 +531,12 @@ pub(super) async fn diagnose(
         // The certificates may have been replaced since the dial.
         let server = ProbedServer { encryption: encryption.clone(), ..server.clone() };
         let (_, result) = servers.probe_server(server).await;
-        // The host is down or unreachable.
+        // A refusal is not a response: the host is down or unreachable, so the other branches below decide.
         if let ProbeResult::Refused(_) = result {
             std::future::pending().await
         }
     };
-    let has_successor = async {
+    let has_replacement = async {
         if servers.resolver.only_address().await.is_some_and(|(_, only)| only == server.address) {
             return None;
         }
@@ -540,7 +549,7 @@ pub(super) async fn diagnose(
     tokio::select! {
         biased;
         () = responds => Diagnosis::Responsive,
-        Some(()) = has_successor => Diagnosis::Replaceable,
+        Some(()) = has_replacement => Diagnosis::Replaceable,
         () = sleep(DIAGNOSIS_TIMEOUT) => Diagnosis::Unknown,
     }
 }

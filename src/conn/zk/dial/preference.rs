@@ -38,6 +38,7 @@ impl Preference {
     pub(super) fn sort(&self, servers: &mut [ProbedServer]) {
         let took = |server: &ProbedServer| server.took;
         servers.sort_by_key(took);
+        // Shuffle each group of servers at about the same distance.
         let mut rest = &mut *servers;
         while let Some(fastest) = rest.first().map(took) {
             let limit = fastest + fastest / 2 + PROBE_NOISE;
@@ -72,6 +73,8 @@ impl Avoided {
     }
 
     /// Sorts other hosts first. Then come other addresses of avoided hosts, which may be the same servers.
+    ///
+    /// The key has the positions of the server's address and of its host in this list. `None` sorts first.
     pub(super) fn rank(&self, server: &ProbedServer) -> (Option<usize>, Option<usize>) {
         let find = |is_same: &dyn Fn(&ProbedServer) -> bool| {
             self.0.iter().rposition(|(known, until)| is_same(known) && !until.is_past())

@@ -1,4 +1,7 @@
 //! DNS lookups for `ZkConn`: resolves SRV records and hosts at each dial, and keeps old results if the resolver fails.
+//!
+//! The *listed* hosts come from the connect string or its SRV records, and the *members* from `/zookeeper/config`. A
+//! *survey* probes all addresses once.
 
 use std::collections::HashSet;
 use std::io;

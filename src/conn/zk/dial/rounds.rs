@@ -2,6 +2,8 @@
 //!
 //! A round tries the servers of a survey one by one. If one was silent, another round follows with a new survey: the
 //! silent server may be a replaced leader, and the others may serve by now. Attempts get 1, 1, 2, 4, … times the first wait.
+//!
+//! A *survey* probes all addresses to find the candidates. [`Avoided`] explains why some servers are tried last.
 
 use std::time::Duration;
 
@@ -84,7 +86,8 @@ impl Rounds {
                 return Some(DialStep::Attempt { server: server.clone(), wait });
             }
         }
-        // A single address may be a load balancer. If probes and attempts took turns, so might its servers.
+        // A single address may be a round-robin load balancer. If probes and attempts alternated, each attempt could
+        // reach the same bad server. So every other round reuses the survey.
         let keeps_survey = self.candidates.len() == 1 && self.round.is_multiple_of(2);
         let continues = match self.effort {
             DialEffort::Brief => self.needs_another && self.round + 1 < BRIEF_ROUNDS,

@@ -5,6 +5,8 @@
 //!
 //! A survey misses members that restart or are far away. Such a member may have been upgraded since its last reply.
 //! If it has never replied, it may have any version.
+//!
+//! A *survey* probes all addresses. A *tunnel* is a local proxy that rewrites `create2` to `create`.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -57,6 +59,8 @@ impl MemberVersions {
         if has_older && known.values().any(|is_newer| *is_newer) {
             return VersionMix::Known;
         }
+        // All known members are now of one kind. An address is settled if it cannot be of the other kind: an older
+        // member must have replied to this survey, while a newer member is assumed not to be downgraded.
         let is_settled = |address: &SocketAddr| {
             if has_older { replied.contains(address) } else { known.contains_key(address) }
         };
@@ -65,11 +69,14 @@ impl MemberVersions {
             let Some(one) = addresses.iter().copied().find(is_settled) else { return false };
             addresses.iter().filter(|other| other.is_ipv4() == one.is_ipv4()).all(is_settled)
         };
+        // An older member that is no longer listed may be restarting for its upgrade.
         let is_listed = |address: &SocketAddr| hosts.iter().any(|host| host.contains(address));
-        let lacks_older = has_older && !known.keys().all(is_listed);
+        let has_unlisted_member = has_older && !known.keys().all(is_listed);
+        // If no member has ever shown its version, a mix is suspected only among several addresses, of which one may
+        // serve without having shown it.
         let is_single = matches!(hosts, [only] if only.len() == 1);
-        let hides_members = known.is_empty() && (is_single || !may_serve_unseen);
-        if hides_members || (hosts.iter().all(are_settled) && !lacks_older) {
+        let has_no_evidence = known.is_empty() && (is_single || !may_serve_unseen);
+        if has_no_evidence || (hosts.iter().all(are_settled) && !has_unlisted_member) {
             VersionMix::Unseen
         } else {
             VersionMix::Possible
