@@ -2,6 +2,8 @@
 //!
 //! A server builds each reply in memory, and keeps it until the client has read it. A node of unknown size counts with the
 //! largest size. The driver's `Reads` enforces the bound, and publishes here how `read_many` should form its batches.
+//!
+//! *Bulk reads* are the reads of scans and views, for example. All other calls are *single* calls.
 
 use std::sync::Arc;
 
@@ -98,6 +100,7 @@ pub(super) struct BatchLengths {
     pub(super) unknown: usize,
     /// For nodes of unknown size, if large data would do harm: it is not wanted, or it would delay another call.
     pub(super) presumed_small: usize,
+    /// For nodes of known size.
     pub(super) sized: usize,
 }
 

@@ -143,6 +143,8 @@ impl ClientHandle {
     }
 }
 
+/// Sends `request`, and resolves to `finish(result)`.
+///
 /// Frequent operations have their own futures, because a shared future would be as large as the largest operation
 /// needs.
 fn run<T: 'static>(
@@ -377,8 +379,8 @@ async fn as_multi(client: &zk::Client, op: MultiOp) -> Result<ServerReply> {
 
 /// Sends a transaction.
 ///
-/// A request cannot ask for version -1. But a node had that version if it has version 0 after an unconditional
-/// set, so such an operation becomes two.
+/// A node's version can wrap around to -1, but in a request -1 means any version. So such an operation becomes two: an
+/// unconditional set, and then a check or delete that expects version 0.
 async fn multi(client: &zk::Client, ops: &[MultiOp]) -> Result<Vec<MultiReply>> {
     // The positions of the added operations among those that are sent, in ascending order.
     let mut added = Vec::new();

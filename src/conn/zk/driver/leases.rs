@@ -17,6 +17,7 @@ impl Driver {
         let Op::Lease { from, czxid } = request.op else { return None };
         let session = self.sessions.current().filter(|session| !session.is_read_only())?;
         let sent = session.last_commit();
+        // A lease needs no server if it proves nothing, or if a recent commit proves that the session is alive.
         let checked = match from {
             LeaseFrom::Nothing => None,
             LeaseFrom::LastWrite if !sent.plus(renewal_interval(session)).is_past() => Some(sent),

@@ -208,7 +208,8 @@ impl Driver {
     /// Replaces a connection that is up but does not work: its server is silent or has lost the quorum, or
     /// the task of the client crate has died. Pauses first, because the next connection may fail at once, too.
     pub(super) fn reconnect_if_unhealthy(&mut self) {
-        // Otherwise the calls for a gateway's healthy cells would be lost with each retry for a cell that is down.
+        // A gateway fails the calls for a cell that is down, but still serves its other cells. Wait for those replies,
+        // because a reconnect would lose them.
         let awaits_replies = self.link.is_failing() && self.calls.first_in_flight().is_some();
         // If the client crate has noticed the break too, `on_link_change` follows, with the cause.
         if self.link.is_unhealthy() && !awaits_replies && self.link.client().is_some() {

@@ -65,12 +65,14 @@ impl Driver {
         self.reads.replied(reply, sent, now);
     }
 
+    /// Passes `result` to the caller of `job`, unless the call must be repeated or its outcome must be resolved.
     fn complete(&mut self, seq: u64, mut job: Job, sent: Moment, result: Result<ServerReply>) {
         self.silence.replied();
         self.record_contact(sent, &result);
         self.closing.replied();
         self.ephemerals.unreserve(&job.request);
         let feed = self.settle_watch(seq, &job, &result);
+        // A read is overtaken if a later write was sent, which a repetition must not show.
         let may_reread = job.state.rereads < MAX_REREADS && !job.is_overtaken;
         match result {
             // The read has overtaken a throttled call, so it may lack the effect of that call.
@@ -79,6 +81,7 @@ impl Driver {
                 drop(self.with_watch(&job, result, feed));
                 self.repeat_in_order(seq, job);
             }
+            // The read's watch relies on the events of a recursive watch, and may have missed one during the read.
             Ok(_) if feed == WatchFeed::Raced && may_reread => {
                 job.state.rereads += 1;
                 self.requeue(seq, job);
@@ -129,7 +132,7 @@ impl Driver {
         job.respond(Err(err));
         // An abandoned node must still be found and deleted, or it would block other clients.
         self.keep_unresolved(seq, job);
-        // Otherwise, the next connection does that.
+        // Without a healthy connection, the outcome is resolved after the reconnect.
         if self.link.client().is_some() && !self.link.is_unhealthy() {
             self.resolve_outcomes();
         }

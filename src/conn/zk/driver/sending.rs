@@ -1,4 +1,7 @@
 //! Takes a call from its caller to the client crate, or fails it on the way. Also sends the driver's own requests.
+//!
+//! *Bulk reads*, such as scans, wait until their replies fit a memory budget; see [`reads`]. All other calls are
+//! *single* calls, which leave in FIFO order. `seq` is a call's position in the queue.
 
 use std::sync::Arc;
 
@@ -65,6 +68,7 @@ impl Driver {
             let Some(client) = self.link.client().cloned() else { return };
             let single = self.calls.first_single(now);
             match self.reads.next(&self.calls, single, now)[..] {
+                // No call can be sent yet. Use the wait to learn the sizes of the queued bulk reads.
                 [] => {
                     if let Some(deadline) = self.reads.merge_deadline(&self.calls, now) {
                         self.timer.schedule(deadline);
@@ -124,13 +128,15 @@ impl Driver {
             self.fail_unsent(job);
             return None;
         }
-        let is_spent = job.request.allowance.as_ref().is_some_and(|it| it.is_spent());
+        // An allowance limits the bytes that a group of reads may receive together.
+        let is_over_allowance = job.request.allowance.as_ref().is_some_and(|it| it.is_spent());
         // One throttled `exists` repeats its whole batch, which an overloaded server might never complete.
         let is_sent_singly = self.reads.sends_stats_singly(&job) && !self.calls.is_cautious(now);
-        if is_spent || (!is_sent_singly && self.reads.must_split(&job, now)) {
-            // Its reads are queued again, so this is no failure.
+        if is_over_allowance || (!is_sent_singly && self.reads.must_split(&job, now)) {
+            // The metrics do not count this as a failure. After `SPLIT`, `read_many` queues the reads again in shorter
+            // batches.
             job.meter = None;
-            job.respond(Err(if is_spent { ErrorKind::TooLarge } else { SPLIT }.into()));
+            job.respond(Err(if is_over_allowance { ErrorKind::TooLarge } else { SPLIT }.into()));
             return None;
         }
         let refusal = job.check_sendable(self.sessions.id()).err().map(Err);

@@ -106,6 +106,6 @@ impl Driver {
         }
         self.dials.avoid_server();
         self.calls.mark_ignored();
-        self.link.mark_unhealthy();
+        self.link.mark_dead();
     }
 }

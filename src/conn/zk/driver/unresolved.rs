@@ -22,7 +22,7 @@ use crate::conn::{ConnExt as _, Pending};
 use crate::model::{ErrorKind, Op, Reply, Request, Result};
 
 const UNKNOWN: &str = "unknown";
-/// So many stats or small nodes may be read in place of one node of unknown size.
+/// A node of unknown size takes this many permits of `Reader::shares`. A stat or a small node takes one.
 const SHARES_PER_NODE: usize = 32;
 
 impl Driver {
@@ -66,9 +66,10 @@ impl Driver {
     }
 
     fn resolved(&mut self, seq: u64, outcome: Result<WriteOutcome>) {
-        // The outcome is resolved after the next reconnect. A gateway reports this without a break.
+        // The write stays unresolved until the next connection. A gateway sends this error without closing the current
+        // connection, so the reconnect must be forced.
         if outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::ConnectionLoss) {
-            return self.link.mark_unhealthy();
+            return self.link.mark_dead();
         }
         let Some(job) = self.calls.resolved(seq) else { return };
         // `resolve` fails with `Timeout` at the deadline, which does not show that the server is responding.
@@ -91,7 +92,7 @@ impl Driver {
         }
     }
 
-    /// Fails all unresolved writes with `OutcomeUnknown`, when the connection closes.
+    /// Fails all unresolved writes with `OutcomeUnknown`, when their outcomes can no longer be determined.
     pub(super) fn give_up_unresolved(&mut self) {
         for (_, mut job) in self.calls.take_unresolved() {
             self.report.resolved(&job.request, UNKNOWN);

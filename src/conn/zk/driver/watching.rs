@@ -20,18 +20,18 @@ use crate::model::{
 };
 
 /// The consumer of the events of a recursive watch.
-pub(super) enum Follower {
+pub(super) enum TreeConsumer {
     Caller(TreeSender),
     /// The caller has dropped the recursive watch. It is kept for the one-shot watches on its path until the receiver
     /// resolves.
     OneShots(oneshot::Receiver<()>),
 }
 
-impl Follower {
+impl TreeConsumer {
     async fn dropped(&mut self) {
         match self {
-            Follower::Caller(sender) => sender.withdrawn().await,
-            Follower::OneShots(stopped) => drop(stopped.await),
+            TreeConsumer::Caller(sender) => sender.withdrawn().await,
+            TreeConsumer::OneShots(stopped) => drop(stopped.await),
         }
     }
 }
@@ -72,7 +72,7 @@ impl Driver {
         if let Some(ServerWatch::Tree(watcher)) = watcher {
             let (sender, tree) = TreeWatch::channel(path.clone());
             let id = self.watches.tree_added(&path, sender.clone());
-            self.follow_tree(path, id, Follower::Caller(sender), watcher);
+            self.follow_tree(path, id, TreeConsumer::Caller(sender), watcher);
             return Reply::Tree(tree);
         }
         let Some(watch_kind) = job.request.op.watch_kind() else { return reply };
@@ -108,7 +108,8 @@ impl Driver {
                 self.follow_caller(id.clone(), number);
             }
         }
-        // The others wait for the recursive watch on their path, whose request may be throttled and repeated.
+        // A one-shot watch on the path of a recursive watch is restored below, after the reply for the recursive watch,
+        // because that request may be throttled and repeated.
         one_shots.retain(|id| !self.watches.has_tree(&id.path));
         self.own_requests.start_restoring(one_shots);
         for (path, id, sender) in self.watches.trees() {
@@ -118,7 +119,7 @@ impl Driver {
                     for one_shot in OneShotId::both(&path) {
                         driver.restore_one_shot(one_shot);
                     }
-                    driver.follow_tree(path, id, Follower::Caller(sender), watcher);
+                    driver.follow_tree(path, id, TreeConsumer::Caller(sender), watcher);
                 }
                 // After another break, the watch is set again.
                 Err(err) if driver.is_break(&err) => {}
@@ -227,27 +228,27 @@ impl Driver {
         &mut self,
         path: ZkPath,
         id: u64,
-        mut follower: Follower,
+        mut consumer: TreeConsumer,
         mut watcher: TreeWatcher,
     ) {
         let waiting = async move {
             let batch = tokio::select! {
                 biased;
                 batch = watcher.next_events() => batch,
-                () = follower.dropped() => return callback(move |driver| {
-                    if let Follower::Caller(_) = follower
+                () = consumer.dropped() => return callback(move |driver| {
+                    if let TreeConsumer::Caller(_) = consumer
                         && let Some(stopped) = driver.watches.tree_withdrawn(&path, id)
                     {
-                        driver.follow_tree(path, id, Follower::OneShots(stopped), watcher);
+                        driver.follow_tree(path, id, TreeConsumer::OneShots(stopped), watcher);
                     }
                 }),
             };
             callback(move |driver| {
                 for event in &batch.events {
-                    driver.tree_event(&path, id, &follower, event);
+                    driver.tree_event(&path, id, &consumer, event);
                 }
                 if !batch.is_last {
-                    driver.follow_tree(path, id, follower, watcher);
+                    driver.follow_tree(path, id, consumer, watcher);
                 }
             })
         };
@@ -255,10 +256,10 @@ impl Driver {
     }
 
     /// Forwards an event of a recursive watch to its caller, to leases and to data watches.
-    fn tree_event(&mut self, path: &ZkPath, id: u64, follower: &Follower, event: &NodeEvent) {
+    fn tree_event(&mut self, path: &ZkPath, id: u64, consumer: &TreeConsumer, event: &NodeEvent) {
         let kind = event.kind;
         let at = ZkPath::new(&event.path);
-        if let Follower::Caller(sender) = follower {
+        if let TreeConsumer::Caller(sender) = consumer {
             // A path that `ZkPath` rejects cannot be in an event, so the change is reported as a gap.
             match &at {
                 Ok(at) => sender.changed(Event::new(kind, at.clone())),

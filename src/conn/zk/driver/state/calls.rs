@@ -10,7 +10,11 @@
 //!
 //! Each call has a sequence number, `seq`, and keeps it when it goes back. So it is sent before later calls.
 //!
-//! Single calls are one FIFO, and stop while a fixed limit in flight is reached. `Reads` schedules the bulk reads.
+//! - *Bulk reads*, such as scans, are scheduled by `Reads`.
+//! - All other calls are *single* calls. They form one FIFO, which stops while a fixed limit in flight is reached.
+//! - A *release* deletes a guard's node or an ephemeral node of the session, so it may hand a lock to another client.
+//! - A [`Line`] is the part of the queue for one kind of call.
+//! - The driver is *cautious* for a while after the server has throttled a call; see [`Throttle`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -61,7 +65,8 @@ pub(crate) struct Calls {
 
 /// Whether the deadline of `job` has passed. Postpones it first, if its timeout starts again with each reply.
 ///
-/// That ends two timeouts after it was first lost, because it could be repeated for ever while others succeed.
+/// Postponing stops two timeouts after an attempt was first lost. Otherwise the call could be repeated forever while
+/// other calls succeed.
 fn is_overdue(job: &mut Job, last_reply: Option<Moment>, now: Moment) -> bool {
     if job.request.deadline() <= now
         && let Some((timeout, replied)) = job.state.idle_timeout.zip(last_reply)
@@ -160,16 +165,18 @@ impl Calls {
             let mut earlier = calls.range(..seq).filter_map(|seq| self.in_flight.get(seq));
             earlier.any(|job| write.waits_for(job) || (is_cautious && keeps_order(job)))
         };
+        // Any task may have written for the lock holder, so a release considers the calls of all tasks.
         if write.is_release() {
             return self.awaited.values().any(waits_for_any);
         }
         let Some(own) = self.awaited.get(&write.request.caller) else { return false };
-        // A task can have 1,000 idempotent writes in flight. Two conflict only on one node, and not if both overwrite it.
-        // The index has the writes of all tasks, so a task with one call in flight is faster without it.
+        // A task can have 1,000 idempotent writes in flight, so look up conflicts by node instead of testing each
+        // write. That index covers all tasks, so it does not pay for a task with one call in flight.
         if write.request.may_repeat() && !is_cautious && own.len() > 1 {
             return self.waits_for_idempotent(seq, write);
         }
-        (write.request.turn.is_some() || is_cautious) && waits_for_any(own)
+        let is_ordered = write.request.turn.is_some();
+        (is_ordered || is_cautious) && waits_for_any(own)
     }
 
     /// Whether the idempotent `write`, the call `seq`, must wait for an earlier idempotent write to one of its nodes.
@@ -233,7 +240,9 @@ impl Calls {
         debug_assert!(Line::BULK.contains(&Line::of(&job)) || self.has_room(load));
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
-            if self.writes_in_flight < self.in_flight.len() {
+            let has_reads_in_flight = self.writes_in_flight < self.in_flight.len();
+            if has_reads_in_flight {
+                // If an earlier read loses its reply, it must not be repeated and then show this write.
                 job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
             }
             self.writes_in_flight += 1;
@@ -411,7 +420,8 @@ impl Calls {
 
     /// The time until the earliest deadline of a pending call, which decides when a silent connection is replaced.
     ///
-    /// That can fail the writes in flight. So while they can wait, no call is more urgent than with the default timeout.
+    /// A reconnect can make the outcome of writes unknown. So while such a write has time left, a call with a short
+    /// deadline does not hasten the reconnect: the result is at least that time, up to half of the default timeout.
     pub(crate) fn time_left(&self) -> Option<Duration> {
         let left = |job: &Job| job.request.deadline().remaining();
         let writes = self.in_flight.values().filter(|job| needs_its_reply(job));

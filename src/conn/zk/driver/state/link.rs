@@ -118,7 +118,7 @@ impl Link {
     }
 
     /// Asks for a new connection at once, if the link is up.
-    pub(crate) fn mark_unhealthy(&mut self) {
+    pub(crate) fn mark_dead(&mut self) {
         self.worsen(Health::Dead);
     }
 

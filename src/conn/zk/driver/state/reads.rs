@@ -1,5 +1,9 @@
 //! `Reads`: merges adjacent reads, and schedules the bulk reads of a session within a budget for their replies.
 //!
+//! *Bulk reads* are *scans* (many reads, as of a subtree) and *short* reads (a few, as for the update of a view). Each
+//! kind waits in its own [`Line`] of the queue. All other calls are *single* calls, which form one FIFO. A server is
+//! *near* if it replies within a few milliseconds, and otherwise *distant*; see [`RoundTrip`].
+//!
 //! **Merging.** A server spends far more time on a request than on a node. So plain reads that are next to each other in
 //! the queue become one request while the latest nodes were small. While a near server is busy with a full group, the
 //! last few reads wait briefly for more, as in Nagle's algorithm. Otherwise the groups of a pipeline would break up over time.
@@ -56,7 +60,7 @@ const SIZE_GRACE: Duration = Duration::from_millis(250);
 const MARGIN_DIVISOR: usize = 128;
 /// Nodes are presumed to be small below this excess; see `Reads::excess_bytes`.
 const SMALL_EXCESS: usize = 8 * LARGE_NODE_BYTES;
-/// On a new connection, and after a timeout, that takes 32 empty nodes.
+/// The excess on a new connection and after a timeout. It takes 32 empty nodes to lower it to `SMALL_EXCESS`.
 const INITIAL_EXCESS: usize = SMALL_EXCESS + 32 * LARGE_NODE_BYTES;
 
 /// How a server gets multi-reads.
@@ -167,6 +171,7 @@ impl Reads {
         &self.limits
     }
 
+    /// The most bytes that the replies to all bulk reads in flight may have.
     fn budget(&self) -> usize {
         self.limits.nodes().saturating_mul(self.limits.node_bytes())
     }
@@ -227,6 +232,7 @@ impl Reads {
         self.excess_bytes > INITIAL_EXCESS
     }
 
+    /// Recomputes how many reads a batch should have, and shares that with `read_many` through `limits`.
     fn publish_lengths(&mut self) {
         let per_request = self.limits.nodes_per_request();
         let sized = match self.multi_reads {
@@ -309,6 +315,7 @@ impl Reads {
             nodes += merged_nodes(&job.request);
             request.push((seq, single_load(job)));
         }
+        // An incomplete group at the end of the queue can still grow, so it may wait.
         let ends_queue = request.last().is_some_and(|(last, _)| *last == calls.last_seq());
         if ends_queue && nodes < group_len && self.merge_deadline(calls, now).is_some() {
             return None;
@@ -387,7 +394,7 @@ impl Reads {
             Op::ReadMany(reads) => (count_gets(reads), count_lists(reads)),
             _ => (0, 0),
         };
-        // A near server is not asked for sizes.
+        // A near server is not asked for sizes, so `window` limits its nodes of unknown size instead of this estimate.
         let node_bytes = if self.round_trip.is_near() { 0 } else { self.limits.node_bytes() };
         match size {
             _ if gets + lists == 0 => 0,
@@ -443,7 +450,7 @@ impl Reads {
             }
             let size = self.size(job, now);
             match size {
-                // Sizes arrive one by one, so each read would be sent alone.
+                // Wait for a full group. Sizes arrive one by one, so each read would otherwise be sent alone.
                 ReplySize::Requested(_) if nodes < self.limits.nodes_per_request() => return None,
                 ReplySize::Requested(_) => break,
                 ReplySize::Known(size) => sized_bytes = sized_bytes.saturating_add(size.bytes),

@@ -1,4 +1,14 @@
 //! `RoundTrip`: how long the reads of one network connection take, and how much they transfer.
+//!
+//! It classifies the server as *near* or *distant*, which decides how `Reads` batches a scan. During a *probe*, scans
+//! have only one request in flight, so that a reply shows the round-trip time without queueing.
+//!
+//! | state | event | next state |
+//! |---|---|---|
+//! | distant, probing | a reply is faster than `NEAR` | near |
+//! | near | all replies are `SLOW` for `MAX_SLOW_TIME` | distant |
+//! | distant | a probe is due, and replies were once much faster | probing |
+//! | probing | a slower reply to a request of the probe arrives, or the probe times out | distant |
 
 use std::time::Duration;
 
@@ -51,16 +61,14 @@ impl RoundTrip {
         self.fastest = Some(fastest);
         let since = *self.probe_time.get_or_insert(now);
         let is_due = now.duration_since(since) > PROBE_INTERVAL * (1 << self.probe_doublings);
-        if self.is_near || (self.probe_deadline.is_some() && sent >= since) {
+        let is_probe_reply = self.probe_deadline.is_some() && sent >= since;
+        let may_be_queueing = fastest < SLOW && self.latest > 4 * fastest;
+        if self.is_near || is_probe_reply {
             self.probe_doublings =
                 if self.is_near { 0 } else { MAX_PROBE_DOUBLINGS.min(self.probe_doublings + 1) };
             self.probe_deadline = None;
             self.probe_time = Some(now);
-        } else if self.probe_deadline.is_none()
-            && is_due
-            && fastest < SLOW
-            && self.latest > 4 * fastest
-        {
+        } else if self.probe_deadline.is_none() && is_due && may_be_queueing {
             self.probe_deadline = Some(now.plus(2 * self.latest));
             self.probe_time = Some(now);
         }

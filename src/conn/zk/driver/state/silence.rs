@@ -29,7 +29,7 @@ const MIN_PATIENCE: Duration = Duration::from_secs(2);
 /// The same while a commit is pending. The rest of the default timeout allows a second attempt.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(8);
 /// Larger requests may still be on their way over a slow link, which no reply shows.
-const MAX_SMALL_REQUESTS: usize = 4 * 1024;
+const MAX_SMALL_REQUEST_BYTES: usize = 4 * 1024;
 
 /// The silence of one network connection. `M` marks the traffic at one moment, and so identifies a period of silence.
 pub(crate) struct Silence<M> {
@@ -152,7 +152,7 @@ impl AtRisk {
         // A call with no more time left than the silence has lasted has used at least half of its time.
         let is_call_at_risk =
             silent_for >= patience && self.time_left.is_some_and(|left| left <= silent_for);
-        (is_lease_at_risk || is_call_at_risk) && self.first_bytes <= MAX_SMALL_REQUESTS
+        (is_lease_at_risk || is_call_at_risk) && self.first_bytes <= MAX_SMALL_REQUEST_BYTES
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
         let renewal = AtRisk { has_renewal: true, ..AtRisk::default() };
         let call =
             |seconds| AtRisk { time_left: Some(Duration::from_secs(seconds)), ..AtRisk::default() };
-        let large = AtRisk { first_bytes: MAX_SMALL_REQUESTS + 1, ..renewal };
+        let large = AtRisk { first_bytes: MAX_SMALL_REQUEST_BYTES + 1, ..renewal };
         for (at_risk, after) in [
             (renewal, Some(5000)),
             (call(0), Some(2000)),
