@@ -1,4 +1,8 @@
 //! The order of writes: how a connection applies a `WriteOrder`.
+//!
+//! Each write gets a *turn*: its position among the writes of its task. A write is *lost* if it fails with
+//! `OutcomeUnknown` or `NotSent`. That *stops* the task's later writes, which are then not sent, until the task has
+//! seen the error. [`WriteOrder`] keeps that state.
 
 use super::{Pending, yield_once};
 use crate::model::{ErrorKind, Reply, Request, Result, Seen, WriteOrder, WriteTurn};
@@ -14,11 +18,12 @@ impl WriteOrder {
         if is_exempt {
             return send(request);
         }
+        // A request can pass through nested connections. The outermost one assigns the turn, and finishes it.
         let is_first_connection = request.turn.is_none();
         let caller = request.caller;
         let turn = request.turn.get_or_insert_with(|| self.next_turn(caller)).clone();
         let reply = send(request);
-        reply.peek().inspect(|result| report(&turn, result));
+        reply.peek().inspect(|result| stop_later_writes_if_lost(&turn, result));
         if !is_first_connection {
             return reply;
         }
@@ -28,7 +33,7 @@ impl WriteOrder {
             if is_lost(&result) {
                 // This may be the first poll of a `join!`, whose later writes are stopped only if they are queued
                 // before the task sees the loss.
-                report(&write.turn, &result);
+                stop_later_writes_if_lost(&write.turn, &result);
                 yield_once().await;
             }
             write.finish(&result);
@@ -41,8 +46,8 @@ fn is_lost(result: &Result<Reply>) -> bool {
     matches!(result, Err(err) if matches!(err.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotSent))
 }
 
-/// Reports a failure, unless `turn` is stopped already.
-fn report(turn: &WriteTurn, result: &Result<Reply>) {
+/// Stops the writes after `turn` if `result` is a loss, unless `turn` is stopped already.
+fn stop_later_writes_if_lost(turn: &WriteTurn, result: &Result<Reply>) {
     if let Err(err) = result
         && !turn.is_stopped()
     {
@@ -58,7 +63,7 @@ struct UnfinishedWrite {
 
 impl UnfinishedWrite {
     fn finish(mut self, result: &Result<Reply>) {
-        report(&self.turn, result);
+        stop_later_writes_if_lost(&self.turn, result);
         if is_lost(result) {
             self.seen = Seen::Loss;
         }

@@ -168,6 +168,8 @@ pub(crate) async fn write_once(
             Ok(_) => return Err(Error::unexpected_reply("multi", &path)),
             Err(err) => err,
         };
+        // Operation 0 creates the receipt or its parent. An existing receipt must come from this transaction, but an
+        // existing parent can do so only if an earlier copy was lost.
         let may_be_repetition = !creates_parent || !receipt.lost_copies.is_empty();
         match (err.kind(), err.index()) {
             (ErrorKind::NodeExists, Some(0)) if may_be_repetition => {
@@ -187,8 +189,10 @@ pub(crate) async fn write_once(
             }
             (ErrorKind::NotReplicated, _) => return Err(err),
             (ErrorKind::OutcomeUnknown, _) => receipt.lost_copies.push(err.clone()),
-            // The first node could have been created, so no earlier copy has been applied.
+            // No earlier copy has been applied: either none was lost, or operation 0 has passed, so its node was
+            // missing.
             (kind, index) if index > Some(0) || receipt.lost_copies.is_empty() => {
+                // A late copy would fail the same version check.
                 if kind == ErrorKind::BadVersion {
                     receipt.lost_copies.clear();
                 }
@@ -207,13 +211,15 @@ pub(crate) async fn write_once(
     }
 }
 
-/// The receipt of one transaction. Its node is deleted when this is dropped.
+/// The receipt of one transaction. Dropping it deletes its node, unless a lost copy may still arrive.
 pub(crate) struct Receipt<'a> {
     send: Box<dyn Fn(Request) -> Pending<Reply> + Send + Sync + 'a>,
     path: ZkPath,
     /// The latest deadline of the transaction.
     limit: Option<Moment>,
+    /// Keeps all requests in the same cell, even if the configuration is reloaded.
     pin: Option<BindingPin>,
+    /// Whether the node may have been created.
     may_exist: bool,
     /// The errors of the copies of the transaction that may still be applied.
     lost_copies: Vec<Error>,

@@ -6,6 +6,9 @@
 //! "no such node" wait for it, and become errors if the root is missing. The result holds only for that session, because
 //! the address may lead to another ensemble afterwards. An `exists` for the root itself is always checked, because
 //! callers create the root if that finds nothing.
+//!
+//! That first `exists` is the *probe*. Unless it has found the root, a suspicious reply causes a second check. For a
+//! cell, this is a *lookup*, which also examines whether the ensemble is empty.
 
 use std::fmt;
 use std::future::ready;
@@ -44,13 +47,15 @@ pub(crate) struct Root {
 /// The latest request that shows whether the root exists.
 struct Probe {
     found: Shared<BoxFuture<'static, bool>>,
+    /// Tells whether the session and the route that the request has used are still current.
     provenance: Provenance,
 }
 
 impl Root {
     pub(crate) fn new(path: ZkPath, kind: RootKind) -> Arc<Root> {
         let root = Root { path, kind, probe: Mutex::default() };
-        // The inner connection checks its own top, which a tree of cells cannot even read.
+        // A mount of `/` needs no probe, because the inner connection checks its own root. A `MetaConn` cannot even
+        // read `/`.
         if matches!(root.kind, RootKind::Mount) && root.path.is_root() {
             root.set_probe(ready(true), Provenance::default());
         }
@@ -72,7 +77,7 @@ impl Root {
         if !needs_root {
             return send(conn, request);
         }
-        let is_lookup = self.is_looked_up(&request);
+        let asks_for_root = self.is_asked_for(&request);
         let op = request.op.name();
         let path = request.path.clone();
         let is_write = request.op.is_write();
@@ -103,14 +108,15 @@ impl Root {
             }
             let was_seen = probe.found.clone().await;
             // This cannot be decided at the call, because a read may be resent in a later session.
-            if root.is_seen() && !is_lookup {
+            if root.is_seen() && !asks_for_root {
                 return reply;
             }
             let provenance = Provenance::default();
             let exists = Request { provenance: Some(provenance.clone()), ..exists };
             let found = match &root.kind {
-                // A lookup bypasses the read server, whose restart must not send its readers to the ensemble.
-                RootKind::Cell(lookup) if was_seen && !is_lookup => {
+                // The root existed earlier, so try the usual route first. A lookup bypasses the read server, so each
+                // restart of that server would make all its clients connect to the ensemble.
+                RootKind::Cell(lookup) if was_seen && !asks_for_root => {
                     match shows_node(send(&conn, exists.clone()).await) {
                         Ok(true) => Ok(true),
                         _ => lookup(exists).await,
@@ -129,7 +135,7 @@ impl Root {
                 Err(err) if err.kind() == ErrorKind::Closed => reply,
                 // The lookup's error would hide an earlier attempt of this write.
                 Err(_) if reply.as_ref().is_err_and(Error::may_have_applied) => reply,
-                // The errors of reads do not imply that the write was not applied.
+                // The write was rejected, but these errors of the check would not tell its caller that. `NotSent` does.
                 Err(err)
                     if is_write
                         && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::ConnectionLoss) =>
@@ -174,7 +180,7 @@ impl Root {
     }
 
     /// Whether `request` asks if the root exists.
-    fn is_looked_up(&self, request: &Request) -> bool {
+    fn is_asked_for(&self, request: &Request) -> bool {
         match &request.op {
             Op::Exists(LeaveWatch::No) => request.path == self.path,
             Op::ReadMany(reads) => {
@@ -217,7 +223,7 @@ impl Root {
         let create = Op::Create { data: Bytes::new(), options };
         let send_create = |path| send(request.subrequest(create.clone(), path));
         let ancestors: Vec<_> = paths.into_iter().rev().map(send_create).collect();
-        // A mount of this root has set it already.
+        // A mount of this root may have attached a provenance already, which must be kept.
         let provenance = request.provenance.get_or_insert_default().clone();
         let reply = send(request);
         let root = self.clone();
