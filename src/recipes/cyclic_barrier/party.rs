@@ -2,6 +2,9 @@
 //! rest.
 //!
 //! A party that times out or is dropped breaks the current generation, so that the other parties fail too.
+//!
+//! A *generation* is one round of the barrier. The death of a party breaks it in a *strict* barrier, but not in a
+//! *tolerant* one. The [parent module](super) describes the protocol.
 
 use std::time::Duration;
 
@@ -44,6 +47,7 @@ struct Arrived {
     barrier_id: u64,
     generation: u64,
     position: usize,
+    /// Whether a reply or a later read has shown that it was written.
     is_confirmed: bool,
 }
 
@@ -156,26 +160,27 @@ impl Party {
             return Ok(None);
         };
         // Another client created the node again, or overwrote the state.
-        let is_lost = arrived_id != state.id || generation > state.generation;
-        let is_listed = state.lists_parties_of(generation);
+        let is_state_replaced = arrived_id != state.id || generation > state.generation;
+        let are_parties_known = state.lists_parties_of(generation);
+        // Only the last generation that opened lists its parties. For an older one, a confirmed arrival is enough.
+        let was_counted = state.position_in_opened(&self.own.id).is_some()
+            || (!are_parties_known && is_confirmed);
         let kind = match state.outcome(generation) {
-            _ if is_confirmed && is_lost => ErrorKind::Revoked,
+            _ if is_confirmed && is_state_replaced => ErrorKind::Revoked,
             GenerationOutcome::Broken(why) => return Err(self.broken_error(&why)),
-            GenerationOutcome::Opened
-                if state.position_in_opened(&self.own.id).is_some()
-                    || !is_listed && is_confirmed =>
-            {
+            GenerationOutcome::Opened if was_counted => {
                 return Ok(Some((self.barrier.parties - 1).saturating_sub(position)));
             }
             GenerationOutcome::Waiting if state.position(&self.own.id).is_some() => {
                 return Ok(None);
             }
+            // The arrival was written, so another client has removed it.
             GenerationOutcome::Waiting | GenerationOutcome::Opened if is_confirmed => {
                 ErrorKind::Revoked
             }
             // The unconfirmed arrival was not written.
             GenerationOutcome::Waiting => return Ok(None),
-            GenerationOutcome::Opened if is_listed => return Ok(None),
+            GenerationOutcome::Opened if are_parties_known => return Ok(None),
             GenerationOutcome::Opened | GenerationOutcome::Forgotten => ErrorKind::OutcomeUnknown,
         };
         Err(self.limit.error(kind))
@@ -223,6 +228,7 @@ impl Party {
             (ErrorKind::BadVersion | ErrorKind::NoNode, Some(0)) => {}
             // A party that had arrived is gone, and no other party has noticed it yet.
             (ErrorKind::NoNode, Some(index)) => {
+                // After the `set`, the last arrival deletes each party's node in order. Others check only the newest.
                 let gone = if opens { state.arrived.get(index - 1) } else { state.arrived.last() };
                 let gone = gone.filter(|_| !self.barrier.tolerant);
                 self.break_if_gone(&node, &state, gone).await?;

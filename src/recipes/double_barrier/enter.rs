@@ -2,6 +2,17 @@
 //!
 //! An `Entrant` creates its member node and waits for the node `ready`, which starts the round. The entrant
 //! that finds all parties present creates `ready`.
+//!
+//! An entrant reads the barrier again and again. What it does depends on `ready`:
+//!
+//! | `ready` | the entrant |
+//! |---|---|
+//! | is missing | waits, or creates it if all parties are present |
+//! | is newer than its node | enters, unless the round has no place for it |
+//! | is older, and a member of that round exists | *steps back*: deletes its node, and starts again after that round |
+//! | is older, and its members are gone | deletes it, because it is stale |
+//!
+//! A *foreign* `ready` has no readable list of members, usually because a client of another library has created it.
 
 use std::time::Duration;
 
@@ -30,6 +41,14 @@ const MAX_CREATE_ATTEMPTS: u32 = 10;
 const OWN_NODE_DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One party's attempt to enter the barrier. It owns the party's node.
+///
+/// | flag | becomes `true` | becomes `false` |
+/// |---|---|---|
+/// | `has_agreed` | in `decide` | never |
+/// | `expects_ready` | in `create_ready`, or when `wait` gets the event `Created` | when `decide` finds no `ready` |
+/// | `may_write_dir` | at the start | when `create_ready` is denied that write |
+/// | `is_overdue` | when `wait` times out | never |
+/// | `may_have_stepped_back` | when `step_back` loses its reply | when a listing still has this party's node |
 pub(super) struct Entrant<'a> {
     barrier: &'a DoubleBarrier,
     dir: &'a ZkPath,
@@ -39,11 +58,12 @@ pub(super) struct Entrant<'a> {
     /// The directory as it was read first.
     first: Option<Children>,
     /// Whether all earlier members expect the same number of parties. That does not change.
-    agreed: bool,
-    /// Whether `ready` was created after this party's node.
-    was_ready: bool,
+    has_agreed: bool,
+    /// Whether a reply or an event has reported a new `ready`. It is only a hint, because an event can be left over
+    /// from an earlier round.
+    expects_ready: bool,
     /// Whether the session may write the directory, as far as known.
-    may_write: bool,
+    may_write_dir: bool,
     /// Whether no event arrived for about a session timeout: the member that should create `ready` may be dead.
     is_overdue: bool,
     /// Whether the last `step_back` has an unknown outcome.
@@ -52,7 +72,7 @@ pub(super) struct Entrant<'a> {
 
 /// The directory and `ready` at one moment.
 struct EntryView {
-    /// `None` if the node is missing. It has no `Ready` if its data is unreadable or another library's.
+    /// The stat and the data of `ready`. It is `None` if that node is missing, and `Some((_, None))` if it is foreign.
     ready: Option<(Stat, Option<Ready>)>,
     /// Reports the next change of `ready`.
     changed: Hint,
@@ -65,6 +85,7 @@ enum EntryStep {
     /// This party deleted its node, because an earlier round is still in progress.
     SteppedBack,
     ReadAgain,
+    /// Wait for a change, and then read again.
     Wait,
 }
 
@@ -108,9 +129,9 @@ impl<'a> Entrant<'a> {
                         waiter,
                         id,
                         first: None,
-                        agreed: false,
-                        was_ready: false,
-                        may_write: true,
+                        has_agreed: false,
+                        expects_ready: false,
+                        may_write_dir: true,
                         is_overdue: false,
                         may_have_stepped_back: false,
                     });
@@ -170,7 +191,7 @@ impl<'a> Entrant<'a> {
     /// Reads until this party's node belongs to a round, then acquires a lease on it.
     async fn wait_for_round(&mut self) -> Result<Option<(Round, Lease)>> {
         loop {
-            match self.read_and_decide().await {
+            match self.take_step().await {
                 Ok(EntryStep::Inside(round)) => {
                     let lease = self.waiter.lease().await?;
                     return Ok(Some((round, lease)));
@@ -183,11 +204,14 @@ impl<'a> Entrant<'a> {
         }
     }
 
-    async fn read_and_decide(&mut self) -> Result<EntryStep> {
+    /// Reads the barrier once, and acts on it. Returns the step that it has taken, so after `Wait` the wait is over.
+    async fn take_step(&mut self) -> Result<EntryStep> {
+        // `read_ready` returns this stat only for an unreadable `ready`, which the pattern below does not match.
+        let unused_stat = Stat::default();
         // If the new `ready` lists its members, they need not be read.
-        if self.was_ready
+        if self.expects_ready
             && let Some((stat, Some(ready))) =
-                read_ready(&self.waiter.conn, self.dir, Stat::default()).await?
+                read_ready(&self.waiter.conn, self.dir, unused_stat).await?
             && stat.czxid > self.waiter.stat.czxid
         {
             return self.enter_by_ready(&stat, &ready);
@@ -272,8 +296,8 @@ impl<'a> Entrant<'a> {
             () = sleep(recheck_interval(session)) => Wakeup::Timer,
         };
         match wakeup {
-            // This proves that `ready` is newer than this party's node, even if it is deleted again.
-            Wakeup::Ready(Some(EventKind::Created)) => self.was_ready = true,
+            // The event is remembered, because another library may delete `ready` before the next read.
+            Wakeup::Ready(Some(EventKind::Created)) => self.expects_ready = true,
             Wakeup::Ready(_) | Wakeup::Members => {}
             Wakeup::Timer => self.is_overdue = true,
         }
@@ -290,28 +314,21 @@ impl<'a> Entrant<'a> {
             }
             Some((stat, Some(ready))) => return self.enter_by_ready(stat, ready),
             Some((stat, None)) => return self.enter_by_foreign_ready(view, Some(stat)).await,
-            // Without a deletion, no `ready` was created and deleted again: it was a late event from an earlier
-            // round.
-            None if self.was_ready
-                && deletion_count(&view.children.stat)
-                    != deletion_count(&self.first_listing(view).stat)
-                && may_have_missed_foreign_ready(
-                    own_czxid,
-                    self.first_listing(view),
-                    &view.children,
-                ) =>
-            {
+            None if self.has_missed_foreign_ready(view) => {
                 return self.enter_by_foreign_ready(view, None).await;
             }
-            // A `ready` of this crate lists its members, and exists until the last of them has left.
-            None => self.was_ready = false,
+            // No round has admitted this party, because a `ready` of this crate stays until all its members have left.
+            None => self.expects_ready = false,
         }
         let own_parties = self.barrier.parties;
-        if count < own_parties && (self.agreed || count == 1) {
-            self.agreed = true;
+        let may_be_complete = count >= own_parties;
+        // While parties are missing, the members are read only to find a disagreement. A party that is alone has none.
+        if !may_be_complete && (self.has_agreed || count == 1) {
+            self.has_agreed = true;
             return Ok(EntryStep::Wait);
         }
-        let dir = (count >= own_parties).then(|| self.waiter.conn.get(self.dir).start());
+        // `create_ready` needs the data of the directory, which is read in the same round trip as the members.
+        let dir_read = may_be_complete.then(|| self.waiter.conn.get(self.dir).start());
         let mut members = members(&self.waiter.conn, self.dir, &view.children.names).await?;
         // The earlier members decide the number of parties. One of them alone may not know yet that others
         // disagree.
@@ -321,10 +338,11 @@ impl<'a> Entrant<'a> {
                 return Err(self.disagreement_error(parties));
             }
         }
-        self.agreed = true;
+        self.has_agreed = true;
         // A later member that disagrees will leave.
         members.retain(|member| member.parties.is_none_or(|parties| parties == own_parties));
-        let Some(dir) = dir.filter(|_| members.len() >= own_parties) else {
+        let is_complete = members.len() >= own_parties;
+        let Some(dir_read) = dir_read.filter(|_| is_complete) else {
             return Ok(EntryStep::Wait);
         };
         members.truncate(own_parties);
@@ -333,11 +351,23 @@ impl<'a> Entrant<'a> {
         // member creates it.
         let id = Some(&self.barrier.id);
         let is_last = members.last().map(|member| &member.name) == id;
-        if !is_last && view.children.names.first() != id && !self.is_overdue {
+        let is_first_by_name = view.children.names.first() == id;
+        if !is_last && !is_first_by_name && !self.is_overdue {
             return Ok(EntryStep::Wait);
         }
-        let dir = dir.await?;
-        self.create_ready(&members, &dir).await
+        let dir_node = dir_read.await?;
+        self.create_ready(&members, &dir_node).await
+    }
+
+    /// Whether another library has created `ready` after this party's node, and has deleted it before `view` was read.
+    fn has_missed_foreign_ready(&self, view: &EntryView) -> bool {
+        let first = self.first_listing(view);
+        let now = &view.children;
+        // If no child was deleted, `ready` cannot have come and gone, so its event was from an earlier round.
+        let was_child_deleted = deletion_count(&now.stat) != deletion_count(&first.stat);
+        self.expects_ready
+            && was_child_deleted
+            && may_have_missed_foreign_ready(self.waiter.stat.czxid, first, now)
     }
 
     /// Handles a `ready` of an earlier round. Steps back if a member of that round exists. Otherwise a crash
@@ -347,19 +377,19 @@ impl<'a> Entrant<'a> {
         ready: &Stat,
         ready_data: Option<&Ready>,
     ) -> Result<EntryStep> {
-        // Each round writes the directory. Its version shows whether `ready` is left from the earlier
-        // round.
-        let dir = self.waiter.conn.get(self.dir).start();
+        // Each round raises the directory's version. It is read before `ready` is checked again, so that a write at
+        // this version fails if another round has begun since.
+        let dir_read = self.waiter.conn.get(self.dir).start();
         let stat = self.waiter.conn.exists(self.dir.child(READY)).start();
         let listed = self.waiter.conn.children(self.dir).start();
-        let dir = dir.await?;
+        let dir_node = dir_read.await?;
         if stat.await?.is_none_or(|stat| stat.czxid != ready.czxid) {
             return Ok(EntryStep::ReadAgain);
         }
         let names = listed.await?.names;
         let members = members(&self.waiter.conn, self.dir, &names).await?;
         if members.iter().any(|member| Ready::admits(ready_data, ready, member)) {
-            return self.step_back(dir.stat.version).await;
+            return self.step_back(dir_node.stat.version).await;
         }
         let path = self.dir.child(READY);
         let stale = self.waiter.conn.get_opt(&path).await?;
@@ -368,7 +398,7 @@ impl<'a> Entrant<'a> {
         };
         foreign_data::check_barrier::<Ready>(&path, &stale.data)?;
         let removal = Multi::new()
-            .set(self.dir, dir.data, Version::Exact(dir.stat.version))
+            .set(self.dir, dir_node.data, Version::Exact(dir_node.stat.version))
             .delete(path, Version::Exact(stale.stat.version));
         match self.waiter.conn.multi(removal).await {
             Err(err)
@@ -421,7 +451,11 @@ impl<'a> Entrant<'a> {
     }
 
     /// Creates `ready` if all `members` exist.
-    async fn create_ready(&mut self, members: &[RoundMember], dir: &Node) -> Result<EntryStep> {
+    async fn create_ready(
+        &mut self,
+        members: &[RoundMember],
+        dir_node: &Node,
+    ) -> Result<EntryStep> {
         let ready = Ready {
             parties: self.barrier.parties,
             members: members.iter().map(|member| member.name.clone()).collect(),
@@ -435,19 +469,22 @@ impl<'a> Entrant<'a> {
             ops = ops.check(self.dir.child(&member.name), Version::Any);
         }
         let mut ops = ops.create(self.dir.child(READY), ready.to_json(), options);
-        if self.may_write {
-            // The version protects writes of other clients.
-            ops = ops.set(self.dir, &dir.data, Version::Exact(dir.stat.version));
+        if self.may_write_dir {
+            // This only raises the version, for `handle_old_ready`. It is conditional, so that it never undoes another
+            // client's write.
+            ops = ops.set(self.dir, &dir_node.data, Version::Exact(dir_node.stat.version));
         }
         match self.waiter.conn.multi(ops).await {
-            Ok(_) => self.was_ready = true,
+            Ok(_) => self.expects_ready = true,
             Err(err) => match (err.kind(), err.index()) {
                 // Another member was faster.
-                (ErrorKind::NodeExists, _) => self.was_ready = true,
+                (ErrorKind::NodeExists, _) => self.expects_ready = true,
                 // A member has left, or another client wrote the directory.
                 (ErrorKind::NoNode | ErrorKind::BadVersion, _) => {}
                 // The directory is not writable, so the next attempt leaves out the `set`.
-                (ErrorKind::NoAuth, Some(index)) if index > members.len() => self.may_write = false,
+                (ErrorKind::NoAuth, Some(index)) if index > members.len() => {
+                    self.may_write_dir = false
+                }
                 _ => return Err(err),
             },
         }

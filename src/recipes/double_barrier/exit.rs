@@ -95,11 +95,13 @@ impl Deref for Inside {
 }
 
 impl Leaver {
+    /// Waits for the other members until a listing shows none. Then removes the nodes of the round.
     async fn leave(&mut self) -> Result<()> {
         // The first step uses the round's member list, which saves a listing of the directory.
         let mut members = self.round.members.clone().unwrap_or_default();
         members.sort();
         let mut others = self.others(&members);
+        // The listing from which `others` comes. Without one, an empty `others` does not show that all have left.
         let mut listed = None;
         loop {
             if let (Some(first), Some(last)) = (others.first(), others.last()) {
@@ -179,6 +181,7 @@ impl Leaver {
         let (Some(stat), gone) = watched_read::exists(&self.conn, dir.child(next)).await? else {
             return Ok(());
         };
+        // A persistent node is not a party, and a node that is newer than `ready` waits for the next round.
         if !stat.is_ephemeral() || self.round.ready_czxid.is_some_and(|begun| stat.czxid > begun) {
             self.non_members.insert(next.to_owned());
             return Ok(());
@@ -234,6 +237,7 @@ impl Leaver {
                 // Operation 1 deletes `ready`, if that is still tried. The directory comes last.
                 (_, Some(1)) if delete_ready => delete_ready = false,
                 (_, Some(1..)) if delete_dir => delete_dir = false,
+                // The directory may not be read (no index) or written (operation 2), so its version stays.
                 (ErrorKind::NoAuth, None | Some(2)) => write_dir = false,
                 // Another client wrote the directory.
                 (ErrorKind::BadVersion, Some(2)) => {}

@@ -112,6 +112,7 @@ pub(super) fn deletion_count(dir: &Stat) -> i32 {
 /// How many members the `ready` that exists `now` can count at most: the children in the `first` listing, and
 /// all created since.
 pub(super) fn max_members(first: &Children, now: &Children) -> usize {
+    // If `ready` was listed already, members may have left before that. So all children ever created count.
     let (seen, created_since) = if first.names.iter().any(|name| name == READY) {
         (0, creation_count(&now.stat))
     } else {
@@ -132,14 +133,16 @@ pub(super) fn may_have_missed_foreign_ready(czxid: i64, first: &Children, now: &
 
 /// Waits until the current round is over: `ready` is deleted, or all members are gone.
 pub(super) async fn wait_for_round_end(conn: &ScopedConn, dir: &ZkPath) -> Result<()> {
-    let mut round = None;
+    let mut ready_czxid = None;
     loop {
-        let watched = async {
-            let Some(hints) = watch_round(conn, dir, &mut round).await? else { return Ok(false) };
+        let was_in_progress = async {
+            let Some(hints) = watch_round(conn, dir, &mut ready_czxid).await? else {
+                return Ok(false);
+            };
             watched_read::wait_for_change(&conn.session(dir).await?, hints).await;
             Ok(true)
         };
-        match watched.await {
+        match was_in_progress.await {
             Ok(true) => {}
             Ok(false) => return Ok(()),
             Err(err) => pause_or_reopen(conn, err).await?,
@@ -147,17 +150,19 @@ pub(super) async fn wait_for_round_end(conn: &ScopedConn, dir: &ZkPath) -> Resul
     }
 }
 
-/// Sets watches on `ready` and on one member. Returns `None` if the `round` is over.
+/// Sets watches on `ready` and on one member. Returns `None` if the round is over.
+///
+/// The first call sets `ready_czxid`, by which later calls recognize the same round.
 async fn watch_round(
     conn: &ScopedConn,
     dir: &ZkPath,
-    round: &mut Option<i64>,
+    ready_czxid: &mut Option<i64>,
 ) -> Result<Option<[Hint; 2]>> {
     let (Some(stat), changed) = watched_read::exists(conn, dir.child(READY)).await? else {
         return Ok(None);
     };
     let Some((stat, ready)) = read_ready(conn, dir, stat).await? else { return Ok(None) };
-    if *round.get_or_insert(stat.czxid) != stat.czxid {
+    if *ready_czxid.get_or_insert(stat.czxid) != stat.czxid {
         return Ok(None);
     }
     let Some(children) = if_exists(conn.children(dir).await)? else { return Ok(None) };
