@@ -86,7 +86,9 @@ pub struct Counter {
     path: Result<ZkPath>,
     layout: CounterLayout,
     acl: Vec<Acl>,
+    /// Makes clones add one after another. It only avoids conflicts, so an add is also correct without it.
     turn: Arc<tokio::sync::Mutex<()>>,
+    /// Whether a clone has tried to write. Before the first write, abandoned receipts are deleted.
     has_written: Arc<AtomicBool>,
 }
 
@@ -185,6 +187,7 @@ impl Counter {
             () = sleep(DEFAULT_TIMEOUT) => None,
         };
         let deadline = Moment::after(DEFAULT_TIMEOUT);
+        // This keeps the read and the write in the same cell, even if the configuration is reloaded between them.
         let pin = BindingPin::default();
         for conflicts in 0.. {
             backoff::after_conflicts(conflicts, deadline.remaining()).await;

@@ -173,6 +173,12 @@ impl<T> fmt::Debug for Wait<'_, T> {
 }
 
 /// The recipe's side of a `Wait`: the deadline, and the error to report when the deadline passes.
+///
+/// | `may_wait` | `deadline` | the wait times out |
+/// |---|---|---|
+/// | `true` | `None` | never |
+/// | `true` | `Some` | at the deadline |
+/// | `false` | `None` | as soon as the recipe records an error, as with `set_wait_reason` |
 #[derive(Clone, Debug)]
 pub(crate) struct WaitLimit {
     pub(crate) op: &'static str,

@@ -16,6 +16,9 @@
 //!
 //! A wake-up is only a hint to list again. This client's node carries a random id, so a lost reply does not
 //! lead to a second node. The node is ephemeral, and is also deleted however the wait ends ([`OwnedNode`]).
+//!
+//! The *names* of a contender are the [`Layout`] of its node's name. A *rival* is a candidate of the same election that
+//! queues in another directory, because its layout differs. *zk2topo* is the topology server of Vitess.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -236,6 +239,7 @@ impl ContenderQueue {
                     let sequence =
                         waiter.path.name().strip_prefix(&stem).and_then(node_names::sequence_of);
                     match sequence.filter(|sequence| is_ordered(*sequence)) {
+                        // The directory is nearly out of sequence numbers, and nobody else uses it now.
                         Some(sequence)
                             if attempt == 0 && should_reset_early(&conn, dir, sequence).await =>
                         {
@@ -244,6 +248,7 @@ impl ContenderQueue {
                             let _ = try_reset(&conn, dir, sequence.unsigned_abs() + 1).await;
                         }
                         Some(_) => return Ok((waiter, listing.await)),
+                        // The directory's counter has overflowed, so this number gives the node no position.
                         None => {
                             waiter.delete_node().await;
                             wait_for_numbers(&conn, &session, limit).await?;
@@ -349,6 +354,7 @@ impl Place<'_> {
                     children = self.wait_for(&nearest, ahead).await?
                 }
                 NextAction::TakeTurn => {
+                    // The node is first among the known names, but an older node with another name may hold the lock.
                     unknown.extend(self.queue.rivals(&mut self.waiter).await?);
                     match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                         Older::Absent => return self.take_turn().await,

@@ -74,7 +74,7 @@ async fn contenders_among(
     let unknown = unknown_contenders(conn, dir, names).await?;
     let known = names.iter().filter(|name| ContenderName::parse(name).is_some());
     let mut paths: Vec<ZkPath> = known.map(|name| dir.child(name)).collect();
-    let known = paths.len();
+    let known_count = paths.len();
     paths.extend(unknown.iter().map(|one| one.path.clone()));
     if paths.is_empty() {
         return Ok(Vec::new());
@@ -82,7 +82,7 @@ async fn contenders_among(
     let session = conn.session(dir).await?;
     let found = read_nodes(conn, &paths).await?;
     let mut queue: Vec<(ZkPath, NodeRead)> = paths.into_iter().zip(found).collect();
-    let unplaced = queue.split_off(known);
+    let unplaced = queue.split_off(known_count);
     let czxid = |found: &NodeRead| match found {
         NodeRead::Node(_, stat) => Some(stat.czxid),
         NodeRead::Hidden | NodeRead::Gone => None,
@@ -97,6 +97,7 @@ async fn contenders_among(
         NodeRead::Node(data, stat) => Some(grant_zxid(Owner::parse(data).as_ref(), stat)),
         NodeRead::Hidden | NodeRead::Gone => None,
     };
+    // The digits of an unknown name need not be a sequence number, so such a contender is inserted by its age.
     for (contender, node) in unknown.iter().zip(unplaced) {
         let later =
             queue.iter().position(|(path, it)| contender.is_before(path.name(), granted(it)));

@@ -22,8 +22,8 @@ pub(crate) async fn check_root(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
 
 /// Creates `dir` with `data`, and its missing ancestors, as the parent of nodes with `acl`.
 ///
-/// Without support for containers the directory is persistent. `NodeExists` and `OutcomeUnknown`
-/// are ignored: the caller tries again if the directory is missing.
+/// The directory is persistent if it is `/zk` or the root of a cell, or if the servers do not support containers.
+/// `NodeExists` and `OutcomeUnknown` are ignored: the caller tries again if the directory is missing.
 pub(crate) async fn make(
     conn: &dyn Conn,
     dir: &ZkPath,

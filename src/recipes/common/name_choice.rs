@@ -147,11 +147,12 @@ impl NameChoice {
 
     /// Logs a warning if a contender among the `children` of `dir` cannot see another one.
     pub(crate) fn warn_if_mixed(&self, dir: &ZkPath, children: &[String]) {
-        // Contenders of this crate have a number without an order for a moment, too, before they leave.
-        let has_turn = |name: &&str| {
+        // After the counter has overflowed, contenders of this crate also get unordered numbers. They leave at once, so
+        // such numbers are no reason for a warning.
+        let has_ordered_number = |name: &&str| {
             ContenderName::of_contender(name).is_some_and(|it| is_ordered(it.sequence))
         };
-        let names = children.iter().map(String::as_str).filter(has_turn);
+        let names = children.iter().map(String::as_str).filter(has_ordered_number);
         let Some(warning) = mixed_names_warning(names) else { return };
         let mut warnings = self.warnings.lock();
         if !warnings.contains(&warning) {

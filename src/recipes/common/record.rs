@@ -40,13 +40,15 @@ impl GrantRecord {
     ///
     /// Costs a round trip only if the data has about the size of a record that names another child.
     pub(super) async fn is_held_beside(waiter: &Waiter, listing: &Children) -> Result<bool> {
-        let fits = |name: &str| {
-            let escaped = name.len() + name.matches(['"', '\\']).count();
-            RECORD_BYTES.contains(&listing.stat.data_bytes().saturating_sub(escaped))
+        let fits_data_size = |name: &str| {
+            let json_len = name.len() + name.matches(['"', '\\']).count();
+            RECORD_BYTES.contains(&listing.stat.data_bytes().saturating_sub(json_len))
         };
-        let mut others =
-            listing.names.iter().filter(|name| fits(name) && ContenderName::parse(name).is_none());
-        if others.clone().all(|name| name == waiter.path.name()) {
+        let mut possible_holders = listing
+            .names
+            .iter()
+            .filter(|name| fits_data_size(name) && ContenderName::parse(name).is_none());
+        if possible_holders.clone().all(|name| name == waiter.path.name()) {
             return Ok(false);
         }
         let record = loop {
@@ -55,7 +57,7 @@ impl GrantRecord {
                 Err(err) => waiter.pause_after(err).await?,
             }
         };
-        Ok(record.is_some_and(|record| others.any(|name| *name == record.holder)))
+        Ok(record.is_some_and(|record| possible_holders.any(|name| *name == record.holder)))
     }
 
     /// Whether it is the grant of `waiter`.

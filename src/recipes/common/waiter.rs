@@ -45,18 +45,24 @@ where
     F: Future<Output = Result<T>>,
 {
     // The time and the error of the last session expiry.
-    let mut ended: Option<(Moment, Error)> = None;
+    let mut last_expiry: Option<(Moment, Error)> = None;
     loop {
         let err = match attempt().await {
             Ok(done) => return Ok(done),
             Err(err) => err.with_op(limit.op),
         };
-        match (err.kind(), &ended) {
+        // Without an earlier session or a deadline, a wrong address would be retried forever.
+        let retries_outages = last_expiry.is_some() || limit.deadline.is_some();
+        match (err.kind(), &last_expiry) {
+            // The wait has no deadline and has met no other client, so a single request has timed out. The detail keeps
+            // callers from taking this outage for a lock that is held.
             (ErrorKind::Timeout, None) if limit.deadline.is_none() && !limit.has_waited() => {
                 return Err(err.clone().with_detail(outage_detail(&err)));
             }
+            // A call that may not wait has only one attempt.
             _ if !limit.may_wait => return Err(err),
-            // No session is that short: the connection is bound to the session that has ended.
+            // A new session cannot have expired so soon. So the connection is bound to the session that has ended, and
+            // each retry would fail.
             (ErrorKind::SessionExpired, Some((last, _)))
                 if !last.plus(MIN_SESSION_LIFETIME).is_past() =>
             {
@@ -65,12 +71,14 @@ where
             (ErrorKind::SessionExpired, _) => {
                 warn!(target: "zkcells::recipes", op = limit.op, path = err.path(),
                     "the session ended while waiting; waiting again, at the end of the queue");
-                ended = Some((Moment::now(), err));
+                last_expiry = Some((Moment::now(), err));
             }
-            (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, end))) => {
-                return Err(end.clone());
+            // A `QueueLock` waits with a node that its caller has created. After an expiry, that node is missing
+            // (`NoNode`) or belongs to another session (`BadArguments`), so the expiry is the real cause.
+            (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, expiry))) => {
+                return Err(expiry.clone());
             }
-            (_, ended) if err.has_no_reply() && (ended.is_some() || limit.deadline.is_some()) => {
+            _ if err.has_no_reply() && retries_outages => {
                 limit.set_wait_reason(outage_detail(&err));
                 sleep(UNREACHABLE_PAUSE).await;
             }
@@ -269,7 +277,8 @@ impl Waiter {
         loop {
             match self.conn.lease_seen(&self.path, &self.stat).await {
                 Ok(lease) if lease.is_valid() => return Ok(lease),
-                // The check was committed too late to prove anything.
+                // A lease counts from when its proving write was sent, so after a slow reply it has expired already.
+                // The empty pause ends the retries if the node or the session is lost.
                 Ok(_) => self.pause(Duration::ZERO).await?,
                 Err(err) if err.kind() == ErrorKind::NoNode => {
                     // Another client may have a node of the same name now.
@@ -283,6 +292,7 @@ impl Waiter {
 
     /// Why this client's node is not listed: the session has ended, or another client deleted the node.
     pub(crate) async fn why_missing(&self) -> Error {
+        // A deletion can be reported before the expiry that caused it. This request fails if the session has ended.
         let synced = self.conn.sync(&self.path).await;
         let over =
             self.session.state().is_over() || synced.is_err_and(|err| is_session_over(err.kind()));

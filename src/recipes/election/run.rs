@@ -129,7 +129,8 @@ impl Election {
             };
             let is_short = started.elapsed() < SHORT_TASK;
             let ended = ended.map(|ended| work_result(ended, &path, &stop_sender));
-            // Only the release may discover a loss.
+            // The outer error of `ended` is a lost leadership, and the inner one is the task's. The result of the task
+            // does not count after a loss, even if only the release discovers that loss.
             match (leader.release().await, ended) {
                 (Released::WasLost, _) | (_, Err(_) | Ok(Ok(ControlFlow::Continue(())))) => {}
                 (_, Ok(Ok(ControlFlow::Break(result)))) => return Ok(Some(result)),
