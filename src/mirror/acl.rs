@@ -24,7 +24,7 @@ impl CopyAcls {
     }
 
     /// Whether `acl` has no entries but the mirror's.
-    pub(super) fn is_closed(&self, acl: &[Acl]) -> bool {
+    pub(super) fn has_only_own_entries(&self, acl: &[Acl]) -> bool {
         is_same(acl, &self.own)
     }
 

@@ -1,4 +1,12 @@
 //! How a mirror becomes the only writer of a copy: it creates or recognizes the copy, and takes its lock.
+//!
+//! The [parent module](super) shows the nodes. The *record* is the data of the node `state`. Two *obstacles* can keep a
+//! mirror from copying:
+//!
+//! - A *stop*: the source's top node is missing or was replaced. It is stored in the record, so it holds for all
+//!   mirrors.
+//! - A *denial*: the ACL of that node does not let this mirror copy it. The mirror then revokes access to a public
+//!   copy.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -163,7 +171,7 @@ impl Trees {
         if top.is_ephemeral() {
             return Err(refusal("is ephemeral; mirror its parent"));
         }
-        // An empty ensemble has these nodes, too, so its mirror would not stop.
+        // Built-in nodes also exist in an empty ensemble, so a mirror would not notice that its source was wiped.
         if top.czxid == 0 || !Reserved::at(&self.source, self.top()).await?.ensembles.is_empty() {
             return Err(refusal("was not created by a client; choose a node below it"));
         }
@@ -239,8 +247,8 @@ impl Trees {
         }
         let nodes = Multi::new()
             .create(copy, "", CreateOptions::default().with_acl(vec![owner.clone()]))
-            .create(dir, "", shared(owner, Perms::READ))
-            .create(state, self.new_record(&top).to_json(), shared(owner, Perms::READ))
+            .create(dir, "", node_options(owner, Perms::READ))
+            .create(state, self.new_record(&top).to_json(), node_options(owner, Perms::READ))
             .create(wait, "", self.for_requests(owner).await?);
         self.target.multi(nodes).await.map(drop).map_err(|err| match err.kind() {
             ErrorKind::NoAuth => self
@@ -258,7 +266,7 @@ impl Trees {
             found => found?.0,
         };
         let creators = acl.into_iter().filter(|it| it.perms.has(Perms::CREATE) && !it.is_hidden());
-        let mut options = shared(owner, Perms::READ);
+        let mut options = node_options(owner, Perms::READ);
         options.acl.extend(creators.map(|entry| Acl { perms: Perms::CREATE, ..entry }));
         Ok(options)
     }
@@ -328,13 +336,15 @@ impl Trees {
                 self.mismatch(&format!("its source is {:?}, and not {name}", record.source_name))
             );
         }
+        // If a stop is recorded already, there is no reason to take the lock.
         if record.stopped.is_some() { Err(obstacle) } else { Ok(Some(obstacle)) }
     }
 
     /// Sets or clears the stop in `record`, for a source whose top node has the stat `top`.
     async fn stop_or_resume(&self, record: &mut Record, top: Option<Stat>) -> Result<()> {
         let mut why = self.reason_to_stop(record, top.as_ref());
-        // Later writes take a restored source past any position, so this is decided only once.
+        // The original top node is back. If its tree is older than the copy, it may come from a backup. Later writes
+        // would hide that by raising its zxids, so the stop is made permanent.
         if why.is_none()
             && record.stopped.is_some()
             && self.progress(record.position).await? != Progress::Reached
@@ -385,7 +395,7 @@ pub(super) enum Progress {
 }
 
 /// Returns the options for a node of `owner` on which all other clients have the permissions `others`.
-fn shared(owner: &Acl, others: Perms) -> CreateOptions {
+fn node_options(owner: &Acl, others: Perms) -> CreateOptions {
     CreateOptions::default().with_acl(vec![Acl::world(others), owner.clone()])
 }
 
@@ -421,7 +431,8 @@ impl Claim {
         let mut owner = Acl::creator(Perms::ALL);
         loop {
             match Claim::try_acquire(trees, &owner).await {
-                // Only this shows on all versions that the session has no credentials.
+                // Servers reject the scheme `auth` from a session without credentials. No other test for credentials
+                // works on all versions.
                 Err(err) if err.kind() == ErrorKind::InvalidAcl && owner.scheme == "auth" => {
                     if trees.settings.options.needs_credentials {
                         let why = "the target has not authenticated the mirror, so anyone could write the copy; \
@@ -438,7 +449,9 @@ impl Claim {
         }
     }
 
-    /// Fails with `NodeExists` if another mirror is ahead.
+    /// Checks both trees, takes the lock, and then writes this mirror's id into the record.
+    ///
+    /// Fails with `NodeExists` if another mirror holds the lock, or has just created the copy.
     async fn try_acquire(trees: &Trees, owner: &Acl) -> Result<Claim> {
         let Trees { target, paths, .. } = trees;
         // The source comes first, so that a mirror that cannot reach it leaves the lock to others.
@@ -452,14 +465,15 @@ impl Claim {
         };
         let record = trees.read_record().await?.map(|(record, _)| record);
         let ctimes = record.as_ref().and_then(|record| record.parent_ctime).zip(parent_ctime);
-        if top.is_err() && ctimes.is_some_and(|(recorded, now)| recorded != now) {
-            // The denial is about another node, so it is no revocation.
+        let is_parent_replaced = ctimes.is_some_and(|(recorded, now)| recorded != now);
+        if top.is_err() && is_parent_replaced {
+            // The unreadable node is not the one that was copied, so the source counts as missing, not as private.
             top = Ok(None);
         }
         let obstacle = trees.find_obstacle(record, top.clone(), owner).await?;
 
         let id = random_id();
-        let options = CreateOptions { mode: Mode::Ephemeral, ..shared(owner, Perms::READ) };
+        let options = CreateOptions { mode: Mode::Ephemeral, ..node_options(owner, Perms::READ) };
         let options = options.with_id(&*id);
         let holder = Owner::here(&id).to_json();
         let lock = OwnedNode::create(target, &trees.target_session, &paths.lock, holder, &options);
@@ -491,7 +505,7 @@ impl Claim {
             Some(stored) => stored,
             None => {
                 let record = trees.new_record(&trees.check_new_source(top.clone()?).await?);
-                let options = shared(owner, Perms::READ);
+                let options = node_options(owner, Perms::READ);
                 let (_, stat) = target.create(&paths.state, record.to_json(), options).await?;
                 (record, stat)
             }

@@ -2,6 +2,8 @@
 //!
 //! A comparison only names paths. A round reads them again, so what a comparison has seen is never written.
 //! Only the first comparison of an attempt reads data. Later ones compare ACLs, and stats with the `Ledger`.
+//!
+//! [`inbox`](super::inbox) defines rounds and catch-ups. An *attempt* lasts from taking the lock until the first error.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -77,7 +79,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
     let source = Side { subtree: Subtree { conn: &trees.source, scope }, depth };
     let target = Side { subtree: Subtree::at(&trees.target, &trees.paths.copy)?, depth };
     let to_source = trees.to_copy.inverse();
-    let mut skipped = inbox.skipped.lock().clone();
+    let mut unvisited_skipped = inbox.skipped.lock().clone();
     let mut newest_zxid = 0;
     let mut read_time = Duration::ZERO;
     let mut pairs = pairs(&source, &target, Aspects { counters: false, ..Aspects::default() });
@@ -95,7 +97,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
                     // A subtree that is no longer skipped gets its own catch-up.
                     && path.parent().is_none_or(|parent| !inbox.is_skipped(&parent))
                 {
-                    skipped.remove(&path);
+                    unvisited_skipped.remove(&path);
                     inbox.add_difference(path, stat.data_bytes()).await;
                 }
             }
@@ -116,7 +118,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
         }
     }
     // These may have been deleted or become readable without an event.
-    for path in skipped {
+    for path in unvisited_skipped {
         inbox.add_difference(path, 0).await;
     }
     // The copy may have these from a mirror with other options.
@@ -165,6 +167,7 @@ pub(super) async fn wait_for_position(
         let behind = trees.error(ErrorKind::Diverged, why);
         on_wait(behind.clone());
         sleep(MIN_PAUSE_BEHIND.max(start.elapsed() * PAUSE_FACTOR)).await;
+        // If an operator has deleted or changed `state`, the mirror must start again to use the new position.
         if trees.target.exists(&trees.paths.state).await? != Some(state) {
             return Err(behind);
         }

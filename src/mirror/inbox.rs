@@ -1,4 +1,9 @@
 //! `Inbox`: the work for the next round, from events, comparisons and requests.
+//!
+//! A *round* copies changed nodes from the source. A *comparison* reads both trees, to find differences that no event
+//! has reported. It is a *catch-up* if such differences are expected: at the start, and when a skipped subtree can be
+//! copied again. Other comparisons are periodic checks. A *request* comes from a `GlobalConn` that waits for its
+//! writes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,6 +46,7 @@ pub(super) struct Work {
     pub(super) requests: Vec<WaitRequest>,
     /// The newest zxid of the source, if a comparison has ended.
     pub(super) newest: Option<i64>,
+    /// Whether a round should start as soon as the catch-up is done.
     is_due: bool,
 }
 
@@ -50,12 +56,15 @@ impl Work {
     }
 }
 
-/// Whether all differences between the trees are known.
+/// Whether all differences between the trees are known. A periodic comparison does not change this state.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum CatchUp {
+    /// The next comparison starts at once. `need_catch_up` enters this state from any other.
     #[default]
     Needed,
+    /// A catch-up is running. `begin_comparison` enters this state from `Needed`.
     Comparing,
+    /// Events are enough to follow the source. `end_comparison` enters this state from `Comparing`.
     Done,
 }
 
@@ -134,7 +143,7 @@ impl Inbox {
         work
     }
 
-    /// Whether each difference has had an event or was added.
+    /// Whether the catch-up is done, so that every node that differs was reported by a comparison or an event.
     pub(super) fn knows_all_differences(&self) -> bool {
         self.state.borrow().catch_up == CatchUp::Done
     }
@@ -144,7 +153,8 @@ impl Inbox {
         self.state.send_modify(|state| state.catch_up = CatchUp::Needed);
     }
 
-    /// Waits for `pause`, or until a catch-up is needed.
+    /// Waits until a comparison should start: after `pause`, or when a catch-up is needed, which then becomes
+    /// `Comparing`.
     pub(super) async fn begin_comparison(&self, pause: Duration) {
         tokio::select! {
             biased;
@@ -158,6 +168,7 @@ impl Inbox {
     /// Ends a comparison that has seen the source up to the zxid `newest`.
     pub(super) fn end_comparison(&self, newest: i64) {
         self.state.send_modify(|state| {
+            // `Needed` stays, because this comparison may have passed the subtree for which it was set.
             if state.catch_up == CatchUp::Comparing {
                 state.catch_up = CatchUp::Done;
             }

@@ -60,12 +60,13 @@ pub async fn enclosing_copy(conn: &dyn Conn, path: &ZkPath) -> Result<Option<ZkP
 /// Returns `paths.copy` if a mirror has created it.
 async fn if_copy(conn: &dyn Conn, paths: MirrorPaths) -> Result<Option<ZkPath>> {
     let Some(dir) = stat_if_visible(conn, &paths.dir).await? else { return Ok(None) };
-    // Newer servers hide the stat of a private copy.
-    let witness = match stat_if_visible(conn, &paths.copy).await? {
+    // A mirror creates the copy, `dir` and `wait` in one transaction. Newer servers hide the stat of a private copy, so
+    // `wait` is checked in its place.
+    let created_with_dir = match stat_if_visible(conn, &paths.copy).await? {
         None => stat_if_visible(conn, &paths.wait).await?,
         copy => copy,
     };
-    Ok(witness.is_some_and(|stat| stat.czxid == dir.czxid).then_some(paths.copy))
+    Ok(created_with_dir.is_some_and(|stat| stat.czxid == dir.czxid).then_some(paths.copy))
 }
 
 pub(super) async fn stat_if_visible(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Stat>> {
@@ -92,6 +93,7 @@ impl SourceId {
 
     /// Returns `path` without its cell.
     pub(super) fn path_of(path: &ZkPath) -> String {
+        // The path of a cell has two components: `/zk/<cell>`.
         let above = if Cells::cell_of(path).is_ok() { 2 } else { 0 };
         let names: Vec<_> = path.components().skip(above).collect();
         format!("/{}", names.join("/"))

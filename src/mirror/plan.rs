@@ -1,4 +1,7 @@
 //! Compares the changed nodes of the source with their copies, and plans the writes of one round.
+//!
+//! The [parent module](super) explains rounds and skipped nodes. A `multi` cannot set ACLs, so a plan has three phases:
+//! it *narrows* the readers of a node, writes its data, and then *widens* the readers to those of the new ACL.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,11 +115,12 @@ impl Planner<'_> {
         let mut compared = Vec::new();
         for (path, value) in nodes {
             if has_deleted_ancestor(nodes, path) {
-                // Without a cut, a node may have been read after its ancestor was created again.
+                // If the nodes were not read at one zxid, this one may have been read after its ancestor was created
+                // again. The next round then reads both.
                 plan.postponed.extend(existing(value).map(|_| path.clone()));
             } else if let Some(copy) = self.trees.to_copy.apply(path) {
-                // A node that was set since the last round is written without a comparison. Another one may only have
-                // a new child or a repeated event.
+                // If the data was not set since the last round, the node may only have a new child or a repeated event.
+                // So it is compared with its copy first, whereas newer data is written without that read.
                 if let Some(source) = existing(value).filter(|it| it.stat.mzxid <= self.position) {
                     compared.push((copy.clone(), source));
                 }
@@ -139,6 +143,7 @@ impl Planner<'_> {
         // Parents come first in `pairs`.
         for (path, source, copy, mut old) in pairs {
             if let Ok(Some(node)) = &mut old {
+                // The ledger decides whether the data must be written, unless this round has compared the data itself.
                 node.needs_data = source.is_none_or(|source| {
                     !self.inbox.ledger.lock().is_equal(&copy, &source.stat, &node.stat)
                 });
@@ -184,15 +189,18 @@ impl Planner<'_> {
         let source_stat = source.as_ref().map(|(entry, _)| entry.stat);
         let old_stat = old.as_ref().map(|old| old.stat);
         let acls = &self.claim.acls;
-        let has_parent = path == self.trees.top()
+        let is_parent_in_plan = path == self.trees.top()
             || path.parent().is_some_and(|it| plan.present.contains_key(&it));
         let earlier_writes = plan.writes();
         match (source, old) {
             (None, old) => delete(plan, path, copy.clone(), old),
-            (Some(_), None) if !has_parent => return plan.postponed.push(path.clone()),
-            // Its readers may have been revoked with an ancestor that this attempt has not met yet.
+            (Some(_), None) if !is_parent_in_plan => return plan.postponed.push(path.clone()),
+            // This would give readers to a copy that has none. They may have been revoked because of a private
+            // ancestor, so the next round must read the ancestors first.
             (Some((_, acl)), Some(old))
-                if !has_parent && acls.is_closed(&old.acl) && !acls.is_closed(&acl) =>
+                if !is_parent_in_plan
+                    && acls.has_only_own_entries(&old.acl)
+                    && !acls.has_only_own_entries(&acl) =>
             {
                 return plan.postponed.push(path.clone());
             }
@@ -209,7 +217,8 @@ impl Planner<'_> {
             }
         }
         let ledger = self.inbox.ledger.lock();
-        if plan.writes() > earlier_writes
+        let is_written = plan.writes() > earlier_writes;
+        if is_written
             && ledger.is_foreign(
                 &copy,
                 source_stat.as_ref(),

@@ -53,6 +53,7 @@ pub(super) async fn apply(
         }
         let plan = if revoked_top.as_ref() == Some(&path) { &mut tops } else { &mut descendants };
         if !acls.is_anonymous() {
+            // A revoked node loses all its readers, and any other node keeps them.
             let acl = acls.for_skipped(if revoked_top.is_some() { &[] } else { &old });
             if is_same(&acl, &old) {
                 continue;

@@ -6,6 +6,9 @@
 //! ```
 //!
 //! Rounds do not overlap, and read the source in one session, so no node goes back in time.
+//!
+//! A [*cut*](crate::tree::cut) has the values of the changed nodes at one zxid. The `Tracker` reads it for the paths
+//! that had events or were *marked*. [`inbox`](super::inbox) defines comparisons, catch-ups and requests.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -135,6 +138,7 @@ impl<'a> Rounds<'a> {
             }
             cut => (cut?, true),
         };
+        // A path that is still marked has not been read. Only the top node shows whether the source was replaced.
         if self.tracker.marked().contains(trees.top()) {
             let why = "the source's top node changed whenever it was read";
             return Err(trees.error(ErrorKind::Contended, why));
@@ -151,10 +155,11 @@ impl<'a> Rounds<'a> {
         }
         // The descendants of a node that was skipped or unreadable get no new events, so only a comparison finds them.
         let exists = |path: &&ZkPath| matches!(nodes.get(*path), Some(Ok(Some(_))));
-        let subtrees: Vec<_> =
+        let uncompared_subtrees: Vec<_> =
             plan.retried.iter().chain(&work.unreadable).filter(exists).cloned().collect();
         let is_complete = knew_all_differences && self.tracker.marked().is_empty();
-        let resumes_subtree = |plan: &Plan| subtrees.iter().any(|path| !plan.is_skipped(path));
+        let resumes_subtree =
+            |plan: &Plan| uncompared_subtrees.iter().any(|path| !plan.is_skipped(path));
 
         self.writer.record.position = position.max(zxid).max(work.newest.unwrap_or_default());
         let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
@@ -166,7 +171,7 @@ impl<'a> Rounds<'a> {
                 record.consistent = is_cut;
                 record.skipped = skipped;
             } else {
-                // A catch-up has not met all nodes that were skipped before it.
+                // An unfinished catch-up has not found all skipped nodes again, so it must not lower their count.
                 record.skipped = record.skipped.max(skipped);
             }
         };
@@ -224,6 +229,7 @@ impl<'a> Rounds<'a> {
         let top = nodes.get(self.trees.top()).cloned().transpose()?;
         let mut why =
             top.and_then(|top| self.trees.reason_to_stop(record, top.map(|it| it.stat).as_ref()));
+        // A chroot can hide that the copy is inside its source. The mirror then finds its own `state` among `nodes`.
         for entry in nodes.values().flatten().flatten() {
             if entry.path.name() == self.trees.paths.state.name()
                 && Record::from_json(&entry.data).is_some_and(|it| it.writer == record.writer)

@@ -62,6 +62,7 @@ impl<'a> Writer<'a> {
         self.set_acls(take(&mut plan.narrow), plan).await?;
         self.write_ops(plan, &|_, _| {}).await?;
         self.set_acls(take(&mut plan.widen), plan).await?;
+        // No operations are left, so this only writes the finished record.
         self.write_ops(plan, &finish).await
     }
 
@@ -72,10 +73,10 @@ impl<'a> Writer<'a> {
         finish: &impl Fn(&Plan, &mut Record),
     ) -> Result<()> {
         let mut ops = VecDeque::from(take(&mut plan.ops));
-        let mut limit = usize::MAX;
+        let mut max_ops = usize::MAX;
         loop {
             ops.retain(|(path, _)| !plan.is_skipped(path));
-            let count = ops.len().min(limit);
+            let count = ops.len().min(max_ops);
             let is_last = count == ops.len();
             let mut record = self.record.clone();
             if is_last {
@@ -86,7 +87,7 @@ impl<'a> Writer<'a> {
                 Ok(()) if is_last => return Ok(()),
                 Ok(()) => {
                     ops.drain(..count);
-                    limit = count * 2;
+                    max_ops = count * 2;
                     continue;
                 }
                 Err(err) if is_rejection(&err) => err,
@@ -97,16 +98,17 @@ impl<'a> Writer<'a> {
                 Some(index) if (1..=count).contains(&index) => ops.get(index - 1),
                 Some(_) => None,
                 None if count <= 1 => ops.front(),
-                // Only the connection knows how large a request may be.
+                // An error without an index is about the whole request, which is probably too large. Only the
+                // connection knows the limit, so the batch is halved.
                 None => {
-                    limit = count / 2;
+                    max_ops = count / 2;
                     continue;
                 }
             };
             let Some((path, _)) = rejected else { return Err(err) };
             plan.skipped.insert(path.clone(), err.at_index(None).at(path).to_string());
             // Otherwise many rejected nodes would each cost a large request.
-            limit = count.div_ceil(2);
+            max_ops = count.div_ceil(2);
         }
     }
 
