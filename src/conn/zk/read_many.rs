@@ -1,8 +1,11 @@
 //! Implements `read_many` for `ZkConn`: queues the reads in parts, for the driver's `Reads` to schedule.
 //!
-//! A call that fits the bound whatever its nodes' sizes is queued at once. A longer one is a scan: it queues a window of
-//! its reads, in the `BatchLengths` that suit the connection. The driver can merge single reads later, but a batch costs
-//! far less CPU time.
+//! [`ReadLimits`] bounds the bytes of the replies in flight. A call that fits this *bound* even with nodes of the
+//! largest size is queued at once. A longer call is a *scan*: it keeps only a *window* of its reads queued, and adds
+//! more as replies arrive.
+//!
+//! A *part* is one request: a single read, or a *batch* of reads in one multi-read. The driver can merge single reads
+//! later, but a batch costs far less CPU time. A *stat* is a read by `exists`, and a *list* is a read of children.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -17,13 +20,14 @@ pub(super) const SPLIT: ErrorKind = ErrorKind::Cancelled;
 
 /// The most reads of one call without a result: enough for one round trip of stats and one of data.
 const WINDOW: usize = 2000;
-/// The same while nodes of unknown size are batched. Few of them are in flight, so more would only wait.
+/// The window while nodes of unknown size are batched. Few of them can be in flight, so more would only wait.
 const UNSIZED_WINDOW: usize = 512;
 /// The caller is woken once for this many reads, because waking another thread costs more than a reply.
 const READS_PER_WAKEUP: usize = 128;
 /// With fewer reads in a call, batches of `exists` save too little to risk downloading large data.
 const MIN_BATCHED_STATS: usize = 64;
-/// The data or children of more nodes could fill a slow link, even if they fit the bound.
+/// The most reads of data or children that are sent regardless of the network's speed. More could fill a slow link,
+/// even if they fit the bound.
 const MAX_UNPACED_READS: usize = 2;
 /// The bytes of a read in a multi-read, without its path.
 const READ_OVERHEAD: usize = 16;
@@ -71,6 +75,8 @@ pub(super) fn read_many(
                 let Some((part, reply)) = call.sent.pop_front() else { break };
                 let reply = reply.await;
                 if reply.as_ref().is_err_and(|err| err.kind() == SPLIT) {
+                    // The driver has rejected a batch, so the remaining ones are formed without assumptions about
+                    // sizes.
                     request.node_size = None;
                     call.batches_stats = false;
                 }
@@ -172,6 +178,7 @@ impl ReadMany {
         self.sent.get_mut(last).map(|(_, reply)| (last + 1, reply))
     }
 
+    /// Returns the batch lengths of the connection, adjusted for this call.
     fn lengths(&self, template: &Request) -> BatchLengths {
         let mut lengths = self.limits.batch_lengths();
         if template.scheduling != Scheduling::Scan {
@@ -191,12 +198,14 @@ impl ReadMany {
         lengths
     }
 
+    /// Takes the reads for the next request: as many as fit into one batch, but at least one.
     fn next_part(&mut self, template: &Request, lengths: BatchLengths) -> Option<Part> {
         if let Some(read) = self.singles.pop_front() {
             return Some(Part::Single(read));
         }
         let mut count = 0;
         let mut max_count = usize::MAX;
+        // A batch that has only stats may be longer than `max_count`. Any other read sets this limit to 0.
         let mut max_stats = lengths.sized.min(self.limits.nodes_per_request());
         let mut bytes = 0;
         for (_, read) in &self.unsent {
@@ -205,9 +214,8 @@ impl ReadMany {
             if !self.batches_stats || !is_exists(read) {
                 max_stats = 0;
             }
-            if count > 0
-                && (count >= max_count.max(max_stats) || bytes > self.limits.request_bytes())
-            {
+            let is_full = count >= max_count.max(max_stats) || bytes > self.limits.request_bytes();
+            if count > 0 && is_full {
                 break;
             }
             count += 1;
@@ -251,6 +259,7 @@ impl ReadMany {
                     self.store(index, Err(err.clone().with_op(read.name()).at(read.path())));
                 }
             }
+            // The results keep their initial error `Unexpected`.
             Ok(_) => {}
         }
     }

@@ -94,10 +94,10 @@ impl SessionReporter {
         let outage = self.outage();
         outage.reason = Some(err.why.clone());
         // Other reasons change often while servers restart, and need nobody's attention.
-        if (err.is_about_credentials || err.has_rejecting_server)
-            && !std::mem::replace(&mut outage.has_credentials_reason, true)
-            && outage.is_reported
-        {
+        let needs_attention = err.is_about_credentials || err.has_rejecting_server;
+        let is_new_reason = needs_attention && !outage.has_credentials_reason;
+        outage.has_credentials_reason |= needs_attention;
+        if is_new_reason && outage.is_reported {
             report!(self, WARN, "cell still unreachable", reason = err.why.clone());
         }
         report!(self, DEBUG, "dial failed", reason = err.why.clone());
@@ -204,6 +204,8 @@ impl SessionReporter {
                 warn!(target: TARGET, cell, session, leases, paths = %lost, ?reason, "leases lost");
             }
         };
+        // Only the first loss queues a report, which logs all that have been collected when it runs. If it cannot be
+        // queued, the list is cleared, so that the next loss tries again.
         if is_first && !self.send(Level::WARN, report) {
             lost.clear();
         }

@@ -109,7 +109,8 @@ impl Conn for ServerSession {
             Ok(client) => client,
             Err(err) => return Pending::ready(Err(err)),
         };
-        let mut reply = client.send(request.clone(), false, |result| result);
+        let sets_watch = false;
+        let mut reply = client.send(request.clone(), sets_watch, |result| result);
         // Some operations are sent only at the first poll, and later calls would overtake them.
         let reply = match (&mut reply).now_or_never() {
             Some(result) => Either::Left(future::ready(result)),
@@ -136,7 +137,7 @@ impl Conn for ServerSession {
         let closed = self.transport.lock().take().map(Transport::close);
         Pending::new(async move {
             if let Some(closed) = closed {
-                // Otherwise the session expires.
+                // A timeout is ignored, because the session then expires by itself.
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, closed).await;
             }
             Ok(())

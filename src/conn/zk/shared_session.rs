@@ -208,7 +208,8 @@ impl Drop for CellMembership {
 
 /// Returns the requests that delete the session's ephemeral nodes in `region`.
 fn list_deletes(conn: &dyn Conn, region: &ZkPath) -> Pending<Vec<Request>> {
-    // As releases that are queued before this returns, they come after the calls of all tasks to this cell.
+    // `is_release` orders these requests after the earlier calls of all tasks, so the list has the nodes that those
+    // calls create. Both are queued before this function returns.
     let ask = |op| conn.call(Request { is_release: true, ..cleanup_request(op, region.clone()) });
     let session = ask(Op::Session);
     let paths = ask(Op::Ephemerals);
