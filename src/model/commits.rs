@@ -75,14 +75,15 @@ impl Commits {
     pub(crate) fn add(&mut self, sent: Moment, replied: Moment) {
         self.last_sent = self.last_sent.max(sent);
         self.until = self.until.max(sent.plus(self.timeout / 2));
-        let gap = self.timeout / MAX_RECENT;
-        if self.recent.back().is_some_and(|last| sent < last.sent.plus(gap)) {
+        let min_spacing = self.timeout / MAX_RECENT;
+        if self.recent.back().is_some_and(|last| sent < last.sent.plus(min_spacing)) {
             return;
         }
+        // This commit is `c` in the module's description. `middle` is `b`, and `first` is `a`.
         let middle = self.recent.iter().rfind(|b| b.replied <= sent);
         let first = middle.and_then(|b| {
-            let pinged = self.tick / 2 + MAX_PING_DELAY;
-            self.recent.iter().rfind(|a| a.replied.plus(pinged) <= b.sent)
+            let max_ping_interval = self.tick / 2 + MAX_PING_DELAY;
+            self.recent.iter().rfind(|a| a.replied.plus(max_ping_interval) <= b.sent)
         });
         if let Some(first) = first {
             // Clock rates differ by less than 0.1 %.

@@ -168,7 +168,9 @@ impl Lease {
         self.state.deadline()
     }
 
-    /// Why the lease no longer covers the writes that were made under it. A release is queued behind those.
+    /// Why the lease no longer covers the writes that were made under it; `None` while it does.
+    ///
+    /// A released lease covers them until its deadline, because the deletion of its node is queued behind them.
     pub(crate) fn lapse(&self) -> Option<Loss> {
         let loss = self.loss().filter(|loss| *loss != Loss::Released);
         loss.or_else(|| self.is_overdue().then_some(Loss::Unproven))

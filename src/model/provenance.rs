@@ -1,6 +1,8 @@
 //! `Provenance`: whether requests still go where an earlier request went.
 //!
-//! A wrapper cannot ask for the session instead: that would bypass a read server, and miss a reload.
+//! A remembered reply is valid only while that is so. The route changes with the session, or at a *reload* of the
+//! cells' configuration. A wrapper cannot just compare sessions, because the request for the session would bypass a
+//! server that is configured for reads, and would miss a reload.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -38,7 +40,8 @@ impl Provenance {
 pub(crate) struct BindingPin(Arc<OnceLock<Provenance>>);
 
 impl BindingPin {
-    /// Returns whether a request may be sent. Only the first request's `holds` is kept.
+    /// Returns whether a request may be sent. The first always may, and later ones while the first request's `holds`
+    /// returns `true`.
     pub(crate) fn admit(&self, holds: impl Fn() -> bool + Send + 'static) -> bool {
         let mut is_first = false;
         self.0.get_or_init(|| {

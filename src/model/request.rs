@@ -58,7 +58,8 @@ pub struct Request {
     pub(crate) allowance: Option<Allowance>,
     /// Set if the reply will be remembered for as long as requests take the same route.
     pub(crate) provenance: Option<Provenance>,
-    /// Set if it is a step of an operation that must not cross a reload. No cache or read server serves it.
+    /// Set if it is a step of an operation that must not continue in another cell or root after the configuration is
+    /// reloaded. No cache or read server serves it.
     pub(crate) pin: Option<BindingPin>,
     /// Whether it is independent of the requests before and after it.
     pub(crate) is_reorderable: bool,
@@ -66,7 +67,7 @@ pub struct Request {
     pub(crate) is_idempotent: bool,
     /// Whether it deletes the node of a guard, or lists the nodes that a closed cell must delete.
     pub(crate) is_release: bool,
-    /// The lease after whose lapse this write is not sent again.
+    /// The lease under which this write is made. Once that is [lost](Lease::lapse), the write is not sent again.
     pub(crate) lease: Option<Arc<Lease>>,
     pub(crate) caller: Caller,
     /// The position of a write among the writes of its cell. The first connection of that cell assigns it.
@@ -566,7 +567,8 @@ impl Request {
 
     /// Whether this write may be sent again although it may have been applied.
     ///
-    /// The declaration does not cover the writes of recipes, which have their own protocols.
+    /// `is_idempotent` does not cover the writes of recipes, which have their own protocols. Those writes are
+    /// recognized by the other two flags.
     pub(crate) fn may_repeat(&self) -> bool {
         self.is_idempotent && !self.is_reorderable && !self.delete_if_abandoned
     }

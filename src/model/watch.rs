@@ -216,7 +216,7 @@ pub enum TreeEvent {
 pub struct TreeWatch {
     path: ZkPath,
     events: mpsc::Receiver<TreeEvent>,
-    overflow: Arc<Overflow>,
+    delivery: Arc<DeliveryState>,
     ends: Vec<WatchEnd>,
     ended: bool,
     /// Map the paths of events to the caller's paths, in this order.
@@ -230,16 +230,16 @@ impl TreeWatch {
     /// A tree watch on `path` and its sender, for implementations of [`Conn`](crate::Conn).
     pub fn channel(path: ZkPath) -> (TreeSender, TreeWatch) {
         let (sender, events) = mpsc::channel(Self::CAPACITY);
-        let overflow = Arc::new(Overflow::default());
+        let delivery = Arc::new(DeliveryState::default());
         let tree = TreeWatch {
             path,
             events,
-            overflow: overflow.clone(),
+            delivery: delivery.clone(),
             ends: Vec::new(),
             ended: false,
             rebases: Vec::new(),
         };
-        (TreeSender { events: sender, overflow }, tree)
+        (TreeSender { events: sender, delivery }, tree)
     }
 
     /// The watched path, as the caller wrote it.
@@ -269,12 +269,12 @@ impl TreeWatch {
                 contain(|| receiver(TreeEvent::Gap));
             }
         };
-        let mut direct = self.overflow.receiver.lock();
+        let mut direct = self.delivery.receiver.lock();
         while let Ok(event) = self.events.try_recv() {
             receiver(event);
         }
-        if self.overflow.is_set.load(Ordering::SeqCst) && !self.overflow.is_over() {
-            self.overflow.is_set.store(false, Ordering::SeqCst);
+        if self.delivery.is_interrupted.load(Ordering::SeqCst) && !self.delivery.is_over() {
+            self.delivery.is_interrupted.store(false, Ordering::SeqCst);
             receiver(TreeEvent::Gap);
         }
         *direct = Some(Box::new(receiver));
@@ -304,17 +304,16 @@ impl TreeWatch {
             self.ended = true;
             return Poll::Ready(Some(TreeEvent::SessionEnded));
         }
-        let event =
-            match self.events.poll_recv(cx) {
-                Poll::Ready(Some(event)) => event,
-                // Events that did not fit came after all buffered events, so the gap is reported last. `Pending`
-                // alone does not mean empty: the runtime's budget may be used up.
-                _ if self.events.is_empty() && self.overflow.take(cx) => {
-                    if self.overflow.is_over() { TreeEvent::SessionEnded } else { TreeEvent::Gap }
-                }
-                Poll::Ready(None) => TreeEvent::SessionEnded,
-                Poll::Pending => return Poll::Pending,
-            };
+        let event = match self.events.poll_recv(cx) {
+            Poll::Ready(Some(event)) => event,
+            // Events that did not fit came after all buffered events, so the gap is reported last. `Pending`
+            // alone does not mean empty: the runtime's budget may be used up.
+            _ if self.events.is_empty() && self.delivery.take_interruption(cx) => {
+                if self.delivery.is_over() { TreeEvent::SessionEnded } else { TreeEvent::Gap }
+            }
+            Poll::Ready(None) => TreeEvent::SessionEnded,
+            Poll::Pending => return Poll::Pending,
+        };
         self.ended = event == TreeEvent::SessionEnded;
         Poll::Ready(Some(rebase_event(&self.rebases, event)))
     }
@@ -334,7 +333,7 @@ impl Drop for TreeWatch {
     fn drop(&mut self) {
         // The connection may keep its sender for long, and the receiver may own that connection. The receiver is
         // dropped after the lock is released, because closing a connection can send events.
-        let receiver = self.overflow.receiver.lock().take();
+        let receiver = self.delivery.receiver.lock().take();
         drop(receiver);
     }
 }
@@ -357,7 +356,7 @@ impl fmt::Debug for TreeWatch {
 #[derive(Clone, Debug)]
 pub struct TreeSender {
     events: mpsc::Sender<TreeEvent>,
-    overflow: Arc<Overflow>,
+    delivery: Arc<DeliveryState>,
 }
 
 impl TreeSender {
@@ -378,8 +377,8 @@ impl TreeSender {
 
     /// Ends the watch after the buffered events, as the end of its session would.
     pub(crate) fn end(&self) {
-        self.overflow.is_over.store(true, Ordering::SeqCst);
-        self.overflow.set();
+        self.delivery.is_over.store(true, Ordering::SeqCst);
+        self.delivery.interrupt();
     }
 
     /// Waits until the watch is dropped.
@@ -388,61 +387,64 @@ impl TreeSender {
     }
 
     fn send(&self, event: TreeEvent) {
-        if self.overflow.is_over() {
+        if self.delivery.is_over() {
             return;
         }
         // The lock is held until the event is in the channel, so that `deliver_to` cannot miss it.
-        let mut direct = self.overflow.receiver.lock();
+        let mut direct = self.delivery.receiver.lock();
         if let Some(receiver) = &mut *direct {
             return receiver(event);
         }
         // Until the reader has seen the gap, all further events are part of it.
-        if self.overflow.is_set.load(Ordering::SeqCst) {
+        if self.delivery.is_interrupted.load(Ordering::SeqCst) {
             return;
         }
         if let Err(mpsc::error::TrySendError::Full(_)) = self.events.try_send(event) {
-            self.overflow.set();
+            self.delivery.interrupt();
         }
     }
 }
 
 type Receiver = Box<dyn FnMut(TreeEvent) + Send>;
 
-/// Marks that events did not fit into the channel of a [`TreeWatch`].
+/// What a [`TreeWatch`] and its senders share besides their channel.
 ///
-/// The reader may empty the channel and go to sleep between the failed send and `set`. No later
-/// event would wake it then, because all of them are part of the gap. So `set` wakes the reader.
+/// The reader may empty the channel and go to sleep between a failed send and `interrupt`. No later event would wake it
+/// then, because all of them are part of the gap. So `interrupt` wakes the reader.
 #[derive(Default)]
-struct Overflow {
-    is_set: AtomicBool,
-    /// Whether this is the end of the watch, not a gap.
+struct DeliveryState {
+    /// Whether a gap or the end follows the buffered events: the channel was full, or a sender has ended the watch.
+    is_interrupted: AtomicBool,
+    /// Whether the interruption is the end of the watch, not a gap.
     is_over: AtomicBool,
     reader: AtomicWaker,
     /// Gets the events instead of the channel.
     receiver: Mutex<Option<Receiver>>,
 }
 
-impl Overflow {
+impl DeliveryState {
     fn is_over(&self) -> bool {
         self.is_over.load(Ordering::SeqCst)
     }
 
-    fn set(&self) {
-        self.is_set.store(true, Ordering::SeqCst);
+    fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::SeqCst);
         self.reader.wake();
     }
 
-    /// Clears the flag and returns its value; while it is not set, `cx` is woken by `set`.
-    fn take(&self, cx: &Context<'_>) -> bool {
+    /// Clears `is_interrupted` and returns its value. The next `interrupt` wakes `cx`.
+    fn take_interruption(&self, cx: &Context<'_>) -> bool {
         // Register first: a `set` after the flag was read must find the waker.
         self.reader.register(cx.waker());
-        self.is_set.swap(false, Ordering::SeqCst)
+        self.is_interrupted.swap(false, Ordering::SeqCst)
     }
 }
 
-impl fmt::Debug for Overflow {
+impl fmt::Debug for DeliveryState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Overflow").field("is_set", &self.is_set).finish_non_exhaustive()
+        f.debug_struct("DeliveryState")
+            .field("is_interrupted", &self.is_interrupted)
+            .finish_non_exhaustive()
     }
 }
 
@@ -483,7 +485,7 @@ mod tests {
         let next = tokio::spawn(async move { tree.next().await });
         // One thread runs both tasks: the reader has polled and is sleeping.
         tokio::task::yield_now().await;
-        sender.overflow.set();
+        sender.delivery.interrupt();
         let next = tokio::time::timeout(std::time::Duration::from_secs(10), next).await;
         assert_eq!(next.expect("the reader sleeps on").unwrap(), Some(TreeEvent::Gap));
     }

@@ -1,4 +1,4 @@
-//! `WriteOrder`: makes the queued writes of one task in one cell take effect as a prefix.
+//! `WriteOrder`: makes the queued writes of one task in one cell take effect in order, with none left out.
 //!
 //! Each write gets a `WriteTurn` when it is called. A write is *lost* if it fails with `OutcomeUnknown` or `NotSent`.
 //! That *stops* the unfinished writes that its task has called after it. A connection never sends or resends a
