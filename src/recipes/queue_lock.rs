@@ -15,6 +15,22 @@
 //! nodes, which Vitess used.
 //!
 //! Based on Vitess's `ObtainQueueLock`.
+//!
+//! # Who deletes the node
+//!
+//! In `acquire`, the node passes from `LookupCleanup` to the `Waiter` that `look_up` returns, and then to the `Guard`.
+//! Each of them deletes the node when it is dropped. `disown` prevents that, and `turn` always calls it.
+//!
+//! | how an attempt ends | the node |
+//! |---|---|
+//! | `look_up` is cancelled, or has a transient error | is deleted by `LookupCleanup`, unless another attempt follows |
+//! | `look_up` has another error, or finds a node of another session | stays |
+//! | the lock is granted | is deleted by the `Guard` |
+//! | `Revoked` | seems to be gone; `confirm_gone` reads it again, and deletes it if it is still there |
+//! | `SessionExpired` | is gone if it was ephemeral, and otherwise stays for the next attempt |
+//! | `Timeout` in `try_acquire` | stays |
+//! | `BadData` or `BadArguments`, for a persistent node | stays |
+//! | any other error, or a cancellation | is deleted by the `Waiter` |
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -64,19 +80,24 @@ pub struct QueueLock {
     conn: ScopedConn,
     path: Result<ZkPath>,
     /// Whether the node stays if its turn has not come, as in `try_acquire`.
-    keeps_node: bool,
+    keeps_node_on_timeout: bool,
 }
 
 /// Deletes the lock's node in the background if a wait ends before `look_up` has a definite result.
 struct LookupCleanup<'a> {
     lock: &'a QueueLock,
+    /// Set while `look_up` runs, and after it has failed with a transient error.
     is_armed: AtomicBool,
 }
 
 impl QueueLock {
     /// A lock for the existing node at `path`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
-        QueueLock { conn: ScopedConn::for_recipe(conn), path: path.into_path(), keeps_node: false }
+        QueueLock {
+            conn: ScopedConn::for_recipe(conn),
+            path: path.into_path(),
+            keeps_node_on_timeout: false,
+        }
     }
 
     /// Waits for the turn of this client's node. Use [`Wait`] to set a timeout.
@@ -118,7 +139,7 @@ impl QueueLock {
     ///
     /// Same as [`acquire`](Self::acquire).
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
-        QueueLock { keeps_node: true, ..self.clone() }.acquire().without_waiting().await
+        QueueLock { keeps_node_on_timeout: true, ..self.clone() }.acquire().without_waiting().await
     }
 
     /// Waits for the turn of a node that the caller keeps owning, even a node of another session. The turn
@@ -148,8 +169,10 @@ impl QueueLock {
         limit.note_write();
         cleanup.is_armed.store(true, Ordering::Relaxed);
         let found = self.look_up(limit).await;
-        // A node that does not exist or cannot have a turn is not to be deleted later.
-        if !found.as_ref().is_err_and(|err| err.is_transient()) {
+        // After a success, the waiter deletes the node. After a permanent error, there is no node to delete, or it
+        // cannot have a turn and must stay.
+        let is_definite = !found.as_ref().is_err_and(|err| err.is_transient());
+        if is_definite {
             cleanup.is_armed.store(false, Ordering::Relaxed);
         }
         let (mut waiter, dir) = found?;
@@ -170,7 +193,7 @@ impl QueueLock {
             ErrorKind::Revoked => waiter.own_node.confirm_gone(),
             // The node was deleted with its session, or the wait continues.
             ErrorKind::SessionExpired => waiter.own_node.disown(),
-            ErrorKind::Timeout if self.keeps_node => waiter.own_node.disown(),
+            ErrorKind::Timeout if self.keeps_node_on_timeout => waiter.own_node.disown(),
             // The parent is not a queue, so this node may be someone's data, too.
             ErrorKind::BadData | ErrorKind::BadArguments if !waiter.stat.is_ephemeral() => {
                 waiter.own_node.disown()
@@ -195,6 +218,7 @@ impl QueueLock {
         // No await may follow the creation of the waiter: dropping it deletes the node.
         let lease = conn.lease_unrenewed(&limit.path, &stat).await.ok();
         let mut waiter = Waiter::existing(&conn, &session, limit, stat).watched_by(lease);
+        // A persistent node survives an expiry, so its deletion must be able to continue in a later session.
         waiter.own_node.outlive_session(self.conn.clone());
         Ok((waiter, dir))
     }
@@ -256,19 +280,20 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
                 let grant_ops = GrantRecord::grant_ops(waiter, dir, node.stat.version);
                 match waiter.conn.multi(grant_ops).await.as_deref() {
                     Ok([.., MultiReply::Set(stat)]) => return Ok(token(stat)),
-                    // The next read of the queue shows the reason.
                     Err(err)
                         if !matches!(err.kind(), ErrorKind::BadVersion | ErrorKind::NoNode) =>
                     {
                         waiter.pause_after(err.clone()).await?;
                     }
+                    // The record has changed, or a node is gone. The next read of the queue shows which.
                     _ => {}
                 }
             }
             Ok(LockPosition::Behind(next)) => {
                 let what = format!("{} is ahead", next.name());
                 if !waiter.limit.may_wait {
-                    return Err(waiter.limit.set_wait_reason(what));
+                    let timeout = waiter.limit.set_wait_reason(what);
+                    return Err(timeout);
                 }
                 waiter.until_deleted(&next, &what).await?;
             }
@@ -329,10 +354,11 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
 /// Whether `name` ends with 2147483647, or with one of the negative numbers that servers give out after it.
 fn has_overflowed_number(name: &str) -> bool {
     let prefix = name.trim_end_matches(|last: char| last.is_ascii_digit());
-    // A single minus sign is usually the end of the prefix, so only the first negative number is clear without two.
-    name.ends_with("2147483647")
-        || name.ends_with("-2147483648")
-        || prefix.ends_with("--") && prefix != name
+    // In `job-2000000000`, the `-` is usually a separator, so a negative number is recognized by `--`. The exception is
+    // `-2147483648`, whose digits are too large for a positive number.
+    let ends_with_digits = prefix != name;
+    let is_negative = name.ends_with("-2147483648") || (ends_with_digits && prefix.ends_with("--"));
+    name.ends_with("2147483647") || is_negative
 }
 
 #[cfg(test)]
