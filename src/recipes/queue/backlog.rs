@@ -1,12 +1,21 @@
 //! `Backlog`: a worker's copy of the item names, from which it chooses what to claim without listing the queue.
 //!
-//! Each lane is listed with a watch, and listed again only if the watch has fired and
+//! A *lane* is a directory of items; the native layout has up to two for each priority. Each lane is listed with a
+//! watch, and listed again only if the watch has fired and
 //! - its copy has nothing to take, or
 //! - new items may sort before the copy's (delayed items, and other libraries' layouts).
 //!
 //! The copy is only a guess: the claim decides. A worker that is alone claims the first name. After a conflict it
 //! *probes* first: one request reads the claims, and which of the first items still exist. If claims fail even so,
 //! workers are racing, and each chooses at random among the first free items.
+//!
+//! `Contention::spread` holds that state:
+//!
+//! | `spread` | the worker | after a failed claim | after a probe that finds free items |
+//! |---|---|---|---|
+//! | 0 | claims the first item without a probe | 1 | |
+//! | 1 | probes, and claims the first free item | grows | 0 if no other worker was seen |
+//! | more | probes, and chooses among that many free items | grows up to `MAX_SPREAD` | shrinks |
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -166,7 +175,7 @@ struct Contention {
     /// Among how many free items, or batches, to choose after a probe. At 0 the worker is alone, and does not probe.
     spread: usize,
     /// How many items the last probe found claimed or removed by other workers.
-    behind: usize,
+    taken_by_others: usize,
 }
 
 struct Lane {
@@ -174,7 +183,7 @@ struct Lane {
     names: BTreeSet<ItemName>,
     listing: Option<Stale>,
     listed: Moment,
-    /// How many items it had ever got at its last watched listing.
+    /// How many items had been created in the lane by its last watched listing, including removed items.
     arrivals: u32,
 }
 
@@ -190,7 +199,7 @@ impl Backlog {
         };
     }
 
-    /// Returns a number that changes with each item that could have been taken.
+    /// Returns a number that changes when an undelayed item arrives or a claim is lost to another worker.
     pub(super) fn generation(&self) -> u32 {
         let undelayed = self.lanes.iter().filter(|lane| !is_delayed(&lane.dir));
         undelayed.map(|lane| lane.arrivals).fold(self.conflicts, u32::wrapping_add)
@@ -294,6 +303,7 @@ impl Backlog {
         Ok(())
     }
 
+    /// Returns futures that complete when an item may have become free. Other workers hold the `claimed` items.
     async fn reasons_to_look_again(
         &self,
         queue: &Queue,
@@ -346,15 +356,15 @@ impl Lane {
         contention: &mut Contention,
         claimed: &mut HashSet<String>,
     ) -> Result<Vec<ZkPath>> {
-        let is_short =
+        let needs_listing =
             !dirs.is_append_only(&self.dir) || self.first(queue, dirs, want).len() < want;
-        let mut is_fresh = is_short && self.relist_if_stale(&queue.conn, dirs).await?;
+        let mut is_fresh = needs_listing && self.relist_if_stale(&queue.conn, dirs).await?;
         let spread = contention.spread;
         if spread == 0 {
             return Ok(self.first(queue, dirs, want));
         }
         // The probe must get past the items that others have taken, which may be more than last time.
-        let mut probe_len = 2 * contention.behind + spread * want;
+        let mut probe_len = 2 * contention.taken_by_others + spread * want;
         loop {
             let first = self.first(queue, dirs, probe_len);
             if first.is_empty() {
@@ -368,8 +378,8 @@ impl Lane {
                 .filter(|item| self.names.contains(&item.into()))
                 .partition(|item| claims.contains(item.name()));
             if !free.is_empty() {
-                contention.behind = count - free.len();
-                contention.spread = match (spread, contention.behind) {
+                contention.taken_by_others = count - free.len();
+                contention.spread = match (spread, contention.taken_by_others) {
                     // There is no sign of another worker, so probing stops.
                     (1, 0) if claimed.is_empty() && self.names.len() >= known => 0,
                     (1, _) => 1,
@@ -381,8 +391,10 @@ impl Lane {
                 return Ok(free.into_iter().skip(batch * want).take(want).collect());
             }
             if count == probe_len {
+                // No probed item is free, but the copy may have more names.
                 probe_len *= PROBE_GROWTH;
             } else if is_fresh || !self.relist_if_stale(&queue.conn, dirs).await? {
+                // The whole copy has no free item, and no newer listing is due.
                 claimed.extend(taken.iter().map(|item| item.name().to_owned()));
                 return Ok(free);
             } else {
@@ -411,7 +423,8 @@ impl Lane {
     /// Lists the lane if it has changed and the pause since the last listing is over. Returns whether it did.
     async fn relist_if_stale(&mut self, conn: &dyn Conn, dirs: &Dirs) -> Result<bool> {
         let is_long = self.names.len() > SHORT_LANE;
-        if is_long && !self.relist_at().is_past() || !is_stale(self.listing.as_ref()) {
+        let is_too_soon = is_long && !self.relist_at().is_past();
+        if is_too_soon || !is_stale(self.listing.as_ref()) {
             return Ok(false);
         }
         let (children, hint) = watched_read::children(conn, self.dir.clone()).await?;
@@ -462,7 +475,7 @@ impl Lane {
     }
 }
 
-/// Like `read_many`, which sends small requests in case the replies are large. These replies are small.
+/// Like `read_many`, but with fewer, larger requests, because these replies are known to be small.
 async fn read_at_once(
     conn: &dyn Conn,
     path: &ZkPath,

@@ -64,11 +64,11 @@ pub struct Claim {
     pub(super) rest: Vec<Bytes>,
     /// The item's stat after it was claimed.
     pub(super) stat: Stat,
-    pub(super) site: Arc<Site>,
+    pub(super) context: Arc<ClaimContext>,
 }
 
 /// What all claims of one transaction share.
-pub(super) struct Site {
+pub(super) struct ClaimContext {
     pub(super) conn: ScopedConn,
     pub(super) dirs: Dirs,
     pub(super) acl: Vec<Acl>,
@@ -96,7 +96,7 @@ impl Claim {
     /// The name with which the item's node was stored. It stays the same across attempts.
     pub fn name(&self) -> &str {
         let name = self.ticket.item.name();
-        if self.site.dirs.is_native() { first_name(name) } else { name }
+        if self.context.dirs.is_native() { first_name(name) } else { name }
     }
 
     /// The item's data.
@@ -106,7 +106,7 @@ impl Claim {
 
     /// How often the item has been claimed, this claim included. `None` unless the layout is native.
     pub fn attempt(&self) -> Option<u32> {
-        self.site.dirs.is_native().then(|| attempts(self.ticket.item.name(), &self.stat))
+        self.context.dirs.is_native().then(|| attempts(self.ticket.item.name(), &self.stat))
     }
 
     /// Removes the item. Of all claims on an item, at most one removes it.
@@ -160,7 +160,7 @@ impl Claim {
     /// If the future is dropped, the item is either set aside or given back.
     #[doc(alias = "dead letter")]
     pub async fn set_aside(self) -> Result<()> {
-        let path = self.site.dirs.failed.child(&format!("{}-", self.name()));
+        let path = self.context.dirs.failed.child(&format!("{}-", self.name()));
         self.move_to(path, Mode::PersistentSequential).await.map_err(|err| err.with_op("set_aside"))
     }
 
@@ -210,22 +210,22 @@ impl Claim {
         let attempts =
             attempts.ok_or_else(|| refuse("a delay needs the native layout; use release"))?;
         let path =
-            self.site.dirs.postponed(item.name(), wall_clock().saturating_add(delay), attempts);
+            self.context.dirs.postponed(item.name(), wall_clock().saturating_add(delay), attempts);
         let path = path.ok_or_else(|| refuse("the delay is too long"))?;
         self.move_to(path, Mode::Persistent).await
     }
 
     /// Removes the item and creates `path` with its data, in one transaction.
     async fn move_to(mut self, path: ZkPath, mode: Mode) -> Result<()> {
-        let site = self.site.clone();
+        let context = self.context.clone();
         let dir = path.parent().unwrap_or_else(ZkPath::root);
-        let acl = acl_for_move(&self.conn, &self.ticket.item, &site.acl).await?;
+        let acl = acl_for_move(&self.conn, &self.ticket.item, &context.acl).await?;
         let options = CreateOptions::from(mode).with_acl(acl.clone());
         let copy = vec![MultiOp::Create { path, data: self.data.clone(), options }];
         let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
         // A lane for delayed items is created only when it is first needed.
         if moved.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode) {
-            create_if_missing(&site.conn, &dir, &[], &acl).await?;
+            create_if_missing(&context.conn, &dir, &[], &acl).await?;
             moved = remove(std::slice::from_mut(&mut self), copy).await;
         }
         moved.map_err(|err| err.at_index(None))
@@ -244,7 +244,7 @@ impl Claim {
 
     /// Unpacks the node's data. Returns `false`, and keeps the data as it is, if it cannot be decoded.
     pub(super) fn decode(&mut self) -> bool {
-        let Some((first, rest)) = self.site.dirs.decode(self.data.clone()) else { return false };
+        let Some((first, rest)) = self.context.dirs.decode(self.data.clone()) else { return false };
         self.data = first;
         self.rest = rest;
         true
@@ -292,10 +292,15 @@ pub(super) async fn claim(
     tickets: Vec<Ticket>,
     is_contended: bool,
 ) -> Result<Vec<Claim>> {
-    let site = Site { conn: queue.conn.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
+    let context =
+        ClaimContext { conn: queue.conn.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
     let conn = queue.conn.clone().with_session(&session);
-    let attempt =
-        Attempt { site: Arc::new(site), conn, session, owner: Owner::here(&random_id()).to_json() };
+    let attempt = Attempt {
+        context: Arc::new(context),
+        conn,
+        session,
+        owner: Owner::here(&random_id()).to_json(),
+    };
     let mut running = MustFinish {
         future: Some(Box::pin(attempt.run(tickets, is_contended))),
         has_attempt_limit: queue.max_attempts.is_some(),
@@ -331,7 +336,7 @@ impl Drop for MustFinish {
 
 /// One transaction that creates claims.
 struct Attempt {
-    site: Arc<Site>,
+    context: Arc<ClaimContext>,
     conn: ScopedConn,
     session: Session,
     /// The data of its claims. Its random id identifies them after a lost reply.
@@ -341,7 +346,7 @@ struct Attempt {
 impl Attempt {
     /// Creates the claims at once, then reads the items and takes a lease on each claim.
     async fn run(self, tickets: Vec<Ticket>, is_contended: bool) -> Result<Vec<Claim>> {
-        let dirs = &self.site.dirs;
+        let dirs = &self.context.dirs;
         let paths: Vec<ZkPath> =
             tickets.iter().map(|ticket| dirs.claims.child(ticket.item.name())).collect();
         let written = self.conn.multi(self.ops(&tickets, &paths)).start();
@@ -398,19 +403,19 @@ impl Attempt {
                 guard: Some(guard),
                 removal: Removal::NotDone,
             };
-            Claim { guard, ticket, data, rest: Vec::new(), stat, site: self.site.clone() }
+            Claim { guard, ticket, data, rest: Vec::new(), stat, context: self.context.clone() }
         });
         Ok(claims.collect())
     }
 
     fn ops(&self, tickets: &[Ticket], claims: &[ZkPath]) -> Multi {
-        let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.site.acl.clone());
+        let options = |mode: Mode| CreateOptions::from(mode).with_acl(self.context.acl.clone());
         let mut ops = Multi::new();
         let mark_name = format!("attempt-{:x}", fastrand::u32(..));
         for (Ticket { item, .. }, claim) in tickets.iter().zip(claims) {
             ops = ops.create(claim, &self.owner, options(Mode::Ephemeral));
             // Both branches fail if the item is gone, so a removed item cannot be claimed.
-            ops = if self.site.dirs.is_native() {
+            ops = if self.context.dirs.is_native() {
                 let mark = item.child(&mark_name);
                 ops.create(&mark, "", options(Mode::Persistent)).delete(&mark, Version::Any)
             } else {
@@ -428,7 +433,7 @@ impl Attempt {
     async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>> {
         loop {
             // After a reconnect, the server may not have applied the transaction yet.
-            let synced = self.conn.sync(&self.site.dirs.claims).start();
+            let synced = self.conn.sync(&self.context.dirs.claims).start();
             let claims = paths.iter().map(|path| self.conn.get(path).start()).collect::<Vec<_>>();
             let claims =
                 try_join_all(claims.into_iter().map(|claim| FutureExt::map(claim, if_exists)));
@@ -448,7 +453,7 @@ impl Attempt {
     /// Returns a handle that deletes `claim` when it is dropped, together with `stat`.
     fn own(&self, claim: &ZkPath, stat: Stat) -> (OwnedNode, Stat) {
         let mut node = OwnedNode::new(self.conn.clone(), &self.session, claim, &stat);
-        let dirs = &self.site.dirs;
+        let dirs = &self.context.dirs;
         if dirs.is_curator() {
             node.on_release_write(dirs.wake_consumers(), None);
         }

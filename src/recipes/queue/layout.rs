@@ -184,8 +184,10 @@ impl Dirs {
             Layout::Kazoo => name.starts_with("entry-"),
             Layout::Curator => name.starts_with("queue-"),
             _ => {
-                lane.name().get(..PRIORITY_DIGITS) == name.get(..PRIORITY_DIGITS)
-                    && self.due(name).is_some() != self.is_append_only(lane)
+                let has_lane_priority =
+                    lane.name().get(..PRIORITY_DIGITS) == name.get(..PRIORITY_DIGITS);
+                let needs_due_time = !self.is_append_only(lane);
+                has_lane_priority && self.due(name).is_some() == needs_due_time
             }
         }
     }
@@ -312,7 +314,8 @@ pub(super) async fn acl_for_move(
     // The move reports a missing item. An empty ACL stands for the connection's default.
     let acl = if_exists(conn.acl(item).await)?.map(|(acl, _)| acl);
     let acl = acl.filter(|acl| *acl != Acl::open()).unwrap_or_default();
-    // Only the sole reader is certainly this client. Replacing another user would lock that user out.
+    // An entry whose digest hash the server hides cannot be copied, so it is replaced by this client's identity. That
+    // is safe only if the entry is the sole reader, which must be this client. Another user would be locked out.
     let readers = acl.iter().filter(|entry| entry.perms.has(Perms::READ)).count();
     if acl.iter().any(|entry| entry.is_hidden() && (readers > 1 || !entry.perms.has(Perms::READ))) {
         return Err(Error::new("", item, ErrorKind::NoAuth).with_detail(

@@ -454,6 +454,7 @@ impl Queue {
             generation_at_wait: None,
             place: None,
         };
+        // Without a deadline, an outage fails the take until one step has succeeded.
         let mut may_wait_for_servers = limit.deadline.is_some();
         loop {
             match take.step().await {
@@ -570,7 +571,7 @@ impl Take<'_> {
     async fn wait(&mut self, reasons: Vec<BoxFuture<'static, ()>>) {
         let pause = IDLE_PAUSES.get(self.short_waits).unwrap_or(&MAX_IDLE_PAUSE);
         let pause = sleep(backoff::between(*pause / 2, *pause));
-        let quiet = Moment::after(2 * MAX_IDLE_PAUSE);
+        let short_wait_end = Moment::after(2 * MAX_IDLE_PAUSE);
         let changed = join(pause, select_all(reasons));
         match &mut self.place {
             Some(place) => {
@@ -580,7 +581,7 @@ impl Take<'_> {
             }
             None => drop(changed.await),
         }
-        self.short_waits = if quiet.is_past() { 0 } else { self.short_waits + 1 };
+        self.short_waits = if short_wait_end.is_past() { 0 } else { self.short_waits + 1 };
     }
 
     /// Returns the claims that the caller may have, and sets the other items aside.

@@ -1,4 +1,7 @@
 //! Stores items exactly once, and waits for room in a queue with a length limit.
+//!
+//! A [`Receipt`] makes the transaction safe to send again. Items are sequential nodes in a *lane*, which is a directory
+//! for one priority, or for all items in other libraries' layouts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -146,7 +149,7 @@ async fn store(
     }
     let mut conflicts = 0;
     let mut creations = 0;
-    // Bad items are refused before any wait.
+    // The condition refuses bad items before any wait, and skips an empty batch. A successful write ends the loop.
     while !to_ops(queue, &dirs, &items)?.is_empty() {
         let room_check = tokio::select! {
             biased;
@@ -170,7 +173,9 @@ async fn store(
         queue.shared.local.send_modify(|local| local.changed_lanes.extend(lanes.iter().cloned()));
         let Err(err) = written else { break };
         match err.kind() {
+            // The node that a requeued item replaces could not be deleted.
             _ if err.index() >= Some(first_replaced) => return Err(err.at_index(None)),
+            // `room_check` has failed, because another producer has stored items since the count.
             ErrorKind::BadVersion => conflicts += 1,
             ErrorKind::NoNode if creations < MAX_CREATE_ATTEMPTS => {
                 creations += 1;

@@ -1,7 +1,8 @@
 //! Removes claimed items, and finds out after a lost reply whether that was done.
 //!
 //! While a session has the claim, nobody else removes the item. So for a plain acknowledgement the item itself
-//! shows the outcome. A transaction with other writes also creates a receipt, which shows it in every case.
+//! shows the outcome. A transaction with other writes also creates a [`Receipt`], a node with a random name,
+//! which shows it in every case.
 
 use super::claim::Claim;
 use crate::conn::ConnExt as _;
@@ -33,7 +34,7 @@ async fn remove_with_retries(
     may_have_removed: &mut bool,
 ) -> Result<()> {
     for claim in claims.iter_mut() {
-        settle(std::slice::from_mut(claim)).await?;
+        resolve_outcome(std::slice::from_mut(claim)).await?;
         if matches!(claim.guard.removal, Removal::Done) {
             let err = Error::new("ack", &claim.ticket.item, ErrorKind::BadArguments);
             return Err(err.with_detail("this claim has already been acknowledged"));
@@ -43,11 +44,11 @@ async fn remove_with_retries(
     loop {
         check_held(claims).await?;
         let Some(first) = claims.first() else { return Ok(()) };
-        let site = first.site.clone();
+        let context = first.context.clone();
         let grant = first.guard.grant.clone();
         let mut receipt =
-            (!extra.is_empty()).then(|| Receipt::new(site.conn.clone(), &site.dirs.receipts));
-        let mut ops = receipt.as_mut().map(|it| it.creation(&site.acl)).unwrap_or_default();
+            (!extra.is_empty()).then(|| Receipt::new(context.conn.clone(), &context.dirs.receipts));
+        let mut ops = receipt.as_mut().map(|it| it.creation(&context.acl)).unwrap_or_default();
         ops.extend(claims.iter().flat_map(operations));
         let has_receipt = receipt.is_some();
         let first_extra = ops.len();
@@ -62,7 +63,7 @@ async fn remove_with_retries(
         };
         *may_have_removed |= err.may_have_applied();
         match err.kind() {
-            ErrorKind::OutcomeUnknown if settle(claims).await? => return Ok(()),
+            ErrorKind::OutcomeUnknown if resolve_outcome(claims).await? => return Ok(()),
             ErrorKind::OutcomeUnknown => continue,
             // The source of a `GlobalConn` has applied the transaction.
             ErrorKind::NotReplicated => claims.iter_mut().for_each(mark_removed),
@@ -71,9 +72,10 @@ async fn remove_with_retries(
         return Err(match (err.index(), err.kind()) {
             // The caller knows only the indexes in `extra`.
             (Some(index), _) if index >= first_extra => err.with_index(index - first_extra),
+            // Operation 0 creates the receipt, so the directory of receipts is missing.
             (Some(0), ErrorKind::NoNode) if has_receipt && !has_created_dir => {
                 has_created_dir = true;
-                create_if_missing(&site.conn, &site.dirs.receipts, &[], &site.acl).await?;
+                create_if_missing(&context.conn, &context.dirs.receipts, &[], &context.acl).await?;
                 continue;
             }
             (Some(_), ErrorKind::NoNode | ErrorKind::BadVersion) => changed_by_others(err.path()),
@@ -95,7 +97,7 @@ async fn check_held(claims: &[Claim]) -> Result<()> {
         }
     }
     // Other libraries' item names repeat if their directory is deleted and created again.
-    let foreign = claims.iter().filter(|claim| !claim.site.dirs.is_native());
+    let foreign = claims.iter().filter(|claim| !claim.context.dirs.is_native());
     let reads: Vec<_> =
         foreign.map(|claim| (claim, claim.conn.exists(&claim.ticket.item).start())).collect();
     for (claim, item) in reads {
@@ -115,7 +117,7 @@ fn changed_by_others(path: &str) -> Error {
 fn operations(claim: &Claim) -> Vec<MultiOp> {
     let item = &claim.ticket.item;
     let version = Version::Exact(claim.stat.version);
-    let dirs = &claim.site.dirs;
+    let dirs = &claim.context.dirs;
     let ops = if claim.rest.is_empty() {
         Multi::new().delete(item, version)
     } else {
@@ -136,7 +138,7 @@ fn mark_removed(claim: &mut Claim) {
 }
 
 /// Finds out whether the unconfirmed transaction for `claims`, if there is one, was applied, and records that.
-async fn settle(claims: &mut [Claim]) -> Result<bool> {
+async fn resolve_outcome(claims: &mut [Claim]) -> Result<bool> {
     let Some(first) = claims.first() else { return Ok(false) };
     let Removal::Unknown(receipt) = &first.guard.removal else { return Ok(false) };
     let give_up = Moment::after(first.session().timeout() * 2);
@@ -164,7 +166,7 @@ async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<boo
     if let Some(receipt) = receipt {
         return Ok(receipt.committed().await?.is_some());
     }
-    let conn = &claim.site.conn;
+    let conn = &claim.context.conn;
     let item = &claim.ticket.item;
     let synced = conn.sync(item).start();
     let item = conn.exists(item).start();
@@ -177,6 +179,7 @@ async fn was_applied(claim: &Claim, receipt: Option<&Receipt<'_>>) -> Result<boo
     if item.await?.is_some_and(is_unremoved) || own.await?.is_some_and(is_ours) {
         return Ok(false);
     }
-    // If the session still commits, no worker got the item through its expiry.
+    // The item is removed and the claim is gone. Another worker could have done that after an expiry, so a sync in the
+    // claim's own session must show that the session is still alive.
     claim.conn.sync(claim.path()).await.map(|()| true)
 }
