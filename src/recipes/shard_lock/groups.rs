@@ -2,6 +2,8 @@
 //!
 //! A `ShardGroup` is one generation of workers. It accepts members until its leader publishes the member list, which
 //! assigns the ranges. "The Node.js package" is `shard-lock`.
+//!
+//! An *ack* is a node that a member leaves in its group to show that its work is done.
 
 use std::time::Duration;
 
@@ -230,6 +232,7 @@ impl GroupsView {
             count |= i32::MIN;
         }
         let mut steps = Multi::new();
+        // Each `expect_creations` checks the sequence counter and raises it by one, which skips a taken number.
         while taken.contains(&(count & i32::MAX)) {
             steps = expect_creations(steps, base, count);
             count = count.wrapping_add(1);

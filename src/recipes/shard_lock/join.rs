@@ -124,6 +124,7 @@ impl ShardLock {
                 Err(err) => err,
             };
             match err.kind() {
+                // This is the error from above about a taken sequence number, which a retry cannot fix.
                 ErrorKind::NodeExists if err.op() == OP => return Err(err),
                 // The group was published, deleted, or created by another worker.
                 ErrorKind::BadVersion | ErrorKind::NodeExists => {}
@@ -158,7 +159,8 @@ impl ShardLock {
         let older_range_held = view.held_group().is_some();
         let Some(group) = view.open_group() else {
             let (group, steps) = view.next(base, options(Mode::Persistent), tried_count);
-            // No worker has published since, so this number never had a list.
+            // Each publication raises the path's version. So this check keeps the join from recreating a group that was
+            // created, published and deleted since the read.
             let steps = steps.check(base, Version::Exact(view.base.version));
             return Ok(JoinPlan { group, steps, older_range_held });
         };

@@ -186,8 +186,9 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     let working = run_held(guard, Box::pin(async { work(shard).await }));
     let ended = signal_on_stop(must_stop, &signal, working).await.ok()?;
     let ended = work_result(ended, guard.lock_path(), &signal);
-    // This also stops the tasks that the work has spawned.
-    Some(WorkOutcome { ended, was_signalled: signal.send_replace(true) })
+    // Setting the signal stops the tasks that the work has spawned.
+    let was_signalled = signal.send_replace(true);
+    Some(WorkOutcome { ended, was_signalled })
 }
 
 /// Checks whether a reshard is requested. Transient errors do not end a range that is held.

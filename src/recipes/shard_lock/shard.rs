@@ -1,4 +1,7 @@
 //! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and the checks for a requested reshard.
+//!
+//! The workers that divide the interval at one time are a *group*, or *generation*. A *reshard* replaces that group. A
+//! member that has finished its work leaves an *ack* node, so that its departure requests no reshard.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -161,8 +164,8 @@ impl Shard {
         let conn = &self.held.conn;
         let members = watched_read::children(conn, group.clone());
         let groups = watched_read::children(conn, base.clone());
-        let (listed, member) = members.await?;
-        let (names, other) = groups.await?;
+        let (listed, members_changed) = members.await?;
+        let (names, groups_changed) = groups.await?;
         if self.has_unacked_departure(&listed.names)? {
             return Ok(true);
         }
@@ -171,8 +174,8 @@ impl Shard {
         if view.has_waiters() {
             return Ok(true);
         }
-        let mut hints = vec![member, other];
-        // A join of an empty group does not change the path.
+        let mut hints = vec![members_changed, groups_changed];
+        // A worker that joins an empty group fires neither of these watches, so that group needs its own.
         if let Some(vacant) = view.open_group() {
             match watched_read::children(conn, vacant.path.clone()).await {
                 Ok((found, joined)) if GroupNodes::of(&vacant.path, &found.names)?.is_empty() => {
