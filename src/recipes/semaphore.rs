@@ -265,6 +265,8 @@ impl Semaphore {
         let record = LimitRecord { permits: limit }.to_json();
         let is_in_use = found.iter().flat_map(|it| &it.names).any(|it| self.layout.has_child(it));
         let conflict = found.as_ref().and_then(|found| self.layout.conflict(found));
+        // A foreign child must not block a change of the limit while the semaphore has contenders. Foreign data is
+        // still refused below.
         if let Some(why) = conflict.filter(|_| !is_in_use) {
             return Err(refusal(why));
         }
@@ -276,7 +278,8 @@ impl Semaphore {
         }
         // After a stale read, the write could be skipped as unchanged.
         conn.sync(&dir).await.map_err(|err| err.with_op(OP).after_write_if(is_new))?;
-        // The directory can still be missing. A read-only ACL is no error, because it usually exists.
+        // These options are used only if the directory has been deleted meanwhile. That is rare, so an ACL that
+        // `parent_options` refuses is no reason to fail.
         let own = CreateOptions::default().with_acl(self.queue.acl.clone());
         let options = parent_options(&dir, &own).unwrap_or(own);
         let changed = retry_change(conn, &dir, options, |node| {
@@ -298,12 +301,12 @@ impl Semaphore {
         let stem = |id: &str| Ok(PermitName::stem(count, id));
         let entered = self.queue.enter_as(wait, stem, |conn| Directory::read(conn, &wait.path));
         let (waiter, read) = entered.await?;
-        let mut turn = Turn { waiter, count, owner: None, is_marked: false };
-        let admitted = match self.check_on_arrival(&turn.waiter, read).await {
-            Ok(found) => turn.until_admitted(found).await,
+        let mut contender = PermitWaiter { waiter, count, owner: None, is_marked: false };
+        let admitted = match self.check_on_arrival(&contender.waiter, read).await {
+            Ok(found) => contender.until_admitted(found).await,
             Err(err) => Err(err),
         };
-        let mut waiter = turn.waiter;
+        let mut waiter = contender.waiter;
         match admitted {
             Ok(PermitWait::Admitted) => {
                 let lease = waiter.lease().await?;
@@ -366,7 +369,7 @@ impl Semaphore {
 }
 
 /// A contender in the native layout, between the creation of its node and its grant.
-struct Turn {
+struct PermitWaiter {
     waiter: Waiter,
     count: u32,
     /// Set when the first mark is sent. From then on the mark must be removed before the grant.
@@ -391,7 +394,7 @@ enum PermitWait {
     WouldWait,
 }
 
-impl Turn {
+impl PermitWaiter {
     /// Waits until the permits fit in the limit.
     async fn until_admitted(&mut self, first: Directory) -> Result<PermitWait> {
         let conn = self.waiter.conn.clone();
@@ -422,6 +425,7 @@ impl Turn {
         let wait = self.waiter.limit.clone();
         let queue = PermitName::queue(&found.names);
         let position = queue.iter().position(|(one, _)| one.name == self.waiter.path.name());
+        // `needed` is the sum of this contender's permits and the permits of all contenders `ahead`.
         let Some((ahead, [(_, needed), ..])) = position.map(|at| queue.split_at(at)) else {
             self.waiter.own_node.confirm_gone();
             return Err(self.waiter.why_missing().await);
@@ -453,6 +457,7 @@ impl Turn {
         });
         self.mark().await?;
         self.waiter.watch().await;
+        // There are watches only if the last step returned `WatchDirectory`.
         if !hints.is_empty() {
             return self.until_due(hints).await;
         }
@@ -473,7 +478,7 @@ impl Turn {
                 };
                 self.waiter.until(due).await.map(|_| PermitStep::ReadAgain)
             }
-            // It acquired under a higher limit, or has only just arrived.
+            // The previous contender has no mark: it acquired under a higher limit, or has only just arrived.
             Ok(_) => Ok(PermitStep::WatchDirectory),
             Err(err) if err.kind() == ErrorKind::NoAuth => Ok(PermitStep::WatchDirectory),
             Err(err) if err.kind() == ErrorKind::NoNode => Ok(PermitStep::ReadAgain),

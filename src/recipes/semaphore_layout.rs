@@ -6,6 +6,9 @@
 //! Curator   <path>/locks/…   then create <path>/leases/_c_<id>-lease-N, and wait until it is within the limit
 //! Kazoo     <path>-__lock__/…   then wait until <path> has fewer children than the limit, and create <path>/<id>
 //! ```
+//!
+//! Both libraries call the node of a permit a *lease*. That is not this crate's [`Lease`](crate::Lease), which only
+//! `into_permit` takes.
 
 use std::time::Duration;
 
@@ -156,7 +159,7 @@ fn lock_refusal(names: Layout) -> String {
     format!("it is a lock with the names of {}; choose another path", names.name())
 }
 
-/// Fails if `found` has a contender of zk2topo. Its name is a bare number, so only its stat identifies it.
+/// Fails if `found` has a contender in `Layout::VitessTopo`. Its name is a bare number, so only its stat identifies it.
 async fn refuse_topo_lock(conn: &dyn Conn, wait: &WaitLimit, found: &Directory) -> Result<()> {
     let is_number = |name: &&String| name.bytes().all(|byte| byte.is_ascii_digit());
     let numbers: Vec<String> = found.names.iter().filter(is_number).cloned().collect();
@@ -194,7 +197,8 @@ impl Semaphore {
         // A client of another layout that arrives from now on sees the mutex. An earlier one is seen here.
         if let Err(err) = self.checked_directory(&mutex.conn, wait, layout).await {
             if err.kind() == ErrorKind::BadArguments {
-                // The empty directory would make that client refuse the path. If it stays, its error explains that.
+                // The mutex's empty directory would make that client refuse the path, so it is deleted. If that fails,
+                // the other client's error explains the conflict.
                 let _ = mutex.release().await;
                 let dir = wait.path.child(CURATOR_MUTEX);
                 if foreign_data::is_disposable(&self.queue.conn, &dir, 0).await {
@@ -371,7 +375,7 @@ impl Semaphore {
         let deadline = Moment::after(MUTEX_PATIENCE);
         let mut conflicts = 0;
         while !deadline.is_past() {
-            // A failure that is recorded in `wait` would end it.
+            // Each attempt has its own limit, because a timeout that is recorded in `wait` would end the whole call.
             let mut once = WaitLimit::none(wait.op, mutex_wait.path.clone());
             once.may_wait = false;
             match queue.acquire(&once).await {

@@ -1,4 +1,7 @@
 //! Reads the limit, the holders and the waiters of a semaphore in any layout.
+//!
+//! In Curator's and Kazoo's layouts, the node of a permit is called a *lease*, and waiters queue for a separate mutex.
+//! The module `semaphore_layout` shows their nodes.
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::recipes::common::Layout;
@@ -55,7 +58,7 @@ impl SemaphoreState {
     /// It only reads, so it is cancel safe.
     pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         match SemaphoreState::read(conn, path).await {
-            // Directly below /zk are only cells.
+            // `UnknownCell` occurs if `path` is a cell: Kazoo's mutex is a sibling, and `/zk` has only cells.
             Err(err)
                 if matches!(
                     err.kind(),
@@ -80,15 +83,18 @@ impl SemaphoreState {
         };
         let limit = layout.stored_limit(&node.data);
         let Some(mutex) = layout.mutex_dir(path) else {
+            // The native layout has no mutex: holders and waiters are in one queue.
             let queue = PermitName::queue(&names);
             let mut contenders = read_holders(conn, path, queue.iter().map(|it| it.0.name)).await?;
             let mut sum = 0;
             for one in &mut contenders {
                 one.permits = PermitName::parse(one.path.name()).map_or(1, |name| name.count);
                 sum += u64::from(one.permits);
-                // A waiter may have no mark. Beyond the limit, only a contender under an earlier limit can hold.
-                let may_hold = limit.is_none_or(|limit| sum <= u64::from(limit))
-                    || one.node.stat.czxid < node.stat.mzxid;
+                // A waiter marks its data, but the mark can be missing. So the limit is checked, too. A contender
+                // beyond it can hold only if it arrived before the limit was last changed.
+                let fits = limit.is_none_or(|limit| sum <= u64::from(limit));
+                let predates_limit = one.node.stat.czxid < node.stat.mzxid;
+                let may_hold = fits || predates_limit;
                 one.holds = may_hold && !PermitRecord::is_marked(&one.node.data);
             }
             let mut state = SemaphoreState { layout, limit, contenders };
@@ -96,7 +102,8 @@ impl SemaphoreState {
             return Ok(Some(state));
         };
         let mut all = if layout == Layout::Kazoo {
-            // A counter has a number too, and Kazoo's barriers have such children.
+            // Only the mutex proves a semaphore: a counter also stores a number, and Kazoo's barriers have similar
+            // children.
             if conn.exists(&mutex).await?.is_none() {
                 return Ok(None);
             }
@@ -114,7 +121,8 @@ impl SemaphoreState {
         };
         all.sort_by_key(|one| one.node.stat.czxid);
         for waiter in contenders(conn, mutex).await? {
-            // The holder of the mutex may already have a lease. With Curator it waits there.
+            // The holder of the mutex may already have a lease, and must not be listed twice. Kazoo creates the lease
+            // once a permit is free, whereas Curator creates it first and then waits.
             let is_its_lease = |one: &&mut PermitContender| {
                 let stat = one.node.stat;
                 stat.ephemeral_owner == waiter.stat.ephemeral_owner
