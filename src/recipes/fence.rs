@@ -119,6 +119,7 @@ impl FencedRegister {
         let path = self.path(OP)?;
         let id = random_id();
         let mut unknown_outcome: Option<Error> = None;
+        // The `czxid` and version on which the last attempt was based; `Some(None)` if the node did not exist.
         let mut tried_version = None;
         // Only the first unknown outcome leads to another attempt.
         loop {
@@ -127,6 +128,7 @@ impl FencedRegister {
                     let (mut fence, _) = decode(OP, &path, old)?;
                     let seen = old.map(|node| (node.stat.czxid, node.stat.version));
                     match &unknown_outcome {
+                        // The write with the lost reply was applied, so there is nothing left to write.
                         Some(_) if fence.write == id => return Ok(None),
                         // Another write came in between, and may have replaced the one with the lost reply.
                         Some(unknown_outcome) if tried_version != Some(seen) => {

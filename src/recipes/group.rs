@@ -49,7 +49,8 @@ const MAX_DATA_BYTES: usize = 1_000_000;
 const PARTY_SUFFIX: &str = "__party__";
 /// Kazoo's names start with a UUID of this size, in hexadecimal.
 const KAZOO_ID_BYTES: usize = 16;
-/// How many children `join` checks for a session. Other recipes have few directories, or only persistent nodes.
+/// How many children `join` checks for being ephemeral. A sample is enough to recognize another recipe, whose path has
+/// either a few directories or only persistent nodes.
 const CHECKED_CHILDREN: usize = 32;
 /// How many changes that have already arrived are combined into one list.
 const MAX_COMBINED_CHANGES: usize = 100_000;

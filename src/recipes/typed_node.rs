@@ -157,7 +157,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
         T: Send + Sync + 'static,
     {
         self.publish(path, view, &latest).await;
-        drop_aside((latest, self)).await;
+        drop_on_helper((latest, self)).await;
     }
 
     /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
@@ -188,11 +188,11 @@ impl<T: DeserializeOwned> TypedNode<T> {
                 continue;
             }
             let decoded = match node {
-                Ok(node) => self.decode_aside(&path, node).await,
+                Ok(node) => self.decode_on_helper(&path, node).await,
                 Err(err) => Err(err),
             };
             match decoded {
-                Ok(good) => drop_aside(latest.send_replace(good)).await,
+                Ok(good) => drop_on_helper(latest.send_replace(good)).await,
                 Err(err) => {
                     // The connection reports its own outages.
                     if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
@@ -208,7 +208,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     }
 
     /// Decodes `node` on a helper thread, because the check and the deserializer are user code and may block.
-    async fn decode_aside(&self, path: &ZkPath, node: Node) -> Result<LastGood<T>>
+    async fn decode_on_helper(&self, path: &ZkPath, node: Node) -> Result<LastGood<T>>
     where
         T: Send + 'static,
     {
@@ -333,8 +333,10 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
         // After a stale read, a write could be skipped as unchanged, or refused as a conflict.
         self.conn.sync(path).await.map_err(|err| err.with_op(op))?;
+        // The first `NoNode` takes this, so the ancestors are created at most once.
         let mut parent = path.parent().filter(|parent| !parent.is_root());
         loop {
+            // If `compute` fails, `retry_change` gets `None` and writes nothing. The error is returned unchanged.
             let mut failure = None;
             let change = retry_change(&*self.conn, path, options.clone(), |node| {
                 Ok(compute(node).map_err(|err| failure = Some(err)).ok())
@@ -377,7 +379,7 @@ impl<T> fmt::Debug for TypedNode<T> {
 }
 
 /// Drops `value` on a helper thread, so that a slow `Drop` does not freeze all views.
-async fn drop_aside(value: impl Send + 'static) {
+async fn drop_on_helper(value: impl Send + 'static) {
     // A panic in the user's `Drop` does not affect later values.
     let _ = USER_CODE.run(move || drop(value)).await;
 }

@@ -1,4 +1,6 @@
 //! `PidTask`: the background task of a `PidNode`. It creates the node, and creates it again after each loss.
+//!
+//! A *member* is the `PidNode` of a member of a `Group`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +44,7 @@ pub(super) struct PidTask {
     path: ZkPath,
     /// The limit of the wait until the node exists for the first time.
     limit: WaitLimit,
-    /// The node that this task created last.
+    /// The node that this task created last; `None` until the first node exists.
     own_node_id: Option<OwnNodeId>,
     /// The guard of the last node, which may still exist.
     guard: Option<Guard>,
@@ -161,7 +163,8 @@ impl PidTask {
     /// Creates the node, or waits until something has changed.
     async fn attempt(&mut self) -> Result<(), PidLoss> {
         let session = self.node.conn.session(&self.path).await?;
-        // The reason of the loss does not show an expiry, because the lease usually ends before the session.
+        // The jitter applies only in a new session. The ids are compared because the lease usually ends before the
+        // session, so the reason for its loss does not show an expiry.
         if self.guard.take_if(|guard| guard.session().id() != session.id()).is_some() {
             sleep(backoff::up_to(self.node.jitter)).await;
         }
@@ -172,6 +175,7 @@ impl PidTask {
             guard.own_node_mut().disown();
         }
         let Some(node) = node else { return self.create_node(&conn, &session, None).await };
+        // If the node has survived the loss of its lease, it only needs a new lease.
         if self.own_node_id == Some(OwnNodeId { session: session.id(), czxid: node.stat.czxid }) {
             return self.hold(Waiter::existing(&conn, &session, &self.limit, node.stat)).await;
         }
@@ -181,7 +185,8 @@ impl PidTask {
             // The node of an earlier session of this task expires by itself, so every policy waits for it.
             _ if is_from_own_session && !session.owns(&node.stat) => None,
             PidPolicy::Wait => None,
-            // A persistent node is someone's data, not the node of a process.
+            // Only the first node replaces another, or two processes would replace each other forever. A persistent
+            // node is never replaced, because it is someone's data.
             PidPolicy::Replace if self.own_node_id.is_none() && node.stat.is_ephemeral() => {
                 return self.create_node(&conn, &session, Some(&node)).await;
             }
