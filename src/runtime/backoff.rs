@@ -9,6 +9,7 @@ const CONFLICT_THRESHOLD: u32 = 3;
 
 /// The longest first delay after a conflict; it doubles up to 64 times this.
 const BASE_CONFLICT_DELAY: Duration = Duration::from_millis(2);
+const MAX_DOUBLINGS: u32 = 6;
 
 /// Returns a random delay from `min` to `max`, so that clients that wait for the same thing do not act together.
 pub(crate) fn between(min: Duration, max: Duration) -> Duration {
@@ -30,7 +31,7 @@ pub(crate) fn about(interval: Duration) -> Duration {
 /// The delay is random, so that contending clients do not collide again.
 pub(crate) async fn after_conflicts(conflicts: u32, at_most: Duration) {
     if conflicts >= CONFLICT_THRESHOLD {
-        let max = BASE_CONFLICT_DELAY * (1 << (conflicts - CONFLICT_THRESHOLD).min(6));
+        let max = BASE_CONFLICT_DELAY * (1 << (conflicts - CONFLICT_THRESHOLD).min(MAX_DOUBLINGS));
         sleep(up_to(max).min(at_most)).await;
     }
 }
@@ -40,7 +41,9 @@ pub(crate) async fn after_conflicts(conflicts: u32, at_most: Duration) {
 /// The delay keeps growing, up to 2 s. With a lower limit, the number of requests would grow quadratically
 /// with the number of clients.
 pub(crate) async fn under_contention(conflicts: u32) {
-    for _ in 0..conflicts.saturating_sub(CONFLICT_THRESHOLD + 6).clamp(1, 16) {
+    // Once a single delay has stopped doubling, the number of delays grows instead.
+    let delays = conflicts.saturating_sub(CONFLICT_THRESHOLD + MAX_DOUBLINGS).clamp(1, 16);
+    for _ in 0..delays {
         after_conflicts(conflicts, Duration::MAX).await;
     }
 }

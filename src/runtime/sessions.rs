@@ -1,11 +1,11 @@
 //! The thread that runs all sessions of this process.
 //!
-//! The sockets of the client crate belong to the reactor of `async-io`, which has a thread of its own. A session on a
-//! Tokio thread would need that thread to pass on each reply. So this thread waits in that reactor itself. Tokio's
-//! timers and sockets work here, too: [`SESSION_IO`] drives them.
+//! The sockets of `zookeeper-client` belong to the reactor of `async-io`. If sessions ran on Tokio, each reply would
+//! first wake the reactor's thread, and then Tokio's. The session thread saves that switch by waiting in the reactor
+//! itself. Tokio's timers and sockets work here, too, because [`SESSION_IO`] drives them.
 //!
-//! As on that thread, a blocked call stops every ping of the process, and `tracing` events are discarded. Metrics
-//! recorders do run here.
+//! A blocked call on the session thread stops every ping of the process. So its `tracing` events are discarded, because
+//! a subscriber may block. Metrics recorders do run here.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -37,7 +37,7 @@ thread_local! {
 /// The errors of [`Background::spawn`](super::background::Background::spawn).
 pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<Task<()>, String> {
     let runtime = SESSION_IO.handle()?;
-    // A dropped guard needs that thread to release its lock, and could not report that the thread failed to start.
+    // `BACKGROUND` starts now: a dropped guard needs it to release its lock, and could not report a failed start.
     BACKGROUND.handle()?;
     let mut is_started = IS_STARTED.lock();
     if !*is_started {
