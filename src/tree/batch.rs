@@ -99,6 +99,7 @@ fn waves(mut ops: Vec<MultiOp>) -> Vec<Wave> {
     let mut waves: Vec<Wave> = Vec::new();
     for (_, mut level) in levels {
         match (waves.last_mut().map(Vec::as_mut_slice), level.as_mut_slice()) {
+            // A level of one batch joins a previous wave of one batch, which saves a round trip.
             (Some([last]), [only]) if last.has_room_for(only.ops.len(), only.bytes) => {
                 last.extend(only.ops.drain(..));
             }
@@ -127,7 +128,10 @@ pub(super) struct Skipped {
     pub(super) kind: ErrorKind,
 }
 
-/// The first `NotReplicated` of a bulk write. The source has that write, so the work goes on, and reports it last.
+/// The first `NotReplicated` error of a bulk write.
+///
+/// That error means that a `GlobalConn` has applied a write, which a mirror has not confirmed. So the work continues,
+/// and the error is reported at the end.
 #[derive(Default)]
 pub(super) struct Unconfirmed(OnceLock<Error>);
 

@@ -63,21 +63,24 @@ pub fn create_all(
     let data = null::copy(data.as_ref());
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
-        OwnWrites::new(conn).create(path, data, &options, OPERATION).await
+        LeafWrites::new(conn).create(path, data, &options, OPERATION).await
     }
 }
 
 const OPERATION: &str = "create_all";
 
-/// The writes to the caller's own node. They keep the order of its task, and may be declared idempotent.
-struct OwnWrites<'a> {
+/// Sends the writes to the *leaf*, which is the node that the caller has named.
+///
+/// Unlike the creates of its ancestors, they keep their order among the caller's requests, and may be declared
+/// idempotent.
+struct LeafWrites<'a> {
     conn: &'a dyn Conn,
     may_have_applied: AtomicBool,
 }
 
-impl<'a> OwnWrites<'a> {
+impl<'a> LeafWrites<'a> {
     fn new(conn: &'a dyn Conn) -> Self {
-        OwnWrites { conn, may_have_applied: AtomicBool::new(false) }
+        LeafWrites { conn, may_have_applied: AtomicBool::new(false) }
     }
 
     /// Sends `op`. The call continues after some errors, so this remembers whether they followed a lost attempt.
@@ -193,8 +196,8 @@ async fn create_if_missing(
     for exists in ancestors::exist(conn, std::slice::from_ref(path), ENSURE_PATH).await? {
         match exists {
             Ok(true) => return Ok(()),
-            // The create fails in the same way, unless `path` is that root.
             Err(err) if err.kind() != ErrorKind::NoCellRoot => return Err(err),
+            // After `NoCellRoot`, the create reports the same error, unless `path` is the missing root itself.
             _ => {}
         }
     }
@@ -261,7 +264,7 @@ pub fn put(
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         options.mode.check_for_existing(OPERATION, &path)?;
-        let writes = OwnWrites::new(conn);
+        let writes = LeafWrites::new(conn);
         for round in 0..MAX_ATTEMPTS {
             backoff::after_conflicts(round, Duration::MAX).await;
             let set =

@@ -174,7 +174,8 @@ async fn create_or_set(
     operation: &'static str,
 ) -> Result<Created> {
     let data: HashMap<ZkPath, Bytes> = nodes.iter().cloned().collect();
-    // Readers must never see the earlier data of a repeated path.
+    // `create_missing` uses the first entry of a repeated path. Reversing makes that the last one, so that readers
+    // never see the earlier data.
     let nodes = nodes.into_iter().rev().collect();
     let unconfirmed = Unconfirmed::default();
     let created = create_missing(conn, &unconfirmed, nodes, options, operation).await?;
@@ -185,6 +186,7 @@ async fn create_or_set(
     });
     let skipped =
         write_pinned(conn, &TreePin::default(), &unconfirmed, sets.collect(), operation).await;
+    // A set is skipped if another client has deleted its node meanwhile. `put` creates that node again.
     for gone in skipped.map_err(|err| err.after_write_if(created.created > 0))? {
         if let Some(data) = data.get(&gone.path) {
             unconfirmed

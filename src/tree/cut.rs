@@ -376,7 +376,8 @@ impl Tracker {
     /// cut and `new`. Newer servers send no events for nodes that the session may not read.
     pub fn has_missed_children(&mut self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
         if is_full(new) {
-            // Its stat does not count changes, so it is exact only if it is from the multi-read.
+            // The stat of a full directory does not count changes, so it is exact only if it is from the multi-read. If
+            // the directory was not in `full` yet, children count as missed.
             return self.full.insert(path.clone());
         }
         let events = || self.events.lock().paths.get(path).map_or(0, |counts| counts.children);
@@ -404,13 +405,13 @@ impl Tracker {
             self.check_events()?;
             let dirty: Vec<_> = self.known.marked.union(&hot.nodes).cloned().collect();
             // A small multi-read is short, so few paths are late. Shrinking continues while it halves the set.
-            let is_shrinking =
+            let is_worth_shrinking =
                 self.known.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
-            if is_shrinking || !self.fits_one_request(conn, &dirty).await? {
+            if is_worth_shrinking || !self.fits_one_request(conn, &dirty).await? {
                 last_shrunk = dirty.len();
                 hot = HotPaths::new(&self.full);
                 self.busy = dirty;
-                slow_shrinks += usize::from(!is_shrinking);
+                slow_shrinks += usize::from(!is_worth_shrinking);
                 if slow_shrinks > MAX_SLOW_SHRINKS {
                     break;
                 }
@@ -904,7 +905,8 @@ impl LatePath<'_> {
                     // An earlier node of this name may have existed at the cut.
                     Verdict::Unknown
                 } else if created > 0 && stat.czxid > cut {
-                    // Without that event, the node is older than the watch, even if no reply has shown its zxid yet.
+                    // The node was created after the cut. The `czxid` alone does not prove that: a node without a
+                    // create event is older than the watch, even if no reply has shown its zxid yet.
                     Verdict::Absent
                 } else if created == 0
                     && is_after_cut(set, stat.mzxid)

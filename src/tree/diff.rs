@@ -2,6 +2,9 @@
 //!
 //! Each side is a `Source` of sorted nodes. `diff` merges the two streams and yields a `Pair` for each
 //! differing node. `sync` builds on the same merge.
+//!
+//! A *bare* tree has only names and data, as a directory of files does. *Reserved* nodes, such as `/zookeeper`, belong
+//! to the servers and are not compared.
 
 use std::cmp::Ordering;
 
@@ -397,7 +400,7 @@ struct Merge<'a> {
 /// Gives `bare`, which has only a name and data, the rest of `other`, so that it does not differ in that.
 ///
 /// Null data in `bare` means that it does not state any data either.
-fn complete(bare: &mut Entry, other: &Entry) {
+fn fill_in(bare: &mut Entry, other: &Entry) {
     bare.stat = Stat { ephemeral_owner: 0, ..other.stat };
     if null::is_null(&bare.data) || (bare.data.is_empty() && other.data.is_empty()) {
         bare.data = other.data.clone();
@@ -408,8 +411,8 @@ impl Merge<'_> {
     /// Fills in what the node of a bare tree does not state.
     fn complete_bare_node(&self, pair: &mut Pair) {
         match (&mut pair.source, &mut pair.target) {
-            (Some(source), Some(target)) if self.source_is_bare => complete(source, target),
-            (Some(source), Some(target)) if self.target_is_bare => complete(target, source),
+            (Some(source), Some(target)) if self.source_is_bare => fill_in(source, target),
+            (Some(source), Some(target)) if self.target_is_bare => fill_in(target, source),
             // Null data is empty, too. Here it means "not stated", so a new node must not get it.
             (Some(source), None) if self.source_is_bare && source.data.is_empty() => {
                 source.data = Bytes::new();

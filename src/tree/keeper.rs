@@ -1,6 +1,7 @@
 //! What comparisons, copies and backups must know about ClickHouse Keeper.
 //!
-//! Setting a child raises the `cversion` of its parent, from which sequence counters are derived.
+//! This crate derives a node's sequence counter from its `cversion`. On Keeper, setting a child's data also raises the
+//! parent's `cversion`, so the derived counter can be too high.
 
 use std::collections::HashMap;
 
@@ -30,7 +31,7 @@ impl<'a> Counters<'a> {
 
     /// Fails with `Unsupported` if the counter of `entry` is unknown.
     async fn check(&mut self, entry: &Entry) -> Result<()> {
-        // Then no child was ever deleted or set.
+        // If no child was ever deleted or set, the counter is right on any server.
         if entry.stat.cversion == entry.stat.num_children {
             return Ok(());
         }
@@ -57,7 +58,7 @@ pub(super) async fn check_counters(
     let Some(from) = &pair.source else { return Ok(()) };
     source.check(from).await?;
     match &pair.target {
-        // A counter is never lower than the number of children.
+        // The target's counter is at least its number of children, so it can lag only if the source's is higher.
         Some(to) if from.stat.next_sequence() > to.stat.num_children.unsigned_abs() => {
             target.check(to).await
         }

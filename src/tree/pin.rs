@@ -17,7 +17,7 @@ use crate::model::{
     BindingPin, Error, ErrorKind, Op, Reply, Request, Result, Session, Stat, ZkPath,
 };
 
-/// How many top nodes identify a tree in which no ancestor of a path does.
+/// How many children of a top node `TreeIdentity::without` reads when no other anchor is left.
 const MAX_TOP_NODES: usize = 8;
 
 /// A node that identifies its tree.
@@ -158,7 +158,8 @@ impl TreeIdentity {
 pub struct TreePin {
     identity: TreeIdentity,
     session: Arc<Mutex<Option<Session>>>,
-    /// Cells can share a session, so that alone does not show a reload.
+    /// Detects that a reload of the configuration has changed the cell. The session does not show that, because cells
+    /// can share one.
     binding: Option<BindingPin>,
 }
 
@@ -240,6 +241,7 @@ impl TreePin {
     }
 }
 
+/// Fails if the cell is unavailable, and turns any other error into `None`.
 fn unless_unavailable<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(err) if err.is_unavailable() => Err(err),

@@ -101,6 +101,7 @@ async fn remove_until_done(
     tally.unconfirmed.report(OPERATION).map(|()| total)
 }
 
+/// Repeats `remove` after a lost write or a session expiry, as long as `path` is still the same node.
 async fn remove_despite_interruptions(
     conn: &dyn Conn,
     pin: &TreePin,
@@ -116,6 +117,7 @@ async fn remove_despite_interruptions(
         };
         let has_written = tally.total() > 0;
         let err = err.after_write_if(has_written);
+        // Only interruptions without progress count towards the limit.
         interruptions = if tally.removed > before { 1 } else { interruptions + 1 };
         if !is_interrupted(&err) || interruptions > MAX_INTERRUPTIONS {
             return Err(err);
@@ -169,6 +171,7 @@ async fn remove(
 ) -> Result<()> {
     let delete = MultiOp::Delete { path: path.clone(), version };
     let deleted = pin.send_one(conn, delete).await.map(drop);
+    // A successful delete is recorded in the set, too, so that `path` counts once even after an earlier lost write.
     if deleted.as_ref().err().is_none_or(is_lost) {
         tally.maybe_removed.insert(path.clone());
     }

@@ -3,6 +3,14 @@
 //! A queue holds the work in the order of the result. Each round sends the requests for the front of
 //! the queue at the same time, and puts the replies in their places. Each cell has its own queue, so that it
 //! neither waits for another cell nor competes for the front.
+//!
+//! ```text
+//! Unread ──▶ Unlisted ──▶ Listing ──▶ Done, followed by a new item for its children (Names or Cells)
+//!    └──▶ Done, if the node has no children, is at the depth limit, or cannot be read
+//! ```
+//!
+//! The *window* is the number of nodes in a round; it adapts to the size of their data. With ACLs, a round has several
+//! *steps*. Each step reads some ACLs, whose replies show how many of the nodes fit into the round.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -514,7 +522,8 @@ async fn read_unsized(
             let entry = entry_of(&path, reply);
             match &entry {
                 Ok(entry) => bytes += entry.data.len(),
-                // The next round reads the rest. It is shorter, even if later nodes have spent the allowance.
+                // The next round reads the rest. Reporting at least `MAX_ROUND_BYTES` makes that round shorter, even if
+                // the allowance was spent by later nodes, which `bytes` does not count.
                 Err(err) if err.kind() == ErrorKind::TooLarge && allowance.is_spent() => {
                     return RoundSize { nodes: nodes.max(1), bytes: bytes.max(MAX_ROUND_BYTES) };
                 }
@@ -532,7 +541,7 @@ async fn read_stats(conn: &dyn Conn, unread: Vec<&mut ScanItem>, max_depth: Opti
     let replies = stats(conn, &paths).await;
     let now = Moment::now();
     for (item, mut reply) in unread.into_iter().zip(replies) {
-        // Only an error can explain why the top is missing.
+        // `exists` gives no reason for a missing root of the scan, but the error of `get` can.
         if item.depth == 0 && matches!(reply, Ok(ReadReply::Exists(None))) {
             reply = conn.get(&item.path).await.map(ReadReply::Node);
         }

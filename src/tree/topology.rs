@@ -63,7 +63,9 @@ fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Whether `stat` has children and nothing else. Except on a new server, real children leave a trace.
+/// Whether `stat` looks like the stat of a virtual node, which a `MetaConn` or a gateway makes up to list cells.
+///
+/// Such a stat is zero except for `num_children`. Real children also change other fields, except on a new server.
 pub fn looks_virtual(stat: &Stat) -> bool {
     stat.num_children > 0 && *stat == (Stat { num_children: stat.num_children, ..Stat::default() })
 }
@@ -80,15 +82,17 @@ impl CellList {
             tokio::join!(conn.exists(&list), conn.exists(&root), conn.exists("/zookeeper/quota"));
         let of_list = if_visible(of_list)?.flatten();
         let of_root = if_visible(of_root)?.flatten();
-        // A snapshot can give a real node any stat. But a virtual node has no real parent, and a gateway no quotas.
-        if if_visible(of_quota)?.flatten().is_some()
-            || of_root.is_some_and(|it| !looks_virtual(&it))
-        {
+        // A snapshot can give a real node any stat, so a stat that looks virtual is not enough. A real root rules out a
+        // list of cells, and so does `/zookeeper/quota`, which a gateway does not have.
+        let has_quotas = if_visible(of_quota)?.flatten().is_some();
+        let has_real_root = of_root.is_some_and(|it| !looks_virtual(&it));
+        if has_quotas || has_real_root {
             return Ok(CellList(None));
         }
         if of_list.is_some_and(|it| looks_virtual(&it)) {
             return Ok(CellList(Some(list)));
         }
+        // The root of a new server looks virtual, too, but it is the top of an ensemble.
         let is_list = of_root.is_some() && Reserved::at(conn, &root).await?.ensembles.is_empty();
         Ok(CellList(is_list.then_some(root)))
     }
@@ -192,7 +196,8 @@ impl Reserved {
             tokio::join!(conn.exists(top), conn.exists(&zookeeper), conn.session(top));
         let is_keeper = session.is_ok_and(|session| session.is_keeper());
         let own = if_visible(own)?.flatten();
-        // The top is weaker evidence: in a restored snapshot, it has the stat of the saved node.
+        // `top` is the root of an ensemble if no transaction has created its child `zookeeper`. Its own stat is only
+        // the fallback, because in a restored snapshot it is the stat of the saved node.
         let evidence = match system {
             Err(err) if err.kind() == ErrorKind::NoAuth => own,
             _ if is_keeper => own,
