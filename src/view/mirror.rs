@@ -2,6 +2,8 @@
 //!
 //! The task holds a recursive watch, reads changed nodes again, and broadcasts the differences. After a gap in
 //! the watch, it reads the whole subtree again.
+//!
+//! This module is not related to the top-level module `mirror`, which copies a subtree to other nodes.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -40,7 +42,7 @@ const MAX_BATCH_LEN: usize = 256;
 pub(super) const MAX_QUEUED_BATCHES: usize = 256;
 
 /// The state shared by the view's handles and its background task.
-pub(super) struct Mirror {
+pub(super) struct SharedView {
     conn: Arc<dyn Conn>,
     pub(super) filter: Arc<NodeFilter>,
     options: ViewOptions,
@@ -130,9 +132,9 @@ enum ReadExtent {
     WholeSubtree,
 }
 
-impl Mirror {
+impl SharedView {
     pub(super) fn new(conn: Arc<dyn Conn>, root: ZkPath, options: ViewOptions) -> Self {
-        Mirror {
+        SharedView {
             conn,
             filter: Arc::new(NodeFilter::new(root, &options)),
             options,
@@ -145,7 +147,7 @@ impl Mirror {
 
     /// Follows the subtree until the view ends.
     pub(super) async fn follow(self: Arc<Self>) {
-        tree::follow(&*self.conn, &self.filter.root, RETRY_BACKOFF, MirrorUpdater(&self)).await;
+        tree::follow(&*self.conn, &self.filter.root, RETRY_BACKOFF, ViewUpdater(&self)).await;
     }
 
     /// Fails in the child of a `fork`, where no task updates the view.
@@ -178,7 +180,7 @@ impl Mirror {
         // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
         let conn = ScopedConn::new(self.conn.clone()).with_session(&session);
         let mut next_reread: Option<Moment> = None;
-        let mut next_retry = Moment::after(UNREADABLE_RETRY);
+        let mut next_unreadable_retry = Moment::after(UNREADABLE_RETRY);
         loop {
             let contact = session.last_contact();
             let mut events = pending.take();
@@ -187,9 +189,9 @@ impl Mirror {
                 next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
                 continue;
             }
-            if next_retry.is_past() {
+            if next_unreadable_retry.is_past() {
                 events.changed.extend(self.nodes.read().unreadable.keys().cloned());
-                next_retry = Moment::after(UNREADABLE_RETRY);
+                next_unreadable_retry = Moment::after(UNREADABLE_RETRY);
             }
             if !events.changed.is_empty() {
                 let found = self.report_outage_during(&session, read_some(&conn, events.changed));
@@ -205,13 +207,14 @@ impl Mirror {
             if next_reread.is_some_and(|due| due.is_past()) {
                 next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
             }
-            // Newer changes do not count: in a busy subtree, some arrive during every read.
+            // The view becomes live even if more changes are pending, because in a busy subtree some arrive during
+            // every read.
             if !pending.has_gap() && session.state() == SessionState::Connected {
                 pending.catch_up(&session, contact);
                 self.set_state(self.state_after_read());
                 backoff.reset();
             }
-            let retry = (!self.nodes.read().unreadable.is_empty()).then_some(next_retry);
+            let retry = (!self.nodes.read().unreadable.is_empty()).then_some(next_unreadable_retry);
             let due = next_reread.into_iter().chain(retry).min();
             let reread = due.map(|due| sleep(due.remaining()));
             tokio::select! {
@@ -309,10 +312,10 @@ fn is_same(before: &State, after: &State) -> bool {
     key(before) == key(after)
 }
 
-/// Updates a `Mirror` from each watch, and reports interruptions as its state.
-struct MirrorUpdater<'a>(&'a Mirror);
+/// Updates a `SharedView` from each watch, and reports interruptions as its state.
+struct ViewUpdater<'a>(&'a SharedView);
 
-impl WatchConsumer for MirrorUpdater<'_> {
+impl WatchConsumer for ViewUpdater<'_> {
     async fn consume(&mut self, watch: TreeWatch, backoff: &mut Backoff) -> Result<()> {
         self.0.follow_session(watch, backoff).await
     }

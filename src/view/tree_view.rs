@@ -11,7 +11,7 @@ use futures::stream;
 use tokio::sync::broadcast;
 
 use super::changes::{Change, State};
-use super::mirror::Mirror;
+use super::mirror::SharedView;
 use super::nodes::Snapshot;
 use super::options::ViewOptions;
 use super::task::ViewTask;
@@ -46,7 +46,7 @@ pub struct TreeView(Arc<TaskOwner>);
 
 /// Owns the background task, and aborts it when the last clone of the view is dropped.
 struct TaskOwner {
-    mirror: Arc<Mirror>,
+    shared: Arc<SharedView>,
     _task: ViewTask,
 }
 
@@ -62,10 +62,10 @@ impl TreeView {
     }
 
     pub(super) fn at(conn: Arc<dyn Conn>, root: ZkPath, options: ViewOptions) -> TreeView {
-        let mirror = Arc::new(Mirror::new(conn, root, options));
-        let stopped = mirror.clone();
-        let task = ViewTask::spawn(mirror.clone().follow(), move || stopped.end());
-        TreeView(Arc::new(TaskOwner { mirror, _task: task }))
+        let shared = Arc::new(SharedView::new(conn, root, options));
+        let stopped = shared.clone();
+        let task = ViewTask::spawn(shared.clone().follow(), move || stopped.end());
+        TreeView(Arc::new(TaskOwner { shared, _task: task }))
     }
 
     pub(super) fn is_clone_of(&self, other: &TreeView) -> bool {
@@ -74,7 +74,7 @@ impl TreeView {
 
     /// Waits until the view is not being read, and returns its state then.
     pub(super) async fn settled(&self) -> State {
-        let mut states = self.0.mirror.state.subscribe();
+        let mut states = self.0.shared.state.subscribe();
         let state = states.wait_for(|state| !matches!(state, State::Reading)).await;
         // The sender lives as long as `self`.
         state.map_or(State::Reading, |state| state.clone())
@@ -95,8 +95,8 @@ impl TreeView {
     ///
     /// Dropping the future changes nothing.
     pub async fn ready(&self) -> Result<()> {
-        self.0.mirror.check_not_forked()?;
-        let mut states = self.0.mirror.state.subscribe();
+        self.0.shared.check_not_forked()?;
+        let mut states = self.0.shared.state.subscribe();
         let is_decided = |state: &State| matches!(state, State::Live) || state.failure().is_some();
         // The sender lives as long as `self`.
         let state = states.wait_for(is_decided).await;
@@ -105,10 +105,10 @@ impl TreeView {
 
     /// Whether the view is up to date. In the child of a `fork`, it has ended with `Closed`.
     pub fn state(&self) -> State {
-        if let Err(err) = self.0.mirror.check_not_forked() {
+        if let Err(err) = self.0.shared.check_not_forked() {
             return State::Ended(err);
         }
-        self.0.mirror.state.borrow().clone()
+        self.0.shared.state.borrow().clone()
     }
 
     /// How long ago the view was last known to be up to date; [`Duration::MAX`] if it has never been read.
@@ -117,28 +117,28 @@ impl TreeView {
     /// healthy but idle connection, it reaches about a quarter of the session timeout. It does not include the lag of
     /// that server behind its leader, which has no bound if read-only mode is allowed.
     pub fn age(&self) -> Duration {
-        self.0.mirror.check_not_forked().map_or(Duration::MAX, |()| self.0.mirror.age())
+        self.0.shared.check_not_forked().map_or(Duration::MAX, |()| self.0.shared.age())
     }
 
     /// Returns the node at `path`, if the view has it.
     pub fn get(&self, path: impl AsRef<str>) -> Option<Node> {
-        self.0.mirror.nodes.read().snapshot.get(path).cloned()
+        self.0.shared.nodes.read().snapshot.get(path).cloned()
     }
 
     /// All nodes at this time.
     pub fn snapshot(&self) -> Snapshot {
-        self.0.mirror.nodes.read().snapshot.clone()
+        self.0.shared.nodes.read().snapshot.clone()
     }
 
     /// The nodes that exist and that the session may not read. They and the nodes below them are missing from
     /// the view.
     pub fn unreadable(&self) -> Vec<ZkPath> {
-        self.0.mirror.nodes.read().unreadable.keys().cloned().collect()
+        self.0.shared.nodes.read().unreadable.keys().cloned().collect()
     }
 
     /// The unreadable nodes with their errors.
     pub(super) fn failures(&self) -> Vec<Failed> {
-        self.0.mirror.nodes.read().failures()
+        self.0.shared.nodes.read().failures()
     }
 
     /// All current nodes as changes, and then each difference.
@@ -156,14 +156,21 @@ impl TreeView {
 impl fmt::Debug for TreeView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TreeView")
-            .field("path", &self.0.mirror.filter.root)
+            .field("path", &self.0.shared.filter.root)
             .field("nodes", &self.snapshot().len())
             .field("state", &self.state())
             .finish_non_exhaustive()
     }
 }
 
-/// A reader of changes: first the nodes of a snapshot, then the changes that the view broadcasts.
+/// A reader of changes. It reports, in this order:
+///
+/// 1. a `Reset`, after which `is_started` is set;
+/// 2. each node of `snapshot` as `Created`;
+/// 3. `state`;
+/// 4. each `batch` that the view broadcasts, until `State::Ended` sets `is_over`.
+///
+/// A reader that has missed a batch starts again at step 1.
 struct ChangeReader {
     view: TreeView,
     is_started: bool,
@@ -182,10 +189,10 @@ struct ChangeReader {
 impl ChangeReader {
     fn new(view: TreeView) -> ChangeReader {
         // A view sends its changes under this lock, so this reader misses none.
-        let nodes = view.0.mirror.nodes.read();
+        let nodes = view.0.shared.nodes.read();
         let snapshot = nodes.snapshot.clone();
         let state = Some(view.state());
-        let receiver = view.0.mirror.changes.subscribe();
+        let receiver = view.0.shared.changes.subscribe();
         drop(nodes);
         ChangeReader {
             view,
@@ -227,7 +234,7 @@ impl ChangeReader {
     /// The next change, without waiting.
     fn next_buffered(&mut self) -> Option<Change> {
         if !std::mem::replace(&mut self.is_started, true) {
-            return Some(Change::Reset(self.view.0.mirror.filter.root.clone()));
+            return Some(Change::Reset(self.view.0.shared.filter.root.clone()));
         }
         let from = self.last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         if let Some((path, node)) =
@@ -239,7 +246,7 @@ impl ChangeReader {
         // A snapshot in use makes changes of the view slower.
         self.snapshot = Snapshot::default();
         if let Some(state) = self.state.take() {
-            return Some(Change::State(self.view.0.mirror.filter.root.clone(), state));
+            return Some(Change::State(self.view.0.shared.filter.root.clone(), state));
         }
         let change = self.batch.get(self.next_in_batch).cloned();
         self.next_in_batch += 1;

@@ -214,6 +214,7 @@ async fn follow_cells(
             Ok(listing) => listing,
             Err(err) => break Some(err),
         };
+        // `reloaded` is the watch on the list of cells, which fires when the configuration changes.
         let spans_cells = reloaded.is_some();
         let conn = if spans_cells {
             Arc::new(ScopedConn::new(conn.clone()).failing_fast())
