@@ -243,10 +243,10 @@ fn parse(text: &str) -> Result<Vec<Component>, String> {
     for component in rest.split('/') {
         let parsed = syntax::parse(component, alternatives)?;
         alternatives *= parsed.alternatives.len();
-        if tail_bytes > 0
-            || alternatives > 1
-            || parsed.alternatives.iter().any(|it| it.name.is_none())
-        {
+        // The tail starts at the first component that has a wildcard or several alternatives.
+        let has_wildcard = parsed.alternatives.iter().any(|it| it.name.is_none());
+        let is_in_tail = tail_bytes > 0 || alternatives > 1 || has_wildcard;
+        if is_in_tail {
             tail_bytes += 1 + parsed.alternatives.iter().map(|it| it.glob.len()).max().unwrap_or(0);
         }
         if tail_bytes > MAX_TAIL_BYTES {

@@ -124,6 +124,7 @@ pub async fn expand(conn: &dyn Conn, pattern: &Pattern) -> Resolved {
     }
 }
 
+/// Splits `tops`, which has one search from the root for each pattern, by cell, and searches all cells concurrently.
 async fn search(tops: Vec<CellSearch<'_>>) -> Resolved {
     // Futures are collected first, here and below. Otherwise the compiler cannot prove that the
     // stream is `Send`.
@@ -198,6 +199,7 @@ struct CellSearch<'a> {
     failed: Vec<Failed>,
     /// Whether the connection has failed. More reads would only wait for the same error.
     is_conn_failed: bool,
+    /// Whether reads give up before their deadline if the servers keep refusing connections.
     fails_fast: bool,
     /// Whether a server has replied. The list of cells needs none, so it does not count.
     has_reply: bool,

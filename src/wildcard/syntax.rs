@@ -30,6 +30,7 @@ impl Alternative {
     }
 
     fn append(&mut self, tail: &Alternative) {
+        // Braces can put two stars in a row, as in `*{*a,b}`. They are merged, because `**` is special in `glob`.
         let follows_star = self.glob.ends_with('*');
         let glob = if follows_star { tail.glob.trim_start_matches('*') } else { &tail.glob };
         self.glob.push_str(glob);
@@ -137,6 +138,7 @@ fn class(rest: &mut Peekable<Chars<'_>>) -> Result<Alternative, String> {
     // `-` after `]` would start a range.
     glob.push_str("b-a");
     for (low, high) in ranges {
+        // `]` was added above, and would close the class here. So a range starts or ends at its ASCII neighbour.
         let low = if low == ']' { '^' } else { low };
         let high = if high == ']' { '\\' } else { high };
         glob.extend([low, '-', high]);
