@@ -210,12 +210,12 @@ impl Job {
     /// Prepares for [`job_wide_stop_signal`](Self::job_wide_stop_signal). The end of the job then also waits for the
     /// last reports of its witnesses.
     pub(super) fn track_job_wide_stop(&mut self) {
-        self.processes.track_stop_for_all();
+        self.processes.track_job_wide_stop();
     }
 
     /// Returns a signal that asked all processes of this ended job to stop, and not only its command.
     pub(super) fn job_wide_stop_signal(&mut self) -> Option<Signal> {
-        self.processes.stop_for_all()
+        self.processes.job_wide_stop_signal()
     }
 
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.

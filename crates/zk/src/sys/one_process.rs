@@ -32,9 +32,9 @@ impl Processes {
         false
     }
 
-    pub(crate) fn track_stop_for_all(&mut self) {}
+    pub(crate) fn track_job_wide_stop(&mut self) {}
 
-    pub(crate) fn stop_for_all(&mut self) -> Option<Signal> {
+    pub(crate) fn job_wide_stop_signal(&mut self) -> Option<Signal> {
         None
     }
 

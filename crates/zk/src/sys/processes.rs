@@ -56,8 +56,8 @@ pub(crate) struct Processes {
     had_orphans: bool,
     has_stopped_orphan: bool,
     /// A request to stop that went to all processes at once.
-    stop_for_all: Option<signals::Signal>,
-    tracks_stop_for_all: bool,
+    job_wide_stop_signal: Option<signals::Signal>,
+    tracks_job_wide_stop: bool,
     /// Receives SIGCHLD.
     exits: unix::Signal,
     witnesses: Vec<Witness>,
@@ -110,8 +110,8 @@ impl Processes {
             has_children: true,
             had_orphans: false,
             has_stopped_orphan: false,
-            stop_for_all: None,
-            tracks_stop_for_all: false,
+            job_wide_stop_signal: None,
+            tracks_job_wide_stop: false,
             exits,
             witnesses: Vec::new(),
             pending: Vec::new(),
@@ -181,21 +181,21 @@ impl Processes {
         self.has_stopped_orphan
     }
 
-    /// Makes the witnesses send their last reports before they go, which [`stop_for_all`](Self::stop_for_all) needs.
-    pub(crate) fn track_stop_for_all(&mut self) {
-        self.tracks_stop_for_all = true;
+    /// Makes the witnesses send their last reports before they go, which [`job_wide_stop_signal`](Self::job_wide_stop_signal) needs.
+    pub(crate) fn track_job_wide_stop(&mut self) {
+        self.tracks_job_wide_stop = true;
     }
 
     /// Returns a request to stop that went to all processes at once, from any sender. The job must have ended.
-    pub(crate) fn stop_for_all(&mut self) -> Option<signals::Signal> {
+    pub(crate) fn job_wide_stop_signal(&mut self) -> Option<signals::Signal> {
         self.finish_witnesses();
-        self.stop_for_all
+        self.job_wide_stop_signal
     }
 
     fn finish_witnesses(&mut self) {
         for witness in self.witnesses.drain(..) {
-            if self.tracks_stop_for_all {
-                self.stop_for_all = self.stop_for_all.or(witness.finish());
+            if self.tracks_job_wide_stop {
+                self.job_wide_stop_signal = self.job_wide_stop_signal.or(witness.finish());
             }
         }
     }
@@ -264,7 +264,7 @@ impl Processes {
             let targets = if next.reach == Reach::Command { self.running_command() } else { all };
             let spares_others = next.reach == Reach::CommandFirst && self.status.is_none();
             if next.reach == Reach::All {
-                self.stop_for_all = Some(next.signal);
+                self.job_wide_stop_signal = Some(next.signal);
             }
             let orphans = self.orphans();
             let reached = self.already_reached(&next);
