@@ -165,14 +165,15 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
                 let below = zkcells::tree::walk(&*context.conn, &target.path).await;
                 let Some(below) = context.check(target.missing, below) else { continue };
                 for path in below {
-                    print_entries(context, &path, PathColumn::Shown).await?;
+                    // A registration may have ended since the walk.
+                    print_entries(context, &path, Missing::Ignore, PathColumn::Shown).await?;
                 }
             }
             Ok(())
         }
         DnsCommand::Get(nodes) => {
             for target in target::resolve(context, &nodes).await {
-                print_entries(context, &target.path, PathColumn::Hidden).await?;
+                print_entries(context, &target.path, target.missing, PathColumn::Hidden).await?;
             }
             Ok(())
         }
@@ -270,11 +271,12 @@ enum PathColumn {
 async fn print_entries(
     context: &mut Context,
     path: &ZkPath,
+    missing: Missing,
     column: PathColumn,
 ) -> Result<(), Stop> {
     let shows_path = column == PathColumn::Shown;
     let read = context.conn.get(path).await;
-    let Some(node) = context.check(Missing::Report, read) else { return Ok(()) };
+    let Some(node) = context.check(missing, read) else { return Ok(()) };
     let (service, bad) = Service::parse(&node.data);
     for why in bad {
         context.report(Error::new("", path, ErrorKind::BadData).with_detail(why));
