@@ -157,7 +157,10 @@ impl Backlog {
                 if state.is_closed {
                     return;
                 }
-                self.changed.wait(&mut state);
+                // Another reopen may have been requested while the lock was released for this one.
+                if !state.must_reopen {
+                    self.changed.wait(&mut state);
+                }
                 continue;
             }
             let lines = std::mem::take(&mut state.lines);

@@ -210,6 +210,9 @@ impl Meter {
                 *self.peer.oldest_pending.lock() = Some(now);
             }
         }
+        let waits_for_audit = kind == RequestKind::Write
+            && self.core.audit.as_ref().is_some_and(|log| log.is_behind());
+        let mut pause = if waits_for_audit { AUDIT_PAUSE } else { Duration::ZERO };
         // Each operation or watch counts, so that a large `multi` or `setWatches` cannot bypass the limit.
         if let Some(debt) =
             self.budget.as_ref().map(|it| it.spend(operations.max(watches).max(1), now))
@@ -217,11 +220,10 @@ impl Meter {
         {
             self.core.throttled.fetch_add(1, Ordering::Relaxed);
             self.core.log.throttled(self.peer.address);
-            self.pause_for(debt);
-        } else if kind == RequestKind::Write
-            && self.core.audit.as_ref().is_some_and(|log| log.is_behind())
-        {
-            self.pause_for(AUDIT_PAUSE);
+            pause = pause.max(debt);
+        }
+        if !pause.is_zero() {
+            self.pause_for(pause);
         }
     }
 
