@@ -502,9 +502,11 @@ impl DirectoryWriter {
         let mut file = self.top.clone();
         // Names that came from a server were not validated.
         for name in ZkPath::new(path.as_str())?.components().skip(self.root.components().count()) {
+            let is_named = |reserved: &str| {
+                name == reserved || IGNORES_CASE && name.eq_ignore_ascii_case(reserved)
+            };
             if is_git(name)
-                || [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].contains(&name)
-                || IGNORES_CASE && name.eq_ignore_ascii_case(DATA_FILE)
+                || [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].into_iter().any(is_named)
                 || !is_plain_name(name)
             {
                 let err = Error::new("", path, ErrorKind::BadArguments);
