@@ -193,7 +193,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     }
 
     /// Offers the whole output to the stream without waiting. Returns how many bytes it took, which may be only a part.
-    pub(super) fn write_all(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
+    pub(super) fn write_ready(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
         self.write(cx, self.output.len())
     }
 

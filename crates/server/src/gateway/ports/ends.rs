@@ -60,8 +60,7 @@ impl ClientEnd {
         if self.unsent() == 0 {
             return Ok(0);
         }
-        // `write_all` does not wait: what the socket cannot take now stays in the output.
-        let written = self.socket.write_all(cx)?;
+        let written = self.socket.write_ready(cx)?;
         self.on_sent(written);
         Ok(written)
     }
@@ -115,7 +114,7 @@ impl LinkEnd {
         let socket = &mut self.link.socket;
         socket.output.unsplit(std::mem::take(&mut relay.output));
         if !socket.output.is_empty() {
-            socket.write_all(cx)?;
+            socket.write_ready(cx)?;
         }
         Ok(())
     }

@@ -203,7 +203,7 @@ async fn exchange(upstream: &Upstream, link: &mut ServerLink) -> io::Result<Infa
                 }
             }
             socket.output.unsplit(shared.take_output(cx.waker(), now));
-            socket.write_all(cx)?;
+            socket.write_ready(cx)?;
             if !has_read && !is_tick {
                 return Poll::Pending;
             }
