@@ -3,6 +3,9 @@
 //! The *gate* lets one member stop at a time. It decides on a [`Proof`], which is a fresh health check of all members,
 //! and stores its approval in the ensemble as a [`Reservation`]. A member can be *spared* if the others keep a quorum
 //! without it.
+//!
+//! An operator first stores its *claim*, which names the member, in an ephemeral *lock node* that excludes other
+//! operators. If the proof then succeeds, a persistent reservation replaces that node, and the caller gets a [`Permit`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,6 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use zkcells::internal::servers::ServerSession;
 use zkcells::{Conn, ConnExt as _, ZkPath};
+use zkcells_wire::membership::Membership;
 
 use super::proof::{GateOptions, MemberError, Proof, refusal};
 use crate::members::Survey;
@@ -28,8 +32,11 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How long a wait accepts that no server commits. A normal election is shorter, even after the usual `syncLimit`.
 const ELECTION_TIME: Duration = Duration::from_secs(15);
 
-/// A server counts its sessions from the time at which it joined its leader, in milliseconds and shifted by 16 bits.
-/// So if two session ids are nearer than this, it has not left the quorum between them, unless its machine has rebooted.
+/// If two session ids of a server are nearer than this, it has not left the quorum between them, unless its machine has
+/// rebooted.
+///
+/// When a server joins a leader, it sets its next session id from its clock: milliseconds, shifted left by 16 bits.
+/// Each session then adds 1. So joins that are 256 ms apart already give ids that are 2^24 apart.
 const SAME_TERM_DISTANCE: u64 = 1 << 24;
 
 /// How much the clocks of two successive leaders may differ.
@@ -142,17 +149,17 @@ async fn try_to_reserve(
     let (id, _) = first.find(name)?;
     check_spare(&first, id, options)?;
     let claim = ReservationData::new(id);
-    let (session, check) = exclude_others(&first, target, &claim).await?;
-    let granted = check_and_grant(&session, &check, claim, target, name, options).await;
-    // If the session cannot be closed, it expires, and its check with it.
+    let (session, lock_node) = exclude_others(&first, target, &claim).await?;
+    let granted = check_and_grant(&session, &lock_node, claim, target, name, options).await;
+    // If the session cannot be closed, it expires, and its lock node with it.
     let _ = session.close().await;
     granted
 }
 
-/// Checks the members while the node `check` excludes other operators, and turns that node into a reservation.
+/// Checks the members while `lock_node` excludes other operators, and turns that node into a reservation.
 async fn check_and_grant(
     session: &ServerSession,
-    check: &ZkPath,
+    lock_node: &ZkPath,
     mut claim: ReservationData,
     target: &Target,
     name: &str,
@@ -161,22 +168,26 @@ async fn check_and_grant(
     let id = claim.member;
     // Only a proof from within the reservation counts: another operator may have finished just before.
     let proof = Proof::start(target, options).await?;
+    // Unless all members show a digest, their trees are compared node by node.
     let mut proof = proof.with_trees(target, options).await?;
     // Even a follower needs the others' election ports, to find the leader after its restart.
     proof.probe_ports(options).await;
     let others = other_voters(&proof, id);
     check_spare(&proof, id, options)?;
     if proof.may_lead(id) {
+        // The next leader's tree may be copied to the others, so the comparison must not have missed a running member.
         proof.require_all_trees(options)?;
         proof.check_election(id, &others, options)?;
     }
+    // Each healthy voter that remains must commit a transaction, and the leader must still be the same.
     proof.confirm(&others, target, options).await?;
     // `confirm` may have found further problems.
     check_spare(&proof, id, options)?;
+    // The permit reports an uncompared tree even for a voter on which the quorum does not rely.
     proof.record_all_trees(options);
     claim.run = run_of(&proof, id);
     let permit = Permit::new(name, &proof, options)?;
-    reservation::grant(session, check, &claim).await?;
+    reservation::grant(session, lock_node, &claim).await?;
     Ok(permit)
 }
 
@@ -193,8 +204,8 @@ async fn exclude_others(
     let session = proof.open(target).await.map_err(|err| MemberError::Unsafe(err.to_string()))?;
     let top_acl = reservation::directory_acl(&target.config);
     let err = match reservation::begin(&session, &top_acl, claim).await {
-        Ok(Ok(check)) => return Ok((session, check)),
-        Ok(Err(other)) => in_the_way(&other),
+        Ok(Ok(lock_node)) => return Ok((session, lock_node)),
+        Ok(Err(existing_reservation)) => in_the_way(&existing_reservation),
         Err(err) => err.into(),
     };
     // A session that cannot be closed expires.
@@ -248,8 +259,10 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
         sessions.is_some_and(|(earlier, later)| earlier.abs_diff(later) < SAME_TERM_DISTANCE);
     // A process loads its tree once, unless it must drop transactions. So if the server reports a single load, and its
     // figures differ from the earlier ones, it is a new process.
-    let has_new_load = before.loads.is_some() && now.loads == Some(1);
-    if has_new_load && (before.loads, before.load_times) != (now.loads, now.load_times) {
+    let has_comparable_single_load = before.loads.is_some() && now.loads == Some(1);
+    if has_comparable_single_load
+        && (before.loads, before.load_times) != (now.loads, now.load_times)
+    {
         return Restart::Yes;
     }
     if has_rejoined == Some(false) {
@@ -264,6 +277,7 @@ fn has_restarted(before: Run, now: Run, has_rejoined: Option<bool>) -> Restart {
     // To rejoin, the old process would have entered another election, so its count would have grown.
     match (before.elections, now.elections) {
         (Some(earlier), Some(later)) if later <= earlier => Restart::Yes,
+        // The earlier count is unknown, but the old process would have at least two: its start and its rejoin.
         (None, Some(1)) => Restart::Yes,
         _ => Restart::Unclear(
             "it has rejoined, but its counters could also belong to the old process",
@@ -282,35 +296,18 @@ pub(super) fn check_spare(
     {
         return Err(refusal(&finding));
     }
-    let mut problems = Vec::new();
-    // While the files of the members differ, any of them may lead next.
-    let mut memberships = proof.memberships();
-    memberships.retain(|it| *it != proof.membership && options.checks.wants(Check::ConfigsDiffer));
     let remark = if proof.has_different_voters(options) {
         "; the members list different voters; see zk doctor, or ignore that with --skip configs-differ"
     } else {
         ""
     };
-    // The current membership comes last, because its `problems` are used after the loop.
-    for membership in memberships.iter().chain([&proof.membership]) {
-        let others: Vec<_> =
-            membership.voters().map(|it| it.id).filter(|other| *other != id).collect();
-        let needed = membership.majority();
-        if others.len() < needed {
-            let voters = membership.voters().count();
-            return Err(MemberError::Invalid(format!(
-                "an ensemble with {voters} voters needs all of them; add a voter first{remark}"
-            )));
-        }
-        problems = others.iter().filter_map(|other| proof.problem(*other)).collect();
-        let healthy = others.len() - problems.len();
-        if healthy < needed {
-            let problems = problems.join("; ");
-            return Err(MemberError::Unsafe(format!(
-                "a quorum needs {needed} voters, and only {healthy} would be certain to remain; {problems}{remark}"
-            )));
+    if options.checks.wants(Check::ConfigsDiffer) {
+        // While the files of the members differ, any of them may lead next.
+        for membership in proof.memberships().iter().filter(|it| **it != proof.membership) {
+            require_quorum_without(proof, membership, id, remark)?;
         }
     }
+    let problems = require_quorum_without(proof, &proof.membership, id, remark)?;
     // Stopping an observer or a voter that is down costs no vote. Any other member may still be voting, even if it has
     // failed the checks of this client.
     let is_down = proof.report.member(id).is_some_and(|it| it.state == MemberState::Down);
@@ -325,6 +322,34 @@ pub(super) fn check_spare(
         )));
     }
     Ok(())
+}
+
+/// Fails unless the healthy voters other than `id` are a majority of `membership`. An error ends with `remark`.
+///
+/// Returns the problems of the other voters.
+fn require_quorum_without(
+    proof: &Proof,
+    membership: &Membership,
+    id: u64,
+    remark: &str,
+) -> Result<Vec<String>, MemberError> {
+    let others: Vec<_> = membership.voters().map(|it| it.id).filter(|other| *other != id).collect();
+    let needed = membership.majority();
+    if others.len() < needed {
+        let voters = membership.voters().count();
+        return Err(MemberError::Invalid(format!(
+            "an ensemble with {voters} voters needs all of them; add a voter first{remark}"
+        )));
+    }
+    let problems: Vec<_> = others.iter().filter_map(|other| proof.problem(*other)).collect();
+    let healthy = others.len() - problems.len();
+    if healthy < needed {
+        let problems = problems.join("; ");
+        return Err(MemberError::Unsafe(format!(
+            "a quorum needs {needed} voters, and only {healthy} would be certain to remain; {problems}{remark}"
+        )));
+    }
+    Ok(problems)
 }
 
 /// Waits up to `wait` until `member` is caught up and voting, and then clears its reservation.
@@ -391,6 +416,7 @@ impl WaitHistory {
     }
 }
 
+/// Makes one attempt of [`wait_for`]. `Unsafe` means that the member is not ready yet, so the caller retries.
 async fn try_to_readmit(
     target: &Target,
     name: &str,
@@ -399,7 +425,8 @@ async fn try_to_readmit(
 ) -> Result<Permit, MemberError> {
     let surveyed = Proof::survey(target, options).await?;
     history.record(&surveyed.survey);
-    if surveyed.survey.reference().is_some() {
+    let has_committing_server = surveyed.survey.reference().is_some();
+    if has_committing_server {
         history.outage_start = None;
     } else if history.outage_start.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
         let remedy = format!(

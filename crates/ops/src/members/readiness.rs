@@ -10,13 +10,20 @@ use crate::model::{CheckOptions, MemberState, MemberStatus, Role, Target};
 
 /// Checks that the one server of `target` is a synced member of the ensemble with the members `expected`.
 ///
-/// Each of `expected` is a server id, a host, or the first labels of a host. The server must commit a transaction, be
-/// in its own configuration, and list a majority of `expected` there. So it stays ready while members are replaced.
-/// Without dynamic reconfiguration, it must also be one of `expected`.
-/// A standalone server is ready only if one member is expected.
+/// Each of `expected` is a server id, a host, or the first labels of a host. A standalone server is ready only if one
+/// member is expected. Any other server must:
 ///
-/// With a static configuration, `expected` must omit removed servers, and use ids if a server's own line has `0.0.0.0`.
-/// Unless `conf` is allowed, a leader may show outdated server lines.
+/// - commit a transaction,
+/// - be in its own configuration, and
+/// - list a majority of `expected` there. A majority is enough, so that it stays ready while members are replaced.
+///
+/// A host counts once for each member on it, so use ids if members share a host.
+///
+/// # Without dynamic reconfiguration
+///
+/// The server must also be one of `expected`. So omit removed servers, and use ids if a server's own line has `0.0.0.0`.
+///
+/// Allow the four-letter word `conf`. Otherwise a leader may be judged by the outdated server lines of its snapshot.
 ///
 /// ```no_run
 /// # async fn probe(target: &zkcells_ops::Target) -> Result<(), String> {
@@ -61,7 +68,7 @@ pub async fn check_readiness(
         (Some(Role::Standalone), _) if expected.len() == 1 => Ok(status),
         (Some(Role::Standalone), _) => Err(format!("{status} is standalone")),
         (Some(Role::Leader | Role::Follower | Role::Observer), Some(membership)) => {
-            if lists_majority(membership, status.id, &expected) {
+            if is_in_expected_ensemble(membership, status.id, &expected) {
                 return Ok(status);
             }
             let members = membership.members.iter().map(|it| format!("{}={}", it.id, it.host));
@@ -78,26 +85,36 @@ pub async fn check_readiness(
 }
 
 /// Whether `membership`, as the server `own_id` lists it, has a majority of `expected`.
-fn lists_majority(membership: &Membership, own_id: Option<u64>, expected: &[String]) -> bool {
+///
+/// With a static configuration, that server itself must be expected, too.
+fn is_in_expected_ensemble(
+    membership: &Membership,
+    own_id: Option<u64>,
+    expected: &[String],
+) -> bool {
     let has_hosts = expected.iter().any(|name| name.parse::<u64>().is_err());
     let is_expected = |member: &Member| {
-        let host = member.host.to_lowercase();
-        let is_named = |name: &String| {
-            let rest = host.strip_prefix(&name.to_lowercase());
-            match name.parse::<u64>() {
-                Ok(id) => id == member.id,
-                Err(_) => rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.')),
-            }
-        };
         // A server often has 0.0.0.0 in its own line, and then does not know its host.
-        let may_be_named = member.has_wildcard_host() && Some(member.id) == own_id && has_hosts;
-        expected.iter().any(is_named) || may_be_named
+        let is_own_host_unknown =
+            member.has_wildcard_host() && Some(member.id) == own_id && has_hosts;
+        expected.iter().any(|name| has_name(member, name)) || is_own_host_unknown
     };
     // With a static configuration, a server keeps its own line after the others have dropped it.
     let is_dynamic = membership.version != 0;
-    let is_wanted =
+    let is_still_member =
         is_dynamic || own_id.and_then(|id| membership.member(id)).is_some_and(is_expected);
-    is_wanted && membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
+    is_still_member
+        && membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
+}
+
+/// Whether `name` is the id of `member`, its host, or the first labels of its host.
+fn has_name(member: &Member, name: &str) -> bool {
+    if let Ok(id) = name.parse::<u64>() {
+        return id == member.id;
+    }
+    let host = member.host.to_lowercase();
+    let rest = host.strip_prefix(&name.to_lowercase());
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 #[cfg(test)]
@@ -109,7 +126,7 @@ mod tests {
         let lists = |lines: &str, expected: &str| {
             let lines: Vec<_> = lines.split(' ').map(|it| format!("server.{it}:1:2")).collect();
             let expected: Vec<_> = expected.split(',').map(String::from).collect();
-            lists_majority(&lines.join("\n").parse().unwrap(), Some(1), &expected)
+            is_in_expected_ensemble(&lines.join("\n").parse().unwrap(), Some(1), &expected)
         };
         assert!(lists("1=0.0.0.0 2=zk-1.zk.svc 4=zk-3.zk.svc", "zk-0,zk-1,zk-2"));
         assert!(lists("1=a 2=b 3=c", "1,2,3"));
