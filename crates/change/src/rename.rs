@@ -9,7 +9,7 @@ use zkcells::internal::tree::{Entry, Pair, Subtree};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
 use zkcells_data::sources::scope_without_reserved;
 
-use crate::rollout::{Edit, Plan, Removal, operations, with_acls};
+use crate::rollout::{Edit, Plan, Removal, add_acls_to_deletes, operations};
 use crate::sync::probe::rejection;
 use crate::sync::{PlannedSync, SyncOptions, Visitor, overlap, plan_sync};
 
@@ -123,7 +123,7 @@ async fn plan(
     }
     let mut deletes = originals.removal.finish();
     if !options.aspects.acl {
-        deletes = with_acls(conn, deletes).await?;
+        deletes = add_acls_to_deletes(conn, deletes).await?;
     } else if !options.dry_run {
         check_deletable(conn, originals.to_probe).await?;
     }

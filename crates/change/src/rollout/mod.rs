@@ -75,7 +75,7 @@ pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::plan::{
     EditKind, acl_key, after_create, after_set_acl, conflicting_parent, key_of, new_parent,
 };
-pub(crate) use self::planning::{Removal, with_acls};
+pub(crate) use self::planning::{Removal, add_acls_to_deletes};
 pub use self::planning::{
     add_acls_to_sets, missing_ancestors, plan_create, plan_removal, plan_removal_of_at_most,
     read_with_acl,

@@ -1,4 +1,7 @@
 //! `Plan`: writes by cell, each with the node that it replaces.
+//!
+//! An edit keeps the earlier state of its node, so that a rollback can restore it, and can detect writes of other
+//! clients. No real ACL is empty, so an empty ACL means "not read" in such a state, and "the default" in a create.
 
 use std::collections::{HashMap, HashSet, hash_map};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -13,6 +16,7 @@ use super::{Edits, OPERATION};
 const MAX_COUNTER_STEPS: u32 = 1_000_000;
 
 /// The `czxid` of a node that the plan has not read in this state, because an earlier edit creates it or sets its ACL.
+/// No real node has it, so it marks an [`Edit::later_acl`].
 const PREDICTED_CZXID: i64 = -1;
 
 /// One write of a [`Plan`].
@@ -25,15 +29,16 @@ pub enum Edit {
     Create(Entry),
     /// Replaces the data of a node.
     Set {
-        /// The node as the plan saw it. If its ACL is empty, any write of the ACL by others prevents a rollback.
+        /// The node as the plan saw it. A rollback compares the ACL before it restores the data. If the ACL is empty
+        /// because it was not read, any write of the ACL by others therefore prevents a rollback.
         before: Entry,
         /// The new data.
         data: Bytes,
     },
     /// Replaces the ACL of a node.
     SetAcl {
-        /// The node with its ACL, as it is after the earlier edits of the plan. A rollback widens the ACL again only
-        /// while the node has this data or this version.
+        /// The node with its ACL, as it is after the earlier edits of the plan. Restoring a wider ACL could expose
+        /// data that was written since, so a rollback does that only while the node has this data or this version.
         before: Entry,
         /// The new ACL.
         acl: Vec<Acl>,
@@ -292,6 +297,8 @@ pub(crate) fn key_of(value: impl Hash) -> u64 {
 #[non_exhaustive]
 pub struct CellPlan {
     /// The name after `/zk/` in the paths. It is empty for other paths, as on a `ZkConn`.
+    ///
+    /// It is also empty if the plan is not split by cell: in a transaction, or if `/zk` itself is edited.
     pub cell: String,
     /// The edits. Parents are created before their children, and deleted after them.
     pub edits: Edits,
@@ -302,6 +309,14 @@ pub struct CellPlan {
 /// Edits by cell. Cells are written in the order of their first edits. See the [module](super) for an example.
 ///
 /// A plan may have any size, because all but the last few thousand edits of a cell are in a temporary file.
+///
+/// # Duplicates
+///
+/// Two edits are duplicates if they have the same kind and path. That includes sequential creates with one prefix.
+///
+/// - [`push`](Self::push), [`append`](Self::append) and `collect` keep all edits.
+/// - [`extend`](Extend::extend) and [`try_extend`](Self::try_extend) drop duplicates, but only of edits that one of
+///   these two methods has added to this plan.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// Whether the deletes remove the originals of the nodes that the plan creates.
@@ -311,11 +326,12 @@ pub struct Plan {
     cells: Vec<CellPlan>,
     /// The index in `cells` of each cell name.
     positions: HashMap<String, usize>,
-    /// The edits that [`extend`](Extend::extend) has added, each with the key of the ACL that it creates.
-    known: HashMap<(EditKind, ZkPath), u64>,
+    /// The edits that [`extend`](Extend::extend) has added, each with the [`acl_key`] of the ACL that it creates.
+    added_by_extend: HashMap<(EditKind, ZkPath), u64>,
     /// Whether the children of `/zk` are not cells: in one transaction, or if `/zk` itself is created or deleted.
     is_one_tree: bool,
-    /// In an undo, the keys of the nodes whose original edits no server has confirmed. They are not stored.
+    /// If this plan undoes another: the [`key_of`] each path whose original edit no server has confirmed, so that it
+    /// may never have been applied. The set is not stored with the plan.
     pub(super) unconfirmed: HashSet<u64>,
 }
 
@@ -338,6 +354,8 @@ impl Plan {
     }
 
     /// Whether `other` has the same edits in the same order.
+    ///
+    /// Read errors of the temporary files are not reported, and two at the same position count as equal.
     pub fn has_same_edits(&self, other: &Plan) -> bool {
         self.edits().map(Result::ok).eq(other.edits().map(Result::ok))
     }
@@ -399,7 +417,7 @@ impl Plan {
         previous.is_some() && !self.is_move
     }
 
-    /// Whether there is nothing to write.
+    /// Whether the plan has no [cells](Self::cells). A cell that was [put first](Self::put_first) counts even without edits.
     pub fn is_empty(&self) -> bool {
         self.cells.is_empty()
     }
@@ -420,7 +438,7 @@ impl Plan {
     /// `InvalidAcl` if such a parent already has another ACL, which may be too open. Then no edit is added.
     pub fn try_extend(&mut self, edits: Vec<Edit>) -> Result<()> {
         for edit in &edits {
-            let known = self.known.get(&(edit.kind(), edit.path().clone()));
+            let known = self.added_by_extend.get(&(edit.kind(), edit.path().clone()));
             if known.is_some_and(|key| *key != acl_key(edit.created_acl())) {
                 return Err(conflicting_parent(edit.path()));
             }
@@ -430,6 +448,8 @@ impl Plan {
     }
 
     /// Adds all edits of `other`, each behind the edits that its cell already has.
+    ///
+    /// This plan does not become a transaction or a move because `other` is one.
     pub fn append(&mut self, other: Plan) {
         if other.is_one_tree {
             self.merge_cells();
@@ -480,7 +500,7 @@ impl Plan {
 
     /// Moves the cells `names` to the front, in that order.
     ///
-    /// A cell without edits is added, so that a canary is checked even if it has the change.
+    /// A cell without edits is added, so that a canary is checked even if it already has the change.
     pub fn put_first(&mut self, names: &[String]) {
         for name in names {
             self.edits_of(name);
@@ -492,6 +512,7 @@ impl Plan {
 
     /// Moves the counters and versions of each small cell behind its other edits, which can then be one transaction.
     ///
+    /// A cell is small if none of its edits are in the temporary file.
     /// A cell with new ACLs keeps its order, because they may forbid these writes. So does a move.
     pub fn put_counters_last(&mut self) {
         for CellPlan { edits, .. } in &mut self.cells {
@@ -527,7 +548,7 @@ impl Extend<Edit> for Plan {
     fn extend<I: IntoIterator<Item = Edit>>(&mut self, edits: I) {
         for edit in edits {
             if let hash_map::Entry::Vacant(slot) =
-                self.known.entry((edit.kind(), edit.path().clone()))
+                self.added_by_extend.entry((edit.kind(), edit.path().clone()))
             {
                 slot.insert(acl_key(edit.created_acl()));
                 self.push(edit);

@@ -62,7 +62,7 @@ pub async fn missing_ancestors(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<Zk
     let mut reader = BatchReader::new(conn, reads, Window::BULK);
     let mut missing = BTreeSet::new();
     while let Some(batch) = reader.next().await {
-        // The create reports an error that matters.
+        // Read errors are ignored here. If their cause also affects the create, the create reports it.
         let absent =
             batch.into_replies().filter(|(_, reply)| matches!(reply, Ok(ReadReply::Exists(None))));
         missing.extend(absent.map(|(path, _)| path));
@@ -114,6 +114,7 @@ pub async fn plan_removal_of_at_most(
     max_nodes: usize,
 ) -> Result<Plan> {
     let mut options = ScanOptions::default().including_acls();
+    // This limits how many nodes are read at once, so that the scan does not read far beyond the limit.
     options.max_round = Some(max_nodes);
     let mut entries = tree::scan(conn, path, options);
     let mut removal = Removal::default();
@@ -133,31 +134,32 @@ pub async fn plan_removal_of_at_most(
 #[derive(Default)]
 pub(crate) struct Removal {
     plan: Plan,
-    /// The last node and its ancestors.
-    open: Vec<Entry>,
+    /// The last node and its ancestors. Their deletes wait, because the scan may find more descendants.
+    pending: Vec<Entry>,
 }
 
 impl Removal {
     pub(crate) fn add(&mut self, node: Entry) {
-        self.leave_until(Some(&node.path));
-        self.open.push(node);
+        self.delete_completed(Some(&node.path));
+        self.pending.push(node);
     }
 
     /// Cancels the deletes of the ancestors of `path`, which stays. Returns these ancestors.
     pub(crate) fn keep(&mut self, path: &ZkPath) -> Vec<Entry> {
-        self.leave_until(Some(path));
-        std::mem::take(&mut self.open)
+        self.delete_completed(Some(path));
+        std::mem::take(&mut self.pending)
     }
 
-    fn leave_until(&mut self, next: Option<&ZkPath>) {
-        let is_left = |open: &mut Entry| next.is_none_or(|next| !next.is_in(&open.path));
-        while let Some(node) = self.open.pop_if(is_left) {
+    /// Plans the deletes of the pending nodes whose subtrees end before `next`, which is `None` after the last node.
+    fn delete_completed(&mut self, next: Option<&ZkPath>) {
+        let is_completed = |node: &mut Entry| next.is_none_or(|next| !next.is_in(&node.path));
+        while let Some(node) = self.pending.pop_if(is_completed) {
             self.plan.push(Edit::Delete(node));
         }
     }
 
     pub(crate) fn finish(mut self) -> Plan {
-        self.leave_until(None);
+        self.delete_completed(None);
         self.plan
     }
 }
@@ -182,11 +184,13 @@ pub async fn add_acls_to_sets(conn: &dyn Conn, plan: &mut Plan) -> Result<()> {
 }
 
 async fn add_acls_to_cell(conn: &dyn Conn, edits: &mut Edits) -> Result<()> {
+    // Edits that are all in memory are changed in place. Those in a temporary file must be copied, page by page.
     if let Some(page) = edits.only_page() {
         add_acls_to_page(conn, page).await;
         return Ok(());
     }
     let lacks_acl = |edit| matches!(edit, Ok(Edit::Set { before, .. }) if before.acl.is_empty());
+    // Leaving out the creates only saves time: pages with nothing else are not loaded.
     if !edits.without_creates().any(lacks_acl) {
         return Ok(());
     }
@@ -222,7 +226,9 @@ async fn add_acls_to_page(conn: &dyn Conn, edits: &mut [Edit]) {
 }
 
 /// Returns `deletes` with the ACLs that their nodes lack. Without them, a delete could not be rolled back.
-pub(crate) async fn with_acls(conn: &dyn Conn, deletes: Plan) -> Result<Plan> {
+///
+/// So it fails if an ACL is unreadable or has changed, unlike [`add_acls_to_sets`], for which ACLs are optional.
+pub(crate) async fn add_acls_to_deletes(conn: &dyn Conn, deletes: Plan) -> Result<Plan> {
     let mut plan = Plan::default();
     for cell in deletes.cells() {
         for page in cell.edits.pages() {

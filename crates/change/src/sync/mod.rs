@@ -28,8 +28,8 @@ use zkcells_data::sources::{check_root_identity, root_identity};
 use self::probe::{Access, PlannedWrites, Prober};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
-    Edit, MAX_PROBLEMS, Plan, Removal, acl_key, after_create, after_set_acl, cell_name,
-    conflicting_parent, is_placeholder, missing_ancestors, new_parent, with_acls,
+    Edit, MAX_PROBLEMS, Plan, Removal, acl_key, add_acls_to_deletes, after_create, after_set_acl,
+    cell_name, conflicting_parent, is_placeholder, missing_ancestors, new_parent,
 };
 
 const OPERATION: &str = "sync";
@@ -263,7 +263,7 @@ impl Pass<'_> {
             check_root_identity(source, root, before).await?;
         }
         if self.lacks_acls {
-            deletes = with_acls(target.conn, deletes).await?;
+            deletes = add_acls_to_deletes(target.conn, deletes).await?;
         }
         for phase in [first_acls, writes, deletes, counters, last_acls] {
             self.result.edits.append(phase);
