@@ -77,15 +77,15 @@ pub(super) struct ClaimContext {
 /// A `Guard` whose node may have been deleted by a transaction without a reply.
 pub(super) struct ClaimGuard {
     /// `None` once the item is removed.
-    pub(super) guard: Option<Guard>,
-    /// The grant of `guard`, to which `Claim` still dereferences after the item is removed.
+    pub(super) inner: Option<Guard>,
+    /// The grant of `inner`, to which `Claim` still dereferences after the item is removed.
     pub(super) grant: Arc<Grant>,
     pub(super) removal: Removal,
 }
 
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
-        if let (Some(guard), Removal::Unknown(_)) = (&mut self.guard, &self.removal) {
+        if let (Some(guard), Removal::Unknown(_)) = (&mut self.inner, &self.removal) {
             // The name may be another worker's by now.
             guard.own_node_mut().confirm_gone();
         }
@@ -238,7 +238,7 @@ impl Claim {
             // A plain delete could hit another worker's claim. Dropping `self` reads the node before it deletes it.
             return Released::Unconfirmed;
         }
-        let Some(guard) = self.guard.guard.take() else { return Released::WasLost };
+        let Some(guard) = self.guard.inner.take() else { return Released::WasLost };
         guard.release().await
     }
 
@@ -400,7 +400,7 @@ impl Attempt {
             let guard = Guard::new(Grant { conn: self.conn.clone(), lease, token }, node);
             let guard = ClaimGuard {
                 grant: guard.held().clone(),
-                guard: Some(guard),
+                inner: Some(guard),
                 removal: Removal::NotDone,
             };
             Claim { guard, ticket, data, rest: Vec::new(), stat, context: self.context.clone() }
@@ -455,7 +455,7 @@ impl Attempt {
         let mut node = OwnedNode::new(self.conn.clone(), &self.session, claim, &stat);
         let dirs = &self.context.dirs;
         if dirs.is_curator() {
-            node.on_release_write(dirs.wake_consumers(), None);
+            node.on_release_write(dirs.wake_up_writes(), None);
         }
         (node, stat)
     }

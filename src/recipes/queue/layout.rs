@@ -198,7 +198,7 @@ impl Dirs {
     }
 
     /// Returns writes that make Curator's consumers look for free items. They watch only the items' directory.
-    pub(super) fn wake_consumers(&self) -> Multi {
+    pub(super) fn wake_up_writes(&self) -> Multi {
         let mark = self.items.child("released");
         Multi::new().create(&mark, "", Mode::Persistent).delete(&mark, Version::Any)
     }

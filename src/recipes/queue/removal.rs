@@ -3,6 +3,13 @@
 //! While a session has the claim, nobody else removes the item. So for a plain acknowledgement the item itself
 //! shows the outcome. A transaction with other writes also creates a [`Receipt`], a node with a random name,
 //! which shows it in every case.
+//!
+//! These parts of a [`Claim`] matter here:
+//!
+//! - `ticket.item` is the path of the item, while `path()` is the node that claims it.
+//! - `rest` has the item's later messages, because Curator can store several in one node. They are written back.
+//! - `guard.grant` is the ownership of the claim's node, through which the transaction is sent.
+//! - `conn` works only in the claim's session, while `context.conn` can still read after that session has expired.
 
 use super::claim::Claim;
 use crate::conn::ConnExt as _;
@@ -63,24 +70,34 @@ async fn remove_with_retries(
         };
         *may_have_removed |= err.may_have_applied();
         match err.kind() {
-            ErrorKind::OutcomeUnknown if resolve_outcome(claims).await? => return Ok(()),
-            ErrorKind::OutcomeUnknown => continue,
+            ErrorKind::OutcomeUnknown => {
+                let is_removed = resolve_outcome(claims).await?;
+                if is_removed {
+                    return Ok(());
+                }
+                continue;
+            }
             // The source of a `GlobalConn` has applied the transaction.
             ErrorKind::NotReplicated => claims.iter_mut().for_each(mark_removed),
             _ => claims.iter_mut().for_each(|claim| claim.guard.removal = Removal::NotDone),
         }
-        return Err(match (err.index(), err.kind()) {
-            // The caller knows only the indexes in `extra`.
-            (Some(index), _) if index >= first_extra => err.with_index(index - first_extra),
-            // Operation 0 creates the receipt, so the directory of receipts is missing.
-            (Some(0), ErrorKind::NoNode) if has_receipt && !has_created_dir => {
-                has_created_dir = true;
-                create_if_missing(&context.conn, &context.dirs.receipts, &[], &context.acl).await?;
-                continue;
-            }
-            (Some(_), ErrorKind::NoNode | ErrorKind::BadVersion) => changed_by_others(err.path()),
-            _ => err.at_index(None),
-        });
+        // Operation 0 creates the receipt, if there is one.
+        let lacks_receipt_dir =
+            has_receipt && err.index() == Some(0) && err.kind() == ErrorKind::NoNode;
+        if !lacks_receipt_dir || has_created_dir {
+            return Err(error_for_caller(err, first_extra));
+        }
+        has_created_dir = true;
+        create_if_missing(&context.conn, &context.dirs.receipts, &[], &context.acl).await?;
+    }
+}
+
+/// Translates the error of a transaction for the caller, who knows only the operations from `first_extra` on.
+fn error_for_caller(err: Error, first_extra: usize) -> Error {
+    match (err.index(), err.kind()) {
+        (Some(index), _) if index >= first_extra => err.with_index(index - first_extra),
+        (Some(_), ErrorKind::NoNode | ErrorKind::BadVersion) => changed_by_others(err.path()),
+        _ => err.at_index(None),
     }
 }
 
@@ -121,7 +138,7 @@ fn operations(claim: &Claim) -> Vec<MultiOp> {
     let ops = if claim.rest.is_empty() {
         Multi::new().delete(item, version)
     } else {
-        dirs.wake_consumers().set(item, dirs.encode(&claim.rest), version)
+        dirs.wake_up_writes().set(item, dirs.encode(&claim.rest), version)
     };
     // The paths are valid, so there is no error.
     ops.delete(claim.path(), Version::Any).into_ops().unwrap_or_default()
@@ -132,7 +149,7 @@ fn mark_removed(claim: &mut Claim) {
     if claim.rest.is_empty() {
         claim.ticket.note_removal();
     }
-    if let Some(mut guard) = claim.guard.guard.take() {
+    if let Some(mut guard) = claim.guard.inner.take() {
         guard.own_node_mut().disown();
     }
 }
