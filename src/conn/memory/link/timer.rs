@@ -22,7 +22,8 @@ impl MemoryLink {
             // The task may be sleeping past a new, earlier deadline.
             return self.events.wake.notify_one();
         }
-        if self.check_due(state).is_none() {
+        let next = self.process_due(state);
+        if next.is_none() {
             return;
         }
         state.is_timer_running = true;
@@ -40,7 +41,8 @@ impl MemoryLink {
     /// Times out calls and leases, and delivers the replies and events that are due.
     ///
     /// Returns when to check again; `None` if nothing is waiting.
-    fn check_due(&self, state: &mut LinkState) -> Option<Moment> {
+    fn process_due(&self, state: &mut LinkState) -> Option<Moment> {
+        // Calls in `waiting` have not been executed, so they are known to have had no effect.
         while let Some((_, mut job)) = state.waiting.pop_overdue() {
             job.fail(ErrorKind::NotSent, LOST_UNTIL_DEADLINE);
         }
@@ -48,6 +50,7 @@ impl MemoryLink {
         let mut schedule = |deadline: Moment| {
             next = Some(next.map_or(deadline, |next: Moment| next.min(deadline)));
         };
+        // The other calls were sent, but their replies are lost (`unresolved`) or held back (`delayed`).
         let delayed = state.delayed.iter_mut().map(|it| &mut it.job);
         for job in state.unresolved.values_mut().chain(delayed).filter(|job| !job.is_withdrawn()) {
             if job.request.deadline().is_past() {
@@ -56,6 +59,7 @@ impl MemoryLink {
                 schedule(job.request.deadline());
             }
         }
+        // A write is forgotten once neither its caller nor a cleanup needs its outcome.
         state.unresolved.retain(|_, job| job.keep_if_needed());
         if matches!(state.status, LinkStatus::Up) {
             while state.delayed.front().is_some_and(|it| it.due.is_past())
@@ -71,10 +75,12 @@ impl MemoryLink {
             if let Some(due) = self.events.check_due() {
                 schedule(due);
             }
+            // A future event that is delayed can wake this task, but cannot start it. So the task must keep running.
             if self.events.has_delay() {
                 schedule(Moment::after(CHECK_INTERVAL));
             }
         }
+        // While the link is broken, the client's side of the session remains, and its leases run out.
         if let LinkStatus::Lost(Some(client)) = &state.status
             && let Some(due) = client.check_due()
         {
@@ -83,10 +89,10 @@ impl MemoryLink {
         next
     }
 
-    /// Runs `check_due` for the timer task, and records whether the task continues.
+    /// Runs `process_due` for the timer task, and records whether the task continues.
     fn tick(&self) -> Option<Moment> {
         let mut state = self.state();
-        let next = self.check_due(&mut state);
+        let next = self.process_due(&mut state);
         state.is_timer_running = next.is_some();
         next
     }
@@ -102,7 +108,7 @@ impl ClockListener for MemoryLink {
         if let LinkStatus::Lost(Some(client)) = &state.status {
             client.clock_advanced(by);
         }
-        self.check_due(&mut state);
+        self.process_due(&mut state);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Passes null data through the client crate, which would turn it into empty data.
 //!
+//! The client crate is `zookeeper-client`. A *tunnel* is our TCP proxy on localhost between it and a server.
+//!
 //! In a write, the client crate gets a placeholder, which a tunnel exchanges for null. So the placeholder never leaves
 //! this process.
 //!
@@ -121,6 +123,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> NullMarker<R, W> {
 
     /// Passes one frame. The handshake needs no special case, because no read is sent before it has ended.
     async fn frame(&mut self, reads: &DataReads) -> io::Result<()> {
+        // Every read stops at `frame_left`, so it must first allow the 4 bytes that hold the length of the frame.
         self.frame_left = 4;
         self.frame_left = self.length().await?.unwrap_or(0);
         let xid = self.int().await?;
