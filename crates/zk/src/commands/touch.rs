@@ -35,6 +35,7 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
     let mut planner = Planner::new(conn.clone(), &args.plan, &args.paths.join(" "));
     let mut paths = Vec::new();
     for text in &args.paths {
+        // The nodes may exist already, so even the last name of the path may be a wildcard.
         match targets::nodes_of(context, &*conn, text, LastName::MayMatch).await {
             Ok(matches) => paths.extend(planner.paths_of(matches)),
             Err(err) if err.kind() == ErrorKind::BadPattern => return Err(err.into()),
@@ -43,19 +44,21 @@ pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), St
     }
     let parents =
         if args.only_existing { Parents::Irrelevant } else { Parents::created_if(args.parents) };
-    // The `mzxid` of each node at the first attempt. A write of another client since then has touched it, too.
+    // A conflict with another client repeats the loop. That client's write has touched the node, too, so the node is
+    // then skipped. To detect that, this map keeps the first `mzxid` of each node, or `None` if it was missing.
     let mut first_seen = HashMap::new();
     while planner.needs_attempt() {
         let mut edit_of = |_, path: &ZkPath, found| match found {
             Found::Node(before) => {
-                let is_untouched = *first_seen.entry(path.clone()).or_insert(before.stat.mzxid)
-                    == before.stat.mzxid;
+                let mzxid = Some(before.stat.mzxid);
+                let first_mzxid = *first_seen.entry(path.clone()).or_insert(mzxid);
+                let is_untouched = mzxid == first_mzxid;
                 Ok(is_untouched.then(|| Edit::Set { data: before.data.clone(), before }))
             }
             Found::Missing if args.only_existing => Err(Error::new("", path, ErrorKind::NoNode)),
             Found::Missing => {
-                // If another client creates the node first, its `mzxid` is above 0, so it counts as touched.
-                first_seen.insert(path.clone(), 0);
+                // If another client creates the node first, it counts as touched.
+                first_seen.insert(path.clone(), None);
                 Ok(Some(Edit::create(path.clone(), Bytes::new(), CreateOptions::default())))
             }
             Found::Unreadable(err) => Err(err),

@@ -34,6 +34,7 @@ async fn similar(context: &Context, path: &ZkPath) -> Option<Vec<String>> {
     for missing in ancestors.take_while(|node| node.components().count() >= names::cell_depth()) {
         let parent = missing.parent()?;
         let siblings = match context.conn.exists(&parent).await {
+            // The names of the cells are known locally, so the reply does not matter here.
             _ if is_cell_list(&parent) => names::cell_names(&context.cells),
             Ok(Some(stat)) if stat.num_children > MAX_CHILDREN => return None,
             Ok(Some(_)) => context.conn.children(&parent).await.ok()?.names,
