@@ -1,8 +1,8 @@
 //! The order of writes: how a connection applies a `WriteOrder`.
 //!
-//! Each write gets a *turn*: its position among the writes of its task. A write is *lost* if it fails with
-//! `OutcomeUnknown` or `NotSent`. That *stops* the task's later writes, which are then not sent, until the task has
-//! seen the error. [`WriteOrder`] keeps that state.
+//! Each write gets a *turn*: its position among the writes of its cell. A write is *lost* if it fails with
+//! `OutcomeUnknown` or `NotSent`. That *stops* the later writes that its task calls before it has seen the error: they
+//! are not sent or resent. [`WriteOrder`] keeps that state.
 
 use super::{Pending, yield_once};
 use crate::model::{ErrorKind, Reply, Request, Result, Seen, WriteOrder, WriteTurn};

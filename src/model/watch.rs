@@ -434,7 +434,7 @@ impl DeliveryState {
 
     /// Clears `is_interrupted` and returns its value. The next `interrupt` wakes `cx`.
     fn take_interruption(&self, cx: &Context<'_>) -> bool {
-        // Register first: a `set` after the flag was read must find the waker.
+        // Register first: an `interrupt` after the flag was read must find the waker.
         self.reader.register(cx.waker());
         self.is_interrupted.swap(false, Ordering::SeqCst)
     }

@@ -7,8 +7,7 @@
 //! Kazoo     <path>-__lock__/…   then wait until <path> has fewer children than the limit, and create <path>/<id>
 //! ```
 //!
-//! Both libraries call the node of a permit a *lease*. That is not this crate's [`Lease`](crate::Lease), which only
-//! `into_permit` takes.
+//! Both libraries call the node of a permit a *lease*. That is not this crate's [`Lease`](crate::Lease).
 
 use std::time::Duration;
 

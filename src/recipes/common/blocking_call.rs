@@ -177,7 +177,7 @@ impl<T> fmt::Debug for Wait<'_, T> {
 /// | `may_wait` | `deadline` | the wait times out |
 /// |---|---|---|
 /// | `true` | `None` | never |
-/// | `true` | `Some` | at the deadline |
+/// | `true` | `Some` | at the deadline, or up to `DEADLINE_GRACE` later if no error is recorded yet |
 /// | `false` | `None` | as soon as the recipe records an error, as with `set_wait_reason` |
 #[derive(Clone, Debug)]
 pub(crate) struct WaitLimit {

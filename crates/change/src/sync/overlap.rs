@@ -3,7 +3,8 @@
 //! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
 //!
 //! A *mount* is the top of a chroot or of a cell, which hides its real path on the servers. [`check`] compares the
-//! paths first. If they prove nothing, it looks for nodes with equal stats, and confirms each match by a write.
+//! paths first. If they prove nothing, it looks for nodes with equal stats. Except in a dry run, it confirms each match
+//! by a write.
 
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Reply, Request};

@@ -10,10 +10,11 @@ use crate::model::{CheckOptions, MemberState, MemberStatus, Role, Target};
 
 /// Checks that the one server of `target` is a synced member of the ensemble with the members `expected`.
 ///
-/// Each of `expected` is a server id, a host, or the first labels of a host. A standalone server is ready only if one
-/// member is expected. Any other server must:
+/// The server must commit a transaction.
 ///
-/// - commit a transaction,
+/// Each of `expected` is a server id, a host, or the first labels of a host. A standalone server is ready only if one
+/// member is expected. Any other server must also:
+///
 /// - be in its own configuration, and
 /// - list a majority of `expected` there. A majority is enough, so that it stays ready while members are replaced.
 ///

@@ -55,7 +55,7 @@ pub(super) fn status(site: &Site, user: &HttpUser) -> Value {
 /// The query parameters of `GET /v1/cells`.
 #[derive(Deserialize)]
 pub(super) struct OverviewQuery {
-    /// If set, only this cell gets its charts and its list of skipped health checks, which are most of the bytes.
+    /// If set, only this cell gets its charts and the list of checks that could not run, which are most of the bytes.
     details: Option<String>,
 }
 

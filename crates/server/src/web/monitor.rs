@@ -313,7 +313,8 @@ async fn targets(config: &CellConfig, servers: Option<&Servers>) -> Vec<(String,
 /// | late | also `is_late` | silent, after [`SILENT_AFTER`] |
 /// | silent | also `health.error` | idle, after [`POLL_TIMEOUT`] |
 ///
-/// All times count from `asked`. A reply makes the server idle. A server that already has an error never becomes late.
+/// All times count from `asked`, and the first two are longer for a server that is usually slow. A reply makes the
+/// server idle. A server that already has an error never becomes late.
 struct PolledServer {
     id: u64,
     target: Arc<PollTarget>,

@@ -15,7 +15,7 @@
 //! | the keyboard | not consulted | the shared group |
 //! | another process | both | all |
 //! | another process | only the one in the shared group | the shared group |
-//! | another process | neither, or there is no shell to run them | none |
+//! | another process | not the one in the shared group, or there is no shell to run them | none |
 //! | `zk` itself | not consulted | none |
 //!
 //! An *orphan* is a descendant of the command whose parent has exited. A *request to stop* is a signal that is meant to
@@ -181,7 +181,7 @@ impl Processes {
         self.has_stopped_orphan
     }
 
-    /// Makes the witnesses send their last reports before they go, which [`job_wide_stop_signal`](Self::job_wide_stop_signal) needs.
+    /// Makes the witnesses send their last reports before they go, which [`Self::job_wide_stop_signal`] needs.
     pub(crate) fn track_job_wide_stop(&mut self) {
         self.tracks_job_wide_stop = true;
     }

@@ -85,7 +85,7 @@ pub(crate) fn by_reason(unchecked: &[Unchecked]) -> Vec<(String, String)> {
     groups.into_iter().map(|(checks, reason)| (named(checks), printable(reason))).collect()
 }
 
-/// Prints what was not checked. Cells share a line if the same checks were skipped for the same reason.
+/// Prints what was not checked. Cells share a line if the same checks could not be run for the same reason.
 pub(crate) fn print_unchecked(out: &mut Output, reports: &[&Report]) -> Result<(), Stop> {
     const MAX_NAMED: usize = 5;
     let mut cells_by_omission = BTreeMap::<(String, String), Vec<String>>::new();

@@ -9,7 +9,7 @@
 //! | survey | concurrent probes of all addresses |
 //! | attempt | a handshake that asks one address for the session |
 //! | round | an attempt at each candidate that a survey has found; see [`Rounds`] |
-//! | dial | rounds until an attempt succeeds. A lone address may get an attempt first; see [`Probing`] |
+//! | dial | a few rounds at most, up to the first success. A lone address may get an attempt first; see [`Probing`] |
 
 mod handshakes;
 pub(super) mod preference;

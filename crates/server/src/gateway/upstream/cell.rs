@@ -117,7 +117,7 @@ impl Drop for LinkPermit {
 ///
 /// | from | to | when |
 /// |---|---|---|
-/// | `Unchecked` | `Missing` | a new shared link finds no root, and may not create it |
+/// | `Unchecked` | `Missing` | a new shared link finds no chroot, or no root on an ensemble that is not empty |
 /// | `Unchecked`, `Missing` | `Usable` | it finds the root or an empty ensemble, or the cell enforces authentication |
 /// | `Usable` | `Unchecked` | the servers may have another tree: see [`Upstream::doubt_root`] |
 #[derive(Clone, Copy, PartialEq, Eq)]
