@@ -32,7 +32,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection that reads through a read server until a request needs a session with the ensemble.
 ///
 /// After each switch between read server and ensemble, every read follows a sync of its own until one of these has
-/// succeeded. So a read never returns older data than an earlier read, except in an outage of the cell.
+/// succeeded. So a read never returns older data than an earlier read, unless an outage of the cell has made a sync
+/// fail. That sync is not repeated after the outage.
 #[doc(alias = "ZkoccConn")]
 #[derive(Clone)]
 pub(super) struct ReadServer(Arc<ReadRouter>);
@@ -75,6 +76,17 @@ enum Target {
     Cell,
 }
 
+/// What is known of the ensemble.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum CellHealth {
+    #[default]
+    Replying,
+    /// It has replied to no read since the last [`Probe`] was sent.
+    Probed,
+    /// That probe has failed. Until the ensemble replies in time, its late replies require no sync.
+    Down,
+}
+
 /// Where the reads of a cell go. It outlives connections and reloads, because earlier writes do.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ReadState {
@@ -86,8 +98,7 @@ pub(super) struct ReadState {
     needs_sync: bool,
     /// Whether a fallback has opened a session with the ensemble.
     has_fallen_back: bool,
-    /// Whether the ensemble has replied to no read since the last [`Probe`] was sent.
-    is_cell_silent: bool,
+    cell_health: CellHealth,
 }
 
 impl ReadState {
@@ -98,7 +109,7 @@ impl ReadState {
         epoch: u64::MAX,
         needs_sync: true,
         has_fallen_back: false,
-        is_cell_silent: false,
+        cell_health: CellHealth::Replying,
     };
 
     /// Sends all further requests to the ensemble, because the read server may not show their writes.
@@ -157,20 +168,22 @@ impl ReadState {
 
     /// Returns to the read server without a sync, which cannot succeed, unless the ensemble was only slow.
     fn probe_failed(&mut self) {
-        if self.is_cell_silent && self.needs_probe() {
+        if self.cell_health == CellHealth::Probed && self.needs_probe() {
+            self.cell_health = CellHealth::Down;
             self.switch(Target::Server, None);
             self.needs_sync = false;
         }
     }
 
+    fn accepts_stale(&self) -> bool {
+        self.target == Target::Server && self.cell_health == CellHealth::Down
+    }
+
     /// Notes the reply to a read that was sent in the state `sent`, after its sync if it needed one.
     fn replied(&mut self, sent: ReadState) {
-        if sent.target == Target::Cell {
-            self.is_cell_silent = false;
-        }
         if self.epoch == sent.epoch {
             self.needs_sync = false;
-        } else if self.target != sent.target {
+        } else if self.target != sent.target && !self.accepts_stale() {
             // This late reply may be newer than the last sync.
             self.require_sync();
         }
@@ -219,7 +232,7 @@ impl ReadRouter {
     fn start_probe(&self) {
         let mut probe = self.probe.lock();
         if probe.is_none() {
-            self.state.lock().is_cell_silent = true;
+            self.state.lock().cell_health = CellHealth::Probed;
             let sync =
                 Request::new(Op::Sync, self.to_server.from().clone()).with_timeout(PROBE_TIMEOUT);
             let deadline = sync.deadline();
@@ -245,6 +258,7 @@ impl ReadRouter {
         let top = self.to_server.from();
         let sync = state.needs_sync.then(|| send(request.subrequest(Op::Sync, top.clone())));
         let unsynced = state.needs_sync.then(|| request.error(ErrorKind::ConnectionLoss));
+        let deadline = request.deadline();
         let reply = send(request);
         let current = self.state.clone();
         Pending::new(async move {
@@ -259,7 +273,11 @@ impl ReadRouter {
                 let is_refused = state.target == Target::Cell && !err.is_unavailable();
                 return if is_refused { reply } else { Err(unsynced.with_cause(err)) };
             }
-            current.lock().replied(state);
+            let mut current = current.lock();
+            if state.target == Target::Cell && shows_health(&reply, deadline) {
+                current.cell_health = CellHealth::Replying;
+            }
+            current.replied(state);
             reply
         })
     }
@@ -276,6 +294,11 @@ fn shows_outage(reply: &Result<Reply>) -> bool {
         Ok(Reply::Many(all)) => all.iter().any(|it| it.as_ref().is_err_and(Error::is_unavailable)),
         reply => reply.as_ref().is_err_and(Error::is_unavailable),
     }
+}
+
+/// Whether the server of `reply` was available recently. A reply that is awaited after its `deadline` may be of any age.
+fn shows_health(reply: &Result<Reply>, deadline: Moment) -> bool {
+    !shows_outage(reply) && !deadline.is_past()
 }
 
 impl Conn for ReadServer {
@@ -308,14 +331,21 @@ impl Conn for ReadServer {
             if !lacks_cell && !shows_outage(&reply) {
                 return reply;
             }
+            let deadline = request.deadline();
+            let can_try_ensemble = !deadline.is_past();
             // If the ensemble is down, too, other reads must stay with the read server, which may have their nodes.
             let from_ensemble = router.read(request, ReadState::TRIAL).await;
-            if !shows_outage(&from_ensemble) {
+            if shows_health(&from_ensemble, deadline) {
                 router.state.lock().fall_back();
+            }
+            if !shows_outage(&from_ensemble) {
+                router.state.lock().has_fallen_back = true;
                 return from_ensemble;
             }
             // No sync can succeed now, so later reads go without one, and may be stale.
-            router.state.lock().replied(state);
+            if can_try_ensemble {
+                router.state.lock().replied(state);
+            }
             if reply.is_ok() && !lacks_cell { reply } else { from_ensemble }
         })
     }
@@ -491,5 +521,19 @@ mod tests {
             drop(conn.get("/").start());
             assert_eq!(conn.0.state.lock().target, Target::Cell, "{on_cell:?}");
         }
+    }
+
+    /// The check of a cell's root is such a read.
+    #[tokio::test(start_paused = true)]
+    async fn a_fallback_that_is_awaited_during_a_later_outage_keeps_reads_stale() {
+        let conn = failing("exists", "").await;
+        let mut late = conn.call(Request::new(Op::Exists(LeaveWatch::No), ZkPath::root()));
+        assert!((&mut late).now_or_never().is_none());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        conn.0.state.lock().cell_health = CellHealth::Down;
+        late.await.unwrap();
+        let state = *conn.0.state.lock();
+        assert_eq!((state.target, state.needs_sync), (Target::Server, false));
+        assert!(state.has_fallen_back, "a later outage would not be probed");
     }
 }
