@@ -109,6 +109,8 @@ impl ClockListener for MemoryLink {
             client.clock_advanced(by);
         }
         self.process_due(&mut state);
+        // The timer still sleeps until the old due times.
+        self.events.wake.notify_one();
     }
 }
 
