@@ -33,7 +33,7 @@ async fn follow(conn: impl Conn) -> Result<()> {
             println!("{path} is at {}", String::from_utf8_lossy(&node.data));
         }
         for cell in &nodes.failed {
-            println!("{} is unavailable: {}", cell.prefix, cell.error.kind());
+            println!("{} is unavailable: {}", cell.prefix, cell.error);
         }
     }
     Ok(())
@@ -64,16 +64,20 @@ async fn migrate(conn: impl Conn) -> Result<()> {
     Ok(())
 }
 
+async fn serve(conn: &MetaConn) -> Result<()> {
+    if let Err(error) = tokio::try_join!(count_start(conn), migrate(conn.clone())) {
+        eprintln!("continuing without the global cell: {error}");
+    }
+    follow(conn.clone()).await
+}
+
 #[tokio::main]
 async fn main() -> Result<()> {
     let conn = MetaConn::new(cells()?);
     let name = format!("db-{}", std::process::id());
     let registration = register(conn.clone(), &name, "10.0.0.7:3306").await?;
-    if let Err(error) = tokio::try_join!(count_start(&conn), migrate(conn.clone())) {
-        eprintln!("continuing without the global cell: {error}");
-    }
     tokio::select! {
-        result = follow(conn.clone()) => result?,
+        result = serve(&conn) => result?,
         loss = registration.lost() => eprintln!("no longer registered: {loss:?}"),
         _ = tokio::signal::ctrl_c() => {}
     }
