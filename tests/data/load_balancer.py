@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from outages.relay import Relay
+from relay import Relay
 
 BALANCER = "127.0.0.10"
 GATEWAYS = ["127.0.0.11", "127.0.0.12", "127.0.0.13"]
