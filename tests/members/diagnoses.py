@@ -8,7 +8,7 @@ import os
 import shutil
 import time
 
-from servers import ALL_WORDS, CLASS_PATH, DEBIAN, RECONFIG, REPOSITORY, SUPERUSER, Ensemble, SlowLink, until
+from servers import ALL_WORDS, CLASS_PATH, DEBIAN, RECONFIG, REPOSITORY, SUPERUSER, Ensemble, relay_to, until
 from support import Load, assert_prints, assert_row, client, doctor, evidence, found, main, offline, sized, test, unchecked, zk
 
 LAST = 2**31 - 1
@@ -63,9 +63,9 @@ def members_that_are_down_or_frozen():
 
 @test
 def a_slow_server_is_not_down():
-    link = SlowLink(Ensemble(ids=(1,)).start().servers[0].port)
-    link.delay = 1.2
-    address = f"127.0.0.1:{link.port}"
+    link = relay_to(Ensemble(ids=(1,)).start().servers[0].port)
+    link.reply_pause = 1.2
+    address = link.address
     assert "--probe-timeout" in expect(None, address, "unknown", [("member-slow", None)])["summary"]
     assert_prints(" slow ", address, "cells", code=3)
     zk(address, "status", "--probe-timeout", "20s")
@@ -106,7 +106,7 @@ def stalled_disks():
 def a_lagging_follower_and_a_deposed_leader():
     ensemble = Ensemble(settings={"syncLimit": 60})
     slow, other, leader = ensemble.servers
-    links = {server: SlowLink(leader.quorum_port) for server in (slow, other)}
+    links = {server: relay_to(leader.quorum_port) for server in (slow, other)}
     for server, link in links.items():
         server.configure([it.line().replace(f":{leader.quorum_port}:", f":{link.port}:") for it in ensemble.servers])
     leader.start()
@@ -115,7 +115,7 @@ def a_lagging_follower_and_a_deposed_leader():
     until("it leads", leader.mode)
     other.start()
     Load(ensemble.until_all_serve().leader().address)
-    links[slow].delay = 5
+    links[slow].reply_pause = 5
     report = expect("lagging", ensemble.address, "degraded", [("member-lagging", slow.id)])
     assert report["members"][0]["lag"]["transactions"] > 0
     for link in links.values():
@@ -129,7 +129,7 @@ def servers_that_are_not_one_ensemble():
     one, other = Ensemble(ids=(1,)).start(), Ensemble(ids=(1,)).start()
     expect("two-standalone", f"{one.address},{other.address}", "failing", [("not-one-ensemble", None)])
     assert_prints("not one ensemble", f"{one.address},{other.address}", "cells", code=3)
-    alias = SlowLink(one.servers[0].port)
+    alias = relay_to(one.servers[0].port)
     expect("one-standalone-twice", f"{one.address},127.0.0.1:{alias.port}", "healthy", [])
     ensemble = Ensemble().start()
     findings = [("not-one-ensemble", None), ("stale-connect-string", None)]
@@ -182,11 +182,11 @@ def a_wrong_address_of_a_peer_keeps_the_leader_from_stopping():
 @test
 def a_balancer_does_not_stand_in_for_a_member():
     ensemble = Ensemble(settings={"4lw.commands.whitelist": "mntr"}).start()
-    balancer = SlowLink(*(server.port for server in ensemble.servers))
+    balancer = relay_to(*(server.port for server in ensemble.servers))
     leader = ensemble.leader()
     for verdict, findings in ("healthy", []), ("failing", [("disk-stalled", leader.id)]):
         for _ in range(sized(3, 10)):
-            report = expect(f"balancer-{verdict}", f"127.0.0.1:{balancer.port}", verdict, findings)
+            report = expect(f"balancer-{verdict}", balancer.address, verdict, findings)
             assert_row(verdict, [member["address"] for member in report["members"]], ensemble.address.split(","))
         leader.stall_disk()
 

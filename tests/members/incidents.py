@@ -7,7 +7,7 @@ import socket
 import time
 
 from kazoo.security import make_digest_acl
-from servers import ALL_WORDS, MNTR, RECONFIG, SUPERUSER, Ensemble, SlowLink, free_port, until
+from servers import ALL_WORDS, MNTR, RECONFIG, SUPERUSER, Ensemble, free_port, relay_to, until
 from support import Load, assert_prints, assert_row, background, client, command, doctor, evidence, found, hide_names, main, offline
 from support import reconfig, replace_member, restarter, sized, test, tls_options, unchecked, zk
 
@@ -119,11 +119,11 @@ def a_dead_voter_does_not_excuse_a_broken_port_forward():
 @test
 def members_behind_a_load_balancer_or_one_port_forward_are_unknown():
     ensemble = hide_names(Ensemble(settings=ALL_WORDS)).start()
-    balancer = SlowLink(*(server.port for server in ensemble.servers))
+    balancer = relay_to(*(server.port for server in ensemble.servers))
     follower = ensemble.followers()[0]
     advice = "list the address of each member"
     # The load balancer chooses at random, so one run proves little.
-    for address in [f"127.0.0.1:{balancer.port}"] * 10 + [ensemble.leader().address, follower.address]:
+    for address in [balancer.address] * 10 + [ensemble.leader().address, follower.address]:
         report = doctor(address)
         assert (report["verdict"], found(report)) == ("unknown", []) and advice in report["summary"], report
         assert "node-near-limit" not in unchecked(report), report
@@ -134,7 +134,7 @@ def members_behind_a_load_balancer_or_one_port_forward_are_unknown():
 @test
 def a_load_balancer_with_a_frozen_member_is_neither_healthy_nor_a_second_leader():
     ensemble = Ensemble(settings=ALL_WORDS).start()
-    address = f"127.0.0.1:{SlowLink(*(server.port for server in ensemble.servers)).port}"
+    address = relay_to(*(server.port for server in ensemble.servers)).address
     frozen = ensemble.followers()[0]
     frozen.freeze()
     for _ in range(sized(3, 8)):
@@ -165,7 +165,7 @@ def the_leader_stops_only_after_the_checks_that_are_possible():
     ensemble = Ensemble(settings=ALL_WORDS)
     first, second, leader = ensemble.servers
     # The others reach the election port of the second member through a proxy, which can close.
-    proxy = SlowLink(second.election_port)
+    proxy = relay_to(second.election_port)
     for server in first, leader:
         server.configure([it.line().replace(f":{second.election_port}:", f":{proxy.port}:") for it in ensemble.servers])
     start_with_last_as_leader(ensemble)
@@ -173,7 +173,7 @@ def the_leader_stops_only_after_the_checks_that_are_possible():
     assert "--skip next-election,disk-full" in can_stop("--strict", code=1)
     can_stop("--strict", "--skip", "next-election,disk-full", code=0)
     zk(ensemble.address, "member", "release", 3)
-    proxy.close()
+    proxy.stop_listening()
     assert "its election port refuses" in can_stop(code=5)
     assert ["peer-port", 2] in found(doctor(ensemble.address))
     # A listener with a full backlog drops packets, as a firewall does.
@@ -198,12 +198,12 @@ def a_wildcard_in_the_dynamic_configuration_closes_the_gate():
 def wait_names_the_member_to_start_when_no_quorum_returns():
     ensemble = Ensemble(settings=ALL_WORDS)
     first, second, leader = ensemble.servers
-    proxies = {server: SlowLink(server.election_port) for server in (first, second)}
+    proxies = {server: relay_to(server.election_port) for server in (first, second)}
     for server, other in (first, second), (second, first):
         server.configure([it.line().replace(f":{other.election_port}:", f":{proxies[other].port}:") for it in ensemble.servers])
     start_with_last_as_leader(ensemble)
     for proxy in proxies.values():
-        proxy.close()
+        proxy.stop_listening()
         proxy.abandon()
     assert_prints("unchecked: next-election", ensemble.address, "member", "can-stop", 3, "--skip", "addresses-differ,peer-port")
     leader.kill()

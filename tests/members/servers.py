@@ -1,6 +1,5 @@
 """Real ZooKeeper servers whose settings, members, disks and links a test controls."""
 
-import contextlib
 import os
 import random
 import shutil
@@ -9,13 +8,16 @@ import socket
 import ssl
 import struct
 import subprocess
+import sys
 import tempfile
-import threading
 import time
 import zlib
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(REPOSITORY / "tests/lib"))
+from relay import Relay
+
 JETTY = [f"jetty9-{part}" for part in "server servlet util util-ajax http io security".split()]
 ADMIN_JARS = [*JETTY, "jackson-core", "jackson-databind", "jackson-annotations", "servlet-api"]
 # Debian's jar does not name netty-codec.jar, without which TLS does not work.
@@ -239,61 +241,8 @@ class Ensemble:
         return server
 
 
-class SlowLink:
-    """A proxy to any of `ports`. What comes from there is held for `delay` seconds."""
-
-    def __init__(self, *ports):
-        self.delay = 0
-        self.pairs = []
-        self.is_abandoned = False
-        self.port = free_port()
-        self.listener = socket.create_server(("127.0.0.1", self.port))
-        threading.Thread(target=self.accept, args=(ports,), daemon=True).start()
-
-    def accept(self, ports):
-        while True:
-            try:
-                near, _ = self.listener.accept()
-            except OSError:
-                return
-            if self.is_abandoned:
-                near.close()
-                continue
-            # The backlog of a frozen server can be full, which must not delay other connections.
-            threading.Thread(target=self.connect, args=(near, random.choice(ports)), daemon=True).start()
-
-    def connect(self, near, port):
-        try:
-            far = socket.create_connection(("127.0.0.1", port))
-        except OSError:
-            near.close()
-            return
-        self.pairs.append((near, far))
-        threading.Thread(target=self.forward, args=(far, near, lambda: self.delay), daemon=True).start()
-        self.forward(near, far, lambda: 0)
-
-    def close(self):
-        """Refuses new connections."""
-        self.listener.shutdown(socket.SHUT_RDWR)
-        self.listener.close()
-
-    def abandon(self):
-        """Disconnects the near side, and leaves the far side connected to nobody."""
-        self.is_abandoned = True
-        for near, _ in self.pairs:
-            with contextlib.suppress(OSError):
-                near.shutdown(socket.SHUT_RDWR)
-
-    def forward(self, source, target, delay):
-        try:
-            while data := source.recv(1 << 20):
-                time.sleep(delay())
-                target.sendall(data)
-        except OSError:
-            pass
-        if not self.is_abandoned:
-            with contextlib.suppress(OSError):
-                target.shutdown(socket.SHUT_RDWR)
+def relay_to(*ports):
+    return Relay(*(f"127.0.0.1:{port}" for port in ports), port=free_port(), backlog=128, chunk_bytes=1 << 20)
 
 
 def print_logs():

@@ -9,8 +9,6 @@ import json
 import os
 import random
 import signal
-import socket
-import struct
 import subprocess
 import sys
 import threading
@@ -19,52 +17,13 @@ from pathlib import Path
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
+from relay import Relay
 
 RUN, ROUNDS, SEED = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
 CELLS = ["nyc", "sjc"]
 NODES = 30
 LOSS = 0.01
 counts = collections.Counter()
-
-
-def forward(source, target, is_reply):
-    """Copies frames. A lost frame ends both connections."""
-    try:
-        frames = source.makefile("rb")
-        while len(head := frames.read(4)) == 4:
-            # A four-letter word and its reply are no frames.
-            if head[:1].isalpha():
-                target.sendall(head + (frames.read() if is_reply else b""))
-                if is_reply:
-                    break
-                continue
-            frame = frames.read(struct.unpack(">i", head)[0])
-            if random.random() < LOSS:
-                counts["lost replies" if is_reply else "lost requests"] += 1
-                break
-            target.sendall(head + frame)
-    except OSError:
-        pass
-    for end in source, target:
-        try:
-            end.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            pass
-
-
-def lossy(address):
-    """Returns the address of a proxy that loses requests and replies."""
-    listener = socket.create_server(("127.0.0.1", 0))
-
-    def accept():
-        while True:
-            client, _ = listener.accept()
-            server = socket.create_connection(address.split(":"))
-            for ends in (client, server, False), (server, client, True):
-                threading.Thread(target=forward, args=ends, daemon=True).start()
-
-    threading.Thread(target=accept, daemon=True).start()
-    return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 def zk(*words, kill_after=None):
@@ -162,7 +121,8 @@ def main():
     print(f"seed {SEED}")
     random.seed(SEED)
     addresses = json.loads((RUN / "zk_client.json").read_text())
-    config = {cell: {"addrs": lossy(addresses[cell].split(",")[0]), "root": "/"} for cell in CELLS}
+    relays = {cell: Relay(addresses[cell].split(",")[0], loss=LOSS) for cell in CELLS}
+    config = {cell: {"addrs": relay.address, "root": "/"} for cell, relay in relays.items()}
     (RUN / "lossy.json").write_text(json.dumps(config))
     os.environ["ZK_CLIENT_CONFIG"] = str(RUN / "lossy.json")
     clients = {cell: KazooClient(addresses[cell]) for cell in CELLS}
@@ -171,6 +131,8 @@ def main():
     seconds = 0.5
     for number in range(ROUNDS):
         seconds = one_round(clients, number, seconds)
+    for relay in relays.values():
+        counts.update(relay.losses)
     print(dict(counts))
     assert all(counts[fault] for fault in ("lost replies", "lost requests", "signals", "rival writes")), "too few rounds for all faults"
 
