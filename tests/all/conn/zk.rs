@@ -220,21 +220,25 @@ async fn dropping_the_last_handle_closes_the_session() {
 
 #[tokio::test]
 async fn a_second_close_waits_for_the_first() {
-    let (relay, conn, _) = relayed().await;
-    relay.black_hole(Direction::Both);
-    let first = conn.close();
-    let mut second = conn.close();
-    // A call is refused after both closes have been accepted.
-    let err = soon("the refusal", conn.exists("/").start()).await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Closed);
-    let mut third = conn.close();
-    assert!((&mut second).now_or_never().is_none(), "the session still exists");
-    assert!((&mut third).now_or_never().is_none(), "the session still exists");
-    relay.heal();
-    for close in [first, second, third] {
-        soon("the end", close).await.unwrap();
-    }
-    conn.close().await.unwrap();
+    let case = || async {
+        let (relay, conn, _) = relayed().await;
+        relay.black_hole(Direction::Both);
+        let first = conn.close();
+        let mut second = conn.close();
+        // A call is refused after both closes have been accepted.
+        let err = soon("the refusal", conn.exists("/").start()).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::Closed);
+        let mut third = conn.close();
+        assert!((&mut second).now_or_never().is_none(), "the session still exists");
+        assert!((&mut third).now_or_never().is_none(), "the session still exists");
+        relay.heal();
+        for close in [first, second, third] {
+            soon("the end", close).await.unwrap();
+        }
+        conn.close().await.unwrap();
+    };
+    // In a stall, the close can time out before it is polled.
+    again_after_stall(&addrs("nyc"), Duration::from_secs(2), case).await;
 }
 
 #[tokio::test]
@@ -262,16 +266,20 @@ async fn close_is_short_without_a_server() {
 
 #[tokio::test]
 async fn calls_during_close_are_refused_at_once() {
-    let (relay, conn, root) = relayed().await;
-    relay.black_hole(Direction::Both);
-    let _pending = conn.get(&root).start();
-    let mut close = conn.close();
-    for _ in 0..3 {
-        let err = conn.exists("/").await.unwrap_err();
-        assert_eq!(err.kind(), ErrorKind::Closed);
-    }
-    assert!((&mut close).now_or_never().is_none(), "the refusals came with the end");
-    close.await.unwrap();
+    let case = || async {
+        let (relay, conn, root) = relayed().await;
+        relay.black_hole(Direction::Both);
+        let _pending = conn.get(&root).start();
+        let mut close = conn.close();
+        for _ in 0..3 {
+            let err = conn.exists("/").await.unwrap_err();
+            assert_eq!(err.kind(), ErrorKind::Closed);
+        }
+        assert!((&mut close).now_or_never().is_none(), "the refusals came with the end");
+        close.await.unwrap();
+    };
+    // In a stall, the close can time out before it is polled.
+    again_after_stall(&addrs("nyc"), Duration::from_secs(2), case).await;
 }
 
 /// The timeout of sessions for whose ping, reconnect or end a test waits.
@@ -581,10 +589,17 @@ async fn calls_before_the_session_are_sent_in_call_order() {
 
 #[tokio::test]
 async fn a_call_dropped_before_it_was_sent_is_not_sent() {
-    let conn = ZkConn::new(&addrs("nyc"), SessionOptions::default()).unwrap();
+    let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
+    // The session thread cannot connect before the drop.
+    relay.down();
+    let conn = ZkConn::new(&relay.addr(), SessionOptions::default()).unwrap();
+    let conn = ScopedConn::new(conn).with_timeout(crate::support::LIMIT);
     let root = format!("/{}", fresh_root());
-    // There is no session yet, and this thread does not yield before the drop.
-    drop(conn.create(&root, "", Mode::Persistent).start());
+    let create = conn.create(&root, "", Mode::Persistent).start();
+    // A dial shows that the call is queued.
+    relay.until(|counts| counts.refused > 0).await;
+    drop(create);
+    relay.accept();
     assert_eq!(conn.exists(&root).await.unwrap(), None);
 }
 
