@@ -41,7 +41,7 @@ pub mod recipes {
 /// The individual servers of an ensemble, with the name lookup, probing and TLS of `ZkConn`.
 pub mod servers {
     pub use crate::conn::zk::dial::probed_server::{ProbedServer, ServerStream, connect_to_host};
-    pub use crate::conn::zk::dial::servers::{ProbedEnsemble, Servers};
+    pub use crate::conn::zk::dial::servers::{DialPurpose, ProbedEnsemble, Servers};
     pub use crate::conn::zk::server_session::ServerSession;
 }
 

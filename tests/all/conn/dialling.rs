@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde_json::json;
 use tokio::net::TcpListener;
-use zkcells::internal::servers::Servers;
+use zkcells::internal::servers::{DialPurpose, Servers};
 use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, Mode, Multi, MultiReply, ScopedConn,
     Secret, SessionOptions, ZkConn,
@@ -90,7 +90,7 @@ async fn the_links_of_a_gateway_share_one_probe_of_a_silent_server() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let servers = Servers::new(&listener.local_addr().unwrap().to_string().parse().unwrap(), None);
     let link = async || loop {
-        servers.dial(|_| std::future::ready(Ok(())), |_| {}).await.unwrap_err();
+        servers.dial(DialPurpose::Plain, |_| std::future::ready(Ok(())), |_| {}).await.unwrap_err();
     };
     tokio::select! {
         () = assert_one_at_a_time(listener) => {}
@@ -326,7 +326,10 @@ mod real_time {
         let mut links = 0;
         for _ in 0..20 {
             let servers = Servers::new(&hosts.parse().unwrap(), None);
-            let ((), address) = servers.dial(|_| std::future::ready(Ok(())), |_| {}).await.unwrap();
+            let ((), address) = servers
+                .dial(DialPurpose::Plain, |_| std::future::ready(Ok(())), |_| {})
+                .await
+                .unwrap();
             links += u64::from(address != server.address());
         }
         println!("on the distant server: {sessions} of 20 sessions, {links} of 20 links");

@@ -2,6 +2,7 @@
 
 mod limits;
 mod proxy_protocol;
+mod resuming;
 mod special_cells;
 mod traffic;
 

@@ -12,6 +12,7 @@
 //! | dial | a few rounds at most, up to the first success. A lone address may get an attempt first; see [`Probing`] |
 
 mod handshakes;
+mod leader_sync;
 pub(super) mod preference;
 mod probe;
 mod probe_result;
@@ -42,6 +43,7 @@ use crate::conn::options::SessionOptions;
 use crate::model::{Auth, ErrorKind, Moment};
 use crate::runtime::background::SESSION_IO;
 use crate::runtime::helpers::HELPERS;
+use leader_sync::SurveyCheck;
 use preference::Avoided;
 use probe_result::{HostFailures, ProbeResult};
 use probed_server::ProbedServer;
@@ -288,7 +290,10 @@ impl Dial<'_> {
     async fn survey(&mut self) -> ProbeSummary {
         let wait = if self.is_rejected().await { LAST_SURVEY_TIMEOUT } else { SURVEY_TIMEOUT };
         let encryption = self.encryption.as_ref();
-        let found = self.servers.probe_all(encryption, self.avoided, &self.rejecting, wait).await;
+        let found = self
+            .servers
+            .probe_all(SurveyCheck::Probe, encryption, self.avoided, &self.rejecting, wait)
+            .await;
         self.needs_tunnel |= match found.mix {
             VersionMix::Unseen => false,
             // In a sandbox that forbids tunnels, one member that is down must not keep the client from the others.
@@ -497,7 +502,9 @@ pub(super) fn explain_rejection(
 /// Probes all servers outside of a dial. Finds nothing if the TLS files cannot be loaded.
 async fn survey_all(servers: &Servers, limit: Duration) -> ProbeSummary {
     let Ok(encryption) = encryption(servers).await else { return ProbeSummary::default() };
-    servers.probe_all(encryption.as_ref(), &Avoided::default(), &[], limit).await
+    servers
+        .probe_all(SurveyCheck::Probe, encryption.as_ref(), &Avoided::default(), &[], limit)
+        .await
 }
 
 /// Probes the servers until one of them has a quorum.
@@ -541,7 +548,9 @@ pub(super) async fn diagnose(
             return None;
         }
         let avoided = Avoided::default();
-        let found = servers.probe_all(encryption.as_ref(), &avoided, &[], DIAGNOSIS_TIMEOUT).await;
+        let found = servers
+            .probe_all(SurveyCheck::Probe, encryption.as_ref(), &avoided, &[], DIAGNOSIS_TIMEOUT)
+            .await;
         let other = found.candidates.iter().find(|other| other.address != server.address)?;
         sleep(grace + other.round_trips()).await;
         Some(())

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::handshakes::Handshakes;
+use super::leader_sync::{SYNC_WAIT, SurveyCheck};
 use super::preference::{Avoided, Preference};
 use super::probe::timed_probe;
 use super::probe_result::{HostFailures, ProbeResult};
@@ -51,6 +52,28 @@ pub struct Servers {
     pub(super) accepted: Mutex<Option<Vec<Auth>>>,
     /// The last survey. Callers share it, so that 1,000 connections do not cost 1,000 surveys.
     last_survey: tokio::sync::Mutex<Option<Arc<ProbedEnsemble>>>,
+    /// The same for `synced_survey`, with the time at which it started.
+    last_synced_survey: tokio::sync::Mutex<Option<(Moment, Arc<ProbedEnsemble>)>>,
+}
+
+/// What a connection is for.
+pub enum DialPurpose<'a> {
+    /// A new session, or a session that only reads.
+    Plain,
+    /// Resuming a client's session, whose writes may still wait in a follower.
+    ResumeWriter {
+        /// Whether the client has given up. It may then have a newer connection, which must keep the session.
+        has_left: &'a mut (dyn FnMut() -> bool + Send),
+    },
+}
+
+impl DialPurpose<'_> {
+    fn is_abandoned(&mut self) -> bool {
+        match self {
+            DialPurpose::Plain => false,
+            DialPurpose::ResumeWriter { has_left } => has_left(),
+        }
+    }
 }
 
 /// The results of all probes.
@@ -62,6 +85,8 @@ pub(super) struct ProbeSummary {
     pub(super) failures: HostFailures,
     /// Whether a server confirmed that it has a quorum.
     pub(super) is_serving: bool,
+    /// Whether a server has passed the check. Otherwise the candidates are full or read-only.
+    has_passed: bool,
     /// The hosts that closed the probe's connection without a reply.
     pub(super) hung_up: Vec<String>,
     /// The versions that the servers report, separated by commas.
@@ -101,13 +126,15 @@ impl ProbeSummary {
         versions.sort_unstable();
         versions.dedup();
         let version = (!versions.is_empty()).then(|| versions.join(","));
-        ProbeSummary { candidates, failures, is_serving, hung_up, version, mix }
+        let has_passed = is_serving || is_listening;
+        ProbeSummary { candidates, failures, is_serving, has_passed, hung_up, version, mix }
     }
 }
 
 /// The result of a survey that callers share: a `ProbeSummary` with the read-only servers set apart.
 pub struct ProbedEnsemble {
     finished: Moment,
+    has_passed: bool,
     /// The servers worth connecting to.
     pub servers: Vec<ProbedServer>,
     /// The servers that have no quorum, and serve only clients that allow read-only mode.
@@ -118,6 +145,21 @@ pub struct ProbedEnsemble {
     pub failures: String,
     /// The versions that the servers report, separated by commas.
     pub version: Option<String>,
+}
+
+impl ProbedEnsemble {
+    /// Returns a survey that could not probe any server.
+    fn failed(why: String) -> Self {
+        ProbedEnsemble {
+            finished: Moment::now(),
+            has_passed: false,
+            servers: Vec::new(),
+            read_only: Vec::new(),
+            full: Vec::new(),
+            failures: why,
+            version: None,
+        }
+    }
 }
 
 impl Servers {
@@ -136,6 +178,7 @@ impl Servers {
             versions: Arc::default(),
             accepted: Mutex::default(),
             last_survey: tokio::sync::Mutex::default(),
+            last_synced_survey: tokio::sync::Mutex::default(),
         }
     }
 
@@ -164,15 +207,45 @@ impl Servers {
         if let Some(recent) = last.as_ref().filter(|last| last.finished > since) {
             return recent.clone();
         }
-        let surveyed = self.new_survey(wait).await.unwrap_or_else(|failures| ProbedEnsemble {
-            finished: Moment::now(),
-            servers: Vec::new(),
-            read_only: Vec::new(),
-            full: Vec::new(),
-            failures,
-            version: None,
-        });
-        last.insert(Arc::new(surveyed)).clone()
+        let surveyed = self.new_survey(SurveyCheck::Probe, wait).await;
+        last.insert(Arc::new(surveyed.unwrap_or_else(ProbedEnsemble::failed))).clone()
+    }
+
+    /// Like `survey`, but prefers the servers that pass `check`.
+    ///
+    /// If no server passes a `sync`, all are used, because sessions would otherwise expire while commits stall.
+    async fn survey_with(
+        &self,
+        check: SurveyCheck,
+        since: Moment,
+        wait: Duration,
+    ) -> Arc<ProbedEnsemble> {
+        if check == SurveyCheck::ProbeAndSync && self.resolver.only_address().await.is_none() {
+            let synced = self.synced_survey().await;
+            if synced.has_passed {
+                return synced;
+            }
+        }
+        self.survey(since, wait).await
+    }
+
+    /// Returns the servers that have passed a `sync` that was sent after this call.
+    async fn synced_survey(&self) -> Arc<ProbedEnsemble> {
+        let called = Moment::now();
+        // The lock is held during the survey. All callers that arrive meanwhile share the next one.
+        let mut last = self.last_synced_survey.lock().await;
+        if let Some((started, survey)) = &*last {
+            // A timeout is remembered, so that a client that has given up waiting gets through when it tries again.
+            let has_timed_out = !survey.has_passed && started.plus(SYNC_WAIT) <= survey.finished;
+            if *started > called || has_timed_out && survey.finished.elapsed() < SURVEY_AGE {
+                return survey.clone();
+            }
+        }
+        let started = Moment::now();
+        let surveyed = self.new_survey(SurveyCheck::ProbeAndSync, FIRST_SURVEY_WAIT).await;
+        let survey = Arc::new(surveyed.unwrap_or_else(ProbedEnsemble::failed));
+        *last = Some((started, survey.clone()));
+        survey
     }
 
     /// Connects to one server after the other until `handshake` succeeds, and returns its result with the address.
@@ -184,6 +257,7 @@ impl Servers {
     /// The failures of all hosts, in one line.
     pub async fn dial<T, F>(
         &self,
+        mut purpose: DialPurpose<'_>,
         handshake: impl Fn(Box<dyn ServerStream>) -> F,
         mut on_survey: impl FnMut(&ProbedEnsemble),
     ) -> Result<(T, SocketAddr), String>
@@ -192,7 +266,12 @@ impl Servers {
     {
         let handshakes = &self.handshakes;
         let mut survey_wait = FIRST_SURVEY_WAIT;
-        let mut survey = self.survey(Moment::now().minus(SURVEY_AGE), survey_wait).await;
+        let check = match purpose {
+            DialPurpose::Plain => SurveyCheck::Probe,
+            DialPurpose::ResumeWriter { .. } => SurveyCheck::ProbeAndSync,
+        };
+        let mut survey =
+            self.survey_with(check, Moment::now().minus(SURVEY_AGE), survey_wait).await;
         let mut in_use_since = Moment::now();
         let mut failures = vec![survey.failures.clone()];
         on_survey(&survey);
@@ -200,17 +279,27 @@ impl Servers {
             Rounds::new(DialEffort::Thorough, Avoided::default(), self.candidates(&survey))
                 .with_first_wait(handshakes.session_wait());
         while let Some(step) = rounds.next_step() {
+            if purpose.is_abandoned() {
+                return Err("the client has stopped waiting".into());
+            }
             let DialStep::Attempt { server, wait } = step else {
                 // The next round needs a newer survey, which another caller may have made by now.
                 survey_wait = survey_wait.saturating_mul(2);
-                survey = self.survey(in_use_since, survey_wait).await;
+                survey = self.survey_with(check, in_use_since, survey_wait).await;
                 in_use_since = Moment::now();
                 failures = vec![survey.failures.clone()];
                 on_survey(&survey);
                 rounds.surveyed(self.candidates(&survey));
                 continue;
             };
-            let opening = async { handshake(server.connect().await?).await };
+            let opening = async {
+                let stream = server.connect().await?;
+                // In a reconnect storm, the attempt may have waited for seconds.
+                if purpose.is_abandoned() {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                handshake(stream).await
+            };
             // The time limit starts with the attempt, not with the wait for its turn.
             let attempt = async { timeout(wait + server.round_trips(), opening).await };
             let start = Moment::now();
@@ -280,12 +369,17 @@ impl Servers {
         }
     }
 
-    async fn new_survey(&self, wait: Duration) -> Result<ProbedEnsemble, String> {
+    async fn new_survey(
+        &self,
+        check: SurveyCheck,
+        wait: Duration,
+    ) -> Result<ProbedEnsemble, String> {
         let start = Moment::now();
         let loaded = timeout(wait, self.encryption()).await;
         let encryption = loaded.map_err(|_| "reading the TLS files has timed out")??;
         let left = wait.saturating_sub(start.elapsed());
-        let mut summary = self.probe_all(encryption.as_ref(), &Avoided::default(), &[], left).await;
+        let mut summary =
+            self.probe_all(check, encryption.as_ref(), &Avoided::default(), &[], left).await;
         // A session of a read-only server cannot move to a writable one, so a dial does not use it.
         let read_only: Vec<_> = summary.candidates.extract_if(.., |it| it.is_read_only).collect();
         for server in &read_only {
@@ -293,6 +387,7 @@ impl Servers {
         }
         Ok(ProbedEnsemble {
             finished: Moment::now(),
+            has_passed: summary.has_passed,
             servers: summary.candidates,
             read_only,
             full: summary.hung_up,
@@ -308,13 +403,17 @@ impl Servers {
     /// that server last.
     pub(super) async fn probe_all(
         &self,
+        check: SurveyCheck,
         encryption: Option<&Encryption>,
         avoided: &Avoided,
         skipped: &[SocketAddr],
         limit: Duration,
     ) -> ProbeSummary {
         let has_rejected = |server: &ProbedServer| self.handshakes.with(server).has_rejected();
-        self.resolver.survey_started();
+        // A `sync` also fails while commits stall, which does not show that the members have moved.
+        if check == SurveyCheck::Probe {
+            self.resolver.survey_started();
+        }
         // Unlike `Instant::now() + limit`, this cannot overflow.
         let deadline = sleep(limit).deadline();
         // A response shortens the wait, so that a silent address does not delay the dial.
@@ -341,7 +440,7 @@ impl Servers {
                         let endpoint = (address, encryption.map(|_| host.clone()));
                         if !skipped.contains(&address) && probed_endpoints.insert(endpoint) {
                             let server = ProbedServer::new(host.clone(), address, encryption.cloned());
-                            probes.push(self.probe_server(server));
+                            probes.push(check.run(self.probe_server(server)));
                         }
                     }
                     resolved.push((host, addresses));
@@ -358,6 +457,16 @@ impl Servers {
                 ProbeResult::Serves(..) if !avoided.contains(&server) && !has_rejected(&server) => {
                     stop_at = deadline.min(Instant::now() + SERVING_GRACE);
                 }
+                // A full server may have room again before the stalled one would be used.
+                ProbeResult::HungUp | ProbeResult::Failed(_)
+                    if check == SurveyCheck::ProbeAndSync =>
+                {
+                    retries.push(check.run(self.probe_until_up(server.clone())));
+                }
+                // The `sync` has shown that it serves.
+                ProbeResult::Listens if check == SurveyCheck::ProbeAndSync => {
+                    stop_at = deadline.min(Instant::now() + SERVING_GRACE);
+                }
                 ProbeResult::Serves(..)
                 | ProbeResult::Listens
                 | ProbeResult::HungUp
@@ -365,7 +474,7 @@ impl Servers {
                     stop_at = stop_at.min(Instant::now() + LISTENING_GRACE);
                 }
                 ProbeResult::NoQuorum | ProbeResult::Refused(_) => {
-                    retries.push(self.probe_until_up(server.clone()));
+                    retries.push(check.run(self.probe_until_up(server.clone())));
                 }
                 _ => {}
             }

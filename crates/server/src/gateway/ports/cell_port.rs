@@ -169,8 +169,13 @@ async fn open_link(
     let mut retries = 0;
     // After a pause, the client may use another gateway, and must keep its session there.
     while !has_left(socket) {
-        let refusal = match upstream.open(peer, request, priority, deadline).await {
+        // The socket is not `Sync`, so the closure needs a mutable reference.
+        let client = &mut *socket;
+        let opened =
+            upstream.open(peer, request, priority, deadline, move || has_left(client)).await;
+        let refusal = match opened {
             Ok(opened) => return Ok(Some(opened)),
+            Err(_) if priority == Priority::ResumingWriter && has_left(socket) => break,
             Err(refusal) => refusal,
         };
         if priority == Priority::Writer || retries == RESUME_RETRIES {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use zkcells::internal::servers::Servers;
+use zkcells::internal::servers::{DialPurpose, Servers};
 use zkcells::internal::{Backoff, CellConfig, TopLevel};
 use zkcells::{
     Acl, Address, CacheOptions, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind, Moment,
@@ -350,13 +350,14 @@ impl Upstream {
         newest.map(|link| link.peer.clone())
     }
 
-    /// Opens a link for the client `peer`.
+    /// Opens a link for the client `peer`. Its session is not resumed if the client `has_left` meanwhile.
     pub(crate) async fn open(
         self: &Arc<Self>,
         peer: &Arc<Peer>,
         request: &ConnectRequest,
         priority: Priority,
         deadline: Moment,
+        mut has_left: impl FnMut() -> bool + Send,
     ) -> Result<(ServerLink, LinkPermit), Refusal> {
         let full = |why: &str| Refusal { why: why.into(), obstacle: Obstacle::Full };
         if self.root_state() == RootState::Missing {
@@ -374,7 +375,11 @@ impl Upstream {
         let slot = self.settings.slots.add_link(priority);
         let _slot = slot.inspect_err(|why| self.warn(why)).map_err(|why| full(&why))?;
         let remaining = self.remaining_hosts.subscribe();
-        let link = self.dial(request, deadline).await?;
+        let purpose = match priority {
+            Priority::ResumingWriter => DialPurpose::ResumeWriter { has_left: &mut has_left },
+            Priority::Writer | Priority::Reader => DialPurpose::Plain,
+        };
+        let link = self.dialer().open(request, purpose, deadline, |why| self.warn(why)).await?;
         // With this lock, a concurrent reload either is seen here or finds the link.
         let mut links = self.links.lock();
         if matches!(remaining.has_changed(), Ok(true)) && !remaining.borrow().contains(&link.host) {
@@ -391,7 +396,7 @@ impl Upstream {
         request: &ConnectRequest,
         deadline: Moment,
     ) -> Result<ServerLink, Refusal> {
-        self.dialer().open(request, deadline, |why| self.warn(why)).await
+        self.dialer().open(request, DialPurpose::Plain, deadline, |why| self.warn(why)).await
     }
 
     /// Sends `requests` on the shared link, and repeats them while they are throttled. Fails if that link is down.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use zkcells::internal::servers::{ProbedEnsemble, ServerStream, Servers};
+use zkcells::internal::servers::{DialPurpose, ProbedEnsemble, ServerStream, Servers};
 use zkcells::{DEFAULT_TIMEOUT, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
@@ -158,12 +158,13 @@ impl LinkDialer {
     pub(crate) async fn open(
         &self,
         request: &ConnectRequest,
+        purpose: DialPurpose<'_>,
         deadline: Moment,
         on_full: impl Fn(String),
     ) -> Result<ServerLink, Refusal> {
         match self {
             LinkDialer::Servers(servers) => {
-                let opening = open_any(servers, request, on_full);
+                let opening = open_any(servers, request, purpose, on_full);
                 let opened = timeout(deadline.remaining(), opening).await;
                 opened.unwrap_or_else(|_| Err(Refusal::new("no server replied in time")))
             }
@@ -197,7 +198,10 @@ impl LinkDialer {
         request: &ConnectRequest,
     ) -> Option<ServerLink> {
         let LinkDialer::Servers(all) = self else {
-            return self.open(request, Moment::after(DEFAULT_TIMEOUT), drop).await.ok();
+            return self
+                .open(request, DialPurpose::Plain, Moment::after(DEFAULT_TIMEOUT), drop)
+                .await
+                .ok();
         };
         let listed = all.list(DEFAULT_TIMEOUT).await.ok()?;
         let found = listed
@@ -251,6 +255,7 @@ fn all_have_who_am_i(versions: &str) -> bool {
 async fn open_any(
     servers: &Servers,
     request: &ConnectRequest,
+    purpose: DialPurpose<'_>,
     on_full: impl Fn(String),
 ) -> Result<ServerLink, Refusal> {
     let mut obstacle = Obstacle::Down;
@@ -269,7 +274,8 @@ async fn open_any(
             Obstacle::ReadOnly
         };
     };
-    let why = match servers.dial(|stream| ServerLink::open(stream, request), on_survey).await {
+    let open = |stream| ServerLink::open(stream, request);
+    let why = match servers.dial(purpose, open, on_survey).await {
         Ok((link, address)) => {
             let host = hosts.remove(&address).unwrap_or_default();
             return Ok(ServerLink { server: Some(address), host, has_who_am_i, ..link });

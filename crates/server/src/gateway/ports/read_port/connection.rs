@@ -278,7 +278,7 @@ async fn dial(
 ) -> Option<NewLink> {
     let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
     loop {
-        match upstream.open(&peer, &handshake, Priority::Reader, deadline).await {
+        match upstream.open(&peer, &handshake, Priority::Reader, deadline, || false).await {
             Ok((link, permit)) => {
                 let greeting = link.session()?;
                 return Some(NewLink { route, link: LinkEnd::new(link, permit), greeting });
