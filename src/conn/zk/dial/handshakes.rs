@@ -6,12 +6,15 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 
 use super::probe_result::ProbeResult;
 use super::probed_server::ProbedServer;
@@ -28,6 +31,13 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(16);
 const MEMORY: Duration = Duration::from_secs(60);
 /// With more addresses than this, unused ones are forgotten. Names can change their addresses without end.
 const MAX_ADDRESSES: usize = 256;
+
+/// How many connections to a server start at once. Its listen backlog is 50 by default, and a connection that does not
+/// fit waits for retransmissions, 1 s and longer. The rest is left for other clients.
+const BURST: usize = 24;
+
+/// How long a connection counts towards [`BURST`] at most. So a distant or frozen server still gets 1,200 a second.
+const BURST_TIME: Duration = Duration::from_millis(20);
 
 /// The result of a probe and its duration; `None` if the probe was cancelled.
 pub(super) type PendingProbe = Shared<BoxFuture<'static, Option<(ProbeResult, Duration)>>>;
@@ -48,6 +58,8 @@ pub(super) struct Contact {
     turn: tokio::sync::Mutex<()>,
     probe: Mutex<Option<(AbortHandle, PendingProbe)>>,
     history: Mutex<History>,
+    /// Limits how fast concurrent dials open connections.
+    pace: Semaphore,
 }
 
 struct History {
@@ -122,6 +134,7 @@ impl Contact {
             turn: tokio::sync::Mutex::new(()),
             probe: Mutex::default(),
             history: Mutex::new(history),
+            pace: Semaphore::new(BURST),
         })
     }
 
@@ -149,6 +162,17 @@ impl Contact {
     pub(super) async fn take_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.cancel_probe();
         self.turn.lock().await
+    }
+
+    /// Runs `attempt`, which connects and does the handshake, when its turn has come. That spreads a burst over time.
+    pub(super) async fn paced<T>(&self, attempt: impl Future<Output = T>) -> T {
+        let permit = self.pace.acquire().await;
+        let mut attempt = pin!(attempt);
+        if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
+            return done;
+        }
+        drop(permit);
+        attempt.await
     }
 
     fn cancel_probe(&self) {
@@ -209,6 +233,9 @@ impl Contact {
 
 #[cfg(test)]
 mod tests {
+    use futures::future::join_all;
+    use tokio::sync::Barrier;
+
     use super::*;
 
     #[test]
@@ -232,5 +259,15 @@ mod tests {
         }
         handshakes.session_opened(Duration::from_secs(3));
         assert_eq!(handshakes.session_wait().as_secs(), 6);
+    }
+
+    #[tokio::test]
+    async fn slow_handshakes_are_spread_out_but_do_not_wait_for_each_other() {
+        let contact = Contact::new();
+        let all_started = Barrier::new(5 * BURST);
+        let start = Moment::now();
+        let attempts = join_all((0..5 * BURST).map(|_| contact.paced(all_started.wait())));
+        timeout(Duration::from_secs(60), attempts).await.unwrap();
+        assert!(start.elapsed() >= 4 * BURST_TIME);
     }
 }

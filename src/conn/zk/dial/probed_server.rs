@@ -2,26 +2,15 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use super::resolve::error_text;
 use super::tls::Encryption;
 use crate::conn::engine::late_copy::ServerKind;
 use crate::model::Tls;
-
-/// How many connections to a server start at once. Its listen backlog is 50 by default, and a connection that does not
-/// fit waits for retransmissions, 1 s and longer. The connections of two surveys can overlap.
-const BURST: usize = 24;
-
-/// How long a connection counts towards [`BURST`] at most. So a distant or frozen server still gets 1,200 a second.
-const BURST_TIME: Duration = Duration::from_millis(20);
 
 /// A connection to a server, encrypted or not.
 pub trait ServerStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -39,8 +28,6 @@ pub struct ProbedServer {
     /// Whether it reported read-only mode. Then no other server reported a quorum.
     pub(super) is_read_only: bool,
     pub(crate) kind: ServerKind,
-    /// Limits how fast the callers that share a survey open connections.
-    pub(super) pace: Arc<Semaphore>,
 }
 
 impl ProbedServer {
@@ -53,24 +40,12 @@ impl ProbedServer {
             took: Duration::ZERO,
             is_read_only: false,
             kind: ServerKind::Other,
-            pace: Arc::new(Semaphore::new(BURST)),
         }
     }
 
     /// The time that the round trips of a handshake with this server may take.
     pub(super) fn round_trips(&self) -> Duration {
         self.took * 4
-    }
-
-    /// Runs `attempt`, which connects and does the handshake, when its turn has come. That spreads a burst over time.
-    pub(super) async fn paced<T>(&self, attempt: impl Future<Output = T>) -> T {
-        let permit = self.pace.acquire().await;
-        let mut attempt = pin!(attempt);
-        if let Ok(done) = timeout(BURST_TIME, &mut attempt).await {
-            return done;
-        }
-        drop(permit);
-        attempt.await
     }
 
     /// Returns the host as it is configured.
@@ -141,24 +116,4 @@ pub async fn connect_to_host(
     let encryption = Encryption::load(tls).await?;
     let encrypted = encryption.handshake(host, stream).await;
     Ok(Box::new(encrypted.map_err(|err| encryption.explain(&err))?))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Instant;
-
-    use futures::future::join_all;
-    use tokio::sync::Barrier;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn slow_handshakes_are_spread_out_but_do_not_wait_for_each_other() {
-        let server = ProbedServer::new(String::new(), ([127, 0, 0, 1], 1).into(), None);
-        let all_started = Barrier::new(5 * BURST);
-        let start = Instant::now();
-        let attempts = join_all((0..5 * BURST).map(|_| server.paced(all_started.wait())));
-        timeout(Duration::from_secs(60), attempts).await.unwrap();
-        assert!(start.elapsed() >= 4 * BURST_TIME);
-    }
 }

@@ -303,7 +303,7 @@ impl Servers {
             // The time limit starts with the attempt, not with the wait for its turn.
             let attempt = async { timeout(wait + server.round_trips(), opening).await };
             let start = Moment::now();
-            match server.paced(attempt).await {
+            match handshakes.with(&server).paced(attempt).await {
                 Ok(Ok(opened)) => {
                     handshakes.session_opened(start.elapsed());
                     return Ok((opened, server.address));
