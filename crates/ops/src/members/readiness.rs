@@ -18,8 +18,6 @@ use crate::model::{CheckOptions, MemberState, MemberStatus, Role, Target};
 /// - be in its own configuration, and
 /// - list a majority of `expected` there. A majority is enough, so that it stays ready while members are replaced.
 ///
-/// A host counts once for each member on it, so use ids if members share a host.
-///
 /// # Without dynamic reconfiguration
 ///
 /// The server must also be one of `expected`. So omit removed servers, and use ids if a server's own line has `0.0.0.0`.
@@ -94,18 +92,23 @@ fn is_in_expected_ensemble(
     expected: &[String],
 ) -> bool {
     let has_hosts = expected.iter().any(|name| name.parse::<u64>().is_err());
+    // A server often has 0.0.0.0 in its own line, and then does not know its host.
+    let is_own_host_unknown =
+        |member: &Member| member.has_wildcard_host() && Some(member.id) == own_id && has_hosts;
     let is_expected = |member: &Member| {
-        // A server often has 0.0.0.0 in its own line, and then does not know its host.
-        let is_own_host_unknown =
-            member.has_wildcard_host() && Some(member.id) == own_id && has_hosts;
-        expected.iter().any(|name| has_name(member, name)) || is_own_host_unknown
+        expected.iter().any(|name| has_name(member, name)) || is_own_host_unknown(member)
     };
     // With a static configuration, a server keeps its own line after the others have dropped it.
     let is_dynamic = membership.version != 0;
     let is_still_member =
         is_dynamic || own_id.and_then(|id| membership.member(id)).is_some_and(is_expected);
-    is_still_member
-        && membership.members.iter().filter(|it| is_expected(it)).count() * 2 > expected.len()
+    // Members can share a host, and names can refer to the same member, so both counts must reach a majority.
+    let members = &membership.members;
+    let matching_members = members.iter().filter(|it| is_expected(it)).count();
+    let matching_names =
+        expected.iter().filter(|name| members.iter().any(|it| has_name(it, name))).count()
+            + usize::from(members.iter().any(is_own_host_unknown));
+    is_still_member && matching_members.min(matching_names) * 2 > expected.len()
 }
 
 /// Whether `name` is the id of `member`, its host, or the first labels of its host.
@@ -122,17 +125,28 @@ fn has_name(member: &Member, name: &str) -> bool {
 mod tests {
     use super::*;
 
+    fn lists(lines: &str, expected: &str) -> bool {
+        let lines: Vec<_> = lines.split(' ').map(|it| format!("server.{it}:1:2")).collect();
+        let expected: Vec<_> = expected.split(',').map(String::from).collect();
+        is_in_expected_ensemble(&lines.join("\n").parse().unwrap(), Some(1), &expected)
+    }
+
     #[test]
     fn a_server_must_list_a_majority_of_the_expected_members() {
-        let lists = |lines: &str, expected: &str| {
-            let lines: Vec<_> = lines.split(' ').map(|it| format!("server.{it}:1:2")).collect();
-            let expected: Vec<_> = expected.split(',').map(String::from).collect();
-            is_in_expected_ensemble(&lines.join("\n").parse().unwrap(), Some(1), &expected)
-        };
         assert!(lists("1=0.0.0.0 2=zk-1.zk.svc 4=zk-3.zk.svc", "zk-0,zk-1,zk-2"));
         assert!(lists("1=a 2=b 3=c", "1,2,3"));
         assert!(!lists("1=0.0.0.0 2=b 3=c 4=d", "2,3,4"), "the others have dropped it");
         assert!(!lists("1=zk-0.zk.svc", "zk-0,zk-1,zk-2"));
         assert!(!lists("1=0.0.0.0 2=zk-10 3=zk-20", "zk-0,zk-1,zk-2"));
+    }
+
+    #[test]
+    fn an_expected_name_counts_for_only_one_member() {
+        assert!(!lists("1=a 2=a 3=a", "a,b,c"));
+        assert!(!lists("1=a.x 2=a.y 3=a.z", "a,b,c"));
+        assert!(!lists("1=a", "a,a,a"));
+        assert!(lists("1=a 2=a 3=a", "a,a,a"));
+        assert!(lists("1=a 2=a 3=b", "a,b"));
+        assert!(lists("1=a 2=a", "a,1,c"));
     }
 }
