@@ -46,18 +46,18 @@ struct ReadRouter {
     /// Whether `server` has shown the root of the cell.
     has_root: AtomicBool,
     state: Arc<Mutex<ReadState>>,
-    probe: Mutex<Option<Probe>>,
+    probe: Mutex<Option<SyncProbe>>,
 }
 
 /// A sync that shows whether the ensemble is down while reads fall back to it.
 ///
 /// The reads cannot show that, because they wait until their deadlines, and their callers may drop them earlier.
-struct Probe {
+struct SyncProbe {
     reply: MaybeDone<Pending<Reply>>,
     deadline: Moment,
 }
 
-impl Probe {
+impl SyncProbe {
     /// Takes the reply if it has arrived, without waiting.
     fn poll(&mut self) {
         tokio::task::unconstrained(&mut self.reply).now_or_never();
@@ -81,7 +81,7 @@ enum Target {
 enum CellHealth {
     #[default]
     Replying,
-    /// It has replied to no read since the last [`Probe`] was sent.
+    /// It has replied to no read since the last [`SyncProbe`] was sent.
     Probed,
     /// That probe has failed. Until the ensemble replies in time, its late replies require no sync.
     Down,
@@ -228,7 +228,7 @@ impl ReadRouter {
         self.has_root.load(Ordering::Relaxed)
     }
 
-    /// Sends a [`Probe`], unless the last one has not been checked yet.
+    /// Sends a [`SyncProbe`], unless the last one has not been checked yet.
     fn start_probe(&self) {
         let mut probe = self.probe.lock();
         if probe.is_none() {
@@ -237,14 +237,14 @@ impl ReadRouter {
                 Request::new(Op::Sync, self.to_server.from().clone()).with_timeout(PROBE_TIMEOUT);
             let deadline = sync.deadline();
             // A `MemoryConn` never replies at the first poll.
-            probe.insert(Probe { reply: maybe_done(self.cell.call(sync)), deadline }).poll();
+            probe.insert(SyncProbe { reply: maybe_done(self.cell.call(sync)), deadline }).poll();
         }
     }
 
     /// Resumes stale reads if the probe has failed. A probe is kept until its deadline, which limits their rate.
     fn check_probe(&self) {
         let due = self.probe.lock().take_if(|probe| probe.deadline.is_past());
-        if due.is_some_and(Probe::has_failed) {
+        if due.is_some_and(SyncProbe::has_failed) {
             self.state.lock().probe_failed();
         }
     }
