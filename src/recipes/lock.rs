@@ -117,7 +117,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with `NotSent` or `Timeout`.
     ///
     /// # Cancel safety
     ///

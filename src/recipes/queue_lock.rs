@@ -23,12 +23,12 @@
 //!
 //! | how an attempt ends | the node |
 //! |---|---|
-//! | `look_up` is cancelled, or has a transient error | is deleted by `LookupCleanup`, unless another attempt follows |
+//! | in `try_acquire`: `Timeout`, `NotSent`, or any error of `look_up` | stays |
+//! | `look_up` is cancelled, or otherwise has a transient error | is deleted by `LookupCleanup`, unless another attempt follows |
 //! | `look_up` has another error, or finds a node of another session | stays |
 //! | the lock is granted | is deleted by the `Guard` |
 //! | `Revoked` | seems to be gone; `confirm_gone` reads it again, and deletes it if it is still there |
 //! | `SessionExpired` | is gone if it was ephemeral, and otherwise stays for the next attempt |
-//! | `Timeout` in `try_acquire` | stays |
 //! | `BadData` or `BadArguments`, for a persistent node | stays |
 //! | any other error, or a cancellation | is deleted by the `Waiter` |
 
@@ -79,7 +79,7 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 pub struct QueueLock {
     conn: ScopedConn,
     path: Result<ZkPath>,
-    /// Whether the node stays if its turn has not come, as in `try_acquire`.
+    /// Whether the node stays if its turn has not come or no server responds, as in `try_acquire`.
     keeps_node_on_timeout: bool,
 }
 
@@ -133,7 +133,8 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with `NotSent` or `Timeout`.
+    /// The node then stays, and may have the turn already, so try again or delete it.
     ///
     /// # Cancel safety
     ///
@@ -172,7 +173,8 @@ impl QueueLock {
         // After a success, the waiter deletes the node. After a permanent error, there is no node to delete, or it
         // cannot have a turn and must stay.
         let is_definite = !found.as_ref().is_err_and(|err| err.is_transient());
-        if is_definite {
+        // A try keeps the node in any case, because its caller may try again before the deletion.
+        if is_definite || self.keeps_node_on_timeout {
             cleanup.is_armed.store(false, Ordering::Relaxed);
         }
         let (mut waiter, dir) = found?;
@@ -193,7 +195,9 @@ impl QueueLock {
             ErrorKind::Revoked => waiter.own_node.confirm_gone(),
             // The node was deleted with its session, or the wait continues.
             ErrorKind::SessionExpired => waiter.own_node.disown(),
-            ErrorKind::Timeout if self.keeps_node_on_timeout => waiter.own_node.disown(),
+            ErrorKind::Timeout | ErrorKind::NotSent if self.keeps_node_on_timeout => {
+                waiter.own_node.disown()
+            }
             // The parent is not a queue, so this node may be someone's data, too.
             ErrorKind::BadData | ErrorKind::BadArguments if !waiter.stat.is_ephemeral() => {
                 waiter.own_node.disown()
@@ -541,5 +545,25 @@ mod tests {
         });
         let lock = QueueLock::new(spy, "/queue/a");
         assert!(lock.acquire().within(Duration::from_secs(60)).await.unwrap().is_valid());
+    }
+
+    #[tokio::test]
+    async fn a_try_keeps_its_node_in_an_outage() {
+        let requests: [fn(&Op) -> bool; 2] =
+            [|op| matches!(op, Op::Exists(_)), |op| matches!(op, Op::Children(_))];
+        for is_failing in requests {
+            let ensemble = MemoryEnsemble::new();
+            let conn = queue(&ensemble).await;
+            conn.create("/queue/a", "", Mode::Persistent).await.unwrap();
+            let mut is_first = true;
+            let spy = Arc::new(Spy::meddling(ensemble.connect(), move |request, _| {
+                let fails = is_failing(&request.op) && std::mem::take(&mut is_first);
+                fails.then(|| request.error(ErrorKind::NotSent))
+            }));
+            let err = QueueLock::new(spy.clone(), "/queue/a").try_acquire().await.unwrap_err();
+            assert_eq!(err.kind(), ErrorKind::NotSent);
+            assert_eq!(Arc::strong_count(&spy), 1, "a deletion is running in the background");
+            assert!(conn.exists("/queue/a").await.unwrap().is_some());
+        }
     }
 }

@@ -134,7 +134,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Same as [`read`](Self::read).
+    /// Same as [`read`](Self::read), except that an outage ends the call with `NotSent` or `Timeout`.
     ///
     /// # Cancel safety
     ///
@@ -176,7 +176,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Same as [`read`](Self::read).
+    /// Same as [`read`](Self::read), except that an outage ends the call with `NotSent` or `Timeout`.
     ///
     /// # Cancel safety
     ///

@@ -214,7 +214,7 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire).
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with `NotSent` or `Timeout`.
     ///
     /// # Cancel safety
     ///

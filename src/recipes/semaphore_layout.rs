@@ -286,8 +286,10 @@ impl Semaphore {
                     Err(err) => Some(err),
                 },
             };
-            if let Some(err) = failed {
-                pause_after(err).await?;
+            match failed {
+                Some(err) if wait.is_ended_by(&err) => return Err(err),
+                Some(err) => pause_after(err).await?,
+                None => {}
             }
             is_watching = true;
         }

@@ -225,6 +225,13 @@ impl WaitLimit {
         self.has_written.store(true, Ordering::Relaxed);
     }
 
+    /// Whether `err` shows an outage, and ends the call because it may not wait.
+    ///
+    /// Such a call has no deadline of its own, so its retries would last as long as the outage.
+    pub(crate) fn is_ended_by(&self, err: &Error) -> bool {
+        !self.may_wait && matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout)
+    }
+
     /// Whether the recipe has found that it must wait.
     pub(crate) fn has_waited(&self) -> bool {
         self.error.borrow().is_some()

@@ -80,3 +80,45 @@ pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::MemoryConn;
+    use crate::recipes::{Election, Layout, Lock, RwLock, Semaphore};
+    use crate::spy::Spy;
+
+    /// Starts an endless outage at each request of `attempt` in turn, until it needs no further request.
+    async fn check_outages<T>(name: &str, attempt: impl AsyncFn(Spy) -> Result<Option<T>>) {
+        for kind in [ErrorKind::NotSent, ErrorKind::Timeout] {
+            for replies in 0.. {
+                let mut sent = 0;
+                let conn = Spy::meddling(MemoryConn::new(), move |request, _| {
+                    sent += 1;
+                    // An unconfirmed release would take as long as its lease.
+                    (sent > replies && !request.is_release).then(|| request.error(kind))
+                });
+                match tokio::time::timeout(Duration::from_secs(60), attempt(conn)).await {
+                    Ok(Ok(Some(_))) => break,
+                    Ok(Ok(None)) => panic!("{name} looks held after {replies} replies"),
+                    Ok(Err(err)) => assert_eq!(err.kind(), kind, "{name} after {replies} replies"),
+                    Err(_) => panic!("{name} waits after {replies} replies"),
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_try_does_not_wait_for_an_outage_to_end() {
+        check_outages("lock", async |conn| Lock::new(conn, "/a").try_acquire().await).await;
+        check_outages("reader", async |conn| RwLock::new(conn, "/a").try_read().await).await;
+        check_outages("writer", async |conn| RwLock::new(conn, "/a").try_write().await).await;
+        check_outages("election", async |conn| Election::new(conn, "/a").try_campaign().await)
+            .await;
+        for layout in [Layout::default(), Layout::Curator, Layout::Kazoo] {
+            let attempt =
+                async |conn| Semaphore::new(conn, "/a", 2).with_layout(layout).try_acquire().await;
+            check_outages(&format!("{layout:?} semaphore"), attempt).await;
+        }
+    }
+}

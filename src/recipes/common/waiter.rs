@@ -256,13 +256,14 @@ impl Waiter {
     ///
     /// # Errors
     ///
-    /// `err`, if a retry is pointless.
+    /// `err`, if a retry is pointless, or if no server responds to a call that may not wait.
     pub(crate) async fn pause_after(&self, err: Error) -> Result<()> {
         let pause = match err.kind() {
             // The list must be readable; the node ahead need not be.
             ErrorKind::NoAuth if err.op() == "exists" => LONG_PAUSE,
             // The directory is gone, and this client's node with it.
             ErrorKind::NoNode => return Err(self.why_missing().await),
+            _ if self.limit.is_ended_by(&err) => return Err(err),
             _ => retry_pause(&err).ok_or(err)?,
         };
         self.pause(pause).await

@@ -34,7 +34,7 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LockRole, NameChoice, Owner,
-    RETRY_PAUSE, Token, Wait, contenders, foreign_data, loss_error,
+    RETRY_PAUSE, Token, Wait, WaitLimit, contenders, foreign_data, loss_error, outage_detail,
 };
 use crate::runtime::background::sleep;
 
@@ -176,7 +176,7 @@ impl Election {
         Wait::new(OP, &self.queue.dir, async move |limit| {
             loop {
                 let guard = this.queue.acquire(&limit).await?;
-                match this.announce(&guard).await {
+                match this.announce(&guard, &limit).await {
                     Err(err) if err.kind() == ErrorKind::SessionExpired && limit.may_wait => {}
                     announced => return announced.map(|()| guard),
                 }
@@ -201,7 +201,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Same as [`campaign`](Self::campaign).
+    /// Same as [`campaign`](Self::campaign), except that an outage ends the call with `NotSent` or `Timeout`.
     ///
     /// # Cancel safety
     ///
@@ -284,7 +284,8 @@ impl Election {
                 let is_own = |leader: Leader| leader.token == *guard.token();
                 if observer.next().await.is_ok_and(|leader| !leader.is_some_and(is_own)) {
                     // Foreign data stays, and is read again after the pause.
-                    let announced = self.announce(guard).await;
+                    let limit = WaitLimit::none(OP, guard.path().clone());
+                    let announced = self.announce(guard, &limit).await;
                     let is_denied = announced.is_err_and(|err| err.kind() == ErrorKind::NoAuth);
                     observer.forget();
                     // Neither an ACL nor a client that keeps overwriting the node may cause a flood of writes.
@@ -296,7 +297,7 @@ impl Election {
     }
 
     /// Writes `leader`, if this process still leads.
-    async fn announce(&self, guard: &Guard) -> Result<()> {
+    async fn announce(&self, guard: &Guard, limit: &WaitLimit) -> Result<()> {
         if !self.has_leader_node() {
             return Ok(());
         }
@@ -320,6 +321,9 @@ impl Election {
                 // The node has changed since it was read.
                 ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::BadVersion => {
                     sleep(RETRY_PAUSE).await
+                }
+                _ if limit.is_ended_by(&err) => {
+                    return Err(err.clone().with_detail(outage_detail(&err)));
                 }
                 _ if err.has_no_reply() => sleep(RETRY_PAUSE).await,
                 _ => return Err(err),
