@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use zkcells::{
-    Auth, Conn, ConnExt as _, Error, ErrorKind, EventKind, Mode, Session, Stat, TreeEvent,
-    TreeWatch, Version, Watch, ZkPath,
+    Auth, Conn, ConnExt as _, Error, ErrorKind, EventKind, Mode, ScopedConn, Session, Stat,
+    TreeEvent, TreeWatch, Version, Watch, ZkPath,
 };
 
 use super::{CHECK_INTERVAL, Subject, TIMEOUT};
@@ -24,6 +24,15 @@ pub struct Bench {
     settle: ZkPath,
 }
 
+/// The deadline of calls without their own. Some clauses send hundreds at once, which takes long on a busy machine.
+/// It is longer than the limit of a clause, so that a `close` that hangs still fails.
+const CALL_TIMEOUT: Duration = CHECK_INTERVAL.saturating_mul(3);
+
+async fn connect(subject: &dyn Subject, auth: Vec<Auth>) -> Result<Arc<dyn Conn>, Error> {
+    let conn = subject.connect(auth).await?;
+    Ok(Arc::new(ScopedConn::new(conn).with_timeout(CALL_TIMEOUT)))
+}
+
 impl Bench {
     /// Connects to `subject` and creates a fresh root node.
     ///
@@ -31,7 +40,7 @@ impl Bench {
     ///
     /// If the connection or the creation fails.
     pub async fn new(subject: impl Subject) -> Bench {
-        let conn = match subject.connect(Vec::new()).await {
+        let conn = match connect(&subject, Vec::new()).await {
             Ok(conn) => conn,
             Err(err) => panic!("no connection to test: {err}: {:?}", err.detail()),
         };
@@ -84,12 +93,12 @@ impl Bench {
 
     /// Opens another session without credentials.
     pub async fn another(&self) -> Arc<dyn Conn> {
-        self.ok(self.subject.connect(Vec::new()).await)
+        self.ok(connect(&*self.subject, Vec::new()).await)
     }
 
     /// Opens a session as `user`, whose password is [`password`].
     pub async fn as_user(&self, user: &str) -> Arc<dyn Conn> {
-        self.ok(self.subject.connect(vec![Auth::digest(user, password())]).await)
+        self.ok(connect(&*self.subject, vec![Auth::digest(user, password())]).await)
     }
 
     /// Returns the value. An error fails the clause.

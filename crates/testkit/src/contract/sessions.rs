@@ -20,9 +20,11 @@ pub async fn a_session_describes_itself(b: Bench) {
 }
 
 pub async fn a_connection_describes_itself(b: Bench) {
-    let shown = b.conn.to_string();
+    // `b.conn` has a wrapper, which would hide an empty description.
+    let conn = b.ok(b.subject.connect(Vec::new()).await);
+    let shown = conn.to_string();
     assert!(!shown.is_empty() && !shown.contains('\n'), "{shown:?}");
-    assert!(!format!("{:?}", b.conn).is_empty(), "{b}");
+    assert!(!format!("{conn:?}").is_empty(), "{b}");
 }
 
 pub async fn all_paths_of_a_cell_have_one_session(b: Bench) {
