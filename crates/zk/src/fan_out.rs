@@ -35,14 +35,14 @@ enum SilentCell {
     /// A pattern covers the cell, but no probe has been sent.
     Expected,
     /// A probe is in flight. Reads share its deadline.
-    Probed(Probe, Instant),
+    Probed(PendingProbe, Instant),
     /// The last probe has failed, so requests fail at once. They start another probe, through which a subcommand that
     /// keeps running notices the recovery.
-    Down(Failure, Option<Probe>),
+    Down(Failure, Option<PendingProbe>),
 }
 
 /// Yields `None` if the cell has responded.
-type Probe = BoxFuture<'static, Option<Failure>>;
+type PendingProbe = BoxFuture<'static, Option<Failure>>;
 
 struct Failure {
     err: Error,
@@ -119,7 +119,7 @@ impl FanOut {
         Some(name)
     }
 
-    fn probe(&self, cell: &CellName) -> Probe {
+    fn probe(&self, cell: &CellName) -> PendingProbe {
         // A task, because a call can have further steps, which nobody else would poll before the deadline.
         let mut task = JoinSet::new();
         let failure = self.inner.exists(Cells::path_of(cell)).start().map(|reply| {
