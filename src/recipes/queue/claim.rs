@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, join_all, try_join_all};
+use tokio::sync::mpsc;
 
 use super::Queue;
 use super::backlog::Ticket;
@@ -25,8 +26,8 @@ use crate::model::{
 };
 use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::{
-    Grant, Guard, Json as _, LockMode, Owner, Released, Token, is_session_over, pause_after,
-    random_id,
+    Grant, Guard, Json as _, LockMode, Owner, Released, Token, WaitLimit, is_session_over,
+    pause_after, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 
@@ -280,7 +281,8 @@ pub(super) fn attempts(name: &str, stat: &Stat) -> u32 {
 ///
 /// # Errors
 ///
-/// `NodeExists` or `NoNode` if another worker was faster.
+/// `NodeExists` or `NoNode` if another worker was faster. `NotSent` or `Timeout` during an outage, if `limit` does not
+/// allow waiting. The attempt then continues as if the future had been dropped.
 ///
 /// # Cancel safety
 ///
@@ -291,21 +293,29 @@ pub(super) async fn claim(
     session: Session,
     tickets: Vec<Ticket>,
     is_contended: bool,
+    limit: &WaitLimit,
 ) -> Result<Vec<Claim>> {
     let context =
         ClaimContext { conn: queue.conn.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
     let conn = queue.conn.clone().with_session(&session);
+    let (fail_early, mut early_failure) = mpsc::channel(1);
     let attempt = Attempt {
         context: Arc::new(context),
         conn,
         session,
         owner: Owner::here(&random_id()).to_json(),
+        limit: limit.clone(),
+        fail_early,
     };
     let mut running = MustFinish {
         future: Some(Box::pin(attempt.run(tickets, is_contended))),
         has_attempt_limit: queue.max_attempts.is_some(),
     };
-    let claims = or_pending(running.future.as_mut()).await;
+    let claims = tokio::select! {
+        biased;
+        claims = or_pending(running.future.as_mut()) => claims,
+        Some(err) = early_failure.recv() => return Err(err),
+    };
     // Otherwise `MustFinish` would poll the finished future again in the background.
     running.future = None;
     claims
@@ -341,6 +351,9 @@ struct Attempt {
     session: Session,
     /// The data of its claims. Its random id identifies them after a lost reply.
     owner: Vec<u8>,
+    limit: WaitLimit,
+    /// Gives the caller an error, while the attempt continues.
+    fail_early: mpsc::Sender<Error>,
 }
 
 impl Attempt {
@@ -445,7 +458,13 @@ impl Attempt {
                     return Ok(claims.into_iter().map(ours).collect());
                 }
                 Err(err) if is_session_over(err.kind()) => return Err(err),
-                Err(err) => pause_after(err).await?,
+                Err(err) => {
+                    if self.limit.is_ended_by(&err) {
+                        // If this fails, the caller has an earlier error, or has dropped the future.
+                        let _ = self.fail_early.try_send(err.clone());
+                    }
+                    pause_after(err).await?;
+                }
             }
         }
     }

@@ -291,7 +291,8 @@ impl Queue {
 
     /// Returns the claim of the next item; `None` if no item can be taken now.
     ///
-    /// Errors and cancel safety are the same as for [`take`](Self::take).
+    /// Errors and cancel safety are the same as for [`take`](Self::take), except that an outage ends the call with
+    /// a transient error, such as `NotSent`. An item that it was claiming is free shortly after the connection recovers.
     pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await
     }
@@ -508,7 +509,9 @@ impl Take<'_> {
                     Some(session) => session,
                     None => wait_for_session(&queue.conn, limit).await?,
                 };
-                match claim::claim(queue, &self.dirs, session.clone(), tickets, is_probed).await {
+                let claiming =
+                    claim::claim(queue, &self.dirs, session.clone(), tickets, is_probed, limit);
+                match claiming.await {
                     Ok(claims) => {
                         *queue.shared.session.lock() = Some(session);
                         return self.usable(claims).await;

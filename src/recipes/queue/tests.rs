@@ -1,5 +1,7 @@
 //! The promises of `Queue`, in memory.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use futures::join;
 use zkcells_testkit::UntilStalled as _;
 
@@ -98,6 +100,41 @@ async fn lost_requests_and_replies_of_claims_and_acks_change_nothing() {
             fault(&conn, OpKind::Multi);
             queue.ack_all(claims).await.unwrap();
             assert_eq!(drain(&other).await, ["c"]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_try_fails_in_an_outage_and_its_item_is_free_afterwards() {
+    const LIMIT: Duration = Duration::from_secs(60);
+    for layout in layouts() {
+        for kind in [ErrorKind::NotSent, ErrorKind::Timeout] {
+            // The outage starts at each request in turn.
+            for replies in 0.. {
+                let case = format!("{layout:?}, {kind:?} after {replies} replies");
+                let (conn, producer, _) = pair(&layout);
+                producer.put("a").await.unwrap();
+                let has_recovered = Arc::new(AtomicBool::new(false));
+                let spy = Spy::meddling(conn.ensemble().connect(), {
+                    let has_recovered = has_recovered.clone();
+                    let mut sent = 0;
+                    move |request, _| {
+                        sent += 1;
+                        let is_down = sent > replies && !has_recovered.load(Ordering::Relaxed);
+                        is_down.then(|| request.error(kind))
+                    }
+                });
+                let worker = Queue::new(spy, "/q").with_layout(layout).with_lock_path("/locks");
+                let tried = tokio::time::timeout(LIMIT, worker.try_take()).await.expect(&case);
+                has_recovered.store(true, Ordering::Relaxed);
+                match tried {
+                    Ok(Some(_)) => break,
+                    Ok(None) => panic!("the queue looks empty: {case}"),
+                    Err(err) => assert_eq!(err.kind(), kind, "{case}"),
+                }
+                // This needs both the claim's node and the worker's own reservation to be gone.
+                assert_eq!(worker.take().within(LIMIT).await.expect(&case).data(), "a");
+            }
         }
     }
 }
