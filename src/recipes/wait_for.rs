@@ -23,8 +23,8 @@ use crate::model::{ErrorKind, IntoPath, Node, Result};
 ///
 /// # Errors
 ///
-/// Only permanent errors, such as `NoAuth` and `UnknownCell`. The wait continues after lost connections, in new
-/// sessions, and while no server is reachable.
+/// Without a timeout, only permanent errors, such as `NoAuth` and `UnknownCell`. The wait continues after lost
+/// connections, in new sessions, and while no server is reachable.
 ///
 /// # Cancel safety
 ///

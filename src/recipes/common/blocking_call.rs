@@ -63,7 +63,8 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     /// what it waited for.
     ///
     /// With [`Duration::ZERO`] or a past instant, it fails as soon as it would have to wait for another client; its requests
-    /// have their usual deadline.
+    /// have their usual deadline, and it does not wait for an outage to end. But if the recipe is releasing a node when
+    /// the outage begins, it can wait until the lease of that node expires.
     pub fn within(mut self, deadline: impl IntoDeadline) -> Self {
         if let Ok(limit) = &mut self.limit {
             limit.deadline = Some(deadline.into_deadline()).filter(|it| !it.is_past());

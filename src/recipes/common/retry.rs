@@ -83,10 +83,16 @@ pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use zkcells_testkit::UntilStalled as _;
+
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::recipes::{Election, Layout, Lock, RwLock, Semaphore};
+    use crate::model::Op;
+    use crate::recipes::{
+        CyclicBarrier, DoubleBarrier, Election, Layout, Lock, Queue, RwLock, Semaphore, ShardLock,
+    };
     use crate::spy::Spy;
+    use crate::{Mode, tree};
 
     /// Starts an endless outage at each request of `attempt` in turn, until it needs no further request.
     async fn check_outages<T>(name: &str, attempt: impl AsyncFn(Spy) -> Result<Option<T>>) {
@@ -120,5 +126,72 @@ mod tests {
                 async |conn| Semaphore::new(conn, "/a", 2).with_layout(layout).try_acquire().await;
             check_outages(&format!("{layout:?} semaphore"), attempt).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_cyclic_barrier_with_a_zero_timeout_fails_in_an_outage() {
+        let wait = async |conn| CyclicBarrier::new(conn, "/a", 1).wait().without_waiting().await;
+        check_outages("cyclic barrier", wait).await;
+    }
+
+    #[tokio::test]
+    async fn the_last_party_must_not_retry_if_an_outage_hides_its_arrival() {
+        let conn = MemoryConn::new();
+        let mut first = CyclicBarrier::new(conn.ensemble().connect(), "/a", 2).wait();
+        // The first party arrives before the second one starts.
+        let has_arrived = async {
+            while !conn.children("/a").await.is_ok_and(|it| !it.names.is_empty()) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            passed = &mut first => panic!("{passed:?}"),
+            () = has_arrived => {}
+        }
+        let mut is_down = false;
+        let spy = Spy::meddling(conn, move |request, other| {
+            if is_down {
+                return Some(request.error(ErrorKind::NotSent));
+            }
+            let Op::Multi(ops) = &request.op else { return None };
+            other.multi(ops.clone()).until_stalled().unwrap().unwrap();
+            is_down = true;
+            Some(request.error(ErrorKind::OutcomeUnknown))
+        });
+        let last = CyclicBarrier::new(spy, "/a", 2).wait().within(Duration::ZERO);
+        let err = tokio::time::timeout(Duration::from_secs(60), last).await.unwrap().unwrap_err();
+        assert!(!err.is_safe_to_retry(), "{err}");
+        assert_eq!(first.await.unwrap(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_double_barrier_with_a_zero_timeout_fails_in_an_outage() {
+        let pass = async |conn| {
+            let inside =
+                DoubleBarrier::new(conn, "/a", "only", 1).enter().within(Duration::ZERO).await?;
+            let left = inside.exit().without_waiting().await;
+            left.inspect_err(|err| assert!(!err.is_safe_to_retry(), "{err}"))
+        };
+        check_outages("double barrier", pass).await;
+    }
+
+    #[tokio::test]
+    async fn a_shard_lock_with_a_zero_timeout_fails_in_an_outage() {
+        let acquire = async |conn| {
+            let lock = ShardLock::new(conn, "/a").with_wait_time(Duration::ZERO);
+            lock.acquire().without_waiting().await
+        };
+        check_outages("shard lock", acquire).await;
+    }
+
+    #[tokio::test]
+    async fn a_put_into_a_full_queue_with_a_zero_timeout_fails_in_an_outage() {
+        let put = async |conn| {
+            tree::create_all(&conn, "/a/items/100/item", "", Mode::Persistent).await?;
+            let queue = Queue::new(conn, "/a").with_max_len(1);
+            let err = queue.put("second").within(Duration::ZERO).await.unwrap_err();
+            if err.to_string().contains("the queue is full") { Ok(Some(())) } else { Err(err) }
+        };
+        check_outages("full queue", put).await;
     }
 }

@@ -148,8 +148,9 @@ impl CyclicBarrier {
     ///   the arrival.
     /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
     ///   has opened since, or 64 were broken.
+    /// - `NotSent` or `Timeout` in an outage, if the timeout is zero.
     ///
-    /// After an error, a party that has arrived breaks the barrier for the others.
+    /// After an error, a party that has arrived breaks the barrier for the others, unless they have passed by then.
     ///
     /// # Cancel safety
     ///

@@ -339,9 +339,11 @@ impl Party {
         }
     }
 
-    /// Pauses after a transient error.
+    /// Pauses after a transient error. In an outage, a party that may not wait fails instead.
     async fn pause_after(&self, err: Error) -> Result<()> {
-        if self.barrier.tolerant {
+        if self.limit.is_ended_by(&err) {
+            Err(err)
+        } else if self.barrier.tolerant {
             pause_or_reopen(&self.barrier.conn, err).await
         } else {
             pause_after(err).await

@@ -65,6 +65,7 @@ impl Inside {
     /// - `Revoked` or `SessionExpired` if this party's node was lost. The others may then have left already.
     /// - `NoAuth` if reading the directory or deleting this party's node is denied. The deletion is retried
     ///   in the background.
+    /// - `NotSent` or `Timeout` in an outage, if the timeout is zero. The party then leaves in the background.
     /// - Permanent errors, such as `Closed`.
     ///
     /// # Cancel safety
@@ -73,6 +74,8 @@ impl Inside {
     pub fn exit(self) -> Wait<'static, ()> {
         let dir = self.barrier.dir.clone();
         Wait::new(OP, &dir, async move |limit| {
+            // The party leaves whatever the result is.
+            limit.note_write();
             let Inside { guard, barrier, round } = self;
             let (held, own_node) = guard.into_parts();
             if let Some(loss) = held.loss() {
@@ -289,6 +292,7 @@ impl Leaver {
     async fn pause_after(&mut self, err: Error) -> Result<()> {
         match self.own_node {
             Some(_) if self.held.session().state().is_over() => Err(self.disown_node()),
+            _ if self.limit.is_ended_by(&err) => Err(err),
             Some(_) => pause_after(err).await,
             // If this party has no node, any session will do.
             None => pause_or_reopen(&self.conn, err).await,

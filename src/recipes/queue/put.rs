@@ -258,7 +258,7 @@ async fn wait_for_room(
                 backoff::after_conflicts(attempt, DEFAULT_TIMEOUT).await;
                 dirs.prepare(conn, &queue.acl).await?;
             }
-            Err(err) if attempt == 0 => return Err(err),
+            Err(err) if attempt == 0 || limit.is_ended_by(&err) => return Err(err),
             Err(err) => pause_after(err).await?,
         }
         attempt = attempt.saturating_add(1);
