@@ -76,12 +76,15 @@ async fn main() -> Result<()> {
     let conn = MetaConn::new(cells()?);
     let name = format!("db-{}", std::process::id());
     let registration = register(conn.clone(), &name, "10.0.0.7:3306").await?;
+    let mut result = Ok(());
     tokio::select! {
-        result = serve(&conn) => result?,
+        served = serve(&conn) => result = served,
         loss = registration.lost() => eprintln!("no longer registered: {loss:?}"),
         _ = tokio::signal::ctrl_c() => {}
     }
-    conn.close().await
+    // Close after an error, too. Otherwise the tablet can stay registered until its session expires.
+    let closed = conn.close().await;
+    result.and(closed)
 }
 
 #[tokio::test]
