@@ -292,7 +292,8 @@ impl Queue {
     /// Returns the claim of the next item; `None` if no item can be taken now.
     ///
     /// Errors and cancel safety are the same as for [`take`](Self::take), except that an outage ends the call with
-    /// a transient error, such as `NotSent`. An item that it was claiming is free shortly after the connection recovers.
+    /// a transient error, such as `NotSent`. An item that it was claiming is free shortly after the connection recovers,
+    /// but the attempt may count. The [promises](crate::promises#queues-and-counters) say when that error is late.
     pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await
     }
