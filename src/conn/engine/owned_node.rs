@@ -5,6 +5,7 @@
 //! | how the ownership ends | what happens to the node |
 //! |---|---|
 //! | `delete`, or drop | It is deleted. If its name may have been reused, a read identifies it first. |
+//! | `delete_after_read` | The owner may have deleted it already, so a read always identifies it first. |
 //! | `confirm_gone` | It is believed to be gone, and is deleted only if a read still finds it. |
 //! | `disown` | It stays. |
 //! | `take` | Another `OwnedNode` owns it. |
@@ -257,6 +258,20 @@ impl OwnedNode {
         }))));
     }
 
+    /// Whether the node exists after all earlier requests of the session. A later node of its name does not count.
+    pub(crate) async fn exists(&self, conn: &ScopedConn) -> Result<bool> {
+        let Some(node) = &self.0 else { return Ok(false) };
+        Ok(node.read(conn).await?.is_some_and(|found| node.is_same_node(&found)))
+    }
+
+    /// Deletes the node in the background if a read finds it. Unlike [`confirm_gone`](Self::confirm_gone), this
+    /// retries after `NoAuth`, because the node may well exist.
+    pub(crate) fn delete_after_read(&mut self) {
+        if let Some(node) = self.0.take() {
+            drop(Deletion(Some(Box::pin(node.delete(None)))));
+        }
+    }
+
     /// Resolves when the deletion fails with `NoAuth`. The deletion is still retried.
     pub(crate) fn delete_denied(&self) -> impl Future<Output = ()> + use<> {
         let denied = self.0.as_ref().map(|node| node.denied.clone()).unwrap_or_default();
@@ -351,8 +366,7 @@ impl Owned {
     }
 
     /// Reads the stat after all earlier requests of the session, including requests on an earlier connection.
-    async fn read(&self) -> Result<Option<Stat>> {
-        let conn = ScopedConn::for_cleanup(self.conn.clone());
+    async fn read(&self, conn: &ScopedConn) -> Result<Option<Stat>> {
         let synced = conn.sync(&self.path).start();
         let read = conn.exists(&self.path).start();
         synced.await?;
@@ -378,7 +392,7 @@ impl Owned {
             let result = match pending_delete.take() {
                 Some(pending_delete) => pending_delete.await,
                 // The name may belong to another client's node by now, so the node is identified before a delete.
-                None => match self.read().await {
+                None => match self.read(&ScopedConn::for_cleanup(self.conn.clone())).await {
                     Ok(Some(stat)) if self.is_same_node(&stat) => {
                         pending_delete = Some(self.send_delete());
                         continue;

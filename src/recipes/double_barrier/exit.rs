@@ -50,6 +50,19 @@ struct Leaver {
     held: Arc<Grant>,
     /// `None` once it is deleted.
     own_node: Option<OwnedNode>,
+    /// Whether a transaction without a reply may have deleted `own_node`. A party of the next round may then have
+    /// its name.
+    is_deletion_unconfirmed: bool,
+}
+
+impl Drop for Leaver {
+    fn drop(&mut self) {
+        if self.is_deletion_unconfirmed
+            && let Some(own_node) = &mut self.own_node
+        {
+            own_node.delete_after_read();
+        }
+    }
 }
 
 impl Inside {
@@ -84,7 +97,16 @@ impl Inside {
             let conn = barrier.conn;
             let non_members = HashSet::new();
             let own_node = Some(own_node);
-            Leaver { conn, round, non_members, limit, held, own_node }.leave().await
+            let mut leaver = Leaver {
+                conn,
+                round,
+                non_members,
+                limit,
+                held,
+                own_node,
+                is_deletion_unconfirmed: false,
+            };
+            leaver.leave().await
         })
     }
 }
@@ -211,9 +233,15 @@ impl Leaver {
         let mut delete_dir =
             foreign_data::is_disposable(&held.conn, &path, children.stat.version).await;
         let mut write_dir = true;
-        let mut may_have_deleted = false;
         loop {
+            let may_have_deleted = self.is_deletion_unconfirmed;
             let torn_down = async {
+                if may_have_deleted
+                    && let Some(own_node) = &self.own_node
+                    && !own_node.exists(&held.conn).await?
+                {
+                    return Err(Error::new(OP, held.path(), ErrorKind::NoNode));
+                }
                 let mut ops = Multi::new().delete(held.path(), Version::Any);
                 if delete_ready {
                     ops = ops.delete(path.child(READY), Version::Any);
@@ -224,12 +252,16 @@ impl Leaver {
                     let Node { data, stat, .. } = held.conn.get(&path).await?;
                     ops = ops.set(&path, data, Version::Exact(stat.version));
                 }
+                // The future may be dropped before the reply arrives.
+                self.is_deletion_unconfirmed = true;
                 held.conn.multi(ops).await
             };
             let Err(err) = torn_down.await else {
                 self.disown_node();
                 return Ok(());
             };
+            self.is_deletion_unconfirmed =
+                may_have_deleted || err.kind() == ErrorKind::OutcomeUnknown;
             match (err.kind(), err.index()) {
                 // This party's node (operation 0) is gone. Either an earlier attempt with a lost reply
                 // (`may_have_deleted`) deleted it, or another client did.
@@ -241,7 +273,7 @@ impl Leaver {
                 (_, Some(1)) if delete_ready => delete_ready = false,
                 (_, Some(1..)) if delete_dir => delete_dir = false,
                 // The directory may not be read (no index) or written (operation 2), so its version stays.
-                (ErrorKind::NoAuth, None | Some(2)) => write_dir = false,
+                (ErrorKind::NoAuth, None | Some(2)) if write_dir => write_dir = false,
                 // Another client wrote the directory.
                 (ErrorKind::BadVersion, Some(2)) => {}
                 (kind, _) if is_session_over(kind) || held.session().state().is_over() => {
@@ -255,10 +287,7 @@ impl Leaver {
                     }
                     return Ok(());
                 }
-                (kind, _) => {
-                    may_have_deleted |= kind == ErrorKind::OutcomeUnknown;
-                    self.pause_after(err).await?;
-                }
+                _ => self.pause_after(err).await?,
             }
         }
     }

@@ -6,7 +6,7 @@ use zkcells_testkit::UntilStalled as _;
 
 use super::*;
 use crate::conn::{ConnExt, Intercept, MemoryConn, MemoryEnsemble};
-use crate::model::{Mode, Multi, Op, Version};
+use crate::model::{Mode, Multi, MultiOp, Op, Version};
 use crate::spy::Spy;
 
 #[tokio::test]
@@ -107,4 +107,53 @@ async fn a_late_event_of_an_earlier_round_does_not_end_the_wait() {
     let second = DoubleBarrier::new(ensemble.connect(), "/step", "b", 2);
     let (first, second) = futures::try_join!(entering, second.enter()).unwrap();
     assert_eq!(first.token(), second.token());
+}
+
+/// The last member's transaction is applied, but its reply is lost. A party of the next round then takes its name.
+#[tokio::test]
+async fn an_exit_with_a_lost_reply_leaves_a_later_node_of_its_name() {
+    let ensemble = MemoryEnsemble::new();
+    let mut is_first = true;
+    let conn = Arc::new(Spy::meddling(ensemble.connect(), move |request, other| {
+        let Op::Multi(ops) = &request.op else { return None };
+        let is_exit = matches!(ops.first(), Some(MultiOp::Delete { .. }));
+        if !is_exit || !std::mem::take(&mut is_first) {
+            return None;
+        }
+        other.multi(ops.clone()).until_stalled().unwrap().unwrap();
+        let next = crate::tree::create_all(other, "/step/a", "next", Mode::Ephemeral);
+        Box::pin(next).until_stalled().unwrap().unwrap();
+        Some(request.error(ErrorKind::OutcomeUnknown))
+    }));
+    let inside = DoubleBarrier::new(conn.clone(), "/step", "a", 1).enter().await.unwrap();
+    inside.exit().await.unwrap();
+    assert_eq!(conn.get("/step/a").await.unwrap().data, "next");
+}
+
+/// The party cannot know that its request was lost, rather than the reply.
+#[tokio::test]
+async fn a_cancelled_exit_identifies_its_node_and_retries_a_denied_deletion() {
+    let mut is_in_doubt = false;
+    let mut is_denied = true;
+    let conn = MemoryConn::new();
+    let spy = Spy::meddling(conn.clone(), move |request, _| match &request.op {
+        Op::Multi(ops) if matches!(ops.first(), Some(MultiOp::Delete { .. })) => {
+            is_in_doubt = true;
+            Some(request.error(ErrorKind::OutcomeUnknown))
+        }
+        Op::Exists(_) => {
+            is_in_doubt = false;
+            None
+        }
+        Op::Delete { .. } => {
+            assert!(!is_in_doubt, "the name may belong to another party");
+            std::mem::take(&mut is_denied).then(|| request.error(ErrorKind::NoAuth))
+        }
+        _ => None,
+    });
+    let inside = DoubleBarrier::new(spy, "/step", "a", 1).enter().await.unwrap();
+    // It is dropped in the pause before a retry.
+    assert!(inside.exit().until_stalled().is_none());
+    let deleted = crate::recipes::wait_for(conn, "/step/a", |node| node.is_none());
+    deleted.within(std::time::Duration::from_secs(60)).await.unwrap();
 }
