@@ -20,7 +20,7 @@ fn source(directory: &Path) -> String {
 #[test]
 fn each_name_of_vitess_is_an_alias_or_explained() {
     let root = Path::new(env!("ZKCELLS_REPOSITORY"));
-    let source = source(&root.join("src")) + &source(&root.join("crates"));
+    let source = ["src", "crates", "tools"].map(|folder| source(&root.join(folder))).concat();
     let table = root.join("etc/docs/vitess.md");
     let table = fs::read_to_string(table).unwrap();
     let explained: Vec<&str> =

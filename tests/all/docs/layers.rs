@@ -10,14 +10,14 @@ use regex::Regex;
 /// The sources of all crates but `os`.
 const FOLDERS: [&str; 9] = [
     "src",
-    "crates/change/src",
-    "crates/data/src",
-    "crates/ops/src",
-    "crates/server/src",
+    "tools/change/src",
+    "tools/data/src",
+    "tools/ops/src",
+    "tools/server/src",
     "crates/testkit/src",
     "crates/tls/src",
     "crates/wire/src",
-    "crates/zk/src",
+    "tools/zk/src",
 ];
 
 /// All modules of the library, from the bottom up. A module may import only from those before it.
@@ -232,7 +232,7 @@ fn absolute(module: &[String], path: &str) -> ItemPath {
 #[test]
 fn imports_point_down() {
     let mut wrong = Source::of("src").upward_imports(LAYERS);
-    wrong.extend(Source::of("crates/server/src").upward_imports(SERVER_LAYERS));
+    wrong.extend(Source::of("tools/server/src").upward_imports(SERVER_LAYERS));
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -269,7 +269,7 @@ fn system_specific(code: &str) -> Option<&str> {
 #[test]
 fn only_sys_knows_the_system() {
     // The testkit controls real servers on Linux only.
-    let allowed = ["crates/zk/src/sys", "crates/testkit/src/servers", "crates/testkit/src/lib.rs"];
+    let allowed = ["tools/zk/src/sys", "crates/testkit/src/servers", "crates/testkit/src/lib.rs"];
     for folder in FOLDERS {
         for module in Source::of(folder).0.values() {
             let file = Path::new(folder).join(&module.file);
