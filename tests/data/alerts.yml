@@ -1,5 +1,5 @@
 # For `promtool test rules`: each alert fires for a gateway with its fault, and none for a healthy gateway.
-rule_files: [../../etc/alerts.yml]
+rule_files: [../../tools/deploy/alerts.yml]
 tests:
   - interval: 1m
     input_series:

@@ -272,11 +272,11 @@ mod tests {
     #[test]
     fn the_arguments_in_the_deployment_files_are_valid_and_secure() {
         let units = [
-            include_str!("../../../etc/zk-gateway.service"),
+            include_str!("../../deploy/zk-gateway.service"),
             include_str!("../../../etc/docs/production.md"),
         ];
         let lines = units.map(|unit| between(unit, "ExecStart=/usr/bin/zkcells ", '\n'));
-        let manifests = include_str!("../../../etc/deploy/kubernetes.yml");
+        let manifests = include_str!("../../deploy/kubernetes.yml");
         let lists = [
             between(include_str!("../../../etc/package"), "\nimage_arguments=(", ')'),
             between(manifests, " args: [", ']').replace(['"', ','], " "),

@@ -66,7 +66,7 @@ mod tests {
         let page = metrics_of(State(AppState::new(site.clone(), Arc::new(String::new)))).await;
         site.stop();
 
-        let dashboard = include_str!("../../../../etc/grafana.json");
+        let dashboard = include_str!("../../../deploy/grafana.json");
         let dashboard: Value = serde_json::from_str(dashboard).unwrap();
         let list = |value: &Value| value.as_array().unwrap().clone();
         let targets = list(&dashboard["panels"]).into_iter().flat_map(|it| list(&it["targets"]));
@@ -76,7 +76,7 @@ mod tests {
             let values = variable["query"].as_str().unwrap().strip_prefix("label_values(");
             queries.extend(values.map(|values| values.split(',').next().unwrap().into()));
         }
-        let alerts = include_str!("../../../../etc/alerts.yml");
+        let alerts = include_str!("../../../deploy/alerts.yml");
         let expression = Regex::new(r"(?s)expr: (.*?)\n +(for|labels):").unwrap();
         let rules: Vec<_> = expression.captures_iter(alerts).map(|it| it[1].to_string()).collect();
         assert_eq!(rules.len(), alerts.matches("- alert:").count());

@@ -31,7 +31,7 @@ PowerDNS starts this command as its pipe backend. In pdns.conf:
   pipe-command=/usr/local/bin/zk pdns --zone zk.example=/zk/*/zkns
   zone-cache-refresh-interval=0
 
-etc/pdns.conf lists all settings. `zk gateway --dns` works without PowerDNS.
+tools/deploy/pdns.conf lists all settings. `zk gateway --dns` works without PowerDNS.
 
 Example:
   zk pdns --zone 'zk.example=/zk/*/zkns'")]

@@ -3,7 +3,7 @@
 #
 #   kubectl create secret tls zkcells-tls --cert gateway.pem --key gateway.key
 #   kubectl create secret generic zkcells-login --from-file passwords
-#   for cell in nyc sjc; do sed "s/mycell/$cell/" etc/deploy/kubernetes.yml | kubectl apply -f -; done
+#   for cell in nyc sjc; do sed "s/mycell/$cell/" tools/deploy/kubernetes.yml | kubectl apply -f -; done
 #
 # A pod has only one readiness probe, so each cell port has its own pods and service. All pods serve the read port.
 
