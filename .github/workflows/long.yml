@@ -20,7 +20,7 @@ jobs:
       - id: list
         run: |
           commands=$(jq -cn '$ARGS.positional' --args tests/long.d/* 'tests/long.d/lints advisories' \
-            'etc/package && etc/check-packages' \
+            'tools/packaging/package && tools/packaging/check-packages' \
             'tests/run cli::writes:: data::backups:: naming:: server::test_server:: cuts:: deadlines:: outcomes:: recipes::cancel:: recipes::faults:: recipes::fleet:: recipes::history:: recipes::queues:: reload:: semaphore:: view::consistency:: view::staleness:: watch_recovery::')
           echo "commands=$commands" >>"$GITHUB_OUTPUT"
 

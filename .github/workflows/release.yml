@@ -1,4 +1,4 @@
-# For a tag such as v0.1.0: runs the tests, and drafts a GitHub release with the packages of etc/package.
+# For a tag such as v0.1.0: runs the tests, and drafts a GitHub release with the packages of tools/packaging/package.
 # It publishes nothing to crates.io, PyPI or npm.
 # This workflow has not run on GitHub yet. Only actionlint has checked it.
 name: Release
@@ -24,12 +24,12 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-      - run: etc/package
+      - run: tools/packaging/package
         env:
           ZKCELLS_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
           DEBFULLNAME: ${{ vars.DEBFULLNAME }}
           DEBEMAIL: ${{ vars.DEBEMAIL }}
-      - run: etc/check-packages
+      - run: tools/packaging/check-packages
       - name: Check that the tag is the version
         run: test "v$(target/package/bin/linux-x86_64/zk --version | cut -d' ' -f2)" = "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4

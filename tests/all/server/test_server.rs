@@ -335,7 +335,7 @@ fn the_pytest_fixture_and_its_examples_work_with_kazoo() {
     let example: String = blocks.map(|rest| rest.split("```").next().unwrap()).collect();
     let test = Path::new(env!("CARGO_TARGET_TMPDIR")).join("test_config.py");
     std::fs::write(&test, example).unwrap();
-    let packages = std::env::join_paths([file("etc/python"), package().into()]).unwrap();
+    let packages = std::env::join_paths([file("tools/python"), package().into()]).unwrap();
     let binaries = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap().into();
     let path = std::env::var_os("PATH").unwrap();
     let path = std::env::join_paths([binaries].into_iter().chain(std::env::split_paths(&path)));

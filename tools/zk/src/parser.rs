@@ -278,7 +278,7 @@ mod tests {
         let lines = units.map(|unit| between(unit, "ExecStart=/usr/bin/zkcells ", '\n'));
         let manifests = include_str!("../../deploy/kubernetes.yml");
         let lists = [
-            between(include_str!("../../../etc/package"), "\nimage_arguments=(", ')'),
+            between(include_str!("../../packaging/package"), "\nimage_arguments=(", ')'),
             between(manifests, " args: [", ']').replace(['"', ','], " "),
         ];
         for line in lines.iter().chain(&lists) {

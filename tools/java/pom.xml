@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Describes the jar that etc/package builds. It builds nothing itself. -->
+<!-- Describes the jar that tools/packaging/package builds. It builds nothing itself. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>zkcells</groupId>
