@@ -1,4 +1,4 @@
-# Runs each program of tests/long.d on its own machine once a week, and checks the dependencies for advisories.
+# Runs each part of tests/long on its own machine once a week, and checks the dependencies for advisories.
 # This workflow has not run on GitHub yet. Only actionlint has checked it.
 name: Long tests
 
@@ -19,7 +19,7 @@ jobs:
       - uses: actions/checkout@v4
       - id: list
         run: |
-          commands=$(jq -cn '$ARGS.positional' --args tests/long.d/* 'tests/long.d/lints advisories' \
+          commands=$(jq -cn '$ARGS.positional' --args {tests,tools/tests}/long.d/* 'tests/long.d/lints advisories' \
             'tools/packaging/package && tools/packaging/check-packages' \
             'tests/run cli::writes:: data::backups:: naming:: server::test_server:: cuts:: deadlines:: outcomes:: recipes::cancel:: recipes::faults:: recipes::fleet:: recipes::history:: recipes::queues:: reload:: semaphore:: view::consistency:: view::staleness:: watch_recovery::')
           echo "commands=$commands" >>"$GITHUB_OUTPUT"

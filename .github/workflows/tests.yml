@@ -50,4 +50,4 @@ jobs:
           python-version: "3.12"
       - run: python -m pip install kazoo==2.11.0
       - run: cargo build --locked
-      - run: python tests/data/systems.py target/debug/zk${{ runner.os == 'Windows' && '.exe' || '' }}
+      - run: python tools/tests/data/systems.py target/debug/zk${{ runner.os == 'Windows' && '.exe' || '' }}

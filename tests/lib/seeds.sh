@@ -1,4 +1,4 @@
-# For the simulations in tests/long.d.
+# For the simulations of tests/long.
 
 source tests/lib/build.sh
 export RUST_BACKTRACE=0

@@ -696,7 +696,7 @@ async fn undo_knows_its_tree_even_if_the_only_top_node_is_gone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_nodes_are_not_restored_from_the_files_of_another_ensemble() {
     let fleet = Fleet::start().await;
-    let files = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/zookeeper");
+    let files = concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/zookeeper");
     fleet.ok("zk rm /zk/a/app/config; zk rm -r --force-top /zk/b/app");
     for target in ["/zk/a/app/config", "/zk/a/app --at 0x10", "/zk/b/app --at 0x10"] {
         let (code, _, stderr) = fleet.sh(&format!("zk restore '{files}' {target} --deleted --yes"));

@@ -176,9 +176,9 @@ impl Running {
     }
 }
 
-/// Runs a table of `tests/data/jobs.py`, which prints the rows that fail.
+/// Runs a table of `tools/tests/data/jobs.py`, which prints the rows that fail.
 fn check_table(name: &str) {
-    let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/data/jobs.py");
+    let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("tools/tests/data/jobs.py");
     let mut python = Command::new("python3");
     python.arg(script).args([env!("CARGO_BIN_EXE_zk"), name]);
     let (code, output, errors) = outcome(python.output().unwrap());

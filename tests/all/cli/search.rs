@@ -15,7 +15,8 @@ const ONE: Option<usize> = Some(0);
 const TWO: Option<usize> = Some(1);
 
 /// Paths and data in base64, from the encoders of other languages.
-const SAMPLES: &str = include_str!("../../data/encoded/samples");
+const SAMPLES: &str =
+    include_str!(concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/encoded/samples"));
 
 /// Creates `nodes` (owner, path, data), writes `samples`, and runs the transcript `name`.
 fn check(name: &str, samples: &str, nodes: &[(Option<usize>, &str, &str)]) {

@@ -22,7 +22,7 @@ fn demo(name: &str) -> Sandbox {
     let sandbox = Sandbox::new(name);
     sandbox.copy("etc");
     sandbox.copy("cells/trees");
-    sandbox.copy("tests/data/zookeeper");
+    sandbox.copy("tools/tests/data/zookeeper");
     sandbox
 }
 

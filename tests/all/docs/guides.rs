@@ -32,7 +32,7 @@ fn with_actual_output(text: &str) -> String {
     let sandbox = Sandbox::new("guides");
     sandbox.copy("etc");
     sandbox.copy("cells/trees");
-    sandbox.copy("tests/data/zookeeper");
+    sandbox.copy("tools/tests/data/zookeeper");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let servers = [(); 3].map(|()| runtime.block_on(Server::memory().bind("127.0.0.1:0")).unwrap());
     let [nyc, sjc, global] = servers.each_ref().map(|server| server.address().to_string());

@@ -341,7 +341,7 @@ fn the_pytest_fixture_and_its_examples_work_with_kazoo() {
     let path = std::env::join_paths([binaries].into_iter().chain(std::env::split_paths(&path)));
     let mut python = Command::new("python3");
     python.args(["-B", "-m", "pytest", "-p", "zkcells.pytest", "-p", "no:cacheprovider"]);
-    python.arg(test).arg(file("tests/data/test_fixture.py"));
+    python.arg(test).arg(file("tools/tests/data/test_fixture.py"));
     let output = python.env("PYTHONPATH", packages).env("PATH", path.unwrap()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }

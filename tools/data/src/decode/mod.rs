@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn damaged_data_is_shown_without_control_characters() {
-        let samples = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/encoded/samples");
+        let samples = concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/encoded/samples");
         for line in std::fs::read_to_string(samples).unwrap().lines() {
             use base64::prelude::*;
             let (path, data) = line.split_once(' ').unwrap();

@@ -283,7 +283,7 @@ fn digest(conn: Result<OfflineConn, Error>) -> i64 {
 
 #[test]
 fn digests_match_a_real_server() {
-    let directory = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/zookeeper");
+    let directory = concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/zookeeper");
     let history = History::open(directory, &OfflineOptions::default()).unwrap().flatten();
     let logged: Vec<_> = history.filter_map(|it| Some((it.zxid, it.digest?))).collect();
     assert!(logged.len() > 10);

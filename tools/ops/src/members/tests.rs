@@ -12,7 +12,7 @@ use super::words::{QUEUED, WordReply};
 use crate::model::{Check, CheckOptions, MemberState, Verdict};
 
 fn recordings() -> &'static Path {
-    Path::new(concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/surveys"))
+    Path::new(concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/surveys"))
 }
 
 pub(crate) fn recorded(name: &str) -> Survey {

@@ -188,7 +188,7 @@ impl Client {
 
 /// Installs `library`, and returns the command that starts a client of it.
 pub(super) fn command_of(library: &str) -> String {
-    let data = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data");
+    let data = concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data");
     if library == "kazoo" {
         return format!("env PYTHONPATH='{}' python3 '{data}/kazoo_drill.py'", package());
     }
