@@ -1,4 +1,5 @@
-# The tools that build for other platforms, for tools/packaging/package and tools/tests/long.d/cross. They go to target/cross.
+# The tools that build for other platforms, for tools/packaging/package and tools/tests/long.d/cross. They go to
+# target/cross.
 
 cross_dir=${CARGO_TARGET_DIR:-$PWD/target}/cross
 cross_rust=1.94.0

@@ -17,8 +17,8 @@ import org.junit.jupiter.api.Timeout;
 import zkcells.*;
 
 /**
- * Uses only what Curator 5.4's test classes have, too. tools/tests/long.d/clients runs it twice: as it is, and with the last
- * import changed to Curator's package.
+ * Uses only what Curator 5.4's test classes have, too. tools/tests/long.d/clients runs it twice: as it is, and with the
+ * last import changed to Curator's package.
  */
 @Timeout(120)
 class DropInTest {

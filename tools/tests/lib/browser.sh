@@ -1,4 +1,5 @@
-# For tools/tests/long.d/web-ui and etc/docs/make-pictures: installs Chromium, Playwright and axe-core, and sets NODE_PATH.
+# For tools/tests/long.d/web-ui and etc/docs/make-pictures: installs Chromium, Playwright and axe-core, and sets
+# NODE_PATH.
 
 playwright=1.66.1 axe=4.14.1
 browser=$PWD/target/playwright-$playwright-axe-$axe

@@ -67,7 +67,8 @@ def prometheus_fires_the_alerts_for_a_stopped_member_and_for_certificates():
     metrics, web = free_port(), free_port()
     background("zk", "--config", WORK / "cells.json", "gateway", "--port", "0", "--metrics", f"127.0.0.1:{metrics}")
     # These are the project's rules, except that they fire after seconds instead of minutes.
-    (WORK / "alerts.yml").write_text(re.sub(r"for: (\d+)m", r"for: \1s", (REPOSITORY / "tools/deploy/alerts.yml").read_text()))
+    alerts = (REPOSITORY / "tools/deploy/alerts.yml").read_text()
+    (WORK / "alerts.yml").write_text(re.sub(r"for: (\d+)m", r"for: \1s", alerts))
     job = {"job_name": "zkcells", "static_configs": [{"targets": [f"127.0.0.1:{metrics}"]}]}
     intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     (WORK / "prometheus.yml").write_text(json.dumps({"global": intervals, "rule_files": ["alerts.yml"], "scrape_configs": [job]}))
