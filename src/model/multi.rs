@@ -9,9 +9,14 @@ use super::path::{IntoPath, ZkPath};
 use super::request::{create_path, delete_path};
 
 /// One operation of a [`Multi`].
+///
+/// Variants may get more fields, so match them with `..`. Build them with the methods of `Multi`, or with functions
+/// such as [`MultiOp::set`], which do not copy their data.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum MultiOp {
     /// Creates a node.
+    #[non_exhaustive]
     Create {
         /// The path.
         path: ZkPath,
@@ -21,6 +26,7 @@ pub enum MultiOp {
         options: CreateOptions,
     },
     /// Sets the data of a node.
+    #[non_exhaustive]
     Set {
         /// The path.
         path: ZkPath,
@@ -30,6 +36,7 @@ pub enum MultiOp {
         version: Version,
     },
     /// Deletes a node.
+    #[non_exhaustive]
     Delete {
         /// The path.
         path: ZkPath,
@@ -37,6 +44,7 @@ pub enum MultiOp {
         version: Version,
     },
     /// Requires that a node exists.
+    #[non_exhaustive]
     Check {
         /// The path.
         path: ZkPath,
@@ -46,6 +54,26 @@ pub enum MultiOp {
 }
 
 impl MultiOp {
+    /// Returns a [`MultiOp::Create`].
+    pub fn create(path: ZkPath, data: Bytes, options: impl Into<CreateOptions>) -> Self {
+        MultiOp::Create { path, data, options: options.into() }
+    }
+
+    /// Returns a [`MultiOp::Set`].
+    pub fn set(path: ZkPath, data: Bytes, version: Version) -> Self {
+        MultiOp::Set { path, data, version }
+    }
+
+    /// Returns a [`MultiOp::Delete`].
+    pub fn delete(path: ZkPath, version: Version) -> Self {
+        MultiOp::Delete { path, version }
+    }
+
+    /// Returns a [`MultiOp::Check`].
+    pub fn check(path: ZkPath, version: Version) -> Self {
+        MultiOp::Check { path, version }
+    }
+
     /// The path of this operation.
     pub fn path(&self) -> &ZkPath {
         match self {
@@ -81,6 +109,7 @@ impl MultiOp {
 #[non_exhaustive]
 pub enum MultiReply {
     /// Reply to [`MultiOp::Create`].
+    #[non_exhaustive]
     Created {
         /// The path, with the number of a sequential node.
         path: ZkPath,
@@ -94,6 +123,13 @@ pub enum MultiReply {
     Deleted,
     /// Reply to [`MultiOp::Check`].
     Checked,
+}
+
+impl MultiReply {
+    /// Returns a [`MultiReply::Created`], for implementations of [`Conn`](crate::Conn).
+    pub fn created(path: ZkPath, stat: Option<Stat>) -> Self {
+        MultiReply::Created { path, stat }
+    }
 }
 
 /// A transaction within one cell: all of its operations are applied, or none.

@@ -149,6 +149,9 @@ pub enum LeaseFrom {
 }
 
 /// An operation of a connection.
+///
+/// Variants with named fields may get more fields, so match them with `..`, and build them with functions such as
+/// [`Op::set`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Op {
@@ -163,6 +166,7 @@ pub enum Op {
     /// Watches the path and everything below it.
     WatchTree,
     /// Creates a node.
+    #[non_exhaustive]
     Create {
         /// Data of the new node.
         data: Bytes,
@@ -170,6 +174,7 @@ pub enum Op {
         options: CreateOptions,
     },
     /// Sets the data of a node.
+    #[non_exhaustive]
     Set {
         /// The new data.
         data: Bytes,
@@ -177,11 +182,13 @@ pub enum Op {
         version: Version,
     },
     /// Deletes a node.
+    #[non_exhaustive]
     Delete {
         /// The data version that the node must have.
         version: Version,
     },
     /// Sets the ACL of a node.
+    #[non_exhaustive]
     SetAcl {
         /// The new ACL.
         acl: Vec<Acl>,
@@ -202,6 +209,7 @@ pub enum Op {
     /// Returns the session that serves the path.
     Session,
     /// Takes a lease on the node.
+    #[non_exhaustive]
     Lease {
         /// The initial proof for the lease.
         from: LeaseFrom,
@@ -212,6 +220,31 @@ pub enum Op {
 }
 
 impl Op {
+    /// Returns an [`Op::Create`].
+    pub fn create(data: Bytes, options: impl Into<CreateOptions>) -> Self {
+        Op::Create { data, options: options.into() }
+    }
+
+    /// Returns an [`Op::Set`].
+    pub fn set(data: Bytes, version: Version) -> Self {
+        Op::Set { data, version }
+    }
+
+    /// Returns an [`Op::Delete`].
+    pub fn delete(version: Version) -> Self {
+        Op::Delete { version }
+    }
+
+    /// Returns an [`Op::SetAcl`].
+    pub fn set_acl(acl: impl Into<Vec<Acl>>, version: Version) -> Self {
+        Op::SetAcl { acl: acl.into(), version }
+    }
+
+    /// Returns an [`Op::Lease`].
+    pub fn lease(from: LeaseFrom, czxid: Option<i64>) -> Self {
+        Op::Lease { from, czxid }
+    }
+
     /// The name of the operation in errors and logs.
     pub fn name(&self) -> &'static str {
         match self {

@@ -183,7 +183,7 @@ const WRITES: [Write; 5] = [
     (
         OpKind::Create,
         |conn, root| {
-            let op = Op::Create { data: "".into(), options: Mode::Persistent.into() };
+            let op = Op::create("".into(), Mode::Persistent);
             call(conn, op, &format!("{root}/new"))
         },
         |conn, root| {
@@ -194,7 +194,7 @@ const WRITES: [Write; 5] = [
     (
         OpKind::Set,
         |conn, root| {
-            let op = Op::Set { data: "x".into(), version: Version::Any };
+            let op = Op::set("x".into(), Version::Any);
             call(conn, op, root)
         },
         |conn, root| {
@@ -205,7 +205,7 @@ const WRITES: [Write; 5] = [
     (
         OpKind::SetAcl,
         |conn, root| {
-            let op = Op::SetAcl { acl: Acl::open(), version: Version::Any };
+            let op = Op::set_acl(Acl::open(), Version::Any);
             call(conn, op, root)
         },
         |conn, root| {
@@ -228,7 +228,7 @@ const WRITES: [Write; 5] = [
     (
         OpKind::Delete,
         |conn, root| {
-            let op = Op::Delete { version: Version::Any };
+            let op = Op::delete(Version::Any);
             call(conn, op, &format!("{root}/old"))
         },
         |conn, root| {

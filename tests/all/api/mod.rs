@@ -1,5 +1,6 @@
 //! The library's API as a whole.
 
 mod ergonomics;
+mod operations;
 mod refusals;
 mod vitess;

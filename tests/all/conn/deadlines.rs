@@ -40,7 +40,7 @@ fn request(op: Op, path: &str) -> Request {
 }
 
 fn create(path: &str) -> Request {
-    request(Op::Create { data: "".into(), options: Mode::Persistent.into() }, path)
+    request(Op::create("".into(), Mode::Persistent), path)
 }
 
 /// The paths in all requests.
@@ -236,7 +236,7 @@ mod real_time {
             (reply.unwrap_err().kind(), start.elapsed())
         };
         let get = || request(Op::Get(LeaveWatch::No), &root);
-        let set = request(Op::Set { data: "x".into(), version: Version::Any }, &root);
+        let set = request(Op::set("x".into(), Version::Any), &root);
         let brief = Duration::from_millis(400);
         let (read, write, waiting, short) = tokio::join!(
             timed(get(), &conn),

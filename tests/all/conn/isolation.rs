@@ -22,8 +22,8 @@ fn call_bad_cell(conn: &dyn Conn, cells: &FaultyCells) -> Vec<Pending<Reply>> {
     let path = |below: &str| ZkPath::new(cells.at("bad", below)).unwrap();
     let mut calls = Vec::new();
     for n in 0..400 {
-        let set = Op::Set { data: "x".into(), version: Version::Any };
-        let create = Op::Create { data: "x".into(), options: Mode::Persistent.into() };
+        let set = Op::set("x".into(), Version::Any);
+        let create = Op::create("x".into(), Mode::Persistent);
         let (op, path) = match n % 5 {
             0 => (Op::Get(LeaveWatch::No), path("/a")),
             1 => (Op::Get(LeaveWatch::Yes), path("")),

@@ -61,7 +61,7 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
     let session = conn.session("/").await.unwrap();
     assert!(session.is_read_only() && session.valid_until().is_past());
     for from in [LeaseFrom::LastWrite, LeaseFrom::Check, LeaseFrom::Nothing] {
-        let lease = Request::new(Op::Lease { from, czxid: None }, ZkPath::new("/a").unwrap());
+        let lease = Request::new(Op::lease(from, None), ZkPath::new("/a").unwrap());
         assert_eq!(conn.call(lease).await.unwrap_err().kind(), ErrorKind::ReadOnly, "{from:?}");
     }
     assert_eq!(conn.sync("/").await.unwrap_err().kind(), ErrorKind::ReadOnly);

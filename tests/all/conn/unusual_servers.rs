@@ -143,7 +143,7 @@ async fn the_library_sends_plain_creates_if_a_member_could_skip_others() {
             .create("/b", "", Mode::Persistent)
             .create("/c", "", Mode::Container);
         for reply in conn.multi(steps).await.unwrap() {
-            let MultiReply::Created { path, stat } = reply else { continue };
+            let MultiReply::Created { path, stat, .. } = reply else { continue };
             let actual = conn.exists(&path).await.unwrap();
             if actual.is_none() || (stat.is_some() && stat != actual) {
                 table.fail((name, path), actual, format!("a node with {stat:?}"));

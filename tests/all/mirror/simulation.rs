@@ -211,7 +211,7 @@ impl World {
     }
 
     fn tamper_with_step(&self, flaw: Flaw, op: &mut MultiOp) {
-        let nothing = MultiOp::Check { path: COPY.parse().unwrap(), version: Version::Any };
+        let nothing = MultiOp::check(COPY.parse().unwrap(), Version::Any);
         let write_alone = |op: MultiOp| {
             if now(self.sites.target.multi(vec![op]).start()).is_ok() {
                 self.check();

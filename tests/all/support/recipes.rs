@@ -204,7 +204,7 @@ impl ForATurn {
         let id = uuid::Uuid::new_v4().simple().to_string();
         let options = CreateOptions::from(Mode::EphemeralSequential).with_id(id.as_str());
         let path = ZkPath::sequence_prefix(format!("{path}/turn-")).unwrap();
-        let mut request = Request::new(Op::Create { data: id.into(), options }, path);
+        let mut request = Request::new(Op::create(id.into(), options), path);
         request.delete_if_abandoned = true;
         let made = conn.call(request);
         ForATurn { conn, made }

@@ -170,7 +170,7 @@ impl Originals {
 async fn check_deletable(conn: &dyn Conn, nodes: Vec<ZkPath>) -> Result<()> {
     for path in nodes {
         // Servers check the permission first. A node cannot be deleted twice, so this never changes anything.
-        let delete = MultiOp::Delete { path: path.clone(), version: Version::Exact(i32::MAX) };
+        let delete = MultiOp::delete(path.clone(), Version::Exact(i32::MAX));
         if rejection(conn, vec![delete; 2]).await?.kind() == ErrorKind::NoAuth {
             let err = Error::new(OPERATION, path, ErrorKind::NoAuth);
             return Err(err.with_detail("a move needs the permission DELETE on its parent"));

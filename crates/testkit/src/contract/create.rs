@@ -78,9 +78,9 @@ fn abandonable(path: ZkPath, is_multi: bool) -> Request {
     let data = Bytes::new();
     let options = CreateOptions::from(Mode::Ephemeral);
     let op = if is_multi {
-        Op::Multi(vec![MultiOp::Create { path: path.clone(), data, options }])
+        Op::Multi(vec![MultiOp::create(path.clone(), data, options)])
     } else {
-        Op::Create { data, options }
+        Op::create(data, options)
     };
     let mut request = Request::new(op, path);
     request.delete_if_abandoned = true;

@@ -149,14 +149,14 @@ pub async fn bad_paths_are_refused_before_sending(b: Bench) {
 pub async fn a_bare_prefix_is_for_sequential_creates_only(b: Bench) {
     b.make("/a", "").await;
     let prefix = ZkPath::sequence_prefix(b.at("/a/")).unwrap();
-    let create = Op::Create { data: Bytes::new(), options: Mode::Persistent.into() };
+    let create = Op::create(Bytes::new(), Mode::Persistent);
     for op in [
         Op::Get(LeaveWatch::No),
         Op::Children(LeaveWatch::Yes),
         Op::Exists(LeaveWatch::Yes),
         Op::WatchTree,
-        Op::Set { data: Bytes::new(), version: Version::Any },
-        Op::Delete { version: Version::Any },
+        Op::set(Bytes::new(), Version::Any),
+        Op::delete(Version::Any),
         create,
     ] {
         let name = op.name();
@@ -170,12 +170,12 @@ pub async fn a_bare_prefix_is_for_sequential_creates_only(b: Bench) {
 pub async fn a_call_past_its_deadline_is_not_sent(b: Bench) {
     b.make("/a", "old").await;
     let path = b.path("/a");
-    let set = Op::Set { data: "new".into(), version: Version::Any };
-    let create = Op::Create { data: Bytes::new(), options: Mode::Persistent.into() };
+    let set = Op::set("new".into(), Version::Any);
+    let create = Op::create(Bytes::new(), Mode::Persistent);
     for (op, path) in [
         (set, path.clone()),
         (create, b.path("/b")),
-        (Op::Delete { version: Version::Any }, path.clone()),
+        (Op::delete(Version::Any), path.clone()),
         (Op::Get(LeaveWatch::No), path.clone()),
     ] {
         let request = Request::new(op, path).with_timeout(Duration::ZERO);

@@ -47,11 +47,11 @@ fn requested_by(op: &Op) -> Option<Requested> {
         Op::Get(_) => Requested::Get,
         Op::Exists(_) => Requested::Exists,
         Op::Sync => Requested::Sync,
-        Op::Create { data, options } if options.mode == Mode::Persistent => {
+        Op::Create { data, options, .. } if options.mode == Mode::Persistent => {
             Requested::Create { data: data.clone() }
         }
-        Op::Set { data, version } => Requested::Set { data: data.clone(), version: *version },
-        Op::Delete { version } => Requested::Delete { version: *version },
+        Op::Set { data, version, .. } => Requested::Set { data: data.clone(), version: *version },
+        Op::Delete { version, .. } => Requested::Delete { version: *version },
         Op::Create { .. } => Requested::Other(op.name()),
         Op::Multi(ops) if ops.iter().any(|op| !matches!(op, MultiOp::Check { .. })) => {
             Requested::Other(op.name())

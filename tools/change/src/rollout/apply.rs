@@ -626,7 +626,7 @@ impl CellWriter<'_> {
         let mut writes = Vec::new();
         for (index, edit, stat) in published {
             let Edit::SetAcl { before, .. } = edit else { continue };
-            let op = Op::SetAcl { acl: before.acl.clone(), version: Version::Exact(stat.aversion) };
+            let op = Op::set_acl(before.acl.clone(), Version::Exact(stat.aversion));
             let write = self.progress.pin.send(self.conn, Request::new(op, before.path.clone()));
             writes.push((index, edit, write));
         }

@@ -123,6 +123,8 @@ impl Edit {
             Edit::RaiseCounter { .. } => EditKind::RaiseCounter,
             Edit::RaiseVersion(_) => EditKind::RaiseVersion,
             Edit::Blind(MultiOp::Check { .. }) => EditKind::Check,
+            // An operation that a later library adds must count as a write.
+            Edit::Blind(_) => EditKind::Set,
         }
     }
 
@@ -146,7 +148,7 @@ impl Edit {
     /// Returns the edit that creates `path`.
     pub fn create(path: ZkPath, data: Bytes, options: CreateOptions) -> Edit {
         if options.mode.is_sequential() {
-            return Edit::Blind(MultiOp::Create { path, data, options });
+            return Edit::Blind(MultiOp::create(path, data, options));
         }
         let mode = Some(options.mode).filter(|mode| *mode != Mode::Persistent);
         Edit::Create(Entry::new(path, data, Stat::default()).with_acl(options.acl).with_mode(mode))

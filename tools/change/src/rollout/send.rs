@@ -108,13 +108,9 @@ pub(super) fn next_run(mut edits: &[&Edit], limit: usize) -> Vec<usize> {
 fn operation(edit: &Edit) -> Option<MultiOp> {
     let path = edit.path().clone();
     match edit {
-        Edit::Create(node) => {
-            Some(MultiOp::Create { path, data: node.data.clone(), options: create_options(node) })
-        }
+        Edit::Create(node) => Some(MultiOp::create(path, node.data.clone(), create_options(node))),
         Edit::Set { before, data } => Some(set(&path, data.clone(), before.stat.version)),
-        Edit::Delete(node) => {
-            Some(MultiOp::Delete { path, version: Version::Exact(node.stat.version) })
-        }
+        Edit::Delete(node) => Some(MultiOp::delete(path, Version::Exact(node.stat.version))),
         Edit::Blind(op) => Some(op.clone()),
         _ => None,
     }
@@ -126,7 +122,7 @@ pub(crate) fn operations(edit: &Edit) -> impl Iterator<Item = MultiOp> {
 }
 
 fn set(path: &ZkPath, data: Bytes, version: i32) -> MultiOp {
-    MultiOp::Set { path: path.clone(), data, version: Version::Exact(version) }
+    MultiOp::set(path.clone(), data, Version::Exact(version))
 }
 
 fn create_options(node: &Entry) -> CreateOptions {
@@ -227,7 +223,7 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
     let sent = match (edit, operation(edit)) {
         (_, Some(op)) => pin.send_one(conn, op),
         (Edit::SetAcl { before, acl }, _) => {
-            let op = Op::SetAcl { acl: acl.clone(), version: Version::Exact(before.stat.aversion) };
+            let op = Op::set_acl(acl.clone(), Version::Exact(before.stat.aversion));
             pin.send(conn, Request::new(op, before.path.clone()))
         }
         (Edit::DeleteAll { path, .. }, _) => {
@@ -259,14 +255,14 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> S
     // An earlier attempt may have stopped after the first of the two writes.
     if !if_exists(read_with_acl(conn, &path).await)?.is_some_and(is_own) {
         let options = create_options(node);
-        let create = MultiOp::Create { path: path.clone(), data: Bytes::new(), options };
+        let create = MultiOp::create(path.clone(), Bytes::new(), options);
         pin.send_one(conn, create).await?;
     }
     match pin.send_one(conn, set(&path, node.data.clone(), 0)).await {
         Ok(_) => Ok(Written::Done),
         Err(err) if err.kind() == ErrorKind::TooLarge => {
             // The data does not fit into a `set` either, so the empty node must not stay.
-            let delete = MultiOp::Delete { path, version: Version::Exact(0) };
+            let delete = MultiOp::delete(path, Version::Exact(0));
             pin.send_one(conn, delete).await.map_err(Error::after_write).and(Err(err))
         }
         Err(err) => Err(err.after_write()),

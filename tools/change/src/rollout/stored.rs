@@ -18,16 +18,45 @@ use super::{Edit, OPERATION};
 #[serde(rename_all = "snake_case")]
 pub(super) enum StoredEdit {
     Create(StoredNode),
-    Set { before: StoredNode, data: StoredData },
-    SetAcl { before: StoredNode, acl: StoredAcl },
+    Set {
+        before: StoredNode,
+        data: StoredData,
+    },
+    SetAcl {
+        before: StoredNode,
+        acl: StoredAcl,
+    },
     Delete(StoredNode),
-    RaiseCounter { path: String, to: u32, by: u32 },
+    RaiseCounter {
+        path: String,
+        to: u32,
+        by: u32,
+    },
     RaiseVersion(StoredNode),
-    BlindCreate { node: StoredNode, is_sequential: bool },
-    BlindSet { path: String, data: StoredData, version: Option<i32> },
-    BlindDelete { path: String, version: Option<i32> },
-    Check { path: String, version: Option<i32> },
-    DeleteAll { path: String, nodes: usize },
+    BlindCreate {
+        node: StoredNode,
+        is_sequential: bool,
+    },
+    BlindSet {
+        path: String,
+        data: StoredData,
+        version: Option<i32>,
+    },
+    BlindDelete {
+        path: String,
+        version: Option<i32>,
+    },
+    Check {
+        path: String,
+        version: Option<i32>,
+    },
+    DeleteAll {
+        path: String,
+        nodes: usize,
+    },
+    /// An operation that a later library adds. Serializing it fails, so that no plan is stored without it.
+    #[serde(skip)]
+    Unknown,
 }
 
 /// Base64, or `None` for null data.
@@ -121,22 +150,23 @@ fn load_version(version: Option<i32>) -> Version {
 
 fn store_op(op: MultiOp) -> StoredEdit {
     match op {
-        MultiOp::Create { path, data, options } => {
+        MultiOp::Create { path, data, options, .. } => {
             let node = Entry::new(path, data, Stat::default());
             let node = store_node(node.with_acl(options.acl).with_mode(Some(options.mode)));
             StoredEdit::BlindCreate { node, is_sequential: options.mode.is_sequential() }
         }
-        MultiOp::Set { path, data, version } => StoredEdit::BlindSet {
+        MultiOp::Set { path, data, version, .. } => StoredEdit::BlindSet {
             path: path.to_string(),
             data: store_data(data),
             version: store_version(version),
         },
-        MultiOp::Delete { path, version } => {
+        MultiOp::Delete { path, version, .. } => {
             StoredEdit::BlindDelete { path: path.to_string(), version: store_version(version) }
         }
-        MultiOp::Check { path, version } => {
+        MultiOp::Check { path, version, .. } => {
             StoredEdit::Check { path: path.to_string(), version: store_version(version) }
         }
+        _ => StoredEdit::Unknown,
     }
 }
 
@@ -147,7 +177,7 @@ fn load_create(node: StoredNode, is_sequential: bool) -> Result<MultiOp> {
         _ if is_sequential => Mode::PersistentSequential,
         mode => mode.unwrap_or_default(),
     };
-    Ok(MultiOp::Create { path, data, options: CreateOptions::from(mode).with_acl(acl) })
+    Ok(MultiOp::create(path, data, CreateOptions::from(mode).with_acl(acl)))
 }
 
 impl From<Edit> for StoredEdit {
@@ -191,22 +221,21 @@ impl TryFrom<StoredEdit> for Edit {
             StoredEdit::BlindCreate { node, is_sequential } => {
                 Self::Blind(load_create(node, is_sequential)?)
             }
-            StoredEdit::BlindSet { path, data, version } => Self::Blind(MultiOp::Set {
-                path: ZkPath::new(path)?,
-                data: load_data(data)?,
-                version: load_version(version),
-            }),
-            StoredEdit::BlindDelete { path, version } => Self::Blind(MultiOp::Delete {
-                path: ZkPath::new(path)?,
-                version: load_version(version),
-            }),
-            StoredEdit::Check { path, version } => Self::Blind(MultiOp::Check {
-                path: ZkPath::new(path)?,
-                version: load_version(version),
-            }),
+            StoredEdit::BlindSet { path, data, version } => Self::Blind(MultiOp::set(
+                ZkPath::new(path)?,
+                load_data(data)?,
+                load_version(version),
+            )),
+            StoredEdit::BlindDelete { path, version } => {
+                Self::Blind(MultiOp::delete(ZkPath::new(path)?, load_version(version)))
+            }
+            StoredEdit::Check { path, version } => {
+                Self::Blind(MultiOp::check(ZkPath::new(path)?, load_version(version)))
+            }
             StoredEdit::DeleteAll { path, nodes } => {
                 Self::DeleteAll { path: ZkPath::new(path)?, nodes }
             }
+            StoredEdit::Unknown => return Err(ErrorKind::Unsupported.into()),
         })
     }
 }

@@ -234,7 +234,7 @@ async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     // apart. Writing the same ACL again changes `aversion` alone, and fires no watch.
     let rewrite = || async move {
         let (acl, stat) = target.conn.acl(target.path).await?;
-        let op = Op::SetAcl { acl, version: Version::Exact(stat.aversion) };
+        let op = Op::set_acl(acl, Version::Exact(stat.aversion));
         match target.conn.call(Request::new(op, target.path.clone()).reorderable()).await? {
             Reply::Stat(stat) => Ok(stat),
             _ => Err(Error::unexpected_reply(OPERATION, target.path)),

@@ -134,7 +134,7 @@ impl<'a> Prober<'a> {
         }
         // The node is billions of writes away from this version. It is even, because -1 matches any version.
         let version = Version::Exact((version ^ i32::MIN) & !1);
-        let set = MultiOp::Set { path: node.path.clone(), data: node.data.clone(), version };
+        let set = MultiOp::set(node.path.clone(), node.data.clone(), version);
         let rejection = rejection(self.conn, vec![set]).await?;
         Ok(Some(rejection).filter(|err| err.kind() == ErrorKind::TooLarge))
     }
@@ -152,5 +152,5 @@ pub(crate) async fn rejection(conn: &dyn Conn, ops: Vec<MultiOp>) -> Result<Erro
 /// Returns a create that fails, because it is two levels below the `missing` node.
 fn orphan(missing: &ZkPath, options: CreateOptions) -> MultiOp {
     let path = missing.child(COUNTER_STEP).child(COUNTER_STEP);
-    MultiOp::Create { path, data: Default::default(), options }
+    MultiOp::create(path, Default::default(), options)
 }

@@ -160,11 +160,7 @@ impl PutRules {
     }
 
     fn blind(self, put: &Put) -> Edit {
-        Edit::Blind(MultiOp::Set {
-            path: put.path.clone(),
-            data: put.data.clone(),
-            version: self.version,
-        })
+        Edit::Blind(MultiOp::set(put.path.clone(), put.data.clone(), self.version))
     }
 }
 

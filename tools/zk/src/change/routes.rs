@@ -7,7 +7,9 @@ use std::sync::Arc;
 use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::Rebase;
-use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Pending, ScopedConn, Version, ZkPath};
+use zkcells::{
+    CellName, Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Version, ZkPath,
+};
 
 use super::targets::cell_of;
 use crate::context::Context;
@@ -67,7 +69,7 @@ impl Route {
             request.session = session;
             conn.call(request)
         };
-        let create = || Op::Create { data: Default::default(), options: Default::default() };
+        let create = || Op::create(Default::default(), Mode::Persistent);
         let creates: Vec<_> = to_create.map(|path| send(create(), path.clone())).collect();
         let to_delete = if has("delete") { directories } else { Vec::new() };
         let reply = self.rebase.call(request, |request| self.conn.call(request));
@@ -76,10 +78,7 @@ impl Route {
             join_all(creates).await;
             let reply = reply.await?;
             // A directory that has other quotas stays.
-            join_all(
-                to_delete.into_iter().map(|path| send(Op::Delete { version: Version::Any }, path)),
-            )
-            .await;
+            join_all(to_delete.into_iter().map(|path| send(Op::delete(Version::Any), path))).await;
             Ok(reply)
         })
     }

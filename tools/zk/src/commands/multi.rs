@@ -141,17 +141,17 @@ async fn plan_op(
     json: JsonArgs,
 ) -> Result<Edit, Error> {
     let (edit, version) = match op {
-        MultiOp::Create { path, data, options } if is_only_write => {
+        MultiOp::Create { path, data, options, .. } if is_only_write => {
             return Ok(Edit::create(path.clone(), data.clone(), options.clone()));
         }
-        MultiOp::Set { path, data, version } => {
+        MultiOp::Set { path, data, version, .. } => {
             // Even a set that ends up blind reads its node, for the JSON check.
             let before = read_with_acl(conn, path).await;
             let edit = before.map(|before| Edit::Set { before, data: data.clone() });
             json.check(edit.as_ref().map(std::slice::from_ref).unwrap_or_default())?;
             (edit, *version)
         }
-        MultiOp::Delete { path, version } if is_only_write => {
+        MultiOp::Delete { path, version, .. } if is_only_write => {
             (read_with_acl(conn, path).await.map(Edit::Delete), *version)
         }
         _ => return Ok(Edit::Blind(op.clone())),
@@ -228,13 +228,13 @@ async fn operation(line: ScriptLine, max_bytes: usize) -> Result<MultiOp, Stop> 
         ScriptLine::Create(node) => {
             let path = node.path()?;
             let options = node.options()?;
-            MultiOp::Create { path, options, data: node.data.read(max_bytes).await? }
+            MultiOp::create(path, node.data.read(max_bytes).await?, options)
         }
         ScriptLine::Set { node, data } => {
             let data = data.read(max_bytes).await?;
-            MultiOp::Set { path: path(&node)?, version: version(&node), data }
+            MultiOp::set(path(&node)?, data, version(&node))
         }
-        ScriptLine::Rm(node) => MultiOp::Delete { path: path(&node)?, version: version(&node) },
-        ScriptLine::Check(node) => MultiOp::Check { path: path(&node)?, version: version(&node) },
+        ScriptLine::Rm(node) => MultiOp::delete(path(&node)?, version(&node)),
+        ScriptLine::Check(node) => MultiOp::check(path(&node)?, version(&node)),
     })
 }

@@ -126,7 +126,7 @@ impl Removal<'_> {
 
     /// Fails if the node has children that are not deleted with it.
     async fn plan_node(&self, path: &ZkPath) -> Result<Edit, Error> {
-        let blind = Edit::Blind(MultiOp::Delete { path: path.clone(), version: Version::Any });
+        let blind = Edit::Blind(MultiOp::delete(path.clone(), Version::Any));
         let node = match read_with_acl(self.conn, path).await {
             // An unreadable node may still be deleted, because its parent's ACL decides that.
             Err(err) if err.kind() == ErrorKind::NoAuth => return Ok(blind),
