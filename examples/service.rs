@@ -47,7 +47,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // The node exists while this process runs. If an earlier process left one, this waits until it is deleted.
     let node = PidNode::new(conn.clone(), format!("/zk/local/service/instances/{name}"))
-        .with_contents(name.clone())
+        .with_contents(&name)
         .with_policy(PidPolicy::Wait);
     let node = tokio::select! {
         node = node.hold() => node?,

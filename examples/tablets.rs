@@ -20,7 +20,7 @@ fn cells() -> Result<Cells> {
 
 async fn register(conn: impl Conn, name: &str, address: &str) -> Result<PidGuard> {
     let path = format!("/zk/local/vt/tablets/{name}");
-    PidNode::new(conn, path).with_contents(address.to_owned()).hold().await
+    PidNode::new(conn, path).with_contents(address).hold().await
 }
 
 async fn follow(conn: impl Conn) -> Result<()> {

@@ -35,6 +35,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, Error, ErrorKind, Failed, Mode, Partial, Read, ReadReply, Result, Stat, ZkPath, if_exists,
+    null,
 };
 use crate::recipes::common::{
     ContenderName, Latest, Released, Wait, directory, json, retry_after_expiry,
@@ -244,8 +245,8 @@ impl Group {
     /// # Cancel safety
     ///
     /// Dropping the future deletes the node in the background.
-    pub fn join<'a>(&self, id: &str, data: impl Into<Bytes>) -> Wait<'a, Membership> {
-        let (path, contents) = match self.node_of(id, data.into()) {
+    pub fn join<'a>(&self, id: &str, data: impl AsRef<[u8]>) -> Wait<'a, Membership> {
+        let (path, contents) = match self.node_of(id, null::copy(data.as_ref())) {
             Ok((path, contents)) => (Ok(path), contents),
             Err(err) => (Err(err), Bytes::new()),
         };
@@ -432,8 +433,8 @@ impl Membership {
     /// # Cancel safety
     ///
     /// If the future is dropped, the member has the old data or the new data.
-    pub fn set_data(&self, data: impl Into<Bytes>) -> Wait<'_, ()> {
-        let data: Bytes = data.into();
+    pub fn set_data(&self, data: impl AsRef<[u8]>) -> Wait<'_, ()> {
+        let data = null::copy(data.as_ref());
         let path = match self.layout {
             Layout::Curator if data.len() > MAX_DATA_BYTES => {
                 let why = format!("a member has at most {MAX_DATA_BYTES} bytes of data");

@@ -31,7 +31,9 @@ use tokio::task::unconstrained;
 use self::task::{PidTask, Write};
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
-use crate::model::{Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Updates, ZkPath};
+use crate::model::{
+    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Updates, ZkPath, null,
+};
 use crate::recipes::common::{
     Grant, Json, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
@@ -156,8 +158,8 @@ impl PidNode {
     /// guard waits for its deletion. So include what distinguishes processes that run at the same time, such
     /// as host and port.
     #[must_use]
-    pub fn with_contents(mut self, contents: impl Into<Bytes>) -> Self {
-        self.contents = contents.into();
+    pub fn with_contents(mut self, contents: impl AsRef<[u8]>) -> Self {
+        self.contents = null::copy(contents.as_ref());
         self
     }
 
@@ -370,7 +372,7 @@ mod tests {
 
     const PATH: &str = "/app/pid";
 
-    fn node(ensemble: &MemoryEnsemble, contents: &'static str) -> (Arc<MemoryConn>, PidNode) {
+    fn node(ensemble: &MemoryEnsemble, contents: &str) -> (Arc<MemoryConn>, PidNode) {
         let conn = Arc::new(ensemble.connect());
         let node = PidNode::new(conn.clone(), PATH).with_contents(contents);
         (conn, node.with_jitter(Duration::ZERO))

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use zkcells::prelude::*;
-use zkcells::recipes::{Election, Group, Lock, TypedNode};
+use zkcells::recipes::{Election, Group, Lock, PidNode, TypedNode};
 
 const LONG: Duration = Duration::from_secs(3600);
 
@@ -38,6 +38,21 @@ async fn retry_change_is_a_method_that_takes_any_error_and_can_be_spawned() {
         .await
     });
     assert_eq!(changed.await.unwrap().unwrap().into_node().unwrap().data, "[80,443]");
+}
+
+#[tokio::test]
+async fn recipes_take_borrowed_data() {
+    let conn = cells();
+    let address = String::from("web-7:80");
+    let pid = PidNode::new(conn.clone(), "/zk/nyc/pid").with_contents(&address);
+    let _pid = pid.hold().await.unwrap();
+    assert_eq!(conn.get("/zk/nyc/pid").await.unwrap().data, address);
+
+    let group = Group::new(conn.clone(), "/zk/nyc/web");
+    let member = group.join("web-7", address.as_str()).await.unwrap();
+    assert_eq!(conn.get(member.path()).await.unwrap().data, address);
+    member.set_data(&address.as_bytes()[..5]).await.unwrap();
+    assert_eq!(conn.get(member.path()).await.unwrap().data, "web-7");
 }
 
 #[tokio::test]
