@@ -77,7 +77,7 @@
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
 //! | your own connections | [`Conn`], [`conn::plumbing`] |
 //! | logs and metrics | [`telemetry`] |
-//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`]; the crates `zkcells-server` (a test server) and `zkcells-testkit` |
+//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`]; the crate `zkcells-server` (a test server) |
 //!
 //! SemVer covers only this crate, and not the crates `zkcells-*`.
 //!

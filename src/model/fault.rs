@@ -1,7 +1,6 @@
 //! Types for fault injection in tests: `OpKind` and `Target` select requests, `FaultCounts` counts hits.
 //!
-//! A [`MemoryConn`](crate::MemoryConn) and the proxy in `zkcells-testkit` share these types, so a test reads the same
-//! with an in-memory ensemble and with real servers.
+//! Pass them to methods of [`MemoryConn`](crate::MemoryConn), such as [`swallow_reply`](crate::MemoryConn::swallow_reply).
 
 /// A kind of request that a fault can affect.
 ///
