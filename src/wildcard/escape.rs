@@ -61,6 +61,17 @@ mod tests {
     }
 
     #[test]
+    fn an_escaped_range_is_a_name() {
+        for text in ["/{1..3}", "/web-{a..c}", "/{01..10..2}/{a,b}", r"/\{1..3}"] {
+            let path = ZkPath::new(text).unwrap();
+            let escaped = escape(&path);
+            for pattern in [without_backslashes(&escaped), escaped] {
+                assert_eq!(Pattern::new(pattern).unwrap().literal_path(), Some(path.clone()));
+            }
+        }
+    }
+
+    #[test]
     fn a_control_character_becomes_a_name_that_is_rejected() {
         let text = escape("/zk/nyc/a\nb");
         assert_eq!(text, "/zk/nyc/a\u{fffd}b");

@@ -14,6 +14,9 @@
 //! Wildcards do not match a `/`. `**` and `[!a]` are errors. [`resolve`] returns the matching nodes. In `/zk/*/app`,
 //! the star stands for all known cells. [`escape`] returns the pattern that matches only a given path.
 //!
+//! A range such as `{1..3}` is an error, too: write `{1,2,3}`, or `\{1..3}` for a name with these characters. In braces
+//! with a comma, dots are ordinary characters, as in a shell.
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells::{MemoryConn, Mode, tree, wildcard};

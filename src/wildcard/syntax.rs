@@ -77,10 +77,16 @@ pub(super) fn parse(component: &str, earlier: usize) -> Result<Parsed, String> {
 fn braces(rest: &mut Peekable<Chars<'_>>) -> Result<Vec<Alternative>, String> {
     let mut done = Vec::new();
     let mut last = Alternative::empty();
+    let mut has_two_dots = false;
     while let Some(c) = rest.next() {
+        has_two_dots |= c == '.' && rest.peek() == Some(&'.');
         match c {
             '}' if done.is_empty() && last.glob.is_empty() => {
                 return Err("there is nothing between { and }".into());
+            }
+            // A shell expands `{1..3}`. As a name, it would silently match nothing.
+            '}' if done.is_empty() && has_two_dots => {
+                return Err("ranges in braces are not supported; list the values, as in {1,2,3}, or write \\{ for the character".into());
             }
             '}' => {
                 done.push(last);
@@ -165,6 +171,10 @@ fn escaped(rest: &mut Peekable<Chars<'_>>) -> Result<char, String> {
 mod tests {
     use super::*;
 
+    fn names(text: &str) -> Vec<String> {
+        parse(text, 1).unwrap().alternatives.into_iter().map(|one| one.name.unwrap()).collect()
+    }
+
     #[test]
     fn errors_explain_what_is_malformed() {
         for (text, why) in [
@@ -197,10 +207,26 @@ mod tests {
     }
 
     #[test]
+    fn a_range_in_braces_is_refused() {
+        for text in ["{1..3}", "{a..c}", "{01..10..2}", "{-1..1}", "web-{1..3}*", "{a,b}{1..3}"] {
+            let err = parse(text, 1).unwrap_err();
+            assert!(err.contains("list the values"), "{text}: {err}");
+        }
+    }
+
+    #[test]
+    fn dots_are_ordinary_characters_outside_of_a_range() {
+        assert_eq!(names("1..3"), ["1..3"]);
+        assert_eq!(names("{a..b,c}"), ["a..b", "c"]);
+        assert_eq!(names("{c,a..b}"), ["c", "a..b"]);
+        assert_eq!(names("{1.2.3}"), ["1.2.3"]);
+        assert_eq!(names("{1\\..3}"), ["1..3"]);
+        assert_eq!(names("\\{1..3}"), ["{1..3}"]);
+        assert_eq!(names("[{]1..3}"), ["{1..3}"]);
+    }
+
+    #[test]
     fn braces_multiply_up_to_a_limit() {
-        let names = |text: &str| -> Vec<String> {
-            parse(text, 1).unwrap().alternatives.into_iter().map(|one| one.name.unwrap()).collect()
-        };
         assert_eq!(names("x{a,b}{1,2}"), ["xa1", "xa2", "xb1", "xb2"]);
         assert_eq!(names("x{,a}"), ["x", "xa"]);
         assert_eq!(names("a,b}"), ["a,b}"]);
