@@ -19,19 +19,17 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::internal::if_exists;
 use zkcells::internal::tree::{Entry, TreePin, is_shared, read_entries};
-use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Read, Result, Stat, Version, ZkPath,
-};
+use zkcells::{Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, Stat, Version, ZkPath};
 
+use super::acls::{MAX_CONCURRENT_ACLS, add_acls, read_acl};
 use super::progress::{
     CellProgress, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,
 };
-use super::send::{MAX_CONCURRENT_ACLS, MAX_PIPELINED, Written, is_cell, next_run, send_run};
+use super::send::{MAX_PIPELINED, Written, is_cell, next_run, send_run};
 use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, RolloutEvent, Supervisor};
 
 /// How often a cell is read and written again after lost replies.
@@ -98,32 +96,6 @@ pub(super) async fn read_with(
         }
     }
     Ok(all)
-}
-
-/// Returns the node `path` with its stat and its ACL, but without its data.
-pub(super) async fn read_acl(conn: &dyn Conn, path: ZkPath) -> Result<Entry> {
-    let (acl, stat) = conn.acl(&path).await?;
-    Ok(Entry::new(path, Bytes::new(), stat).with_acl(acl))
-}
-
-/// Reads the ACLs of `nodes`, and returns them with their stats.
-pub(super) async fn read_acls(conn: &dyn Conn, nodes: &[&mut Entry]) -> Vec<Result<Entry>> {
-    let reads: Vec<_> = nodes.iter().map(|node| read_acl(conn, node.path.clone())).collect();
-    stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await
-}
-
-/// Gives `nodes` their ACLs, as far as this client may read them. Fails if the cell is unavailable.
-pub(super) async fn add_acls(conn: &dyn Conn, nodes: Vec<&mut Entry>) -> Result<()> {
-    let found = read_acls(conn, &nodes).await;
-    for (node, found) in nodes.into_iter().zip(found) {
-        node.acl = or_empty(found.map(|found| found.acl))?;
-    }
-    Ok(())
-}
-
-/// Returns an empty value if the servers have refused `read`. Fails only if the cell is unavailable.
-pub(super) fn or_empty<T: Default>(read: Result<T>) -> Result<T> {
-    read.or_else(|err| if err.is_unavailable() { Err(err) } else { Ok(T::default()) })
 }
 
 /// What a comparison knows from earlier edits.

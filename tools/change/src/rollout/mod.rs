@@ -48,6 +48,7 @@
 //! request. Nothing is atomic across cells. Up to 16 transactions are sent without waiting for a reply, but a delete
 //! always waits for the creates and sets before it.
 
+mod acls;
 mod apply;
 mod edits;
 #[cfg(test)]
@@ -69,6 +70,7 @@ use futures::future::{self, BoxFuture, FutureExt as _};
 use zkcells::internal::tree::TreePin;
 use zkcells::{Acl, Conn, Error, ErrorKind, Result};
 
+pub use self::acls::read_with_acl;
 use self::apply::Part;
 pub use self::edits::{Edits, Page};
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
@@ -78,7 +80,6 @@ pub(crate) use self::plan::{
 pub(crate) use self::planning::{Removal, add_acls_to_deletes};
 pub use self::planning::{
     add_acls_to_sets, missing_ancestors, plan_create, plan_removal, plan_removal_of_at_most,
-    read_with_acl,
 };
 use self::progress::CellProgress;
 pub(crate) use self::progress::is_placeholder;

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use zkcells::internal::tree::{self, BatchReader, Entry, ScanOptions, Window};
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Read, ReadReply, Result, ZkPath};
 
-use super::apply::read_acls;
+use super::acls::read_acls;
 use super::{Edit, EditKind, Edits, OPERATION, Plan};
 
 /// Returns the edits that create the missing ancestors of `path`, and then `path` itself.
@@ -68,21 +68,6 @@ pub async fn missing_ancestors(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<Zk
         missing.extend(absent.map(|(path, _)| path));
     }
     missing
-}
-
-/// Returns the node `path` with its ACL, as [`Edit::Delete`] needs it.
-///
-/// # Errors
-///
-/// The errors of reads.
-///
-/// # Cancel safety
-///
-/// It only reads.
-pub async fn read_with_acl(conn: &dyn Conn, path: &ZkPath) -> Result<Entry> {
-    let options = ScanOptions::default().with_max_depth(0).including_acls();
-    let entry = tree::scan(conn, path, options).next().await;
-    entry.unwrap_or_else(|| Err(Error::unexpected_reply(OPERATION, path)))
 }
 
 /// Returns the deletes for all nodes of the subtree `path`, with their data and ACLs.

@@ -20,7 +20,8 @@ use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath,
 };
 
-use super::apply::{self, MAX_ROUNDS, Part, add_acls, or_empty, read_with};
+use super::acls::{add_acls, or_empty};
+use super::apply::{self, MAX_ROUNDS, Part, read_with};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,

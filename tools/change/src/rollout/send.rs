@@ -18,13 +18,12 @@ use zkcells::{
     Result, Stat, Version, ZkPath,
 };
 
+use super::acls::{MAX_CONCURRENT_ACLS, read_with_acl};
 use super::progress::{is_half_created, is_stored_acl};
-use super::{Edit, EditKind, OPERATION, read_with_acl};
+use super::{Edit, EditKind, OPERATION};
 
 /// How many transactions of one cell are sent without waiting for a reply.
 pub(super) const MAX_PIPELINED: usize = 16;
-/// How many ACLs are read or written at the same time. ZooKeeper cannot batch these requests.
-pub(super) const MAX_CONCURRENT_ACLS: usize = 1000;
 /// How many subtrees are deleted at the same time.
 const MAX_CONCURRENT_TREES: usize = 4;
 /// How many counters and versions are raised together.

@@ -57,7 +57,7 @@ async fn plan(conn: &dyn Conn) -> Plan {
     for cell in CELLS {
         plan.extend(plan_put(conn, &path(cell, "config"), "new").await);
         plan.extend(plan_put(conn, &path(cell, "added/leaf"), "x").await);
-        let mut before = apply::read_acl(conn, path(cell, "config")).await.unwrap();
+        let mut before = acls::read_acl(conn, path(cell, "config")).await.unwrap();
         before.data = "new".into();
         plan.extend([Edit::SetAcl { before, acl: vec![Acl::world(zkcells::vitess::PERM_FILE)] }]);
         plan.append(plan_removal(conn, &path(cell, "jobs")).await.unwrap());
@@ -414,7 +414,7 @@ async fn old_data_does_not_return_without_its_old_acl() {
     let secret = path("a", "jobs/kept");
     let mut edits = plan_put(&conn, &secret, "public").await;
     edits.push(Edit::SetAcl {
-        before: apply::read_acl(&conn, secret.clone()).await.unwrap(),
+        before: acls::read_acl(&conn, secret.clone()).await.unwrap(),
         acl: Acl::open(),
     });
     let mut rollout = applied(&conn, edits).await;
@@ -619,7 +619,7 @@ async fn old_data_does_not_return_under_the_acl_of_another_client() {
     for has_two_steps in [false, true] {
         let conn = fleet().await;
         let node = path("a", "config");
-        let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+        let before = acls::read_acl(&conn, node.clone()).await.unwrap();
         let acl = Edit::SetAcl { before, acl: numbered_acl(1) };
         let data = set(&conn, &node, "public").await;
         let later = later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
@@ -638,7 +638,7 @@ async fn an_old_acl_does_not_reveal_a_field_that_a_colleague_has_added() {
     let conn = stranger.ensemble().connect_with(ann);
     let node = path("a", "config");
     conn.set(&node, "a=1\nb=1", Version::Any).await.unwrap();
-    let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+    let before = acls::read_acl(&conn, node.clone()).await.unwrap();
     let protect = Edit::SetAcl { before, acl: vec![Acl::digest(Perms::ALL, "ann", "word")] };
     let mut rollout = run(&conn, [protect, set(&conn, &node, "a=2\nb=1").await]).await;
     conn.set(&node, "a=2\nb=1\npassword=x", Version::Any).await.unwrap();
@@ -710,7 +710,7 @@ async fn data_is_restored_only_under_the_acl_under_which_it_was_replaced() {
         let node = path("a", "config");
         let mut edits = vec![set(&conn, &node, "public").await];
         if sets_acl_first {
-            let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+            let before = acls::read_acl(&conn, node.clone()).await.unwrap();
             edits.insert(0, Edit::SetAcl { before, acl: numbered_acl(1) });
         }
         let mut rollout = run(&conn, edits).await;
@@ -727,7 +727,7 @@ async fn data_is_restored_only_under_the_acl_under_which_it_was_replaced() {
 async fn an_unconfirmed_acl_edit_does_not_stand_for_the_acl_of_another_tree() {
     let conn = fleet().await;
     let node = path("a", "config");
-    let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+    let before = acls::read_acl(&conn, node.clone()).await.unwrap();
     let temporary = Edit::SetAcl { before, acl: numbered_acl(1) };
     let last = later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
     let mut rollout = run(&conn, vec![temporary, set(&conn, &node, "public").await, last]).await;
@@ -758,7 +758,7 @@ async fn a_rollback_of_two_acls_that_is_killed_at_any_write_is_finished_by_the_n
         let conn = fleet().await;
         let expected = state(&conn, "a").await;
         let node = path("a", "config");
-        let before = apply::read_acl(&conn, node.clone()).await.unwrap();
+        let before = acls::read_acl(&conn, node.clone()).await.unwrap();
         let first = Edit::SetAcl { before, acl: numbered_acl(1) };
         let later = later_acl(node.clone(), numbered_acl(1), 1, numbered_acl(2));
         let mut rollout = run(&conn, [first, set(&conn, &node, "new").await, later]).await;
