@@ -16,6 +16,14 @@ pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, WatchKind, wall_clock
 pub use crate::runtime::backoff::Backoff;
 pub use crate::wildcard::resolve::{Resolved, expand};
 
+// The recipes' own rules about node names. `zk who` and the health checks apply them to every node of a scan, for which
+// `recipes::inspect` would need requests of its own.
+pub use crate::recipes::common::mixed_names_warning;
+pub use crate::recipes::node_kind::NodeKind;
+
+// The recipes write this text into their errors, and `zk` chooses its exit code by it.
+pub use crate::recipes::common::NO_RESPONSE;
+
 /// The rules for service names, for the DNS server.
 pub mod naming {
     pub use crate::naming::entry::is_label;
@@ -25,17 +33,6 @@ pub mod naming {
 /// Conversions of null data, for servers and files.
 pub mod null {
     pub use crate::model::null::{is_same, to_option};
-}
-
-/// Reads the nodes of recipes from outside, for `zk who` and the health checks.
-pub mod recipes {
-    pub use crate::recipes::barrier_state::BarrierState;
-    pub use crate::recipes::common::{NO_RESPONSE, PartyInfo, contenders, mixed_names_warning};
-    pub use crate::recipes::cyclic_barrier::CyclicSnapshot;
-    pub use crate::recipes::double_barrier::DoubleSnapshot;
-    pub use crate::recipes::node_kind::NodeKind;
-    pub use crate::recipes::semaphore_state::{PermitContender, SemaphoreState};
-    pub use crate::recipes::shard_lock::shard_contenders;
 }
 
 /// The individual servers of an ensemble, with the name lookup, probing and TLS of `ZkConn`.

@@ -1,76 +1,88 @@
-//! Reads the state and the members of a barrier of any kind.
+//! The state and the members of a barrier of any kind, as `inspect` returns them.
 
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{ErrorKind, Result, Stat, ZkPath};
-use crate::recipes::barrier::parse_barrier_owner;
-use crate::recipes::common::{Owner, PartyInfo};
-use crate::recipes::cyclic_barrier::{CyclicSnapshot, read_cyclic_snapshot};
-use crate::recipes::double_barrier::{DoubleSnapshot, read_double_snapshot};
+use crate::model::Stat;
+use crate::recipes::common::Owner;
 
-/// The state of a barrier of any kind.
-#[derive(Debug)]
+/// The state of a barrier, as [`inspect`](super::inspect()) has found it.
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum BarrierState {
-    /// A simple barrier that is closed.
-    Closed(Owner, Stat),
-    /// A double barrier.
-    Double(DoubleSnapshot),
-    /// A cyclic barrier.
-    Cyclic(CyclicSnapshot),
+    /// A [`Barrier`](super::Barrier) that this crate has closed. Its waiters have no nodes, so they are unknown.
+    #[non_exhaustive]
+    Closed {
+        /// The process that has closed it.
+        owner: Owner,
+        /// The stat of its node. If the node is ephemeral, the barrier opens when that session ends.
+        stat: Stat,
+    },
+    /// A [`DoubleBarrier`](super::DoubleBarrier).
+    #[non_exhaustive]
+    Double {
+        /// The number of parties that the open round, or else the earliest member, expects. Other libraries store none.
+        parties: Option<usize>,
+        /// The stat of the node that has opened the round, if a round is open.
+        ready: Option<Stat>,
+        /// The parties that are inside or wait, in arrival order.
+        members: Vec<BarrierParty>,
+    },
+    /// The current generation of a [`CyclicBarrier`](super::CyclicBarrier).
+    #[non_exhaustive]
+    Cyclic {
+        /// The number of the generation.
+        generation: u64,
+        /// How many parties make a generation complete.
+        parties: usize,
+        /// Whether a party still counts after its session has ended.
+        tolerates_failures: bool,
+        /// Why it is broken, if it is.
+        broken: Option<String>,
+        /// The parties that have arrived, in that order.
+        members: Vec<BarrierParty>,
+    },
+}
+
+/// A party at a double or cyclic barrier.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BarrierParty {
+    /// The name of its node.
+    pub id: String,
+    /// The process, if the node's data names it.
+    pub owner: Option<Owner>,
+    /// The number of parties that it expects, if the node's data has it.
+    pub parties: Option<usize>,
+    /// The stat of its node; `None` if the node is deleted.
+    pub stat: Option<Stat>,
+    /// Whether it is a member of the open round of a double barrier.
+    pub inside: bool,
 }
 
 impl BarrierState {
-    /// Reads the state of the barrier at `path`; `None` if there is no barrier.
-    ///
-    /// It takes several reads, so the result is not an atomic snapshot. It is cancel safe.
-    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
-        let node = match conn.get(path).await {
-            Ok(node) => node,
-            // Even if the node cannot be read, its children may be. Directly below /zk are only cells.
-            Err(err)
-                if matches!(
-                    err.kind(),
-                    ErrorKind::NoAuth | ErrorKind::NoNode | ErrorKind::UnknownCell
-                ) =>
-            {
-                return Ok(read_double_snapshot(conn, path).await?.map(BarrierState::Double));
-            }
-            Err(err) => return Err(err),
-        };
-        if let Some(owner) = parse_barrier_owner(&node.data) {
-            return Ok(Some(BarrierState::Closed(owner, node.stat)));
-        }
-        if let Some(cyclic) = read_cyclic_snapshot(conn, path, &node.data).await? {
-            return Ok(Some(BarrierState::Cyclic(cyclic)));
-        }
-        Ok(read_double_snapshot(conn, path).await?.map(BarrierState::Double))
-    }
-
-    /// How many parties wait.
+    /// How many of the members wait. Those that expect a different number of parties do not count.
     pub fn waiting(&self) -> usize {
-        match self {
-            BarrierState::Closed(..) => 0,
-            BarrierState::Double(double) => double.waiting(),
-            BarrierState::Cyclic(cyclic) => cyclic.arrived.len(),
-        }
+        let BarrierState::Double { parties, members, .. } = self else {
+            return self.members().len();
+        };
+        let agrees =
+            |member: &&BarrierParty| member.parties.is_none() || member.parties == *parties;
+        members.iter().filter(|member| !member.inside).filter(agrees).count()
     }
 
-    /// How many parties the others wait for; `None` if the barrier is open or broken.
+    /// How many parties the others wait for; `None` if that is unknown, or if the barrier is open or broken.
     pub fn missing(&self) -> Option<usize> {
         let parties = match self {
-            BarrierState::Double(DoubleSnapshot { ready: None, parties, .. }) => *parties,
-            BarrierState::Cyclic(CyclicSnapshot { broken: None, parties, .. }) => Some(*parties),
+            BarrierState::Double { ready: None, parties, .. } => *parties,
+            BarrierState::Cyclic { broken: None, parties, .. } => Some(*parties),
             _ => None,
         };
         Some(parties?.saturating_sub(self.waiting()))
     }
 
     /// Returns the parties in the order of arrival. A simple barrier has none.
-    pub fn members(&self) -> &[PartyInfo] {
+    pub fn members(&self) -> &[BarrierParty] {
         match self {
-            BarrierState::Closed(..) => &[],
-            BarrierState::Double(double) => &double.members,
-            BarrierState::Cyclic(cyclic) => &cyclic.arrived,
+            BarrierState::Closed { .. } => &[],
+            BarrierState::Double { members, .. } | BarrierState::Cyclic { members, .. } => members,
         }
     }
 }

@@ -34,7 +34,7 @@
 //! | [`FencedRegister`] | a value that holders of older tokens cannot write | `<path>` | none |
 //!
 //! Locks and elections list their holders and waiters, including clients of the other systems: see
-//! [`Lock::contenders`]. The command `zk who` also shows semaphores and barriers.
+//! [`Lock::contenders`]. [`inspect()`] finds out which recipe uses a path, and also shows semaphores and barriers.
 //!
 //! # Clients of other libraries
 //!
@@ -99,14 +99,15 @@
 //!   [`GlobalConn`](crate::GlobalConn).
 
 mod barrier;
-pub(crate) mod barrier_state;
+mod barrier_state;
 pub(crate) mod common;
 mod counter;
-pub(crate) mod cyclic_barrier;
-pub(crate) mod double_barrier;
+mod cyclic_barrier;
+mod double_barrier;
 mod election;
 mod fence;
 mod group;
+mod inspect;
 mod lock;
 pub(crate) mod node_kind;
 mod pid_node;
@@ -115,12 +116,13 @@ mod queue_lock;
 mod rw_lock;
 mod semaphore;
 mod semaphore_layout;
-pub(crate) mod semaphore_state;
-pub(crate) mod shard_lock;
+mod semaphore_state;
+mod shard_lock;
 mod typed_node;
 mod wait_for;
 
 pub use barrier::Barrier;
+pub use barrier_state::{BarrierParty, BarrierState};
 pub use common::{
     Contender, Grant, Guard, GuardState, Layout, LockMode, Owner, Released, Token, Wait,
 };
@@ -130,12 +132,14 @@ pub use double_barrier::{DoubleBarrier, Inside};
 pub use election::{Election, Leader, Leadership};
 pub use fence::{FencedRegister, FencedValue};
 pub use group::{Group, LiveMembers, Member, Membership};
+pub use inspect::{LockState, RecipeKind, RecipeState, inspect, inspect_only};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
 pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem};
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;
+pub use semaphore_state::{PermitContender, SemaphoreState};
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock};
 pub use typed_node::{LiveValue, TypedNode, Versioned};
 pub use wait_for::wait_for;

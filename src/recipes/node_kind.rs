@@ -9,10 +9,14 @@ use super::double_barrier::round::MemberData;
 use super::group::{GROUP_MARKER, layout_of};
 use super::shard_lock::is_shard_group;
 
+/// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
+pub(super) const CANDIDATE_DIRS: [&str; 5] =
+    ["candidates", "latch", "leader/latch", "leader_election", "leader"];
+
 /// The role of a node in a recipe, as far as its name or its data shows it. It is for tools that search a tree.
 ///
 /// ```
-/// use zkcells::internal::recipes::NodeKind;
+/// use zkcells::internal::NodeKind;
 /// assert_eq!(NodeKind::of_name("lock-0000000007"), Some(NodeKind::Contender));
 /// assert_eq!(NodeKind::of_name("motd"), None);
 /// ```
@@ -70,6 +74,11 @@ impl NodeKind {
     /// Whether a semaphore in some layout has children with this `name`.
     pub fn may_belong_to_semaphore(name: &str) -> bool {
         [Layout::Native, Layout::Curator, Layout::Kazoo].iter().any(|layout| layout.has_child(name))
+    }
+
+    /// Whether a child with this `name` can have the candidates of an election below it.
+    pub fn may_hold_candidates(name: &str) -> bool {
+        CANDIDATE_DIRS.contains(&name)
     }
 
     /// Whether a child with this `name` can show that its parent is a recipe.

@@ -4,30 +4,16 @@
 //! The module `semaphore_layout` shows their nodes.
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::recipes::common::Layout;
-
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
-use crate::recipes::common::contenders;
 use crate::recipes::common::permits::{CURATOR_LEASES, PermitName, curator_lease_number};
 use crate::recipes::common::unknown::{UnknownContender, unknown_contenders};
+use crate::recipes::common::{ContenderName, Layout, contenders};
 use crate::recipes::semaphore::PermitRecord;
 use crate::recipes::semaphore_layout::Directory;
 use crate::tree::read::read_batch;
 
-/// The limit, the holders and the waiters of a semaphore. It takes several reads, so it is not an atomic snapshot.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::internal::recipes::SemaphoreState;
-/// use zkcells::recipes::Semaphore;
-/// let conn = zkcells::MemoryConn::new();
-/// let path = zkcells::ZkPath::new("/uploads")?;
-/// let _permits = Semaphore::new(conn.clone(), &path, 5).acquire_many(2).await?;
-/// let state = SemaphoreState::find(&conn, &path).await?.expect("a semaphore");
-/// assert_eq!((state.held(), state.limit), (2, Some(5)));
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
+/// The limit, the holders and the waiters of a semaphore, as [`inspect`](super::inspect()) has found them.
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SemaphoreState {
     /// The library whose nodes it has.
@@ -36,10 +22,12 @@ pub struct SemaphoreState {
     pub limit: Option<u32>,
     /// In the order of arrival.
     pub contenders: Vec<PermitContender>,
+    /// The path of the lock for which waiters queue in Curator's and Kazoo's layouts. They are among `contenders`.
+    pub mutex: Option<ZkPath>,
 }
 
 /// A holder of permits, or a waiter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PermitContender {
     /// The path of its node.
@@ -54,9 +42,7 @@ pub struct PermitContender {
 
 impl SemaphoreState {
     /// Reads the state of the semaphore at `path`; `None` if there is no semaphore, or it cannot be read.
-    ///
-    /// It only reads, so it is cancel safe.
-    pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
+    pub(super) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         match SemaphoreState::read(conn, path).await {
             // `UnknownCell` occurs if `path` is a cell: Kazoo's mutex is a sibling, and `/zk` has only cells.
             Err(err)
@@ -97,7 +83,7 @@ impl SemaphoreState {
                 let may_hold = fits || predates_limit;
                 one.holds = may_hold && !PermitRecord::is_marked(&one.node.data);
             }
-            let mut state = SemaphoreState { layout, limit, contenders };
+            let mut state = SemaphoreState { layout, limit, contenders, mutex: None };
             state.add_unknown(conn, &unknown_contenders(conn, path, &names).await?).await?;
             return Ok(Some(state));
         };
@@ -120,7 +106,7 @@ impl SemaphoreState {
             leases
         };
         all.sort_by_key(|one| one.node.stat.czxid);
-        for waiter in contenders(conn, mutex).await? {
+        for waiter in contenders(conn, &mutex).await? {
             // The holder of the mutex may already have a lease, and must not be listed twice. Kazoo creates the lease
             // once a permit is free, whereas Curator creates it first and then waits.
             let is_its_lease = |one: &&mut PermitContender| {
@@ -136,7 +122,12 @@ impl SemaphoreState {
                 }
             }
         }
-        Ok(Some(SemaphoreState { layout, limit, contenders: all }))
+        // Kazoo's semaphore counts every child as a holder, even the contenders of a lock at the same path.
+        all.retain(|one| {
+            ContenderName::parse(one.path.name()).is_none()
+                || one.path.parent().as_ref() != Some(path)
+        });
+        Ok(Some(SemaphoreState { layout, limit, contenders: all, mutex: Some(mutex) }))
     }
 
     /// Adds `unknown` as contenders for all permits. A node that cannot be read is listed without its data.
@@ -169,11 +160,6 @@ impl SemaphoreState {
             unknown.is_before(one.path.name(), czxid)
         };
         self.contenders.iter().position(is_younger).unwrap_or(self.contenders.len())
-    }
-
-    /// Returns the directory of the mutex for which the waiters of the semaphore at `path` queue, if its layout has one.
-    pub fn mutex_dir(&self, path: &ZkPath) -> Option<ZkPath> {
-        self.layout.mutex_dir(path)
     }
 
     /// How many permits are held.

@@ -39,25 +39,12 @@ pub struct Contender {
 /// Recognizes the [`Layout`] of every lock, including read-write locks. An ephemeral child with another name that ends
 /// in ten digits is an exclusive contender, in the order of its creation. Other children are ignored.
 ///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::internal::recipes::contenders;
-/// use zkcells::recipes::Lock;
-/// use zkcells::MemoryConn;
-/// let conn = MemoryConn::new();
-/// let _guard = Lock::new(conn.clone(), "/app/lock").acquire().await?;
-/// let line = contenders(&conn, "/app/lock").await?;
-/// assert!(line[0].holds);
-/// assert_eq!(line[0].owner.as_ref().unwrap().pid, std::process::id());
-/// # Ok(()) }
-/// ```
-///
 /// # Errors
 ///
 /// The errors of `children`, except `NoNode`: a missing path has no contenders. A contender whose data may not
 /// be read has no owner. If its stat is unreadable too, a waiter is left out, and a holder fails the call with
 /// `NoAuth`.
-pub async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>> {
+pub(crate) async fn contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<Contender>> {
     const OP: &str = "contenders";
     let dir = path.into_path().map_err(|err| err.with_op(OP))?;
     let listed = if_exists(conn.children(&dir).await).map_err(|err| err.with_op(OP))?;

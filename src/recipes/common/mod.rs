@@ -28,7 +28,8 @@ pub(crate) use blocking_call::WaitLimit;
 pub(crate) use blocking_call::outage_detail;
 pub use blocking_call::{NO_RESPONSE, Wait};
 pub(crate) use contender_queue::ContenderQueue;
-pub use contenders::{Contender, contenders};
+pub use contenders::Contender;
+pub(crate) use contenders::contenders;
 pub(crate) use grant::loss_error;
 pub use grant::{Grant, GuardState};
 pub use guard::{Guard, Released};
@@ -40,7 +41,6 @@ pub use name_choice::mixed_names_warning;
 pub use node_names::LockMode;
 pub(crate) use node_names::{ContenderName, LockRole, random_id};
 pub use owner::Owner;
-pub use read_nodes::PartyInfo;
 pub(crate) use read_nodes::{NodeRead, read_nodes};
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{

@@ -1,26 +1,10 @@
-//! Reads many nodes together, for listings of contenders. `PartyInfo` is a row of such a listing.
+//! Reads many nodes together, for listings of contenders.
 
 use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt};
 use crate::model::{ErrorKind, Read, ReadReply, Result, Stat, ZkPath};
 use crate::tree::read::read_batch;
-
-/// A party at a double or cyclic barrier, as shown in a snapshot of the barrier.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct PartyInfo {
-    /// The name of its node.
-    pub id: String,
-    /// The process, if the node's data names it.
-    pub owner: Option<super::owner::Owner>,
-    /// The number of parties that it expects, if the node's data has it.
-    pub parties: Option<usize>,
-    /// The stat of its node; `None` if the node is deleted.
-    pub stat: Option<Stat>,
-    /// Whether it is a member of the current round.
-    pub inside: bool,
-}
 
 /// The result of reading one listed node.
 #[derive(Clone, Debug, PartialEq, Eq)]

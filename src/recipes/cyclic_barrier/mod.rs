@@ -46,7 +46,6 @@ mod state;
 use std::time::Duration;
 
 use self::party::Party;
-pub use self::snapshot::CyclicSnapshot;
 pub(super) use self::snapshot::read_cyclic_snapshot;
 use self::state::{Arrival, CyclicState};
 use crate::conn::scoped::ScopedConn;

@@ -3,23 +3,8 @@
 use super::state::CyclicState;
 use crate::conn::Conn;
 use crate::model::{Result, ZkPath};
-use crate::recipes::common::{Owner, PartyInfo, read_nodes};
-
-/// A snapshot of the current generation of a cyclic barrier.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct CyclicSnapshot {
-    /// The number of the current generation.
-    pub generation: u64,
-    /// How many parties make a generation complete.
-    pub parties: usize,
-    /// Whether a party still counts after its session has ended.
-    pub tolerant: bool,
-    /// Why it is broken, if it is.
-    pub broken: Option<String>,
-    /// In arrival order.
-    pub arrived: Vec<PartyInfo>,
-}
+use crate::recipes::barrier_state::{BarrierParty, BarrierState};
+use crate::recipes::common::{Owner, read_nodes};
 
 /// Parses the `data` of the node at `path`, and reads its parties. `None` if it is not a cyclic barrier.
 ///
@@ -30,7 +15,7 @@ pub(crate) async fn read_cyclic_snapshot(
     conn: &dyn Conn,
     path: &ZkPath,
     data: &[u8],
-) -> Result<Option<CyclicSnapshot>> {
+) -> Result<Option<BarrierState>> {
     let Some(state) = CyclicState::parse(data) else { return Ok(None) };
     // The nodes of a broken generation are deleted, and no party waits.
     let waiting = if state.broken.is_some() { &[][..] } else { &state.arrived[..] };
@@ -40,13 +25,13 @@ pub(crate) async fn read_cyclic_snapshot(
     let arrived = waiting.iter().zip(found).map(|(arrival, found)| {
         let (data, stat) = found.into_parts().unzip();
         let owner = data.and_then(|data| Owner::parse(&data));
-        PartyInfo { id: arrival.node_name(), owner, parties: None, stat, inside: false }
+        BarrierParty { id: arrival.node_name(), owner, parties: None, stat, inside: false }
     });
-    Ok(Some(CyclicSnapshot {
-        arrived: arrived.collect(),
+    Ok(Some(BarrierState::Cyclic {
+        members: arrived.collect(),
         generation: state.generation,
         parties: state.parties,
-        tolerant: state.tolerate_failures,
+        tolerates_failures: state.tolerate_failures,
         broken: state.broken,
     }))
 }
@@ -76,20 +61,22 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let one = seen().await;
-        assert_eq!(
-            (one.generation, one.parties, one.tolerant, one.arrived.len()),
-            (0, 2, false, 1)
-        );
-        let first_party = one.arrived[0].clone();
+        let BarrierState::Cyclic { generation, parties, tolerates_failures, broken, members } = one
+        else {
+            panic!("{one:?}")
+        };
+        assert_eq!((generation, parties, tolerates_failures, members.len()), (0, 2, false, 1));
+        let first_party = members[0].clone();
         assert_eq!(first_party.owner.unwrap().pid, std::process::id());
-        assert!(first_party.stat.unwrap().is_ephemeral() && one.broken.is_none());
+        assert!(first_party.stat.unwrap().is_ephemeral() && broken.is_none());
         first.abort();
         while !barrier.is_broken().await.unwrap() {
             tokio::task::yield_now().await;
         }
         let two = seen().await;
-        assert!(two.broken.unwrap().contains("gave up"));
-        assert!(two.arrived.is_empty());
+        let BarrierState::Cyclic { broken, members, .. } = two else { panic!("{two:?}") };
+        assert!(broken.unwrap().contains("gave up"));
+        assert!(members.is_empty());
         assert!(read_cyclic_snapshot(&conn, &path, b"{}").await.unwrap().is_none());
     }
 }

@@ -44,7 +44,6 @@ pub(super) mod round;
 mod snapshot;
 
 pub use exit::Inside;
-pub use snapshot::DoubleSnapshot;
 pub(super) use snapshot::read_double_snapshot;
 
 use self::enter::Entrant;

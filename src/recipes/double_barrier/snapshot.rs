@@ -3,31 +3,10 @@
 use super::READY;
 use super::round::{MemberData, Ready};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{ReadReply, Result, Stat, ZkPath, if_exists};
-use crate::recipes::common::{Json, PartyInfo, read_nodes};
+use crate::model::{ReadReply, Result, ZkPath, if_exists};
+use crate::recipes::barrier_state::{BarrierParty, BarrierState};
+use crate::recipes::common::{Json, read_nodes};
 use crate::tree::stats::{is_large, stats};
-
-/// A snapshot of a double barrier.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct DoubleSnapshot {
-    /// The expected number of parties, taken from `ready`, or else from the earliest member that stores it.
-    pub parties: Option<usize>,
-    /// The stat of the `ready` node, if a round is open.
-    pub ready: Option<Stat>,
-    /// The members, in arrival order.
-    pub members: Vec<PartyInfo>,
-}
-
-impl DoubleSnapshot {
-    /// The number of members waiting for the next round, except members that expect a different number of
-    /// parties.
-    pub fn waiting(&self) -> usize {
-        let agrees =
-            |member: &&PartyInfo| member.parties.is_none() || member.parties == self.parties;
-        self.members.iter().filter(|member| !member.inside).filter(agrees).count()
-    }
-}
 
 /// Reads the double barrier at `dir`. Returns `None` if it has neither a `ready` node nor a member from this
 /// crate.
@@ -38,7 +17,7 @@ impl DoubleSnapshot {
 pub(crate) async fn read_double_snapshot(
     conn: &dyn Conn,
     dir: &ZkPath,
-) -> Result<Option<DoubleSnapshot>> {
+) -> Result<Option<BarrierState>> {
     let Some(children) = if_exists(conn.children(dir).await)? else { return Ok(None) };
     let all: Vec<ZkPath> = children.names.iter().map(|name| dir.child(name)).collect();
     // `dir` may be any directory, such as one of files.
@@ -68,7 +47,7 @@ pub(crate) async fn read_double_snapshot(
             let (owner, parties) = member_data.map(|data| (data.owner, data.parties)).unzip();
             let id = name.to_owned();
             let stat = Some(stat);
-            members.push(PartyInfo { id, owner, parties, stat, inside: false });
+            members.push(BarrierParty { id, owner, parties, stat, inside: false });
         }
     }
     // Without `ready`, only the data of this crate's members distinguishes a barrier from any other directory.
@@ -78,7 +57,7 @@ pub(crate) async fn read_double_snapshot(
         return Ok(None);
     }
 
-    let czxid = |member: &PartyInfo| member.stat.map(|stat| stat.czxid);
+    let czxid = |member: &BarrierParty| member.stat.map(|stat| stat.czxid);
     members.sort_by_key(czxid);
     for member in &mut members {
         let arrived_in_time = ready.is_some_and(|ready| czxid(member) < Some(ready.czxid));
@@ -88,7 +67,7 @@ pub(crate) async fn read_double_snapshot(
     }
     let earliest_parties = members.iter().find_map(|member| member.parties);
     let parties = ready_data.map(|data| data.parties).or(earliest_parties);
-    Ok(Some(DoubleSnapshot { parties, ready, members }))
+    Ok(Some(BarrierState::Double { parties, ready, members }))
 }
 
 #[cfg(test)]
@@ -103,9 +82,9 @@ mod tests {
     /// The number of parties, whether `ready` exists, and each member's id and whether it is inside.
     async fn summary(conn: &MemoryConn) -> Option<(Option<usize>, bool, Vec<(String, bool)>)> {
         let double = read_double_snapshot(conn, &ZkPath::new("/step").unwrap()).await.unwrap()?;
-        let members =
-            double.members.iter().map(|member| (member.id.clone(), member.inside)).collect();
-        Some((double.parties, double.ready.is_some(), members))
+        let BarrierState::Double { parties, ready, members } = double else { panic!("{double:?}") };
+        let members = members.into_iter().map(|member| (member.id, member.inside)).collect();
+        Some((parties, ready.is_some(), members))
     }
 
     #[tokio::test]

@@ -40,23 +40,13 @@ impl ShardContender {
 
 /// Lists the workers of the shard lock at `path`: holders by range, then waiters in queue order.
 ///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::internal::recipes::shard_contenders;
-/// use zkcells::recipes::ShardLock;
-/// use zkcells::MemoryConn;
-/// let conn = MemoryConn::new();
-/// let _shard = ShardLock::new(conn.clone(), "/table").acquire().await?;
-/// let workers = shard_contenders(&conn, "/table").await?;
-/// assert_eq!(workers[0].range(), Some(0.0..1.0));
-/// assert_eq!(workers[0].owner.as_ref().unwrap().pid, std::process::id());
-/// # Ok(()) }
-/// ```
-///
 /// # Errors
 ///
 /// Same as `ShardLock::contenders`.
-pub async fn shard_contenders(conn: &dyn Conn, path: impl IntoPath) -> Result<Vec<ShardContender>> {
+pub(crate) async fn shard_contenders(
+    conn: &dyn Conn,
+    path: impl IntoPath,
+) -> Result<Vec<ShardContender>> {
     const OP: &str = "contenders";
     let base = path.into_path().map_err(|err| err.with_op(OP))?;
     let listing = async {

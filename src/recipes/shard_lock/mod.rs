@@ -75,7 +75,8 @@ mod shard;
 
 use std::time::Duration;
 
-pub use contenders::{ShardContender, shard_contenders};
+pub use contenders::ShardContender;
+pub(crate) use contenders::shard_contenders;
 pub use guard::ShardGuard;
 pub use shard::Shard;
 
@@ -207,6 +208,16 @@ impl ShardLock {
     }
 
     /// Lists the holders by range, and then the waiters in queue order.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// let lock = zkcells::recipes::ShardLock::new(zkcells::MemoryConn::new(), "/table");
+    /// let _shard = lock.acquire().await?;
+    /// let workers = lock.contenders().await?;
+    /// assert_eq!(workers[0].range(), Some(0.0..1.0));
+    /// assert_eq!(workers[0].owner.as_ref().unwrap().pid, std::process::id());
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

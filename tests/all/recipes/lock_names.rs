@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::internal::recipes::{SemaphoreState, contenders};
-use zkcells::recipes::{DoubleBarrier, Election, Layout, Lock, RwLock, Semaphore, ShardLock};
+use zkcells::recipes::{
+    self, DoubleBarrier, Election, Layout, Lock, RecipeState, RwLock, Semaphore, ShardLock,
+};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version,
     ZkPath, tree,
@@ -56,7 +57,7 @@ async fn a_contender_is_refused_if_no_name_is_visible_to_all_others() {
     let lock = Lock::new(conn.clone(), "/l");
     let err = soon("the refusal", async { lock.acquire().await }).await.unwrap_err();
     assert!(err.to_string().contains("the kazoo layout"), "{err}");
-    assert_eq!(contenders(&conn, "/l").await.unwrap().len(), 2);
+    assert_eq!(lock.contenders().await.unwrap().len(), 2);
 }
 
 #[tokio::test]
@@ -141,7 +142,7 @@ async fn a_waiter_follows_an_older_unknown_contender_and_ignores_a_younger_one()
     let mut waiter = lock.acquire();
     assert!((&mut waiter).until_stalled().is_none());
     foreign(&conn, "n_").await;
-    let queue = contenders(&conn, "/l").await.unwrap();
+    let queue = lock.contenders().await.unwrap();
     let queue: Vec<_> = queue.iter().map(|one| (one.path.name(), one.holds)).collect();
     assert_eq!(queue, [(older.name(), true), ("lock-0000000001", false), ("n_0000000002", false)]);
     conn.delete(&older, Version::Any).await.unwrap();
@@ -209,8 +210,8 @@ async fn an_unreadable_unknown_contender_is_shown_as_the_holder_of_all_permits()
     let conn = Arc::new(MemoryConn::new());
     Semaphore::new(conn.clone(), "/permits", 2).acquire().await.unwrap().release().await;
     conn.create("/permits/x-", "", unreadable()).await.unwrap();
-    let state =
-        SemaphoreState::find(&conn, &ZkPath::new("/permits").unwrap()).await.unwrap().unwrap();
+    let found = recipes::inspect(&conn, "/permits").await.unwrap();
+    let Some(RecipeState::Semaphore(state)) = found else { panic!("{found:?}") };
     assert_eq!(state.held(), 2);
 }
 
@@ -220,8 +221,8 @@ async fn an_unreadable_unknown_contender_is_not_shown_before_an_older_one() {
     Semaphore::new(conn.clone(), "/permits", 2).acquire().await.unwrap().release().await;
     let (older, _) = conn.create("/permits/b-", "", Mode::EphemeralSequential).await.unwrap();
     conn.create("/permits/a-", "", unreadable()).await.unwrap();
-    let state =
-        SemaphoreState::find(&conn, &ZkPath::new("/permits").unwrap()).await.unwrap().unwrap();
+    let found = recipes::inspect(&conn, "/permits").await.unwrap();
+    let Some(RecipeState::Semaphore(state)) = found else { panic!("{found:?}") };
     assert_eq!(state.contenders[0].path, older);
 }
 

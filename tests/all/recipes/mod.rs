@@ -8,6 +8,7 @@ mod foreign_data;
 mod groups;
 mod guards;
 mod history;
+mod inspect;
 mod lock_names;
 mod loss;
 mod pauses;

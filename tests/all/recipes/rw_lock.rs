@@ -8,7 +8,6 @@ use futures::future::join_all;
 use tokio::sync::Notify;
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::fault::OpKind;
-use zkcells::internal::recipes::contenders;
 use zkcells::recipes::{Layout, LockMode, Released, RwLock};
 use zkcells::{
     Conn, ConnExt as _, ErrorKind, Intercept, Loss, MemoryConn, MemoryEnsemble, Mode, Pending,
@@ -71,7 +70,7 @@ async fn readers_do_not_block_each_other(b: Backend) {
         guards.push(soon("a reader", lock.read()).await.unwrap());
     }
     assert!(guards.iter().all(|guard| guard.is_valid()));
-    let line = contenders(&b.conn().await, &dir).await.unwrap();
+    let line = RwLock::new(b.conn().await, &dir).contenders().await.unwrap();
     assert!(line.iter().all(|one| one.holds && one.mode == LockMode::Shared));
 }
 
@@ -248,7 +247,7 @@ async fn a_downgrade_keeps_number_token_and_position(b: Backend) {
     let after = conn.children(&dir).await.unwrap().names;
     assert_eq!(after.len(), before.len());
     assert!(go_may_read(&after, other.path().name()));
-    let line = contenders(&conn, &dir).await.unwrap();
+    let line = RwLock::new(conn.clone(), &dir).contenders().await.unwrap();
     assert_eq!((line[0].path.as_str(), &line[0].token), (reads.path().as_str(), reads.token()));
     assert!(line[0].holds && line[1].holds && !line[2].holds && !writing.is_finished());
     assert!(!go_may_write(&after, line[2].path.name()));
@@ -277,7 +276,7 @@ async fn locks_with_names_of_all_libraries_exclude_each_other(b: Backend) {
             assert!(lock.try_write().await.unwrap().is_none(), "{others:?} beside {names:?}");
             lock.try_read().await.unwrap().unwrap().release().await;
         }
-        let line = contenders(&conn, &dir).await.unwrap();
+        let line = RwLock::new(conn.clone(), &dir).contenders().await.unwrap();
         assert_eq!((line[0].layout, line[0].mode), (Some(names), LockMode::Shared));
         reads.release().await;
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::internal::recipes::NO_RESPONSE;
+use zkcells::internal::NO_RESPONSE;
 use zkcells::internal::tree::{BatchReader, Window};
 use zkcells::internal::{MAX_REQUEST, largest_request};
 use zkcells::wildcard::Pattern;

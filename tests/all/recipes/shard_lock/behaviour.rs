@@ -2,7 +2,6 @@
 
 use futures::FutureExt as _;
 use futures::future::try_join_all;
-use zkcells::internal::recipes::shard_contenders;
 use zkcells::recipes::{Released, ShardLock};
 use zkcells::{Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Version};
 
@@ -53,7 +52,7 @@ async fn workers_that_join_together_share_a_generation(backend: Backend) {
         assert_eq!(shard.range().start, index as f64 / 4.0);
     }
     let (_, _, first) = &shards[0];
-    let all = shard_contenders(&conn, &path).await.unwrap();
+    let all = ShardLock::new(conn.clone(), &path).contenders().await.unwrap();
     assert_eq!(all.len(), 4);
     assert!(all.iter().all(|one| one.holds() && one.token.as_ref() == Some(first.token())));
 }
@@ -82,7 +81,7 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     );
     let again = tokio::spawn(async move { lock_a.acquire().await });
     until_children(&conn, &next, |names| names.len() == 2).await;
-    let waiting = shard_contenders(&conn, &path).await.unwrap();
+    let waiting = ShardLock::new(conn.clone(), &path).contenders().await.unwrap();
     let holds: Vec<bool> = waiting.iter().map(|one| one.holds()).collect();
     assert_eq!(holds, [true, false, false]);
     assert!(!third.is_finished() && !again.is_finished() && b.is_valid());

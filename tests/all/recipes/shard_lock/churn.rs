@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tokio::time::{Instant, sleep, timeout};
-use zkcells::internal::recipes::shard_contenders;
 use zkcells::recipes::ShardLock;
 use zkcells::{Conn as _, Moment};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -194,7 +193,12 @@ mod real_time {
         assert!(stall <= TIMEOUT + TICKS + churn.wait + GRACE + asleep, "{stall:?}, {asleep:?}");
         let conn = connect_healthy(&addrs).await;
         until("the end of all nodes", || async {
-            !shard_contenders(&conn, &churn.path).await.unwrap().iter().any(|one| one.holds())
+            !ShardLock::new(conn.clone(), &churn.path)
+                .contenders()
+                .await
+                .unwrap()
+                .iter()
+                .any(|one| one.holds())
         })
         .await;
     }

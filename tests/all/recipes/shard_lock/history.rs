@@ -8,7 +8,6 @@ use fastrand::Rng;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
-use zkcells::internal::recipes::shard_contenders;
 use zkcells::recipes::ShardLock;
 use zkcells::{ConnExt as _, Mode, Moment, ZkConn};
 use zkcells_testkit::cells::fresh_root;
@@ -103,7 +102,7 @@ impl Crew {
         assert!(verdict.stored > verdict.grants / 4, "{verdict}");
         let conn = connect_healthy(addrs).await;
         until("the end of all nodes", || async {
-            shard_contenders(&conn, &self.path).await.unwrap().is_empty()
+            ShardLock::new(conn.clone(), &self.path).contenders().await.unwrap().is_empty()
         })
         .await;
         (verdict, lost)

@@ -8,7 +8,6 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 use zkcells::conn::plumbing::Op;
 use zkcells::fault::OpKind;
-use zkcells::internal::recipes::shard_contenders;
 use zkcells::recipes::{Released, ShardGuard, ShardLock};
 use zkcells::{ErrorKind, Intercept, MemoryEnsemble, ZkConn};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry};
@@ -118,7 +117,7 @@ async fn the_end_of_a_waiter_wakes_only_the_next_one() {
     // The leader gets an event for the holder's node, and each other one for the list.
     let events = take_events();
     assert_eq!(events.iter().max(), Some(&1), "{events:?}");
-    assert_eq!(shard_contenders(&healthy, &path).await.unwrap().len(), 7);
+    assert_eq!(ShardLock::new(healthy.clone(), &path).contenders().await.unwrap().len(), 7);
 }
 
 /// On the paused clock, each sleep ends when all workers are idle, and long before they read again by themselves.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use zkcells::fault::OpKind;
-use zkcells::internal::recipes::shard_contenders;
 use zkcells::recipes::{Released, ShardGuard, ShardLock};
 use zkcells::{
     Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
@@ -91,7 +90,7 @@ impl Rig {
         assert!(*guard.token() > token && guard.is_valid());
         healthy.sync(path).await.unwrap();
         let group = guard.path().parent().unwrap();
-        let all = shard_contenders(healthy, path).await.unwrap();
+        let all = ShardLock::new(healthy.clone(), path).contenders().await.unwrap();
         assert!(all.iter().any(|contender| contender.path == *guard.path()), "{all:?}");
         assert_eq!(healthy.get(&group).await.unwrap().stat.mzxid, guard.token().zxid());
         guard.release().await;
@@ -106,7 +105,7 @@ async fn join(rig: Rig, op: OpKind, fault: RequestFault) {
     let waiter = rig.start(&rig.faulty);
     rig.proxy.until(|counts| fault.count(counts) == 1).await;
     let has_one_node = || async {
-        let all = shard_contenders(&rig.healthy, &rig.path).await.unwrap();
+        let all = ShardLock::new(rig.healthy.clone(), &rig.path).contenders().await.unwrap();
         all.iter().filter(|contender| !contender.holds()).count() == 1
     };
     // The node of a lost reply is deleted in the background.

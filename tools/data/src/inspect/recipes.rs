@@ -1,31 +1,14 @@
 //! Recognizes the nodes of recipes at a path whose purpose is not known.
 
-use zkcells::internal::if_exists;
-use zkcells::internal::recipes::{NodeKind, SemaphoreState, contenders, mixed_names_warning};
-use zkcells::recipes::{Contender, Layout, LockMode};
+use zkcells::internal::{NodeKind, mixed_names_warning};
+use zkcells::recipes::{
+    self, Contender, Layout, LockMode, RecipeKind, RecipeState, SemaphoreState,
+};
 use zkcells::{Children, Conn, ConnExt as _, Result, ZkPath};
 
 /// Whether the name of `path` alone shows a contender of a lock or an election.
 pub fn is_contender(path: &ZkPath) -> bool {
     NodeKind::of_name(path.name()) == Some(NodeKind::Contender)
-}
-
-/// Like [`contenders`], for a path that may not be a lock: the list is empty unless a contender has a known [`Layout`].
-///
-/// # Errors
-///
-/// The errors of [`contenders`].
-pub async fn contenders_if_lock(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Contender>> {
-    let names = if_exists(conn.children(path).await)?.map(|it| it.names).unwrap_or_default();
-    let may_contend = |name: &String| {
-        matches!(NodeKind::of_name(name), Some(NodeKind::Contender | NodeKind::BareNumber))
-    };
-    // The numbered items of a work queue are not read.
-    if !names.iter().any(may_contend) {
-        return Ok(Vec::new());
-    }
-    let found = contenders(conn, path).await?;
-    Ok(if found.iter().any(|one| one.layout.is_some()) { found } else { Vec::new() })
 }
 
 /// Returns the path of the recipe that the node of a participant belongs to; `None` for the root.
@@ -52,12 +35,10 @@ pub const RIVAL_SEMAPHORE: &str = "both a lock and a semaphore have contenders h
 ///
 /// The errors of reads, except `NoNode` and `NoAuth`.
 pub async fn rival_semaphore(conn: &dyn Conn, lock: &ZkPath) -> Result<Option<SemaphoreState>> {
-    let Some(mut found) = SemaphoreState::find(conn, lock).await? else { return Ok(None) };
-    // Kazoo's semaphore counts every child as a holder.
-    found
-        .contenders
-        .retain(|one| !(is_contender(&one.path) && one.path.parent().as_ref() == Some(lock)));
-    Ok(Some(found).filter(|found| !found.contenders.is_empty()))
+    match recipes::inspect_only(conn, lock, &[RecipeKind::Semaphore]).await? {
+        Some(RecipeState::Semaphore(found)) if !found.contenders.is_empty() => Ok(Some(found)),
+        _ => Ok(None),
+    }
 }
 
 /// Returns a warning if an exclusive Kazoo contender is behind readers only. Its name does not show whether

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::internal::recipes::{NodeKind, mixed_names_warning};
 use zkcells::internal::tree::Entry;
+use zkcells::internal::{NodeKind, mixed_names_warning};
 use zkcells::internal::{Rebase, enclosing_copy, wall_clock};
 use zkcells::mirror::Status;
 use zkcells::{Conn, Error, Stat, ZkPath};

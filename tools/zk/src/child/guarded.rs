@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::try_join;
 use tokio::time::sleep;
-use zkcells::recipes::{Grant, Guard, Released};
+use zkcells::recipes::{Grant, Guard, RecipeKind, Released, inspect_only};
 use zkcells::{Conn, Error, ErrorKind, Loss, Moment, ZkPath};
 use zkcells_data::inspect::item::session;
-use zkcells_data::inspect::recipes::{contenders_if_lock, rival_semaphore};
+use zkcells_data::inspect::recipes::rival_semaphore;
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
 
@@ -110,13 +110,14 @@ pub(crate) async fn check_unshared(
 ) -> Result<(), Error> {
     let conn = grant.session_conn();
     let found = loop {
-        match try_join(contenders_if_lock(conn, dir), rival_semaphore(conn, dir)).await {
+        let lock = inspect_only(conn, dir, &[RecipeKind::Lock]);
+        match try_join(lock, rival_semaphore(conn, dir)).await {
             Err(err) if err.is_unavailable() && grant.is_valid() => sleep(MAX_TICK).await,
             found => break found,
         }
     };
     match found {
-        Ok((contenders, semaphore)) if !contenders.is_empty() || semaphore.is_some() => {
+        Ok((lock, semaphore)) if lock.is_some() || semaphore.is_some() => {
             let why = format!(
                 "{other} uses this path, and both commands would run at once; choose another path"
             );

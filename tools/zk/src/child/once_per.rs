@@ -15,13 +15,13 @@
 //! A skip looks normal, so nobody notices a wrong one. It needs a record that was written for this lock, by a
 //! plausible clock, for a command that was really started. Any other record is an error until the next run is due.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use zkcells::internal::if_exists;
-use zkcells::internal::recipes::contenders;
-use zkcells::recipes::{Grant, Guard, Layout, Owner};
+use zkcells::recipes::{Grant, Guard, Layout, Lock, Owner};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_data::inspect::who::LAST_RUN;
 
@@ -160,15 +160,15 @@ pub(crate) fn check_layout(path: &ZkPath, layout: Layout) -> Result<(), Error> {
     Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
 }
 
-async fn check_contenders(conn: &dyn Conn, path: &ZkPath) -> Result<(), Error> {
-    for contender in contenders(conn, path).await? {
+async fn check_contenders(conn: &Arc<dyn Conn>, path: &ZkPath) -> Result<(), Error> {
+    for contender in Lock::new(conn.clone(), path).contenders().await? {
         check_layout(path, contender.layout.unwrap_or_default())?;
     }
     Ok(())
 }
 
 /// Completes only if the record would block a present contender. An outage is left for the lock to report.
-async fn layout_conflict(conn: &dyn Conn, path: &ZkPath) -> Error {
+async fn layout_conflict(conn: &Arc<dyn Conn>, path: &ZkPath) -> Error {
     match check_contenders(conn, path).await {
         Err(err) if err.kind() == ErrorKind::BadArguments => err,
         _ => std::future::pending().await,
@@ -199,7 +199,7 @@ pub(crate) async fn run(
     // error, so a skip stops it with an error that is never reported.
     let mut skipped_for = None;
     let acquire_if_due = async {
-        match acquire_and_claim(&*conn, path, period, acquire).await? {
+        match acquire_and_claim(&conn, path, period, acquire).await? {
             Attempt::Run(guard) => Ok(guard),
             Attempt::Skip(last) => {
                 skipped_for = Some(last);
@@ -233,7 +233,7 @@ pub(crate) async fn run(
 
 /// Waits for `acquire`, the lock at `path`, and keeps it only if the command is due.
 async fn acquire_and_claim(
-    conn: &dyn Conn,
+    conn: &Arc<dyn Conn>,
     path: &ZkPath,
     period: Duration,
     acquire: impl Future<Output = Result<Guard, Error>>,

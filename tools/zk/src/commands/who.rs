@@ -2,8 +2,7 @@
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::internal::recipes::{BarrierState, CyclicSnapshot, PartyInfo, SemaphoreState};
-use zkcells::recipes::{Contender, LockMode, Owner};
+use zkcells::recipes::{BarrierParty, BarrierState, Contender, LockMode, Owner, SemaphoreState};
 use zkcells::{ScopedConn, ZkPath};
 use zkcells_data::inspect::item::{Item, session};
 use zkcells_data::inspect::recipes::member_id;
@@ -213,7 +212,8 @@ impl Show for BarrierState {
     fn show(&self, path: &ZkPath, out: &mut Output) -> Result<(), Stop> {
         out.item(|| who::barrier_item(path, self))?;
         out.line(headline(self))?;
-        let expected = if let BarrierState::Double(double) = self { double.parties } else { None };
+        let expected =
+            if let BarrierState::Double { parties, .. } = self { *parties } else { None };
         let rows: Vec<_> = self.members().iter().map(|one| party_row(one, expected)).collect();
         table_with_header(out, &["STATE", "HOST", "PID", "SINCE", "ID"], &rows)
     }
@@ -225,7 +225,7 @@ fn headline(barrier: &BarrierState) -> String {
         waiting.push_str(&format!(", {missing} missing"));
     }
     match barrier {
-        BarrierState::Closed(owner, stat) => {
+        BarrierState::Closed { owner, stat, .. } => {
             let host = short_text(&owner.hostname);
             let since = since(stat);
             let until = if stat.is_ephemeral() {
@@ -235,20 +235,20 @@ fn headline(barrier: &BarrierState) -> String {
             };
             format!("a closed barrier, by {host} pid {} since {since}{until}", owner.pid)
         }
-        BarrierState::Double(double) => {
-            let parties = double.parties.map(|parties| parties.to_string());
+        BarrierState::Double { parties, ready, members, .. } => {
+            let parties = parties.map(|parties| parties.to_string());
             let parties = parties.unwrap_or_else(|| "an unknown number".into());
-            let state = match &double.ready {
+            let state = match ready {
                 Some(ready) => {
-                    let inside = double.members.iter().filter(|one| one.inside).count();
+                    let inside = members.iter().filter(|one| one.inside).count();
                     format!("opened {}, {inside} inside", since(ready))
                 }
                 None => waiting,
             };
             format!("a double barrier for {parties}: {state}")
         }
-        BarrierState::Cyclic(CyclicSnapshot { generation, parties, tolerant, broken, .. }) => {
-            let dead = if *tolerant { " (dead ones count)" } else { "" };
+        BarrierState::Cyclic { generation, parties, tolerates_failures, broken, .. } => {
+            let dead = if *tolerates_failures { " (dead ones count)" } else { "" };
             let state = match broken {
                 Some(why) => format!("broken, {}", printable(why)),
                 None => waiting,
@@ -260,7 +260,7 @@ fn headline(barrier: &BarrierState) -> String {
 }
 
 /// Returns the columns. `expected` is the number of parties of the barrier.
-fn party_row(one: &PartyInfo, expected: Option<usize>) -> Vec<String> {
+fn party_row(one: &BarrierParty, expected: Option<usize>) -> Vec<String> {
     let [host, pid] = owner_columns(one.owner.as_ref());
     let since = one.stat.as_ref().map_or_else(|| "-".into(), since);
     let mut row = vec![state_of(one).to_owned(), host, pid, since, display_name(&one.id)];

@@ -1,7 +1,7 @@
 //! The fallback of `zk who`: describes a path that has no known recipe.
 
 use crate::inspect::recipes::{is_group, member_id};
-use zkcells::internal::recipes::NodeKind;
+use zkcells::internal::NodeKind;
 use zkcells::internal::tree::{read_batch, stats};
 use zkcells::recipes::Owner;
 use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};

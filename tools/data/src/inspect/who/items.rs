@@ -1,8 +1,7 @@
 //! Barriers and semaphores as JSON.
 
 use zkcells::ZkPath;
-use zkcells::internal::recipes::{BarrierState, PartyInfo, PermitContender, SemaphoreState};
-use zkcells::recipes::Owner;
+use zkcells::recipes::{BarrierParty, BarrierState, Owner, PermitContender, SemaphoreState};
 
 use crate::inspect::item::{Item, session};
 
@@ -10,22 +9,24 @@ use crate::inspect::item::{Item, session};
 pub fn barrier_item(path: &ZkPath, state: &BarrierState) -> Item {
     let item = |kind| Item::default().with("kind", kind).with("path", path.as_str());
     let item = match state {
-        BarrierState::Closed(owner, stat) => {
+        BarrierState::Closed { owner, stat, .. } => {
             let item = item("barrier").with_owner(Some(owner)).with("ctime", stat.ctime);
             // The barrier opens when this session ends.
             return item.with("session", stat.is_ephemeral().then(|| session(stat)));
         }
-        BarrierState::Double(double) => item("double_barrier")
-            .with("parties", double.parties)
-            .with("ready", double.ready.is_some())
-            .with("begun", double.ready.map(|ready| ready.ctime)),
-        BarrierState::Cyclic(cyclic) => item("cyclic_barrier")
-            .with("parties", cyclic.parties)
-            .with("tolerates_failures", cyclic.tolerant)
-            .with("generation", cyclic.generation),
+        BarrierState::Double { parties, ready, .. } => item("double_barrier")
+            .with("parties", parties)
+            .with("ready", ready.is_some())
+            .with("begun", ready.map(|ready| ready.ctime)),
+        BarrierState::Cyclic { parties, tolerates_failures, generation, .. } => {
+            item("cyclic_barrier")
+                .with("parties", parties)
+                .with("tolerates_failures", tolerates_failures)
+                .with("generation", generation)
+        }
         _ => item("barrier"),
     };
-    let broken = if let BarrierState::Cyclic(cyclic) = state { &cyclic.broken } else { &None };
+    let broken = if let BarrierState::Cyclic { broken, .. } = state { broken } else { &None };
     item.with("waiting", state.waiting())
         .with("missing", state.missing())
         .with("broken", broken)
@@ -33,7 +34,7 @@ pub fn barrier_item(path: &ZkPath, state: &BarrierState) -> Item {
 }
 
 /// Returns the state label of a party. `gone` means that its node was deleted; the party may still count.
-pub fn state_of(one: &PartyInfo) -> &'static str {
+pub fn state_of(one: &BarrierParty) -> &'static str {
     match one.stat {
         None => "gone",
         Some(_) if one.inside => "inside",
@@ -41,7 +42,7 @@ pub fn state_of(one: &PartyInfo) -> &'static str {
     }
 }
 
-fn member_item(one: &PartyInfo) -> Item {
+fn member_item(one: &BarrierParty) -> Item {
     Item::default()
         .with("node", &one.id)
         .with("state", state_of(one))

@@ -8,13 +8,12 @@ mod items;
 mod subtree;
 mod work_queue;
 
-use crate::inspect::recipes::{
-    RIVAL_SEMAPHORE, contenders_if_lock, rival_semaphore, unseen_contenders,
+use crate::inspect::recipes::{RIVAL_SEMAPHORE, unseen_contenders};
+use zkcells::recipes::{
+    self, BarrierState, Contender, Layout, LockState, RecipeKind, RecipeState, SemaphoreState,
+    ShardContender,
 };
-use futures::future::try_join_all;
-use zkcells::internal::recipes::{BarrierState, SemaphoreState, contenders, shard_contenders};
-use zkcells::recipes::{Contender, Layout, ShardContender};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ZkPath};
 
 pub use self::foreign::{Foreign, LAST_RUN};
 pub use self::holder::Holder;
@@ -22,10 +21,6 @@ pub use self::items::{barrier_item, semaphore_item, state_of};
 pub use self::subtree::WhoReport;
 pub use self::work_queue::WorkQueue;
 use super::item::Item;
-
-/// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
-const CANDIDATE_DIRS: [&str; 5] =
-    ["candidates", "latch", "leader/latch", "leader_election", "leader"];
 
 /// The recipe found at a path, with its participants.
 #[derive(Debug)]
@@ -58,14 +53,16 @@ pub struct ContenderList {
 }
 
 impl ContenderList {
-    async fn new(conn: &dyn Conn, contenders: Vec<Contender>) -> Self {
-        let is_election = contenders.iter().any(|one| {
-            let is_candidate = one.path.parent().is_some_and(|dir| dir.name() == "candidates");
-            is_candidate || one.layout == Some(Layout::CuratorLatch)
-        });
-        let contenders = with_unknown_leaders(conn, contenders).await;
-        let warning = unseen_contenders(&contenders);
-        ContenderList { is_election, contenders, warning, rival: None }
+    fn of_lock(LockState { contenders, rival, .. }: LockState) -> Self {
+        let warning = match rival {
+            Some(_) => Some(RIVAL_SEMAPHORE.into()),
+            None => unseen_contenders(&contenders),
+        };
+        ContenderList { is_election: false, contenders, warning, rival }
+    }
+
+    fn of_election(election: LockState) -> Self {
+        ContenderList { is_election: true, ..ContenderList::of_lock(election) }
     }
 
     /// Whether the contenders are the children of `dir`.
@@ -88,21 +85,6 @@ impl ContenderList {
     }
 }
 
-/// Adds the contenders of an unknown library to the front of `queue`, if `queue` is in a directory `candidates`.
-///
-/// They are siblings of that directory. Those that are older than the first candidate make all candidates wait.
-async fn with_unknown_leaders(conn: &dyn Conn, mut queue: Vec<Contender>) -> Vec<Contender> {
-    let Some(first) = queue.first_mut() else { return queue };
-    let dir = first.path.parent().filter(|dir| dir.name() == "candidates");
-    let Some(election) = dir.and_then(|dir| dir.parent()) else { return queue };
-    // Candidates, too, ignore a directory that they may not read.
-    let mut older = contenders(conn, election).await.unwrap_or_default();
-    older.retain(|one| one.layout.is_none() && one.stat.czxid < first.stat.czxid);
-    first.holds &= older.is_empty();
-    older.extend(queue);
-    older
-}
-
 /// Describes the ranges of the shard lock at `path`, and its workers.
 pub fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
     let item = |one: &ShardContender| {
@@ -123,69 +105,44 @@ pub fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
     Item::new(path).with("of", of).with_list("workers", workers.iter().map(item))
 }
 
-/// Detects the recipe at `path` and reads its participants, who may be in one of the `CANDIDATE_DIRS`.
+/// Detects the recipe at `path` and reads its participants, who may be in a subdirectory.
 ///
 /// # Errors
 ///
-/// The same as for [`contenders`].
+/// The errors of [`recipes::inspect()`], and `NoNode` if `path` is missing.
 pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
-    find_with(conn, path, &CANDIDATE_DIRS).await
+    let found = recipes::inspect(conn, path).await?;
+    into_finding(conn, path, found).await
 }
 
-/// Like [`find`], but looks for candidates only in the subdirectories `dirs`.
-async fn find_with(conn: &dyn Conn, path: &ZkPath, dirs: &[&str]) -> Result<Finding, Error> {
-    let found = contenders_if_lock(conn, path).await?;
-    if !found.is_empty() {
-        let (mut list, rival) =
-            tokio::join!(ContenderList::new(conn, found), rival_semaphore(conn, path));
-        list.rival = rival?;
-        if list.rival.is_some() {
-            list.warning = Some(RIVAL_SEMAPHORE.into());
+/// Like [`find`], but does not look for candidates in subdirectories, which a search of the subtree finds by itself.
+async fn find_in_search(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
+    let kinds =
+        [RecipeKind::Lock, RecipeKind::Semaphore, RecipeKind::Barrier, RecipeKind::ShardLock];
+    let found = recipes::inspect_only(conn, path, &kinds).await?;
+    into_finding(conn, path, found).await
+}
+
+/// Converts the recipe that was `found` at `path`. Without one, it looks for a work queue, and then for other nodes.
+async fn into_finding(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    found: Option<RecipeState>,
+) -> Result<Finding, Error> {
+    Ok(match found {
+        Some(RecipeState::Lock(lock)) => Finding::Queue(ContenderList::of_lock(lock)),
+        Some(RecipeState::Election(election)) => {
+            Finding::Queue(ContenderList::of_election(election))
         }
-        return Ok(Finding::Queue(list));
-    }
-    let elections: Vec<_> = dirs.iter().map(|name| candidates(conn, path, name)).collect();
-    // Concurrently, to save round trips. Each of them reads little.
-    let (semaphore, barrier, workers, elections) = tokio::join!(
-        SemaphoreState::find(conn, path),
-        BarrierState::find(conn, path),
-        shard_contenders(conn, path),
-        try_join_all(elections),
-    );
-    if let Some(semaphore) = semaphore? {
-        return Ok(Finding::Semaphore(semaphore));
-    }
-    if let Some(barrier) = barrier? {
-        return Ok(Finding::Barrier(barrier));
-    }
-    let workers = match workers {
-        Err(err) if err.kind() == ErrorKind::NoAuth || err.is_unavailable() => return Err(err),
-        // After other errors, such as bad data, it may not be a shard lock. `zk shards` reports them.
-        workers => workers.unwrap_or_default(),
-    };
-    if !workers.is_empty() {
-        return Ok(Finding::Shards(workers));
-    }
-    match elections?.into_iter().find(|found| !found.is_empty()) {
-        Some(contenders) => Ok(Finding::Queue(ContenderList {
-            is_election: true,
-            ..ContenderList::new(conn, contenders).await
-        })),
-        None => {
+        Some(RecipeState::Semaphore(semaphore)) => Finding::Semaphore(semaphore),
+        Some(RecipeState::Barrier(barrier)) => Finding::Barrier(barrier),
+        Some(RecipeState::ShardLock(workers)) => Finding::Shards(workers),
+        _ => {
             let children = conn.children(path).await?;
             match WorkQueue::find(conn, path, &children.names).await? {
-                Some(queue) => Ok(Finding::Work(queue)),
-                None => Foreign::find(conn, path, children).await.map(Finding::Other),
+                Some(queue) => Finding::Work(queue),
+                None => Finding::Other(Foreign::find(conn, path, children).await?),
             }
         }
-    }
-}
-
-/// Lists the candidates of an election in the directory `name` below `path`.
-async fn candidates(conn: &dyn Conn, path: &ZkPath, name: &str) -> Result<Vec<Contender>, Error> {
-    match contenders_if_lock(conn, &path.join(name)?).await {
-        // `path` is directly below /zk, where only cells are.
-        Err(err) if err.kind() == ErrorKind::UnknownCell => Ok(Vec::new()),
-        found => found,
-    }
+    })
 }

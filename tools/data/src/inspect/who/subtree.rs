@@ -9,11 +9,11 @@ use crate::inspect::recipes::{is_contender, recipe_of};
 use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::internal::recipes::NodeKind;
+use zkcells::internal::NodeKind;
 use zkcells::internal::tree::{BatchReader, ScanOptions, Window, read_batch, scan, stats};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Node, Read, ReadReply, Stat, ZkPath};
 
-use super::{CANDIDATE_DIRS, Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_with};
+use super::{Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_in_search};
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -105,7 +105,7 @@ impl WhoReport {
             }
         }
         let reads = paths.into_iter().map(|path| async move {
-            let found = find_with(conn, &path, &[]).await;
+            let found = find_in_search(conn, &path).await;
             (path, found)
         });
         let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
@@ -126,8 +126,8 @@ impl WhoReport {
     fn from_findings(mut places: Vec<(ZkPath, Finding)>, mut failed: Vec<Error>) -> WhoReport {
         add_rival_semaphores(&mut places);
         // The waiters of a semaphore are listed with it.
-        let mutexes = places.iter().filter_map(|(path, found)| match found {
-            Finding::Semaphore(semaphore) => semaphore.mutex_dir(path),
+        let mutexes = places.iter().filter_map(|(_, found)| match found {
+            Finding::Semaphore(semaphore) => semaphore.mutex.clone(),
             _ => None,
         });
         let mutexes: BTreeSet<ZkPath> = mutexes.collect();
@@ -212,7 +212,7 @@ impl Search {
             // The first round reads only `top`, so `unread` now has its children.
             if budget == max_nodes {
                 let is_special =
-                    |it: &ZkPath| it.name() == LAST_RUN || CANDIDATE_DIRS.contains(&it.name());
+                    |it: &ZkPath| it.name() == LAST_RUN || NodeKind::may_hold_candidates(it.name());
                 search.has_plain_top =
                     !search.unread.is_empty() && !search.unread.iter().any(is_special);
             }

@@ -4,11 +4,11 @@ mod bar;
 mod changes;
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, select_all};
-use zkcells::internal::recipes::shard_contenders;
-use zkcells::recipes::ShardContender;
+use zkcells::recipes::{ShardContender, ShardLock};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::who::shards_item;
 
@@ -55,15 +55,15 @@ pub(super) async fn run(context: &mut Context, args: ShardsArgs) -> Result<(), S
     }
     let conn = context.conn.clone();
     for target in &targets {
-        let workers = read_workers(&*conn, &target.path).await;
+        let workers = read_workers(&conn, &target.path).await;
         draw(context, target, workers, targets.len() > 1)?;
     }
     Ok(())
 }
 
 /// Returns the workers at `path`, or `NoNode` if `path` does not exist.
-async fn read_workers(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<ShardContender>, Error> {
-    let workers = shard_contenders(conn, path).await?;
+async fn read_workers(conn: &Arc<dyn Conn>, path: &ZkPath) -> Result<Vec<ShardContender>, Error> {
+    let workers = ShardLock::new(conn.clone(), path).contenders().await?;
     if workers.is_empty() && conn.exists(path).await?.is_none() {
         Err(Error::new("", path, ErrorKind::NoNode))
     } else {
@@ -119,7 +119,7 @@ async fn watch(context: &mut Context, targets: &[NodeTarget]) -> Result<(), Stop
         context.out.clear()?;
         for (target, state) in targets.iter().zip(&states) {
             let workers = match state {
-                Some(Ok(())) => shard_contenders(&*conn, &target.path).await,
+                Some(Ok(())) => ShardLock::new(conn.clone(), &target.path).contenders().await,
                 Some(Err(err)) => Err(err.clone()),
                 None => continue,
             };

@@ -1,0 +1,227 @@
+//! Finds out which recipe uses a path, and reads its holders and waiters without joining them.
+
+use futures::future::try_join_all;
+
+use super::barrier::parse_barrier_owner;
+use super::barrier_state::BarrierState;
+use super::common::{Contender, Layout, contenders};
+use super::cyclic_barrier::read_cyclic_snapshot;
+use super::double_barrier::read_double_snapshot;
+use super::node_kind::{CANDIDATE_DIRS, NodeKind};
+use super::semaphore_state::SemaphoreState;
+use super::shard_lock::{ShardContender, shard_contenders};
+use crate::conn::{Conn, ConnExt as _};
+use crate::model::{ErrorKind, IntoPath, Result, ZkPath, if_exists};
+
+/// The recipe that [`inspect`] has found, with its holders and waiters.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum RecipeState {
+    /// A lock or a read-write lock. Kazoo's `Election` and Curator's `LeaderSelector` have the same nodes.
+    Lock(LockState),
+    /// An election. The contender that holds is the leader.
+    Election(LockState),
+    /// A semaphore.
+    Semaphore(SemaphoreState),
+    /// A barrier of any kind.
+    Barrier(BarrierState),
+    /// A shard lock, with its workers as [`ShardLock::contenders`](super::ShardLock::contenders) lists them.
+    ShardLock(Vec<ShardContender>),
+}
+
+/// The holders and waiters of a lock or an election.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LockState {
+    /// In queue order. If their [layouts](Contender::layout) differ, a waiter may ignore the holder.
+    pub contenders: Vec<Contender>,
+    /// A semaphore with contenders at the same path. That is a mistake, because the two recipes ignore each other.
+    pub rival: Option<SemaphoreState>,
+}
+
+/// What [`inspect_only`] looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum RecipeKind {
+    /// A lock, or an election whose candidates are the children of the path, as in Curator's and Kazoo's layouts.
+    Lock,
+    /// An election whose candidates are in a subdirectory, as in the default layout.
+    Election,
+    /// A semaphore.
+    Semaphore,
+    /// A barrier of any kind.
+    Barrier,
+    /// A shard lock.
+    ShardLock,
+}
+
+/// Returns the lock, election, semaphore, barrier or shard lock at `path`, with its holders and waiters.
+///
+/// It recognizes every [`Layout`], and the elections of Flink, Spark and Tooz. It returns `None` for a missing path, for
+/// other recipes, such as queues and groups, and for a recipe without a trace of its clients, such as a free lock.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::recipes::{self, Lock, RecipeState};
+/// let conn = zkcells::MemoryConn::new();
+/// let guard = Lock::new(conn.clone(), "/app/lock").acquire().await?;
+/// let Some(RecipeState::Lock(lock)) = recipes::inspect(&conn, "/app/lock").await? else { panic!("no lock") };
+/// assert!(lock.contenders[0].holds && lock.contenders[0].path == *guard.path());
+///
+/// guard.release().await;
+/// assert!(recipes::inspect(&conn, "/app/lock").await?.is_none());
+/// # Ok(()) }
+/// ```
+///
+/// It takes several round trips, usually fewer than ten, so **the result is not an atomic snapshot**. It may also be
+/// stale, like any read. Use it for monitoring: only a guard proves that its client holds.
+///
+/// # Errors
+///
+/// `BadPath`, and the errors of reads except `NoNode`. That includes `NoAuth` if `path` may not be listed, or if the
+/// stat of a lock's holder may not be read.
+///
+/// # Cancel safety
+///
+/// It only reads, and sets no watch.
+pub async fn inspect(conn: &dyn Conn, path: impl IntoPath) -> Result<Option<RecipeState>> {
+    use RecipeKind::{Barrier, Election, Lock, Semaphore, ShardLock};
+    inspect_only(conn, path, &[Lock, Election, Semaphore, Barrier, ShardLock]).await
+}
+
+/// Like [`inspect`], with the same errors and cancel safety, but sends only the requests that look for these `kinds`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::recipes::{self, RecipeKind, RecipeState, Semaphore};
+/// let conn = zkcells::MemoryConn::new();
+/// let _permits = Semaphore::new(conn.clone(), "/uploads", 5).acquire_many(2).await?;
+/// let found = recipes::inspect_only(&conn, "/uploads", &[RecipeKind::Semaphore]).await?;
+/// assert!(matches!(found, Some(RecipeState::Semaphore(state)) if state.held() == 2));
+/// # Ok(()) }
+/// ```
+pub async fn inspect_only(
+    conn: &dyn Conn,
+    path: impl IntoPath,
+    kinds: &[RecipeKind],
+) -> Result<Option<RecipeState>> {
+    let path = &path.into_path().map_err(|err| err.with_op("inspect"))?;
+    let semaphore = read_if(kinds, RecipeKind::Semaphore, SemaphoreState::find(conn, path));
+    let queue = read_if(kinds, RecipeKind::Lock, contenders_if_lock(conn, path)).await?;
+    if !queue.is_empty() {
+        let is_election = queue.iter().any(is_candidate);
+        let (contenders, semaphore) = tokio::join!(with_unknown_leaders(conn, queue), semaphore);
+        let rival = semaphore?.filter(|found| !found.contenders.is_empty());
+        let state = LockState { contenders, rival };
+        let found =
+            if is_election { RecipeState::Election(state) } else { RecipeState::Lock(state) };
+        return Ok(Some(found));
+    }
+    // Concurrently, to save round trips. Each of them reads little.
+    let (semaphore, barrier, workers, candidates) = tokio::join!(
+        semaphore,
+        read_if(kinds, RecipeKind::Barrier, find_barrier(conn, path)),
+        read_if(kinds, RecipeKind::ShardLock, shard_contenders(conn, path)),
+        read_if(kinds, RecipeKind::Election, find_candidates(conn, path)),
+    );
+    if let Some(semaphore) = semaphore? {
+        return Ok(Some(RecipeState::Semaphore(semaphore)));
+    }
+    if let Some(barrier) = barrier? {
+        return Ok(Some(RecipeState::Barrier(barrier)));
+    }
+    let workers = match workers {
+        Err(err) if err.kind() == ErrorKind::NoAuth || err.is_unavailable() => return Err(err),
+        // After other errors, such as bad data, it may not be a shard lock. `ShardLock::contenders` reports them.
+        workers => workers.unwrap_or_default(),
+    };
+    if !workers.is_empty() {
+        return Ok(Some(RecipeState::ShardLock(workers)));
+    }
+    let Some(candidates) = candidates? else { return Ok(None) };
+    let contenders = with_unknown_leaders(conn, candidates).await;
+    Ok(Some(RecipeState::Election(LockState { contenders, rival: None })))
+}
+
+/// Awaits `read` if `kind` is one of `kinds`. Otherwise it finds nothing.
+async fn read_if<T: Default>(
+    kinds: &[RecipeKind],
+    kind: RecipeKind,
+    read: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    if kinds.contains(&kind) { read.await } else { Ok(T::default()) }
+}
+
+/// Like [`contenders`], for a path that may not be a lock: the list is empty unless a contender has a known [`Layout`].
+async fn contenders_if_lock(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Contender>> {
+    let names = if_exists(conn.children(path).await)?.map(|it| it.names).unwrap_or_default();
+    let may_contend = |name: &String| {
+        matches!(NodeKind::of_name(name), Some(NodeKind::Contender | NodeKind::BareNumber))
+    };
+    // The numbered items of a work queue are not read.
+    if !names.iter().any(may_contend) {
+        return Ok(Vec::new());
+    }
+    let found = contenders(conn, path).await?;
+    Ok(if found.iter().any(|one| one.layout.is_some()) { found } else { Vec::new() })
+}
+
+/// Whether the path of `contender` shows that it takes part in an election.
+fn is_candidate(contender: &Contender) -> bool {
+    contender.path.parent().is_some_and(|dir| dir.name() == "candidates")
+        || contender.layout == Some(Layout::CuratorLatch)
+}
+
+/// Returns the candidates in the first of the `CANDIDATE_DIRS` below `path` that has any.
+async fn find_candidates(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Vec<Contender>>> {
+    let lists: Vec<_> = CANDIDATE_DIRS.iter().map(|name| candidates_in(conn, path, name)).collect();
+    Ok(try_join_all(lists).await?.into_iter().find(|found| !found.is_empty()))
+}
+
+/// Lists the candidates of an election in the directory `name` below `path`.
+async fn candidates_in(conn: &dyn Conn, path: &ZkPath, name: &str) -> Result<Vec<Contender>> {
+    match contenders_if_lock(conn, &path.join(name)?).await {
+        // `path` is directly below /zk, where only cells are.
+        Err(err) if err.kind() == ErrorKind::UnknownCell => Ok(Vec::new()),
+        found => found,
+    }
+}
+
+/// Adds the contenders of an unknown library to the front of `queue`, if `queue` is in a directory `candidates`.
+///
+/// They are siblings of that directory. Those that are older than the first candidate make all candidates wait.
+async fn with_unknown_leaders(conn: &dyn Conn, mut queue: Vec<Contender>) -> Vec<Contender> {
+    let Some(first) = queue.first_mut() else { return queue };
+    let dir = first.path.parent().filter(|dir| dir.name() == "candidates");
+    let Some(election) = dir.and_then(|dir| dir.parent()) else { return queue };
+    // Candidates, too, ignore a directory that they may not read.
+    let mut older = contenders(conn, election).await.unwrap_or_default();
+    older.retain(|one| one.layout.is_none() && one.stat.czxid < first.stat.czxid);
+    first.holds &= older.is_empty();
+    older.extend(queue);
+    older
+}
+
+/// Reads the state of the barrier at `path`; `None` if there is no barrier.
+async fn find_barrier(conn: &dyn Conn, path: &ZkPath) -> Result<Option<BarrierState>> {
+    let node = match conn.get(path).await {
+        Ok(node) => node,
+        // Even if the node cannot be read, its children may be. Directly below /zk are only cells.
+        Err(err)
+            if matches!(
+                err.kind(),
+                ErrorKind::NoAuth | ErrorKind::NoNode | ErrorKind::UnknownCell
+            ) =>
+        {
+            return read_double_snapshot(conn, path).await;
+        }
+        Err(err) => return Err(err),
+    };
+    if let Some(owner) = parse_barrier_owner(&node.data) {
+        return Ok(Some(BarrierState::Closed { owner, stat: node.stat }));
+    }
+    if let Some(cyclic) = read_cyclic_snapshot(conn, path, &node.data).await? {
+        return Ok(Some(cyclic));
+    }
+    read_double_snapshot(conn, path).await
+}
