@@ -47,6 +47,8 @@ pub struct Grant {
 
 impl Grant {
     /// Returns the connection, bound to the session of the grant. Its writes are reorderable.
+    ///
+    /// It is for `zk lock`, and hidden because those writes do not keep the order that `Conn` promises.
     #[doc(hidden)]
     pub fn session_conn(&self) -> &dyn crate::conn::Conn {
         &self.conn

@@ -49,8 +49,17 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Owner {
-    /// This process, in the attempt with this `id`.
-    #[doc(hidden)]
+    /// Returns this process, in the attempt with this `id`, which may be empty.
+    ///
+    /// Write it as JSON into nodes that you create yourself, such as those of a [`QueueLock`](crate::recipes::QueueLock),
+    /// so that other clients can show their owner.
+    ///
+    /// ```
+    /// use zkcells::recipes::Owner;
+    /// let data = serde_json::to_vec(&Owner::here(""))?;
+    /// assert_eq!(Owner::parse(&data).unwrap().pid, std::process::id());
+    /// # Ok::<(), serde_json::Error>(())
+    /// ```
     pub fn here(id: &str) -> Self {
         let hostname = hostname::get().map(|name| name.to_string_lossy().into_owned());
         Owner {
