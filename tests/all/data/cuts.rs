@@ -18,6 +18,7 @@ use zkcells::{
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
+use zkcells_data::sources::nodes_to_serve;
 use zkcells_server::Server;
 use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
@@ -405,7 +406,8 @@ async fn a_base_saves_the_requests_for_unchanged_acls_only() {
 async fn a_base_gives_no_acl_from_a_history_that_a_restore_has_ended() {
     let old = MemoryConn::new();
     old.create("/app", "", Mode::Persistent).await.unwrap();
-    let restored = Server::memory().with_nodes(&at(&old, "/app")).await.unwrap();
+    let seed = nodes_to_serve(&at(&old, "/app")).await.unwrap();
+    let restored = Server::memory().with_nodes(seed).unwrap();
     let restored = restored.bind("127.0.0.1:0").await.unwrap();
     old.set_acl("/app", Acl::open(), Version::Any).await.unwrap();
     let base = backup(&at(&old, "/app")).await;

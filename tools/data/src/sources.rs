@@ -1,6 +1,9 @@
 //! What backups, copies and moves must know about the trees that they read.
 
-use zkcells::internal::tree::{CellList, Entry, Reserved, Scope, Source, looks_virtual};
+use futures::TryStreamExt as _;
+use zkcells::internal::tree::{
+    CellList, Entry, Reserved, ScanOptions, Scope, Source, looks_virtual,
+};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
 
 /// Whether `entry` is a saved virtual node above the cells. Its blank stat does not fit a real node.
@@ -23,6 +26,16 @@ pub async fn scope_without_reserved(tree: &dyn Source) -> Result<Scope> {
     let mut scope = tree.scope().clone();
     scope.excluded.extend(Reserved::find(tree.conn(), tree.scope()).await?.subtrees);
     Ok(scope)
+}
+
+/// Reads the nodes of `source` with their ACLs, as a test server loads them: without reserved and virtual nodes.
+pub async fn nodes_to_serve(source: &dyn Source) -> Result<Vec<Entry>> {
+    let Scope { roots, excluded } = scope_without_reserved(source).await?;
+    let mut options = ScanOptions::default().including_acls();
+    options.excluded = excluded;
+    let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
+    nodes.retain(|node| !is_above_cells(node));
+    Ok(nodes)
 }
 
 /// Identifies the root of a tree, so that its replacement during a read can be detected.

@@ -34,13 +34,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
 pub use ipnet::IpNet;
 use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use zkcells::internal::LocalSessions;
-use zkcells::internal::tree::{ScanOptions, Scope, Source};
+use zkcells::internal::tree::Entry;
 use zkcells::{Error, ErrorKind, MemoryEnsemble, Secret, Tls};
 use zkcells_wire::OpCode;
 pub use zkcells_wire::server::status::MemberMode;
@@ -319,22 +318,15 @@ impl ServerBuilder {
         Ok(self)
     }
 
-    /// Starts with the nodes of `source`, such as a backup or a data directory, with their stats, ACLs and modes.
+    /// Starts with `nodes`, such as the result of a scan, with their stats, ACLs and modes. Parents come first.
     ///
-    /// Ephemeral nodes are left out. The ancestors of a saved subtree are open to all clients, and so are the nodes
-    /// of a backup without ACLs.
+    /// Ephemeral nodes are left out. Missing ancestors are open to all clients, and so are nodes without an ACL.
     ///
     /// # Errors
     ///
-    /// The first error of `source`, for example of a subtree that a partial backup lacks.
-    pub async fn with_nodes(mut self, source: &dyn Source) -> Result<Self, Error> {
-        let Scope { roots, excluded } =
-            zkcells_data::sources::scope_without_reserved(source).await?;
-        let mut options = ScanOptions::default().including_acls();
-        options.excluded = excluded;
-        let mut nodes: Vec<_> = source.entries(roots, options).try_collect().await?;
-        nodes.retain(|node| !zkcells_data::sources::is_above_cells(node));
-        self.tree = InitialTree::Saved(nodes.into());
+    /// That of the first node that cannot be created, with its path.
+    pub fn with_nodes(mut self, nodes: impl IntoIterator<Item = Entry>) -> Result<Self, Error> {
+        self.tree = InitialTree::Saved(nodes.into_iter().collect());
         Served::of(&self.ensemble).reset(&self.tree)?;
         Ok(self)
     }

@@ -10,6 +10,7 @@ use zkcells::internal::tree::{Consistency, Source as _};
 use zkcells::{Error, ErrorKind, Secret};
 use zkcells_data::offline;
 use zkcells_data::offline::OfflineOptions;
+use zkcells_data::sources::nodes_to_serve;
 use zkcells_server::{Limits, Server, ServerBuilder};
 
 use super::access::ExposureArgs;
@@ -226,7 +227,7 @@ async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerBuilder,
         if !tree.has_acls() {
             print_message("the backup has no ACLs, so all nodes are open to all clients");
         }
-        return Server::memory().with_nodes(&tree).await;
+        return Server::memory().with_nodes(nodes_to_serve(&tree).await?);
     }
     Server::memory().with_tree(std::fs::read_to_string(name).map_err(|err| {
         Error::new("test-server", name.display().to_string(), ErrorKind::Io).with_cause(err)
