@@ -31,8 +31,14 @@ pub(crate) enum ClientStream {
     Handshaking(BoxFuture<'static, io::Result<Encrypted>>),
     Encrypted(Box<WriteThrough<Encrypted>>),
     Refused,
-    #[cfg(test)]
-    Simulated(Box<crate::gateway::simulation::Endpoint>),
+    #[cfg_attr(not(test), expect(dead_code, reason = "only tests simulate a network"))]
+    Simulated(Box<dyn SimulatedStream>),
+}
+
+/// A connection of a simulated network, which replaces TCP in the gateway's tests.
+pub(crate) trait SimulatedStream: ServerStream {
+    /// Whether the end of the stream has arrived, even behind unread bytes.
+    fn has_peer_closed(&self) -> bool;
 }
 
 impl ClientStream {
@@ -59,7 +65,6 @@ impl ClientStream {
         Poll::Ready(match self {
             ClientStream::Plain(stream) => Ok(Pin::new(stream)),
             ClientStream::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
-            #[cfg(test)]
             ClientStream::Simulated(stream) => Ok(Pin::new(&mut **stream)),
             _ => Err(io::ErrorKind::ConnectionAborted.into()),
         })
@@ -70,7 +75,6 @@ impl ClientStream {
             ClientStream::Plain(stream) => net::has_peer_closed(stream),
             ClientStream::Encrypted(stream) => net::has_peer_closed(tcp_of(&stream.inner)),
             ClientStream::Handshaking(_) | ClientStream::Refused => true,
-            #[cfg(test)]
             ClientStream::Simulated(stream) => stream.has_peer_closed(),
         }
     }

@@ -34,7 +34,7 @@ use zkcells::{ConnExt as _, Mode, Version};
 use self::client::{Client, Keeps, LOCK, Library, Role, own_node};
 use self::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
 use self::history::{CONFIG, FLAG, Violation};
-pub(crate) use self::network::{Endpoint, Process};
+pub(crate) use self::network::Process;
 
 const CLIENTS: usize = 6;
 

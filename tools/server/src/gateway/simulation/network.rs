@@ -14,6 +14,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::listener::stream::SimulatedStream;
+
 /// The number of a machine.
 pub(super) type HostId = usize;
 
@@ -160,15 +162,6 @@ impl Endpoint {
         Endpoint { network: network.clone(), input, timer: Box::pin(sleep(Duration::ZERO)) }
     }
 
-    /// Whether the end of the stream has arrived, even behind unread bytes.
-    pub(crate) fn has_peer_closed(&self) -> bool {
-        let state = self.network.0.lock();
-        let pipe = &state.pipes[self.input];
-        let is_end = |(at, bytes): &(Instant, Bytes)| bytes.is_empty() && *at <= Instant::now();
-        pipe.is_reset
-            || (state.paths[&pipe.ends].cuts == 0 && pipe.chunks.back().is_some_and(is_end))
-    }
-
     fn send(&self, bytes: Bytes) {
         let state = &mut *self.network.0.lock();
         let pipe = &mut state.pipes[self.input ^ 1];
@@ -189,6 +182,16 @@ impl Endpoint {
         if pipe.chunks.len() == 1 {
             pipe.wake();
         }
+    }
+}
+
+impl SimulatedStream for Endpoint {
+    fn has_peer_closed(&self) -> bool {
+        let state = self.network.0.lock();
+        let pipe = &state.pipes[self.input];
+        let is_end = |(at, bytes): &(Instant, Bytes)| bytes.is_empty() && *at <= Instant::now();
+        pipe.is_reset
+            || (state.paths[&pipe.ends].cuts == 0 && pipe.chunks.back().is_some_and(is_end))
     }
 }
 
