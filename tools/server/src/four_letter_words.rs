@@ -14,9 +14,6 @@ const NEED_SERVICE: [&str; 12] = [
     "srvr", "stat", "mntr", "cons", "conf", "wchs", "wchc", "wchp", "dump", "dirs", "srst", "crst",
 ];
 
-/// The commands of ZooKeeper that a gateway does not support.
-const NOT_IN_GATEWAY: [&str; 7] = ["dump", "wchc", "wchp", "dirs", "gtmk", "stmk", "hash"];
-
 /// What `conf` reports about the ports of a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerConfig {
@@ -44,7 +41,7 @@ pub(super) enum Health {
 }
 
 /// Returns the reply to `word` in ZooKeeper's format, or `None` for an unknown command.
-fn respond(
+pub(super) fn respond(
     word: &str,
     health: Health,
     config: &ServerConfig,
@@ -164,19 +161,6 @@ fn conf(status: &ServerStatus, config: &ServerConfig) -> String {
          minSessionTimeout={min}\nmaxSessionTimeout={max}\nclientPortListenBacklog=-1\n\
          serverId={id}\n"
     )
-}
-
-/// Returns the reply of a gateway, which treats the commands that it lacks as if they were not in its whitelist.
-pub(super) fn respond_as_gateway(
-    word: &str,
-    health: Health,
-    config: &ServerConfig,
-    status: impl FnOnce() -> ServerStatus,
-) -> Option<String> {
-    if NOT_IN_GATEWAY.contains(&word) {
-        return Some(format!("{word} is not executed because it is not in the whitelist.\n"));
-    }
-    respond(word, health, config, status)
 }
 
 /// Returns the reply of `member` of the in-memory server, which knows more commands than a gateway.

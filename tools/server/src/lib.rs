@@ -25,6 +25,7 @@ mod gateway;
 mod limits;
 mod listener;
 mod members;
+mod proxy_protocol;
 mod served;
 mod socket;
 pub mod top;

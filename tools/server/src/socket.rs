@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zkcells::{Error, ErrorKind};
 use zkcells_os::net::bind;
 use zkcells_wire::{ConnectRequest, ErrorCode, frame, raw};
-use zkcells_wire::{OpCode, xid};
 
 /// The maximum number of bytes per read.
 const READ_BYTES: usize = 64 << 10;
@@ -243,19 +242,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         match timeout_at(deadline, self.frame(HANDSHAKE_BYTES)).await {
             Ok(Ok(payload)) => ConnectRequest::decode(payload).map_err(|_| NoHandshake::Failed),
             _ => Err(NoHandshake::Failed),
-        }
-    }
-}
-
-/// Returns the xid for the next request for `op`. `last` counts the ordinary requests.
-pub(crate) fn next_xid(last: &mut i32, op: OpCode) -> i32 {
-    match op {
-        OpCode::Ping => xid::PING,
-        OpCode::Auth => xid::AUTH,
-        OpCode::SetWatches | OpCode::SetWatches2 => xid::SET_WATCHES,
-        _ => {
-            *last = last.checked_add(1).unwrap_or(1);
-            *last
         }
     }
 }

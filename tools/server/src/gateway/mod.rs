@@ -13,7 +13,7 @@
 //! | `upstream` | How is a cell reached? |
 //! | `cache` | How do readers share one session with a cell? |
 //! | `observe` | What do the clients cost, and who wrote what? |
-//! | `mount` | Which path on the servers does a client mean? |
+//! | `mount`, `xids` | Which path and which xid does a request have on the servers? |
 
 mod cache;
 mod check;
@@ -27,6 +27,7 @@ mod reports;
 pub(crate) mod simulation;
 mod state;
 mod upstream;
+mod xids;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -14,6 +14,7 @@ use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
 use super::cache::peer::{Peer, PeerMessage};
 use super::observe::audit::AuditLog;
+use super::observe::log::RequestLog;
 use super::observe::metrics::{ReplyCounts, Traffic};
 use super::observe::rate_limit::RateLimit;
 use super::observe::top::Top;
@@ -59,6 +60,7 @@ pub(super) struct Core {
     pub(super) rate_limit: Option<RateLimit>,
     pub(super) audit: Option<Arc<AuditLog>>,
     pub(super) log: Arc<ClientLog>,
+    pub(super) request_log: RequestLog,
     is_draining: AtomicBool,
     pub(super) tls: Option<Arc<ListenerTls>>,
     /// How many file descriptors are left for HTTP connections.
@@ -131,6 +133,7 @@ impl Core {
             rate_limit: options.rate_limit.map(RateLimit::new),
             audit: options.audit_log.as_deref().map(AuditLog::open).transpose()?.map(Arc::new),
             log,
+            request_log: RequestLog::default(),
             is_draining: AtomicBool::new(false),
             tls: tls.transpose()?.map(Arc::new),
             http_files,

@@ -1,7 +1,6 @@
-//! What all listening ports share: TLS, the PROXY protocol, and the log of their clients.
+//! What all listening ports share: TLS, and the log of their clients.
 
 pub(crate) mod log;
-pub(crate) mod proxy_protocol;
 pub(crate) mod stream;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 pub(crate) mod tls;

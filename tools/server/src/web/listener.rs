@@ -15,8 +15,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::site::Site;
 use crate::listener::log::ClientLog;
-use crate::listener::proxy_protocol;
 use crate::listener::stream::{ClientStream, Service};
+use crate::proxy_protocol;
 use crate::socket;
 
 /// How long a connection may go without output: longer than the usual scrape interval. Event

@@ -30,7 +30,7 @@ use super::counts::CacheCounts;
 use super::entries::{CacheReader, Freshness, LinkCache, Part, WantedWatch};
 use super::peer::{Peer, PeerMessage, ReadResult, SharedReply};
 use super::position::{Tag, is_transaction};
-use crate::socket::next_xid;
+use crate::gateway::xids::next_xid;
 
 /// With this many requests in flight, nothing is read ahead.
 const MAX_AHEAD: usize = 2048;

@@ -19,13 +19,16 @@ use crate::four_letter_words::{Health, ServerConfig};
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::state::{CellPort, Core, PortKind};
 use crate::gateway::upstream::slots::{ConnectionSlot, Displacement, Priority};
-use crate::listener::proxy_protocol;
 use crate::listener::stream::{ClientStream, Service};
+use crate::proxy_protocol;
 use crate::socket::{NoHandshake, Socket};
 use crate::{four_letter_words, socket};
 
 /// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
 const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);
+
+/// The commands of ZooKeeper that a gateway does not support. It treats them as if they were not in its whitelist.
+const NOT_IN_GATEWAY: [&str; 7] = ["dump", "wchc", "wchp", "dirs", "gtmk", "stmk", "hash"];
 
 /// Counts a connection against the limits, and lists it once it has a `Peer`.
 struct Admission {
@@ -137,6 +140,9 @@ fn respond_to_command(
     local_address: SocketAddr,
     word: &str,
 ) -> Option<String> {
+    if NOT_IN_GATEWAY.contains(&word) {
+        return Some(format!("{word} is not executed because it is not in the whitelist.\n"));
+    }
     core.reset_status(word);
     let config = ServerConfig {
         max_per_address: core.options.max_per_address,
@@ -144,7 +150,7 @@ fn respond_to_command(
         ..ServerConfig::new(local_address)
     };
     let health = core.port_health(port);
-    let mut reply = four_letter_words::respond_as_gateway(word, health, &config, || core.status())?;
+    let mut reply = four_letter_words::respond(word, health, &config, || core.status())?;
     if word == "conf" && health != Health::Down {
         for CellPort { cell, address, .. } in core.cell_ports.lock().iter() {
             reply += &format!("cellPort.{cell}={}\n", address.port());
@@ -162,7 +168,7 @@ async fn throttle_handshake(core: &Core, client: SocketAddr) {
     let debt = limit.budget(client.ip()).spend(1, Moment::now());
     if !debt.is_zero() {
         core.throttled.fetch_add(1, Ordering::Relaxed);
-        core.log.throttled(client);
+        core.request_log.throttled(client);
         tokio::time::sleep(debt.min(MAX_HANDSHAKE_DELAY)).await;
     }
 }

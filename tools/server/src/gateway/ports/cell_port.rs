@@ -334,7 +334,9 @@ impl CellPortConnection {
             && let Some(path) = request.path()
             && let Some((_, rest)) = upstream.in_tree.split(path)
         {
-            self.core.log.prefixed_write(self.peer.address, &path[..path.len() - rest.len()]);
+            self.core
+                .request_log
+                .prefixed_write(self.peer.address, &path[..path.len() - rest.len()]);
         }
     }
 

@@ -219,7 +219,7 @@ impl Meter {
             && !debt.is_zero()
         {
             self.core.throttled.fetch_add(1, Ordering::Relaxed);
-            self.core.log.throttled(self.peer.address);
+            self.core.request_log.throttled(self.peer.address);
             pause = pause.max(debt);
         }
         if !pause.is_zero() {
@@ -303,7 +303,14 @@ impl Meter {
         if let Some((request, latency, code)) = first_slow {
             let path = self.paths.get(&request.path).into();
             let session = self.peer.session.lock().id;
-            self.core.log.slow_request(self.peer.address, session, request.op, path, latency, code);
+            self.core.request_log.slow_request(
+                self.peer.address,
+                session,
+                request.op,
+                path,
+                latency,
+                code,
+            );
         }
         self.peer.pending.store(self.pending.len(), Ordering::Relaxed);
         *self.peer.oldest_pending.lock() = self.pending.front().map(|request| request.arrived);

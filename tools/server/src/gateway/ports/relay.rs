@@ -11,7 +11,7 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::{OpCode, Request, WatchEvent, raw};
 
 use crate::gateway::observe::auditor::{Auditor, Receipt};
-use crate::socket::next_xid;
+use crate::gateway::xids::next_xid;
 
 /// How many requests of one client may wait for replies.
 pub(super) const MAX_IN_FLIGHT: usize = 1024;

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::log::ClientLog;
+use crate::listener::log::ClientLog;
 use crate::socket::HANDSHAKE_TIMEOUT;
 
 /// The size limit of a header. An address needs at most 107 bytes; the rest is for the extensions of version 2.
