@@ -77,7 +77,7 @@
 //! | backups, and the data directories of servers | the crate `zkcells-data` |
 //! | your own connections | [`Conn`], [`conn::plumbing`] |
 //! | logs and metrics | [`telemetry`] |
-//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`]; the crate `zkcells-server` (a test server) |
+//! | tests | [`MemoryConn`] and [`fault`], [`MetaConn::with_conn`]; the crate `zkcells-test-server` |
 //!
 //! SemVer covers only this crate, and not the crates `zkcells-*`.
 //!
@@ -184,3 +184,11 @@ pub use model::{
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod readme {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../etc/docs/recipes.md")]
+mod recipes_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../etc/docs/tutorial.md")]
+mod tutorial {}

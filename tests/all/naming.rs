@@ -182,7 +182,7 @@ fn query(name: &str, kind: RecordType) -> Message {
 async fn the_names_of_a_gateway_follow_a_reload() {
     let dir = tempfile::TempDir::new().unwrap();
     let configure = async |tree: &str| {
-        let server = zkcells_server::Server::memory().with_tree(tree).unwrap();
+        let server = zkcells_test_server::Server::memory().with_tree(tree).unwrap();
         let server = server.bind("127.0.0.1:0").await.unwrap();
         let config = serde_json::json!({ "nyc": server.connect_string() });
         std::fs::write(dir.path().join("cells"), config.to_string()).unwrap();

@@ -9,7 +9,8 @@ use zkcells::{
     CellName, Cells, ConnExt as _, Error, ErrorKind, Hosts, MetaConn, Mode, Multi, Read,
     ScopedConn, SessionOptions, ZkConn, ZkPath, tree, wildcard,
 };
-use zkcells_server::{Gateway, Limits, Server};
+use zkcells_server::{Gateway, Limits};
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::OpCode;
 

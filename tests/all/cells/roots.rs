@@ -11,7 +11,8 @@ use zkcells::{
     CellName, Cells, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
     MountedConn, Multi, SessionOptions, ZkConn, tree, wildcard,
 };
-use zkcells_server::{Gateway, Server};
+use zkcells_server::Gateway;
+use zkcells_test_server::Server;
 use zkcells_testkit::UntilStalled as _;
 
 use crate::support::command::Workdir;

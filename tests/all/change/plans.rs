@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use serde_json::json;
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 use crate::support::command::{Workdir, outcome};
 use crate::support::table::Table;

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use zkcells::fault::OpKind;
 use zkcells::internal::MAX_REQUEST;
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::command::{

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use zkcells_data::decode::{Compression, MAX_UNPACKED};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 use crate::support::command::{Outcome, Workdir, outcome};
 

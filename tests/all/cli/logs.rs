@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 use zkcells::{ConnExt as _, Mode, Secret};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::ConnectResponse;

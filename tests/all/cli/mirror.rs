@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, Mode, Perms, Version, tree,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::fresh_root;
 
 use crate::support::command::{Outcome, Workdir, exit_code, signal, silent};

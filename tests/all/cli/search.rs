@@ -4,7 +4,7 @@ use std::path::Path;
 
 use base64::prelude::*;
 use zkcells::{Conn as _, ConnExt as _, Mode, Version, ZkConn, tree};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::command::JOURNAL;

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::{Direction, FaultProxy, Route};
 

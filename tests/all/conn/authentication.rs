@@ -5,7 +5,7 @@ use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, EventKind, Identity, Mode, Secret, SessionOptions,
     TreeEvent, Version, ZkConn,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 use zkcells_wire::OpCode;

@@ -12,7 +12,8 @@ use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms,
     Read, ScopedConn, SessionOptions, Version, ZkConn, ZkPath,
 };
-use zkcells_server::{Gateway, Server};
+use zkcells_server::Gateway;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpCode, OpKind};
 

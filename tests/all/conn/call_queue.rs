@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use zkcells::{
     ConnExt as _, Mode, Pending, Read, ScopedConn, SessionOptions, Version, ZkConn, ZkPath,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy, OpCode};
 
 use crate::support::{LIMIT, until};

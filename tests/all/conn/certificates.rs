@@ -17,8 +17,8 @@ use zkcells::{
     Cells, Conn as _, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, Version, ZkConn, ZkPath,
     naming,
 };
-use zkcells_server::Server;
 use zkcells_server::dns::{Answer, Kind, Zone, ZoneOptions};
+use zkcells_test_server::Server;
 
 use crate::support::command::zk;
 use crate::support::secured::Authority;

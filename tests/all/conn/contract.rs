@@ -11,7 +11,8 @@ use zkcells::{
     Address, Auth, CacheOptions, CachedConn, CellName, Cells, Conn, ConnExt, Error, ErrorKind,
     MemoryEnsemble, MetaConn, Mode, MountedConn, Pending, SessionOptions, ZkConn, ZkPath,
 };
-use zkcells_server::{Gateway, Server};
+use zkcells_server::Gateway;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_ensemble, next_age};
 use zkcells_testkit::contract::Subject;
 use zkcells_testkit::contract_suite;

@@ -12,7 +12,7 @@ use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, Mode, Multi, MultiReply, ScopedConn,
     Secret, SessionOptions, ZkConn,
 };
-use zkcells_server::{Server, ServerBuilder};
+use zkcells_test_server::{Server, ServerBuilder};
 use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 
 use crate::support::command::Workdir;

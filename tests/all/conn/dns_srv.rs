@@ -8,8 +8,9 @@ use zkcells::naming::{Service, ServiceEntry};
 use zkcells::{
     CellName, Cells, ConnExt as _, ErrorKind, MetaConn, SessionOptions, Version, ZkConn, naming,
 };
+use zkcells_server::Gateway;
 use zkcells_server::dns::{Answer, Dns, Kind, RecordData, Zone, ZoneOptions};
-use zkcells_server::{Gateway, Server};
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::command::{Workdir, done};

@@ -15,8 +15,8 @@ use crate::support::{LIMIT, soon, until};
 const LONG: Duration = Duration::from_secs(300);
 
 /// Returns a server in memory that grants `LONG` sessions.
-async fn server() -> zkcells_server::Server {
-    zkcells_server::Server::memory().with_tick(LONG / 20).bind("127.0.0.1:0").await.unwrap()
+async fn server() -> zkcells_test_server::Server {
+    zkcells_test_server::Server::memory().with_tick(LONG / 20).bind("127.0.0.1:0").await.unwrap()
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ALL_VERSIONS, ServerConfig, SupportedProtocolVersion, crypto};
 use zkcells::{Conn as _, ErrorKind, Secret, SessionOptions, StorePassword, Tls, ZkConn};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 use crate::support::command::{outcome, zk};
 use crate::support::pki::{Pki, STORE_PASSWORD};

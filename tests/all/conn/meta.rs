@@ -102,7 +102,7 @@ async fn many_reads_fall_back_from_a_read_server_that_is_down() {
 
 #[tokio::test]
 async fn a_read_server_does_not_bypass_a_custom_dialer() {
-    let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let server = zkcells_test_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
     let direct = server.ensemble().connect();
     tree::create_all(&direct, "/zk/nyc/private", "", Mode::Persistent).await.unwrap();
     let cells = Cells::builder().cell("nyc", "memory:").cell("nyc:_zkocc", server.connect_string());

@@ -7,7 +7,7 @@ use zkcells::recipes::{Counter, Lock};
 use zkcells::{
     CacheOptions, CachedConn, Cells, ConnExt as _, MetaConn, Mode, Read, Version, ZkPath, tree,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 #[tokio::test]
 async fn a_read_that_decides_a_write_bypasses_the_read_server() {

@@ -8,7 +8,7 @@ use zkcells::{
     Acl, Conn, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Multi, Pending, Result,
     ScopedConn, SessionOptions, Version, ZkConn,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind};
 use zkcells_wire::OpCode;
 

@@ -8,7 +8,7 @@ use zkcells::{
     ConnExt as _, ErrorKind, Mode, Multi, MultiReply, Read, ScopedConn, SessionOptions, Version,
     ZkConn, ZkPath,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame};
 

@@ -11,7 +11,7 @@ use zkcells::{
     Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn, MetaConn,
     Mode, Multi, Pending, Result, ScopedConn, SessionState, Version, ZkConn, tree,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::history::{Fault, History};
 use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind};

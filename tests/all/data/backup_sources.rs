@@ -9,7 +9,8 @@ use zkcells::conn::plumbing::{Op, Reply};
 use zkcells::internal::tree::{Consistency, Source as _, Subtree};
 use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, MetaConn, Pending, Stat, tree};
 use zkcells_data::archive::{Cut, CutOptions};
-use zkcells_server::{Gateway, Server};
+use zkcells_server::Gateway;
+use zkcells_test_server::Server;
 
 use crate::support::command::Workdir;
 

@@ -19,7 +19,7 @@ use zkcells::{
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
 use zkcells_data::sources::nodes_to_serve;
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 use crate::support::transcript;
 use crate::support::transcript::Sandbox;

@@ -8,12 +8,13 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The sources of all crates but `os`.
-const FOLDERS: [&str; 9] = [
+const FOLDERS: [&str; 10] = [
     "src",
     "tools/change/src",
     "tools/data/src",
     "tools/ops/src",
     "tools/server/src",
+    "crates/test-server/src",
     "crates/testkit/src",
     "crates/tls/src",
     "crates/wire/src",
@@ -43,22 +44,27 @@ const LAYERS: &[&str] = &[
     "spy",
 ];
 
-/// The same for the servers. The HTTP interface comes before the gateway's cache and ports, so it cannot use them.
-const SERVER_LAYERS: &[&str] = &[
+/// The same for the test server.
+const TEST_SERVER_LAYERS: &[&str] = &[
     "limits",
     "socket",
     "allowed_hosts",
     "served",
     "four_letter_words",
-    "top",
-    "members",
     "connection",
     "listener",
-    "proxy_protocol",
-    "gateway::simulation::network",
     "ensemble",
     "control",
+    "internal",
+];
+
+/// The same for the servers. The HTTP interface comes before the gateway's cache and ports, so it cannot use them.
+const SERVER_LAYERS: &[&str] = &[
+    "top",
+    "members",
+    "proxy_protocol",
     "dns",
+    "gateway::simulation::network",
     "gateway::xids",
     "gateway::mount",
     "gateway::observe",
@@ -234,6 +240,7 @@ fn absolute(module: &[String], path: &str) -> ItemPath {
 #[test]
 fn imports_point_down() {
     let mut wrong = Source::of("src").upward_imports(LAYERS);
+    wrong.extend(Source::of("crates/test-server/src").upward_imports(TEST_SERVER_LAYERS));
     wrong.extend(Source::of("tools/server/src").upward_imports(SERVER_LAYERS));
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

@@ -532,7 +532,7 @@ async fn packets_sent_include_events() {
 
 #[tokio::test]
 async fn a_start_reads_no_acls_below_the_roots() {
-    let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let server = zkcells_test_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
     let direct = server.ensemble().connect();
     let own = vec![Acl::new(Perms::READ, "ip", "127.0.0.1")];
     direct.create("/own", "", CreateOptions::default().with_acl(own.clone())).await.unwrap();
@@ -764,7 +764,7 @@ async fn a_reload_corrects_a_mistyped_root() {
 
 #[tokio::test]
 async fn the_root_is_checked_again_after_the_servers_were_wiped() {
-    let server = zkcells_server::Server::memory().with_tree(r#"{"/zk/nyc": ""}"#).unwrap();
+    let server = zkcells_test_server::Server::memory().with_tree(r#"{"/zk/nyc": ""}"#).unwrap();
     let server = server.bind("127.0.0.1:0").await.unwrap();
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let cells = Cells::builder().cell("nyc", proxy.addr()).local_cell("nyc").build().unwrap();

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use zkcells::{CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, Mode};
-use zkcells_server::{Gateway, GatewayBuilder, Server};
+use zkcells_server::{Gateway, GatewayBuilder};
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 

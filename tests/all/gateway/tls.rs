@@ -111,7 +111,7 @@ async fn each_frame_ends_a_tls_record_as_kazoo_2_11_needs() {
     const REQUESTS: u8 = 50;
     let pki = Pki::new();
     let (_gateway, [read, cell]) = start(in_memory(), open_to_all(&pki)).await;
-    let server = zkcells_server::Server::memory().with_tls(open_to_all(&pki), [0]);
+    let server = zkcells_test_server::Server::memory().with_tls(open_to_all(&pki), [0]);
     let server = server.bind("127.0.0.1:0").await.unwrap();
     let test_server = server.members()[0].secure_address.unwrap();
 

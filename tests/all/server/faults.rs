@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use regex::Regex;
 use tokio::net::TcpStream;
 use zkcells::{ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
-use zkcells_server::{MemberMode, Server, ServerBuilder};
+use zkcells_test_server::{MemberMode, Server, ServerBuilder};
 use zkcells_testkit::servers::Ensemble;
 use zkcells_wire::{
     ConnectRequest, ErrorCode, Hidden, MultiRequest, OpCode, Request, Response, ServerFrame,

@@ -8,7 +8,8 @@ use tokio::net::TcpStream;
 use zkcells::{
     Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, MemoryEnsemble, Mode, Perms, Version, tree,
 };
-use zkcells_server::{CellsOption, Gateway, GatewayBuilder, Server};
+use zkcells_server::{CellsOption, Gateway, GatewayBuilder};
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::keeper::Keeper;

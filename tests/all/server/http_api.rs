@@ -12,7 +12,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use zkcells::recipes::Lock;
 use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, Version, tree};
-use zkcells_server::{CellsOption, Gateway, Server};
+use zkcells_server::{CellsOption, Gateway};
+use zkcells_test_server::Server;
 
 use crate::support::raw::ALICE;
 use crate::support::table::Table;

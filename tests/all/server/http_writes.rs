@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, Version, null};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_wire::OpCode;
 
 use crate::support::command::signal;

@@ -12,7 +12,8 @@ use zkcells::{
     Acl, Auth, Cells, ConnExt as _, CreateOptions, ErrorKind, Mode, Multi, Perms, Secret,
     SessionOptions, Version, ZkConn,
 };
-use zkcells_server::{Gateway, Limits, Server};
+use zkcells_server::{Gateway, Limits};
+use zkcells_test_server::Server;
 use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, Request, frame};
 
 use crate::support::command::{signal, zk};

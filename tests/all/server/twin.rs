@@ -10,7 +10,8 @@ use fastrand::Rng;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use zkcells::{Cells, MemoryEnsemble, Stat};
-use zkcells_server::{Gateway, Server};
+use zkcells_server::Gateway;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::servers::Ensemble;
 use zkcells_wire::{

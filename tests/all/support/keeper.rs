@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, SessionOptions, Version, ZkConn};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame};
 

@@ -13,7 +13,7 @@ use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryEnsemble,
     MetaConn, Pending, Perms, Result, SessionOptions, tree,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 use crate::support::command::Workdir;
 use crate::support::soon;

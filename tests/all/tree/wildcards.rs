@@ -87,7 +87,7 @@ async fn only_a_call_to_that_cell_alone_waits_for_a_cell_that_refuses_connection
     assert_eq!(soon("the group", group.available_members()).await.unwrap().failed.len(), 1);
 
     drop(socket);
-    let _server = zkcells_server::Server::memory().bind(address.as_str()).await.unwrap();
+    let _server = zkcells_test_server::Server::memory().bind(address.as_str()).await.unwrap();
     assert!(alone.await.unwrap().1.failed.is_empty());
     assert!(search().await.unwrap().failed.is_empty());
     until("the view's recovery", || async { view.nodes().failed.is_empty() }).await;

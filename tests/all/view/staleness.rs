@@ -232,7 +232,7 @@ async fn zk_watch_does_not_run_its_command_on_an_incomplete_list() {
 async fn ages_count_from_the_last_reply() {
     const MAX_STALE: Duration = Duration::from_millis(200);
     // On a shared server, the changes of other tests could invalidate cached entries.
-    let server = zkcells_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let server = zkcells_test_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
     let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
     let conn = connect(&proxy.addr(), PATIENT).await;
     let session = conn.session("/").await.unwrap();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use tokio::runtime::Runtime;
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 
 #[path = "../play.rs"]
 mod play;

@@ -7,9 +7,8 @@ use proxy_header::{Error, ParseConfig, ProxyHeader};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::listener::log::ClientLog;
-use crate::socket::HANDSHAKE_TIMEOUT;
+use zkcells_test_server::internal::ClientLog;
+use zkcells_test_server::internal::socket::HANDSHAKE_TIMEOUT;
 
 /// The size limit of a header. An address needs at most 107 bytes; the rest is for the extensions of version 2.
 const MAX_HEADER_BYTES: usize = 4096;

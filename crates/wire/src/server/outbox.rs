@@ -1,7 +1,7 @@
 //! The queue of outgoing messages from a server to one client.
 //!
 //! The in-memory server adds replies and watch events to an `Outbox`. The connection's task in
-//! `zkcells_server::connection` writes them to the socket.
+//! `zkcells_test_server::connection` writes them to the socket.
 
 use bytes::{BufMut as _, BytesMut};
 use parking_lot::Mutex;

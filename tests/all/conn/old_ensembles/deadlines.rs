@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zkcells::recipes::Queue;
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, ScopedConn, SessionOptions, ZkConn};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{FaultProxy, Greeting, Route};
 
 use super::{gateway, serve};

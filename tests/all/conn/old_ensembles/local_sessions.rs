@@ -6,7 +6,7 @@ use zkcells::fault::OpKind;
 use zkcells::internal::LocalSessions;
 use zkcells::recipes::{Counter, Lock, Queue};
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Version, ZkConn};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::aged_ensemble;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 use zkcells::{Cells, ZkConn};
-use zkcells_server::{Gateway, Server, ServerBuilder};
+use zkcells_server::Gateway;
+use zkcells_test_server::{Server, ServerBuilder};
 
 use crate::support::clients::{PATIENT, connect};
 

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Lock, Queue, Released};
 use zkcells::{ConnExt as _, ErrorKind, Mode, ScopedConn, TreeEvent, Version, tree};
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::OpCode;
 

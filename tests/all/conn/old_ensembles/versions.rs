@@ -6,7 +6,7 @@ use zkcells::recipes::Counter;
 use zkcells::{
     Acl, Conn, ConnExt as _, ErrorKind, MemoryEnsemble, Multi, MultiReply, Version, tree,
 };
-use zkcells_server::Server;
+use zkcells_test_server::Server;
 use zkcells_testkit::cells::next_age;
 use zkcells_testkit::servers::Ensemble;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::timeout;
 use zkcells::{CacheOptions, Cells, Stat};
-use zkcells_server::{Gateway, GatewayBuilder, Server};
+use zkcells_server::{Gateway, GatewayBuilder};
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_wire::{Request, Response, ServerFrame, WatchEvent};
 

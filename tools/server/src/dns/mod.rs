@@ -17,10 +17,9 @@ use hickory_server::server::{
 use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 use zkcells::Error;
+use zkcells_test_server::internal::socket::{self, listen_error};
 
 pub use self::zone::{Answer, Kind, Record, RecordData, Zone, ZoneOptions};
-use super::socket;
-use super::socket::listen_error;
 
 /// How long a TCP connection may be idle.
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

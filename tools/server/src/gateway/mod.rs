@@ -39,13 +39,12 @@ use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use zkcells::{CellName, Cells, Error, ErrorKind, Moment};
+use zkcells_test_server::internal::Service;
+use zkcells_test_server::internal::socket::{self, listen_error};
 
 pub use self::options::GatewayBuilder;
 use self::ports::open_ports::{OpenPorts, PortNumbers};
 use self::state::{CellPort, Core, PortKind};
-use super::socket;
-use super::socket::listen_error;
-use crate::listener::stream::Service;
 use crate::web;
 use crate::web::site::Site;
 

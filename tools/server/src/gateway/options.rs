@@ -8,11 +8,11 @@ use std::time::Duration;
 use ipnet::IpNet;
 use zkcells::internal::MAX_REQUEST;
 use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
+use zkcells_test_server::Limits;
+use zkcells_test_server::internal::ListenerTls;
 use zkcells_wire::frame;
 
 use super::check::{self, AclScope};
-use crate::limits::Limits;
-use crate::listener::tls::ListenerTls;
 use crate::web::login::Login;
 use crate::web::site::{CellsOption, WebOptions};
 
@@ -50,11 +50,12 @@ impl GatewayBuilder {
     }
 
     pub(super) fn new(cells: Cells) -> Self {
-        let frame = Self::default_frame(&cells);
+        let mut limits = Limits::default();
+        limits.frame = Self::default_frame(&cells);
         GatewayBuilder {
             cells,
             cache: CacheOptions::default().with_max_stale(Duration::from_secs(600)),
-            limits: Limits { frame, ..Limits::default() },
+            limits,
             version: [3, 9, 5],
             max_watches: 1_000_000,
             tick: Duration::from_secs(2),

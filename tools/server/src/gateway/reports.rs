@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use zkcells::Moment;
+use zkcells_test_server::internal::four_letter_words::Health;
 
 use super::cache::counts::CacheCounts;
 use super::cache::peer::SessionKind;
 use super::observe::metrics::Page;
 use super::observe::top::{OpenConnection, WINDOW};
 use super::state::Core;
-use crate::four_letter_words::Health;
 use crate::top::{TopOrder, TopReport};
 use crate::web::site::Host;
 

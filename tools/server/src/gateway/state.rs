@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use zkcells::{CellName, Cells, Error, Moment};
 use zkcells_os::process;
+use zkcells_test_server::internal::four_letter_words::Health;
+use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
 use super::cache::peer::{Peer, PeerMessage};
@@ -22,9 +24,6 @@ use super::options::GatewayBuilder;
 use super::upstream::cell::{GatewaySettings, Upstream};
 use super::upstream::running_cell::RunningCell;
 use super::upstream::slots::ClientSlots;
-use crate::four_letter_words::Health;
-use crate::listener::log::{ClientLog, Warnings};
-use crate::listener::tls::ListenerTls;
 use crate::web::site::Resources;
 
 /// How many file descriptors are kept from clients for the process itself.

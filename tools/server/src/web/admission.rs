@@ -7,11 +7,11 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use zkcells_test_server::internal::host_name;
 
 use super::failure;
 use super::listener::Addresses;
 use super::site::Site;
-use crate::allowed_hosts::name_of;
 
 /// Who sent a request. [`check`] puts it into the extensions of each request that it admits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ fn is_cross_site(headers: &HeaderMap, own_names: &[String]) -> bool {
     let Some(origin) = text("origin") else { return false };
     let Some((_, origin)) = origin.split_once("://") else { return true };
     let mut names = own_names.iter().map(String::as_str).chain(text("host"));
-    !names.any(|name| name_of(name) == name_of(origin))
+    !names.any(|name| host_name(name) == host_name(origin))
 }
 
 /// Middleware that refuses requests without a valid login, and cross-site writes. It adds the [`HttpUser`].

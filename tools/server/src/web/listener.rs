@@ -12,12 +12,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep};
+use zkcells_test_server::internal::socket;
+use zkcells_test_server::internal::{ClientLog, ClientStream, Service};
 
 use super::site::Site;
-use crate::listener::log::ClientLog;
-use crate::listener::stream::{ClientStream, Service};
 use crate::proxy_protocol;
-use crate::socket;
 
 /// How long a connection may go without output: longer than the usual scrape interval. Event
 /// streams send a comment every 15 s.

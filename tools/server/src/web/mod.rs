@@ -43,12 +43,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use zkcells::{Error, ErrorKind};
+use zkcells_test_server::internal::{AllowedHosts, Service, check_host};
 
 use self::site::Site;
 use self::slots::Slots;
-use crate::allowed_hosts;
-use crate::allowed_hosts::AllowedHosts;
-use crate::listener::stream::Service;
 use crate::top::{TopOrder, TopReport};
 
 /// The maximum number of paths in one request, of results in one cell, and of nodes that `/v1/who` searches.
@@ -156,7 +154,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
         .fallback(async || StatusCode::NOT_FOUND)
         .layer(middleware::map_response(forbid_storing))
         .layer(middleware::from_fn_with_state(site.clone(), admission::check))
-        .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
+        .layer(middleware::from_fn_with_state(hosts, check_host))
         .merge(monitoring::probes())
         .with_state(AppState::new(site, metrics))
 }

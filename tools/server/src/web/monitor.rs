@@ -21,14 +21,13 @@ use zkcells::Address;
 use zkcells::internal::servers::{ProbedServer, Servers};
 use zkcells::internal::{CellConfig, wall_clock};
 use zkcells_ops::Verdict;
+use zkcells_test_server::internal::Served;
+use zkcells_test_server::internal::four_letter_words::{self, ServerConfig};
 use zkcells_wire::SrvrReply;
 
 use super::examination::Examination;
 use super::sampler::{TrafficSample, TrafficSampler};
-use crate::four_letter_words;
-use crate::four_letter_words::ServerConfig;
 use crate::members;
-use crate::served::Served;
 
 /// The time between two polls while somebody is looking. With `LATE_AFTER` and `SILENT_AFTER`, a frozen cell shows
 /// within 2 s. With the pings of the web UI's session, an ensemble gets about one request a second.

@@ -9,14 +9,13 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use zkcells::{Auth, CacheOptions, Cells, Error};
 use zkcells_change::journal::Journal;
+use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
 
 use super::fleet::{Fleet, MonitoredCell};
 use super::login::{Login, LoginOptions};
 use super::sources::{HttpClient, HttpSource, HttpSources, SessionSettings};
 use crate::gateway::observe::audit::AuditLog;
 use crate::gateway::observe::metrics::Page;
-use crate::listener::log::{ClientLog, Warnings};
-use crate::listener::tls::ListenerTls;
 use crate::top::{TopOrder, TopReport};
 
 /// How many writes may use the journal at once. Others wait.

@@ -14,8 +14,7 @@ use zkcells::internal::wall_clock;
 use zkcells::{Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_os::files;
-
-use crate::listener::log::Warnings;
+use zkcells_test_server::internal::Warnings;
 
 /// With this many bytes unwritten, writers are slowed down.
 const BEHIND_BYTES: usize = 1 << 20;

@@ -6,9 +6,8 @@ use std::time::Duration;
 use tracing::{Level, info, warn};
 use zkcells::Moment;
 use zkcells::internal::telemetry;
+use zkcells_test_server::internal::Recent;
 use zkcells_wire::{ErrorCode, OpCode};
-
-use crate::listener::log::Recent;
 
 /// Logs events of requests, each at most once a minute for each address.
 #[derive(Default)]

@@ -11,18 +11,17 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use zkcells::Moment;
+use zkcells_test_server::internal::four_letter_words::{self, Health, ServerConfig};
+use zkcells_test_server::internal::socket::{self, NoHandshake, Socket};
+use zkcells_test_server::internal::{ClientStream, Service};
 use zkcells_wire::ConnectRequest;
 
 use super::cell_port;
 use super::read_port;
-use crate::four_letter_words::{Health, ServerConfig};
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::state::{CellPort, Core, PortKind};
 use crate::gateway::upstream::slots::{ConnectionSlot, Displacement, Priority};
-use crate::listener::stream::{ClientStream, Service};
 use crate::proxy_protocol;
-use crate::socket::{NoHandshake, Socket};
-use crate::{four_letter_words, socket};
 
 /// How long the rate limit may delay a handshake. Clients give up after a part of their session timeout.
 const MAX_HANDSHAKE_DELAY: Duration = Duration::from_millis(500);

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use zkcells::Moment;
+use zkcells_test_server::internal::socket::Socket;
+use zkcells_test_server::internal::{ClientStream, has_left};
 use zkcells_wire::rules::is_gateway_session;
 use zkcells_wire::server::watch_table::{Kinds, WatchLists};
 use zkcells_wire::{
@@ -31,8 +33,6 @@ use crate::gateway::state::Core;
 use crate::gateway::upstream::cell::{LinkPermit, Upstream};
 use crate::gateway::upstream::link::{Obstacle, Refusal, ServerLink};
 use crate::gateway::upstream::slots::Priority;
-use crate::listener::stream::{ClientStream, has_left};
-use crate::socket::Socket;
 
 /// How long the servers may take for a handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);

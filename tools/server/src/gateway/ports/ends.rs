@@ -9,6 +9,8 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
+use zkcells_test_server::internal::ClientStream;
+use zkcells_test_server::internal::socket::Socket;
 
 use super::meter::Meter;
 use super::relay::Relay;
@@ -17,8 +19,6 @@ use crate::gateway::observe::auditor::Receipt;
 use crate::gateway::state::Core;
 use crate::gateway::upstream::cell::LinkPermit;
 use crate::gateway::upstream::link::{MAX_REPLY, ServerLink};
-use crate::listener::stream::ClientStream;
-use crate::socket::Socket;
 
 /// How many bytes of replies all connections together may hold beyond their allowances. See [`ExcessShare`].
 const MAX_EXCESS_BYTES: usize = 256 << 20;

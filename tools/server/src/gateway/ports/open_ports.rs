@@ -11,12 +11,12 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use zkcells::{CellName, Cells, Error, ErrorKind};
+use zkcells_test_server::internal::socket::{listen_at, listen_error};
 
 use super::accept;
 use crate::gateway::check::check_ports;
 use crate::gateway::state::{CellPort, Core, PortKind};
 use crate::gateway::upstream::cell::{RootState, root_of};
-use crate::socket::{listen_at, listen_error};
 
 /// Which numbers the cell ports of the configuration get.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zkcells::{Acl, EventKind};
+use zkcells_test_server::internal::socket::Socket;
 use zkcells_wire::raw::{self, RawReply};
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{
@@ -25,7 +26,6 @@ use zkcells_wire::{
 use super::fleet::{CELLS, Fleet, Instance, client_host, gateway_host, number};
 use super::history::{CONFIG, FLAG, History, Node, Violation};
 use super::network::{Endpoint, Port};
-use crate::socket::Socket;
 
 /// An ephemeral node with the number of the session that holds it.
 pub(super) const LOCK: &str = "/lock";

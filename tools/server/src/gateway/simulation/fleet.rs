@@ -12,18 +12,18 @@ use zkcells::internal::wall_clock;
 use zkcells::{
     CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Stat, tree,
 };
+use zkcells_test_server::Limits;
+use zkcells_test_server::internal::socket::Socket;
+use zkcells_test_server::internal::{
+    ClientStream, Served, ServedSettings, ServerState, serve_connection,
+};
 use zkcells_wire::server::status::MemberMode;
 
 use super::history::{CONFIG, FLAG, History};
 use super::network::{Endpoint, HostId, Network, Port, Process};
-use crate::connection::{self, ServerState};
 use crate::gateway::Gateway;
 use crate::gateway::ports::accept;
 use crate::gateway::state::{Core, PortKind};
-use crate::limits::Limits;
-use crate::listener::stream::ClientStream;
-use crate::served::{Served, ServedSettings};
-use crate::socket::Socket;
 
 /// The names of the cells. The index of a cell is also its host.
 pub(super) const CELLS: [&str; 3] = ["nyc", "sjc", "lax"];
@@ -131,7 +131,7 @@ fn serve_ensemble(network: &Network, host: HostId, ensemble: &MemoryEnsemble) {
     let expiring = server.clone();
     tokio::spawn(async move { expiring.expire_sessions().await });
     network.listen(host, move |stream, _| {
-        tokio::spawn(connection::serve(stream, address(0), server.clone(), None));
+        tokio::spawn(serve_connection(stream, address(0), server.clone(), None));
     });
 }
 

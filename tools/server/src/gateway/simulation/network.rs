@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, Sleep, sleep};
-
-use crate::listener::stream::SimulatedStream;
+use zkcells_test_server::internal::SimulatedStream;
 
 /// The number of a machine.
 pub(super) type HostId = usize;

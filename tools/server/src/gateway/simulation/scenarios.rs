@@ -6,6 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zkcells::{Acl, ConnExt as _, EventKind, Mode, Version};
+use zkcells_test_server::internal::four_letter_words::Health;
+use zkcells_test_server::internal::socket::Socket;
 use zkcells_wire::raw::{self, RawReply};
 use zkcells_wire::rules::create_flags;
 use zkcells_wire::{
@@ -18,7 +20,6 @@ use super::simulate;
 use crate::gateway::cache::entries::{Part, WantedWatch};
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::cache::shared_link::{NodeRead, ReadTerms};
-use crate::socket::Socket;
 
 const NYC: usize = 0;
 const SJC: usize = 1;
@@ -649,7 +650,7 @@ mod outages {
             for is_serving in [true, false] {
                 sleep(SECOND * 3 / 2).await;
                 let health = fleet.gateway(0).core.health(zkcells::Moment::now());
-                assert_eq!(health == crate::four_letter_words::Health::Serving, is_serving);
+                assert_eq!(health == Health::Serving, is_serving);
             }
         });
     }

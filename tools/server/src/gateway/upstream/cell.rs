@@ -20,18 +20,16 @@ use zkcells::internal::{Backoff, CellConfig, TopLevel};
 use zkcells::{
     Acl, Address, CacheOptions, CellName, Cells, DEFAULT_TIMEOUT, Error, ErrorKind, Moment,
 };
+use zkcells_test_server::Limits;
+use zkcells_test_server::internal::{Served, ServerState, Warnings};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectRequest, ErrorCode, OpCode, Request, Response, frame};
 
 use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
 use super::slots::{ClientSlots, LinkSlot, Priority};
-use crate::connection::ServerState;
 use crate::gateway::cache::peer::{Peer, SharedReply};
 use crate::gateway::cache::shared_link::{Phase, SharedLink};
 use crate::gateway::mount::Mount;
-use crate::limits::Limits;
-use crate::listener::log::Warnings;
-use crate::served::Served;
 
 /// How long health checks pass, and handshakes are accepted, after a shared link has broken.
 const FAILOVER_TIME: Duration = Duration::from_secs(2);
@@ -188,14 +186,9 @@ impl Upstream {
             ),
             Address::Memory(_) => {
                 let ensemble = config.memory_ensemble()?;
-                let frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
-                (
-                    LinkDialer::Memory(ServerState::new(
-                        Served::of(&ensemble),
-                        Limits { frame, ..Limits::default() },
-                    )),
-                    "",
-                )
+                let mut limits = Limits::default();
+                limits.frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
+                (LinkDialer::Memory(ServerState::new(Served::of(&ensemble), limits)), "")
             }
             _ => {
                 let err = Error::new("serve", config.name.as_str(), zkcells::ErrorKind::Config);

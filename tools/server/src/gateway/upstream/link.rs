@@ -10,14 +10,12 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use zkcells::internal::servers::{DialPurpose, ProbedEnsemble, ServerStream, Servers};
 use zkcells::{DEFAULT_TIMEOUT, Moment};
+use zkcells_test_server::internal::socket::{HANDSHAKE_BYTES, Socket};
+use zkcells_test_server::internal::{ServerState, serve_connection};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{
     ConnectRequest, ConnectResponse, Hidden, Request, WatchEvent, parse_version, raw,
 };
-
-use crate::connection;
-use crate::connection::ServerState;
-use crate::socket::{HANDSHAKE_BYTES, Socket};
 
 /// The size limit of a reply. A larger reply breaks a client's own link, and is an error on a shared link.
 pub(crate) const MAX_REPLY: usize = 64 << 20;
@@ -173,7 +171,7 @@ impl LinkDialer {
                 let shared = shared.clone();
                 let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
                 // The task exits when the link is dropped.
-                tokio::spawn(connection::serve(far, address, shared, None));
+                tokio::spawn(serve_connection(far, address, shared, None));
                 ServerLink::open(Box::new(near), request)
                     .await
                     .map_err(|err| Refusal::new(err.to_string()))

@@ -11,7 +11,7 @@ use zkcells::{Error, ErrorKind, Secret};
 use zkcells_data::offline;
 use zkcells_data::offline::OfflineOptions;
 use zkcells_data::sources::nodes_to_serve;
-use zkcells_server::{Limits, Server, ServerBuilder};
+use zkcells_test_server::{Limits, Server, ServerBuilder};
 
 use super::access::ExposureArgs;
 use super::listen_tls::ListenTlsArgs;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::Moment;
+use zkcells_test_server::internal::four_letter_words::Health;
 use zkcells_wire::{ConnectRequest, Request};
 
-use crate::four_letter_words::Health;
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::cache::position::{ClientPosition, Tag};
 use crate::gateway::password::Password;

@@ -16,6 +16,8 @@ use futures::future::{BoxFuture, FutureExt as _};
 use tokio::time::{Instant, Sleep, sleep};
 use zkcells::Moment;
 use zkcells::internal::Backoff;
+use zkcells_test_server::internal::ClientStream;
+use zkcells_test_server::internal::socket::Socket;
 use zkcells_wire::rules::is_gateway_session;
 use zkcells_wire::{ConnectRequest, ConnectResponse, ErrorCode, OpCode, Request, raw};
 
@@ -29,8 +31,6 @@ use crate::gateway::ports::meter::Meter;
 use crate::gateway::state::Core;
 use crate::gateway::upstream::link::Obstacle;
 use crate::gateway::upstream::slots::Priority;
-use crate::listener::stream::ClientStream;
-use crate::socket::Socket;
 
 /// How many bytes are read while the machine takes no requests. Reading shows when the client leaves.
 const MAX_READ_AHEAD_BYTES: usize = 64 << 10;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use zkcells::Moment;
+use zkcells_test_server::internal::four_letter_words::Health;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ConnectResponse, ErrorCode, Hidden, Request, Response, WatchEvent, raw, xid};
 
@@ -21,7 +22,6 @@ use super::queue::{LinkRequirement, QueuedRequest, Work};
 use super::routes::{OutageImpact, Reading, Routes};
 use super::session::{Purpose, Stage};
 use super::{Command, Context, Dial, Input, Stop};
-use crate::four_letter_words::Health;
 use crate::gateway::cache::peer::{PeerMessage, SessionKind};
 use crate::gateway::ports::relay::{Incoming, Relay, Sent};
 use crate::gateway::upstream::link::handshake;

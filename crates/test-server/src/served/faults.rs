@@ -11,7 +11,7 @@ const MAX_PLANNED_FAULTS: usize = 1000;
 
 impl Served {
     /// Starts or stops `members` in one step.
-    pub(crate) fn set_running(&self, members: std::ops::Range<usize>, is_running: bool) {
+    pub fn set_running(&self, members: std::ops::Range<usize>, is_running: bool) {
         self.locked(|state| {
             let members = state.served.members.get_mut(members).unwrap_or_default();
             members.iter_mut().for_each(|member| member.is_running = is_running);

@@ -16,12 +16,12 @@ use zkcells_os::net;
 use zkcells_wire::OpCode;
 use zkcells_wire::server::status::MemberMode;
 
-use super::connection::ServerState;
+use super::connection::{ServerState, serve_connection};
 use super::listener::stream::{ClientStream, Service};
 use super::listener::tls::ListenerTls;
 use super::served::{InitialTree, RequestFault, Served};
+use super::socket;
 use super::socket::listen_error;
-use super::{connection, socket};
 
 /// How often a start tries a port that is in use. A process that is being spawned has a copy
 /// of each socket for a moment.
@@ -251,6 +251,6 @@ async fn accept(
         while connections.try_join_next().is_some() {}
         let Some(admitted) = state.admit(address.ip()) else { continue };
         let stream = ClientStream::new(stream, address, tls.as_ref(), Service::ZooKeeper);
-        connections.spawn(connection::serve(stream, address, state.clone(), Some(admitted)));
+        connections.spawn(serve_connection(stream, address, state.clone(), Some(admitted)));
     }
 }

@@ -27,10 +27,10 @@ const LENGTH_BYTES: usize = 4;
 const XID_AND_ZXID: Range<usize> = LENGTH_BYTES..LENGTH_BYTES + 12;
 
 /// The size limit of a handshake, which has about 45 bytes.
-pub(super) const HANDSHAKE_BYTES: usize = 4096;
+pub const HANDSHAKE_BYTES: usize = 4096;
 
 /// How long a connection may be open without a handshake.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to send the last frames and drain the input before closing.
 const LINGER: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const BACKLOG: u32 = 4096;
 
 /// Listens at the first usable address.
-pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListener, SocketAddr)> {
+pub async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListener, SocketAddr)> {
     let mut bound = Err(io::Error::from(io::ErrorKind::AddrNotAvailable));
     for address in lookup_host(address).await? {
         bound = bound.or_else(|_| listen_at(address));
@@ -51,14 +51,14 @@ pub(super) async fn listen(address: impl ToSocketAddrs) -> io::Result<(TcpListen
 }
 
 /// Like [`listen`], for one address.
-pub(super) fn listen_at(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+pub fn listen_at(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = bind(address)?;
     let address = socket.local_addr()?;
     Ok((socket.listen(BACKLOG)?, address))
 }
 
 /// Converts an error of [`listen`].
-pub(super) fn listen_error(err: std::io::Error) -> Error {
+pub fn listen_error(err: std::io::Error) -> Error {
     let failed = |kind| Error::new("listen", "", kind);
     match err.kind() {
         io::ErrorKind::AddrInUse => failed(ErrorKind::AddressInUse)
@@ -68,7 +68,7 @@ pub(super) fn listen_error(err: std::io::Error) -> Error {
 }
 
 /// Waits for the next client.
-pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+pub async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {
             Ok((stream, address)) if stream.set_nodelay(true).is_ok() => return (stream, address),
@@ -79,7 +79,7 @@ pub(super) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 }
 
 /// Why a new connection does not lead to a session.
-pub(super) enum NoHandshake {
+pub enum NoHandshake {
     /// The client sent a four-letter command instead.
     Command,
     /// The client closed the connection, timed out, or sent something else.
@@ -87,30 +87,33 @@ pub(super) enum NoHandshake {
 }
 
 /// A connection with its unread and its unsent bytes.
-pub(super) struct Socket<S> {
+pub struct Socket<S> {
     stream: S,
     input: BytesMut,
     /// How many of the next bytes belong to a frame that is dropped.
     skipped: usize,
-    pub(super) output: BytesMut,
+    /// The unsent bytes.
+    pub output: BytesMut,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
-    pub(super) fn new(stream: S) -> Self {
+    /// Wraps `stream`, with empty buffers.
+    pub fn new(stream: S) -> Self {
         Socket { stream, input: BytesMut::new(), skipped: 0, output: BytesMut::new() }
     }
 
-    pub(super) fn stream(&self) -> &S {
+    /// Returns the connection.
+    pub fn stream(&self) -> &S {
         &self.stream
     }
 
     /// Returns the number of bytes that have arrived and were not taken as frames.
-    pub(super) fn unread(&self) -> usize {
+    pub fn unread(&self) -> usize {
         self.input.len()
     }
 
     /// Reads more bytes. The end of the stream is an error.
-    pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut read = ReadBuf::uninit(&mut space);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
@@ -123,12 +126,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         Poll::Ready(Ok(()))
     }
 
-    pub(super) async fn fill(&mut self) -> io::Result<()> {
+    /// Waits for more bytes. Cancel-safe.
+    pub async fn fill(&mut self) -> io::Result<()> {
         poll_fn(|cx| self.poll_fill(cx)).await
     }
 
     /// Takes the next payload, if it has arrived. A payload above `limit` is an error.
-    pub(super) fn next_frame(&mut self, limit: usize) -> io::Result<Option<Bytes>> {
+    pub fn next_frame(&mut self, limit: usize) -> io::Result<Option<Bytes>> {
         let payload = frame::next(&mut self.input, limit).map_err(io::Error::other)?;
         if self.input.is_empty() {
             self.input = BytesMut::new();
@@ -138,11 +142,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
 
     /// As [`next_frame`](Self::next_frame) for a server's frames, but a reply above `limit` is dropped as it
     /// arrives. Its header is returned with the error `code`.
-    pub(super) fn next_reply(
-        &mut self,
-        limit: usize,
-        code: ErrorCode,
-    ) -> io::Result<Option<Bytes>> {
+    pub fn next_reply(&mut self, limit: usize, code: ErrorCode) -> io::Result<Option<Bytes>> {
         let length = self.input.first_chunk().map_or(0, |head| u32::from_be_bytes(*head) as usize);
         if length <= limit {
             return self.next_frame(limit);
@@ -156,7 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     }
 
     /// Waits for the next payload. Cancel-safe.
-    pub(super) async fn frame(&mut self, limit: usize) -> io::Result<Bytes> {
+    pub async fn frame(&mut self, limit: usize) -> io::Result<Bytes> {
         loop {
             if let Some(payload) = self.next_frame(limit)? {
                 return Ok(payload);
@@ -166,12 +166,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     }
 
     /// Adds a frame to the output.
-    pub(super) fn put(&mut self, payload: &[u8]) {
+    pub fn put(&mut self, payload: &[u8]) {
         raw::put_frame(&mut self.output, |to| to.put_slice(payload));
     }
 
     /// Writes as much of the first `limit` bytes of the output as possible now, and returns how much that was.
-    pub(super) fn write(&mut self, cx: &mut Context<'_>, limit: usize) -> io::Result<usize> {
+    pub fn write(&mut self, cx: &mut Context<'_>, limit: usize) -> io::Result<usize> {
         let mut written = 0;
         while let Some(rest) = self.output.get(..limit - written).filter(|rest| !rest.is_empty()) {
             let Poll::Ready(count) = Pin::new(&mut self.stream).poll_write(cx, rest)? else {
@@ -192,12 +192,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     }
 
     /// Offers the whole output to the stream without waiting. Returns how many bytes it took, which may be only a part.
-    pub(super) fn write_ready(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
+    pub fn write_ready(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
         self.write(cx, self.output.len())
     }
 
     /// Waits until the whole output is written. Cancel-safe.
-    pub(super) async fn flush(&mut self) -> io::Result<()> {
+    pub async fn flush(&mut self) -> io::Result<()> {
         self.stream.write_all_buf(&mut self.output).await?;
         self.output = BytesMut::new();
         self.stream.flush().await
@@ -207,7 +207,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     ///
     /// The input is drained first: closing with unread bytes resets the connection, which can destroy the
     /// last reply.
-    pub(super) async fn close(&mut self) {
+    pub async fn close(&mut self) {
         let closing = async {
             self.flush().await?;
             self.stream.shutdown().await?;
@@ -221,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     }
 
     /// Reads a client's handshake. If a four-letter command arrives instead, replies with the result of `respond`.
-    pub(super) async fn handshake(
+    pub async fn handshake(
         &mut self,
         respond: impl FnOnce(&str) -> Option<String>,
     ) -> Result<ConnectRequest, NoHandshake> {

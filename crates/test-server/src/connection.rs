@@ -25,7 +25,7 @@ use super::socket::Socket;
 const LAST_FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state shared by all connections to one member of a `MemoryEnsemble`.
-pub(super) struct ServerState {
+pub struct ServerState {
     served: Served,
     limits: Limits,
     member: usize,
@@ -42,7 +42,7 @@ struct OpenConnections {
 }
 
 /// Counts a connection against the limits of a member.
-pub(super) struct Admitted {
+pub struct Admitted {
     server: Arc<ServerState>,
     address: IpAddr,
 }
@@ -59,7 +59,7 @@ impl Drop for Admitted {
 
 impl ServerState {
     /// Returns the state of a server without ports.
-    pub(super) fn new(served: Served, limits: Limits) -> Arc<ServerState> {
+    pub fn new(served: Served, limits: Limits) -> Arc<ServerState> {
         Self::of_member(served, limits, 0, ServerConfig::new((Ipv4Addr::LOCALHOST, 0).into()))
     }
 
@@ -75,7 +75,7 @@ impl ServerState {
     }
 
     /// Expires sessions and nodes until the future is dropped.
-    pub(super) async fn expire_sessions(&self) {
+    pub async fn expire_sessions(&self) {
         loop {
             sleep(self.served.expire_served()).await;
         }
@@ -96,7 +96,7 @@ impl ServerState {
 }
 
 /// Serves one connection until it closes. It stops counting as `admitted` before its client can notice the end.
-pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     address: SocketAddr,
     shared: Arc<ServerState>,

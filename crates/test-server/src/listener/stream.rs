@@ -1,4 +1,4 @@
-//! `ClientStream`: the connection of a client to any port of the gateway, encrypted or not.
+//! `ClientStream`: the connection of a client to any port of a server or gateway, encrypted or not.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,32 +17,38 @@ use crate::socket::Socket;
 
 /// What a port serves.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Service {
+pub enum Service {
+    /// ZooKeeper's protocol.
     ZooKeeper,
+    /// The HTTP API and the web UI.
     Http,
     /// Metrics and probes. It demands no client certificate, because the kubelet has none.
     Monitoring,
 }
 
 /// A client's connection. The state of TLS is boxed, so that plain connections do not pay for it.
-pub(crate) enum ClientStream {
+pub enum ClientStream {
+    /// Without TLS.
     Plain(TcpStream),
-    #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS has a handshake"))]
+    /// Before the end of the TLS handshake.
     Handshaking(BoxFuture<'static, io::Result<Encrypted>>),
+    /// After a successful handshake.
     Encrypted(Box<WriteThrough<Encrypted>>),
+    /// After a failed handshake.
     Refused,
-    #[cfg_attr(not(test), expect(dead_code, reason = "only tests simulate a network"))]
+    /// Only in tests.
     Simulated(Box<dyn SimulatedStream>),
 }
 
 /// A connection of a simulated network, which replaces TCP in the gateway's tests.
-pub(crate) trait SimulatedStream: ServerStream {
+pub trait SimulatedStream: ServerStream {
     /// Whether the end of the stream has arrived, even behind unread bytes.
     fn has_peer_closed(&self) -> bool;
 }
 
 impl ClientStream {
-    pub(crate) fn new(
+    /// Wraps an accepted connection. With `tls`, its first use does the handshake.
+    pub fn new(
         stream: TcpStream,
         client: SocketAddr,
         tls: Option<&Arc<ListenerTls>>,
@@ -81,7 +87,7 @@ impl ClientStream {
 }
 
 /// Whether the client has closed its side, even if requests are still unread.
-pub(crate) fn has_left(socket: &Socket<ClientStream>) -> bool {
+pub fn has_left(socket: &Socket<ClientStream>) -> bool {
     socket.stream().has_peer_closed()
 }
 
@@ -117,7 +123,7 @@ impl AsyncWrite for ClientStream {
 ///
 /// A connection with an empty output does not write again, so the end of a reply must not stay in a buffer
 /// of TLS. After `Pending`, the caller must offer the same bytes again.
-pub(crate) struct WriteThrough<S> {
+pub struct WriteThrough<S> {
     inner: S,
     /// How many bytes `inner` has taken that were not reported yet.
     taken: usize,

@@ -15,11 +15,11 @@ use serde_json::json;
 
 /// The host names that an HTTP port accepts. IP addresses are always allowed.
 #[derive(Clone, Debug)]
-pub(super) struct AllowedHosts(Arc<[String]>);
+pub struct AllowedHosts(Arc<[String]>);
 
 impl AllowedHosts {
     /// Allows `localhost`, the full and the short name of this machine, and `names`.
-    pub(super) fn new(names: &[String]) -> Self {
+    pub fn new(names: &[String]) -> Self {
         let here = hostname::get().unwrap_or_default().to_string_lossy().into_owned();
         let own = ["localhost", &here, here.split('.').next().unwrap_or_default()];
         let all = own.into_iter().chain(names.iter().map(String::as_str));
@@ -28,13 +28,13 @@ impl AllowedHosts {
 
     /// Whether the value of a `Host` header, which may have a port, is allowed.
     fn allows(&self, host: &str) -> bool {
-        let name = name_of(host);
+        let name = host_name(host);
         name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || self.0.contains(&name)
     }
 }
 
 /// Returns `host` without its port, in the form in which names are compared.
-pub(super) fn name_of(host: &str) -> String {
+pub fn host_name(host: &str) -> String {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => normalized(name),
         _ => normalized(host),
@@ -46,7 +46,7 @@ fn normalized(name: &str) -> String {
 }
 
 /// Middleware that responds with status 403 unless the request's `Host` is allowed.
-pub(super) async fn check(
+pub async fn check_host(
     State(hosts): State<AllowedHosts>,
     request: Request,
     next: Next,

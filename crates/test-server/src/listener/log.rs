@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const MAX_COUNT: usize = 256;
 
 /// The events of one kind that were logged within the last minute.
-pub(crate) struct Recent<K>(Mutex<Expiries<K>>);
+pub struct Recent<K>(Mutex<Expiries<K>>);
 
 /// When events may be logged again.
 struct Expiries<K> {
@@ -35,7 +35,7 @@ impl<K> Default for Recent<K> {
 
 impl<K: Eq + Hash> Recent<K> {
     /// Whether the event `key` may be logged now.
-    pub(crate) fn admits(&self, key: K) -> bool {
+    pub fn admits(&self, key: K) -> bool {
         let mut guard = self.0.lock();
         let now = Moment::now();
         let Expiries { by_event, earliest } = &mut *guard;
@@ -53,10 +53,11 @@ impl<K: Eq + Hash> Recent<K> {
 
 /// Logs warnings, each at most once a minute.
 #[derive(Default)]
-pub(crate) struct Warnings(Recent<String>);
+pub struct Warnings(Recent<String>);
 
 impl Warnings {
-    pub(crate) fn emit(&self, text: String) {
+    /// Logs `text`, unless it was logged recently.
+    pub fn emit(&self, text: String) {
         if self.0.admits(text.clone()) {
             telemetry::send(
                 Level::WARN,
@@ -68,20 +69,21 @@ impl Warnings {
 
 /// Logs refusals of clients, each at most once a minute for each address. Clients cannot displace [`Warnings`].
 #[derive(Default)]
-pub(crate) struct ClientLog {
-    pub(crate) refused_connections: AtomicU64,
+pub struct ClientLog {
+    /// The number of refused connections since the start.
+    pub refused_connections: AtomicU64,
     refused: Recent<(IpAddr, String)>,
 }
 
 impl ClientLog {
     /// Counts and logs a connection that the gateway closes rather than serves.
-    pub(crate) fn refused_connection(&self, client: SocketAddr, reason: String) {
+    pub fn refused_connection(&self, client: SocketAddr, reason: String) {
         self.refused_connections.fetch_add(1, Ordering::Relaxed);
         self.refused(client, reason);
     }
 
     /// Logs that the gateway refuses a connection or a request of `client`.
-    pub(crate) fn refused(&self, client: SocketAddr, reason: String) {
+    pub fn refused(&self, client: SocketAddr, reason: String) {
         if self.refused.admits((client.ip(), reason.clone())) {
             telemetry::send(
                 Level::WARN,

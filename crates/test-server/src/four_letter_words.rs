@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use super::served::Served;
 use zkcells_os::process;
 use zkcells_wire::OpCode;
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus, SessionStatus};
+
+use super::served::Served;
 
 /// The commands that need a server which serves requests.
 const NEED_SERVICE: [&str; 12] = [
@@ -16,32 +17,37 @@ const NEED_SERVICE: [&str; 12] = [
 
 /// What `conf` reports about the ports of a server.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ServerConfig {
-    pub(super) address: SocketAddr,
-    pub(super) secure_address: Option<SocketAddr>,
+pub struct ServerConfig {
+    /// The client port.
+    pub address: SocketAddr,
+    /// The TLS port.
+    pub secure_address: Option<SocketAddr>,
     /// `maxClientCnxns`; 0 for no limit.
-    pub(super) max_per_address: usize,
+    pub max_per_address: usize,
     /// 0 for a standalone server.
-    pub(super) id: usize,
+    pub id: usize,
 }
 
 impl ServerConfig {
-    pub(super) fn new(address: SocketAddr) -> Self {
+    /// Returns the ports of a standalone server without TLS or limits.
+    pub fn new(address: SocketAddr) -> Self {
         ServerConfig { address, secure_address: None, max_per_address: 0, id: 0 }
     }
 }
 
 /// What a port can do for its clients, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Health {
+pub enum Health {
+    /// No request is served.
     Down,
     /// Only cached reads are served.
     ReadOnly,
+    /// All requests are served.
     Serving,
 }
 
 /// Returns the reply to `word` in ZooKeeper's format, or `None` for an unknown command.
-pub(super) fn respond(
+pub fn respond(
     word: &str,
     health: Health,
     config: &ServerConfig,
@@ -164,7 +170,7 @@ fn conf(status: &ServerStatus, config: &ServerConfig) -> String {
 }
 
 /// Returns the reply of `member` of the in-memory server, which knows more commands than a gateway.
-pub(super) fn respond_as_member(
+pub fn respond_as_member(
     word: &str,
     ensemble: &Served,
     member: usize,

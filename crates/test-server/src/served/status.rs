@@ -14,7 +14,7 @@ fn is_at(client: &NetworkClient, member: usize) -> bool {
 
 impl Served {
     /// Returns the role of `member`.
-    pub(crate) fn member_mode(&self, member: usize) -> MemberMode {
+    pub fn member_mode(&self, member: usize) -> MemberMode {
         self.locked(|state| state.served.mode(member))
     }
 
@@ -26,7 +26,7 @@ impl Served {
     }
 
     /// Returns what `member` reports to four-letter words.
-    pub(crate) fn status(&self, member: usize) -> ServerStatus {
+    pub fn status(&self, member: usize) -> ServerStatus {
         self.locked(|state| {
             let served = &state.served;
             let links = served.clients.values().filter_map(|client| client.link.as_ref());

@@ -1,4 +1,4 @@
-//! TLS on the gateway's ports: loads and reloads the certificates, and does the handshakes.
+//! TLS on listening ports: loads and reloads the certificates, and does the handshakes.
 
 use std::io;
 use std::io::Write as _;
@@ -45,7 +45,7 @@ const USE_HTTPS: &[u8] =
 ///
 /// Each ZooKeeper frame ends a TLS record, as on a real server. Kazoo waits for its socket after each frame, so it
 /// would see a second frame in the same record only at its next ping.
-pub(crate) struct Encrypted {
+pub struct Encrypted {
     stream: TlsStream<TcpStream>,
     service: Service,
     /// How many bytes of the current frame are not written yet.
@@ -106,8 +106,8 @@ impl AsyncWrite for Encrypted {
     }
 }
 
-/// The certificates of a gateway.
-pub(crate) struct ListenerTls {
+/// The certificates of a server or gateway.
+pub struct ListenerTls {
     settings: Tls,
     loaded: Mutex<LoadedTls>,
     log: Arc<ClientLog>,
@@ -125,13 +125,13 @@ struct LoadedTls {
 
 impl ListenerTls {
     /// Reads the files. It blocks.
-    pub(crate) fn load(settings: &Tls, log: Arc<ClientLog>) -> Result<Self, Error> {
+    pub fn load(settings: &Tls, log: Arc<ClientLog>) -> Result<Self, Error> {
         let loaded = Mutex::new(load(settings).map_err(config_error)?);
         Ok(ListenerTls { settings: settings.clone(), loaded, log })
     }
 
     /// Reads the files again. After an error, the old certificates stay in use. It blocks.
-    pub(crate) fn reload(&self) -> Result<(), Error> {
+    pub fn reload(&self) -> Result<(), Error> {
         let loaded = load(&self.settings)
             .map_err(|why| config_error(format!("{why}; the old certificates stay in use")))?;
         *self.loaded.lock() = loaded;
@@ -143,12 +143,12 @@ impl ListenerTls {
     }
 
     /// Returns when the certificate in use expires, in seconds since 1970.
-    pub(crate) fn expiry(&self) -> u64 {
+    pub fn expiry(&self) -> u64 {
         self.loaded.lock().expiry
     }
 
     /// Reloads the files whenever they differ from those in use, until the task is aborted.
-    pub(crate) async fn watch(self: Arc<Self>) {
+    pub async fn watch(self: Arc<Self>) {
         let warnings = Warnings::default();
         loop {
             sleep(WATCH_INTERVAL).await;

@@ -17,16 +17,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use zkcells::internal::LocalSessions;
 use zkcells::internal::store::{ClientIdentity, EnsembleState};
 use zkcells::internal::tree::Entry;
-use zkcells::{MemoryEnsemble, Result};
+use zkcells::internal::{LocalSessions, MemorySnapshot};
+use zkcells::{MemoryEnsemble, Result, ZkPath};
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode};
 use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden};
 
 use self::members::Clients;
-pub(crate) use self::network_clients::{Attached, RequestFault, ServedSettings};
+pub use self::network_clients::ServedSettings;
+pub(crate) use self::network_clients::{Attached, RequestFault};
 use self::network_clients::{NetworkClient, NetworkLink, ServedMember};
 use self::state::State;
 
@@ -41,13 +42,14 @@ pub(crate) enum InitialTree {
 
 /// An in-memory ensemble with its network clients. All values for one ensemble share the clients.
 #[derive(Clone)]
-pub(crate) struct Served {
+pub struct Served {
     pub(crate) ensemble: MemoryEnsemble,
     clients: Arc<Clients>,
 }
 
 impl Served {
-    pub(crate) fn of(ensemble: &MemoryEnsemble) -> Self {
+    /// Returns `ensemble` with the network clients that it already has.
+    pub fn of(ensemble: &MemoryEnsemble) -> Self {
         Served { ensemble: ensemble.clone(), clients: ensemble.lock().frontend() }
     }
 
@@ -62,7 +64,7 @@ impl Served {
     }
 
     /// Sets how network clients are served, and starts that many `members`.
-    pub(crate) fn start_serving(&self, settings: ServedSettings, members: usize) {
+    pub fn start_serving(&self, settings: ServedSettings, members: usize) {
         self.locked(|state| {
             let member = ServedMember { mode: MemberMode::Looking, ..ServedMember::default() };
             let served = &mut *state.served;
@@ -194,14 +196,15 @@ impl Served {
     }
 
     /// Like [`MemoryEnsemble::restore`], but network clients can resume their sessions, as on real servers.
-    #[cfg(test)]
-    pub(crate) fn restore_with_sessions(&self, snapshot: &zkcells::internal::MemorySnapshot) {
+    pub fn restore_with_sessions(&self, snapshot: &MemorySnapshot) {
         self.close_served_connections(None);
         self.locked(|state| {
             state.change(|store| store.load(snapshot));
-            let is_orphan = |path: &&zkcells::ZkPath| {
-                let owner = state.store().node(path.as_str()).unwrap().stat().ephemeral_owner;
-                !state.served.clients.contains_key(&owner)
+            let is_orphan = |path: &&ZkPath| {
+                let node = state.store().node(path.as_str());
+                node.is_some_and(|it| {
+                    !state.served.clients.contains_key(&it.stat().ephemeral_owner)
+                })
             };
             let orphans: Vec<_> =
                 state.store().ephemerals(None).filter(is_orphan).cloned().collect();

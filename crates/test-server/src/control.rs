@@ -18,8 +18,7 @@ use tokio::net::TcpListener;
 use zkcells::Error;
 use zkcells_wire::OpCode;
 
-use super::allowed_hosts;
-use super::allowed_hosts::AllowedHosts;
+use super::allowed_hosts::{AllowedHosts, check_host};
 use super::ensemble::ServedEnsemble;
 use super::served::RequestFault;
 
@@ -112,7 +111,7 @@ pub(super) async fn serve(listener: TcpListener, hosts: AllowedHosts, state: Arc
         .route("/state", get(members))
         .layer(middleware::from_fn(run_to_the_end))
         .layer(middleware::from_fn(refuse_web_pages))
-        .layer(middleware::from_fn_with_state(hosts, allowed_hosts::check))
+        .layer(middleware::from_fn_with_state(hosts, check_host))
         .with_state(state);
     // `axum::serve` never returns; dropping the server aborts this task.
     let _ = axum::serve(listener, routes).await;

@@ -16,23 +16,24 @@ pub(crate) fn tcp_of(stream: &Encrypted) -> &TcpStream {
 }
 
 /// Cannot be created in this build.
-pub(crate) enum ListenerTls {}
+pub enum ListenerTls {}
 
+#[expect(missing_docs, reason = "`tls` documents these methods")]
 impl ListenerTls {
-    pub(crate) fn load(_: &Tls, _: Arc<ClientLog>) -> Result<Self, Error> {
+    pub fn load(_: &Tls, _: Arc<ClientLog>) -> Result<Self, Error> {
         let err = Error::new("load", "TLS certificates", ErrorKind::Config);
         Err(err.with_detail("this build has no TLS; enable the feature `tls` of zkcells"))
     }
 
-    pub(crate) fn reload(&self) -> Result<(), Error> {
+    pub fn reload(&self) -> Result<(), Error> {
         match *self {}
     }
 
-    pub(crate) fn expiry(&self) -> u64 {
+    pub fn expiry(&self) -> u64 {
         match *self {}
     }
 
-    pub(crate) async fn watch(self: Arc<Self>) {}
+    pub async fn watch(self: Arc<Self>) {}
 
     pub(crate) fn accept(self: Arc<Self>, _: TcpStream, _: SocketAddr, _: Service) -> ClientStream {
         match *self {}

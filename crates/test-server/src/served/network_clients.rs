@@ -67,23 +67,23 @@ pub(crate) struct PlannedFault {
 
 /// The configuration of the in-memory server.
 #[derive(Clone, Debug)]
-pub(crate) struct ServedSettings {
+pub struct ServedSettings {
     /// ZooKeeper's `tickTime`. Sessions expire on a tick.
-    pub(crate) tick: Duration,
+    pub tick: Duration,
     /// The limits of session timeouts; by default 2 and 20 ticks.
-    pub(crate) min_session_timeout: Option<Duration>,
+    pub min_session_timeout: Option<Duration>,
     /// The longest session timeout that is granted.
-    pub(crate) max_session_timeout: Option<Duration>,
+    pub max_session_timeout: Option<Duration>,
     /// Whether members without a quorum serve reads.
-    pub(crate) has_read_only_mode: bool,
+    pub has_read_only_mode: bool,
     /// The `digest` id of the superuser, in the format of an ACL.
-    pub(crate) super_digest: Option<String>,
+    pub super_digest: Option<String>,
     /// The SASL users, as `user:password`. If there are none, SASL is disabled.
-    pub(crate) sasl_users: Vec<Secret>,
+    pub sasl_users: Vec<Secret>,
     /// The maximum number of watched paths per client.
-    pub(crate) max_watches: usize,
+    pub max_watches: usize,
     /// The maximum total size of all paths and data, in bytes.
-    pub(crate) max_bytes: usize,
+    pub max_bytes: usize,
 }
 
 impl ServedSettings {
