@@ -6,6 +6,8 @@
 pub mod dns;
 mod gateway;
 mod members;
+mod mount;
+mod observe;
 mod proxy_protocol;
 pub mod top;
 mod web;
@@ -13,8 +15,8 @@ mod web;
 pub use ipnet::IpNet;
 pub use zkcells_test_server::Limits;
 
-pub use self::gateway::observe::recorder::record_metrics;
 pub use self::gateway::{Gateway, GatewayBuilder};
+pub use self::observe::recorder::record_metrics;
 pub use self::web::site::CellsOption;
 
 #[cfg(doctest)]

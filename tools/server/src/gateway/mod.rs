@@ -12,16 +12,15 @@
 //! | `options`, `check` | Is it safe to serve these cells? |
 //! | `upstream` | How is a cell reached? |
 //! | `cache` | How do readers share one session with a cell? |
-//! | `observe` | What do the clients cost, and who wrote what? |
-//! | `mount`, `xids` | Which path and which xid does a request have on the servers? |
+//! | `rate_limit` | Who must wait? |
+//! | `xids` | Which xid does a request have on a link? |
 
 mod cache;
 mod check;
-pub(crate) mod mount;
-pub(crate) mod observe;
 mod options;
 mod password;
 mod ports;
+mod rate_limit;
 mod reports;
 #[cfg(test)]
 pub(crate) mod simulation;

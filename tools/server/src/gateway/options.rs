@@ -324,7 +324,7 @@ impl GatewayBuilder {
         }
         problems.extend(Login::load(&self.web.login).err());
         problems.extend(
-            self.audit_log.iter().find_map(|path| super::observe::audit::check(path).err()),
+            self.audit_log.iter().find_map(|path| crate::observe::audit::check(path).err()),
         );
         problems
     }

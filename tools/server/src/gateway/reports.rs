@@ -8,9 +8,9 @@ use zkcells_test_server::internal::four_letter_words::Health;
 
 use super::cache::counts::CacheCounts;
 use super::cache::peer::SessionKind;
-use super::observe::metrics::Page;
-use super::observe::top::{OpenConnection, WINDOW};
 use super::state::Core;
+use crate::observe::metrics::Page;
+use crate::observe::top::{OpenConnection, WINDOW};
 use crate::top::{TopOrder, TopReport};
 use crate::web::site::Host;
 

@@ -15,15 +15,15 @@ use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode, ServerStatus};
 
 use super::cache::peer::{Peer, PeerMessage};
-use super::observe::audit::AuditLog;
-use super::observe::log::RequestLog;
-use super::observe::metrics::{ReplyCounts, Traffic};
-use super::observe::rate_limit::RateLimit;
-use super::observe::top::Top;
 use super::options::GatewayBuilder;
+use super::rate_limit::RateLimit;
 use super::upstream::cell::{GatewaySettings, Upstream};
 use super::upstream::running_cell::RunningCell;
 use super::upstream::slots::ClientSlots;
+use crate::observe::audit::AuditLog;
+use crate::observe::log::RequestLog;
+use crate::observe::metrics::{ReplyCounts, Traffic};
+use crate::observe::top::Top;
 use crate::web::site::Resources;
 
 /// How many file descriptors are kept from clients for the process itself.

@@ -15,7 +15,7 @@ use zkcells::{Address, CellName, Cells, ConnExt as _, ErrorKind, Moment};
 
 use super::monitor::EnsembleMonitor;
 use super::sources::HttpSource;
-use crate::gateway::observe::metrics::EnsembleReport;
+use crate::observe::metrics::EnsembleReport;
 
 /// The time between two reads of a cell's root.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);

@@ -14,8 +14,8 @@ use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
 use super::fleet::{Fleet, MonitoredCell};
 use super::login::{Login, LoginOptions};
 use super::sources::{HttpClient, HttpSource, HttpSources, SessionSettings};
-use crate::gateway::observe::audit::AuditLog;
-use crate::gateway::observe::metrics::Page;
+use crate::observe::audit::AuditLog;
+use crate::observe::metrics::Page;
 use crate::top::{TopOrder, TopReport};
 
 /// How many writes may use the journal at once. Others wait.

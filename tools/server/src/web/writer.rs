@@ -9,7 +9,7 @@ use zkcells_wire::OpCode;
 use super::admission::HttpUser;
 use super::site::Site;
 use super::sources::HttpSource;
-use crate::gateway::observe::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
+use crate::observe::auditor::{AuditedOp, Auditor, OUTCOME_UNKNOWN};
 
 /// The query parameters that specify which `Stat` the node must have. A misspelled one must not drop its condition.
 #[derive(Deserialize)]

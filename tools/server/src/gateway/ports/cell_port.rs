@@ -28,11 +28,11 @@ use super::watch_change::WatchChange;
 use crate::gateway::cache::entries::hash_of;
 use crate::gateway::cache::peer::{Peer, SessionKind};
 use crate::gateway::cache::position::ClientPosition;
-use crate::gateway::observe::auditor::{Auditor, Receipt};
 use crate::gateway::state::Core;
 use crate::gateway::upstream::cell::{LinkPermit, Upstream};
 use crate::gateway::upstream::link::{Obstacle, Refusal, ServerLink};
 use crate::gateway::upstream::slots::Priority;
+use crate::observe::auditor::{Auditor, Receipt};
 
 /// How long the servers may take for a handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);

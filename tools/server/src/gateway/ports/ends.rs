@@ -15,10 +15,10 @@ use zkcells_test_server::internal::socket::Socket;
 use super::meter::Meter;
 use super::relay::Relay;
 use crate::gateway::cache::peer::Peer;
-use crate::gateway::observe::auditor::Receipt;
 use crate::gateway::state::Core;
 use crate::gateway::upstream::cell::LinkPermit;
 use crate::gateway::upstream::link::{MAX_REPLY, ServerLink};
+use crate::observe::auditor::Receipt;
 
 /// How many bytes of replies all connections together may hold beyond their allowances. See [`ExcessShare`].
 const MAX_EXCESS_BYTES: usize = 256 << 20;

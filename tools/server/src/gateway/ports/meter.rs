@@ -16,11 +16,11 @@ use zkcells::{Cells, Moment};
 use zkcells_wire::{ErrorCode, OpCode, Request, xid};
 
 use crate::gateway::cache::peer::Peer;
-use crate::gateway::observe::auditor::truncated;
-use crate::gateway::observe::metrics::RequestKind;
-use crate::gateway::observe::rate_limit::Budget;
-use crate::gateway::observe::top::Usage;
+use crate::gateway::rate_limit::Budget;
 use crate::gateway::state::Core;
+use crate::observe::auditor::truncated;
+use crate::observe::metrics::RequestKind;
+use crate::observe::top::Usage;
 
 /// How many bytes of a path are kept for statistics and logs.
 const MAX_PATH: usize = 256;

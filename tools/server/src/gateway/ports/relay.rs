@@ -10,8 +10,8 @@ use zkcells::Moment;
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::{OpCode, Request, WatchEvent, raw};
 
-use crate::gateway::observe::auditor::{Auditor, Receipt};
 use crate::gateway::xids::next_xid;
+use crate::observe::auditor::{Auditor, Receipt};
 
 /// How many requests of one client may wait for replies.
 pub(super) const MAX_IN_FLIGHT: usize = 1024;

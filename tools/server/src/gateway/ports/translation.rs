@@ -12,8 +12,8 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::rules::{create_flags, digest_id};
 use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
 
-use crate::gateway::mount::{CONFIG, Mount};
 use crate::gateway::upstream::cell::Upstream;
+use crate::mount::{CONFIG, Mount};
 
 /// How many `digest` identities of a client are remembered for ACLs.
 const MAX_IDENTITIES: usize = 16;

@@ -29,7 +29,7 @@ use super::link::{LinkDialer, Obstacle, Refusal, ServerLink, handshake};
 use super::slots::{ClientSlots, LinkSlot, Priority};
 use crate::gateway::cache::peer::{Peer, SharedReply};
 use crate::gateway::cache::shared_link::{Phase, SharedLink};
-use crate::gateway::mount::Mount;
+use crate::mount::Mount;
 
 /// How long health checks pass, and handshakes are accepted, after a shared link has broken.
 const FAILOVER_TIME: Duration = Duration::from_secs(2);

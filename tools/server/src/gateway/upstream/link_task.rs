@@ -44,7 +44,7 @@ use super::link::{MAX_REPLY, Obstacle, Refusal, ServerLink, handshake};
 use super::sync_link;
 use crate::gateway::cache::position::Tag;
 use crate::gateway::cache::shared_link::Continuity;
-use crate::gateway::observe::log::OutageLog;
+use crate::observe::log::OutageLog;
 
 /// How often a cell that enforces authentication is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);

@@ -20,9 +20,9 @@ use super::session::{DedicatedSession, Purpose, Stage};
 use crate::gateway::cache::entries::WatchUsage;
 use crate::gateway::cache::peer::SessionKind;
 use crate::gateway::cache::position::{ClientPosition, RelativePosition, Tag, is_transaction};
-use crate::gateway::mount::Mount;
 use crate::gateway::ports::translation::Translation;
 use crate::gateway::upstream::cell::{Subscription, Upstream};
+use crate::mount::Mount;
 
 /// The top nodes that libraries probe for. With the chroot `/zk`, they look like unknown cells.
 const NOT_CELLS: [&str; 4] = ["zookeeper", "keeper", "zk", "zkcells"];

@@ -12,9 +12,9 @@ use zkcells_wire::{ErrorCode, OpCode, Request, WatchEvent, raw};
 
 use super::SOLE_WATCHER;
 use super::clock::Clock;
-use crate::gateway::mount::Mount;
 use crate::gateway::ports::relay::{Relay, Sent};
 use crate::gateway::ports::watch_change::WatchChange;
+use crate::mount::Mount;
 
 /// What a session may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

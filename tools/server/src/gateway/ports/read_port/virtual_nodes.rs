@@ -8,8 +8,8 @@ use zkcells_wire::{ErrorCode, MultiRequest, OpCode, Request, Response, WatchEven
 use super::client::Client;
 use super::{Context, SOLE_WATCHER};
 use crate::gateway::cache::entries::WatchUsage;
-use crate::gateway::mount::CONFIG;
 use crate::gateway::ports::watch_change::WatchChange;
+use crate::mount::CONFIG;
 
 /// The modes of `addWatch`.
 const PERSISTENT: i32 = 0;

@@ -7,7 +7,7 @@ use zkcells_wire::rules::create_flags;
 use zkcells_wire::{ErrorCode, OpCode, Request};
 
 use super::client::Client;
-use crate::gateway::observe::auditor::Auditor;
+use crate::observe::auditor::Auditor;
 
 /// The delay of a client's second write. It doubles with each further one.
 const FIRST_DELAY: Duration = Duration::from_millis(10);

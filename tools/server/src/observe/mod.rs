@@ -1,16 +1,14 @@
-//! What observes the clients of a gateway. Nothing here knows the ports or the cache.
+//! The logs and metrics that the ZooKeeper ports and the HTTP API share. Nothing here imports from either.
 //!
 //! | module | question |
 //! |---|---|
 //! | `audit`, `auditor` | Who wrote what? |
 //! | `log` | Which cell is down, and which request is slow? |
 //! | `metrics`, `recorder`, `top` | What do the clients cost? |
-//! | `rate_limit` | Who must wait? |
 
 pub(crate) mod audit;
 pub(crate) mod auditor;
 pub(crate) mod log;
 pub(crate) mod metrics;
-pub(crate) mod rate_limit;
 pub(crate) mod recorder;
 pub(crate) mod top;

@@ -10,7 +10,7 @@ use zkcells_wire::raw::RawReply;
 use zkcells_wire::{ErrorCode, OpCode, Request, Response};
 
 use super::audit::{AuditLog, new_line};
-use crate::gateway::mount::{CONFIG, Mount};
+use crate::mount::{CONFIG, Mount};
 
 /// The result of a write that has succeeded, as far as its client knows.
 const OK: &str = "Ok";
