@@ -58,17 +58,14 @@ const TEST_SERVER_LAYERS: &[&str] = &[
     "internal",
 ];
 
-/// The same for the servers. The HTTP interface comes before the gateway's cache and ports, so it cannot use them.
-const SERVER_LAYERS: &[&str] = &[
-    "top",
-    "members",
-    "proxy_protocol",
-    "dns",
+/// The same for the gateway's crate.
+const SERVER_LAYERS: &[&str] =
+    &["top", "members", "proxy_protocol", "dns", "mount", "observe", "web", "gateway"];
+
+/// The same within the layer `gateway`.
+const GATEWAY_LAYERS: &[&str] = &[
     "gateway::simulation::network",
     "gateway::xids",
-    "mount",
-    "observe",
-    "web",
     "gateway::rate_limit",
     "gateway::cache",
     "gateway::cache::peer",
@@ -164,6 +161,15 @@ impl Source {
     }
 
     fn upward_imports(&self, layers: &[&str]) -> Vec<String> {
+        self.upward_imports_among(|name| !name.is_empty(), layers)
+    }
+
+    /// Like `upward_imports`, but only for imports between the modules that are `is_included`.
+    fn upward_imports_among(
+        &self,
+        is_included: impl Fn(&ItemPath) -> bool,
+        layers: &[&str],
+    ) -> Vec<String> {
         let layer = |name: &ItemPath| {
             let path = name.join("::") + "::";
             let matching =
@@ -172,8 +178,9 @@ impl Source {
             layer.unwrap_or_else(|| panic!("{path} is not in the table of layers"))
         };
         let mut wrong = Vec::new();
-        for name in self.0.keys().filter(|name| !name.is_empty()) {
-            for used in self.used_by(name).into_iter().filter(|used| layer(used) > layer(name)) {
+        for name in self.0.keys().filter(|name| is_included(name)) {
+            let is_above = |used: &&ItemPath| is_included(used) && layer(used) > layer(name);
+            for used in self.used_by(name).into_iter().filter(is_above) {
                 wrong.push(format!("{} uses {}", name.join("::"), used.join("::")));
             }
         }
@@ -242,7 +249,10 @@ fn absolute(module: &[String], path: &str) -> ItemPath {
 fn imports_point_down() {
     let mut wrong = Source::of("src").upward_imports(LAYERS);
     wrong.extend(Source::of("crates/test-server/src").upward_imports(TEST_SERVER_LAYERS));
-    wrong.extend(Source::of("tools/server/src").upward_imports(SERVER_LAYERS));
+    let server = Source::of("tools/server/src");
+    wrong.extend(server.upward_imports(SERVER_LAYERS));
+    let is_in_gateway = |name: &ItemPath| name.first().is_some_and(|it| it == "gateway");
+    wrong.extend(server.upward_imports_among(is_in_gateway, GATEWAY_LAYERS));
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
