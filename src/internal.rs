@@ -11,10 +11,9 @@ pub use crate::conn::memory::{LocalSessions, MemorySnapshot};
 pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialer};
 pub use crate::mirror::nodes::{MIRROR_SUFFIX, enclosing_copy};
 pub use crate::model::if_exists;
-pub use crate::model::limits::largest_request;
-pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, WatchKind, wall_clock};
+pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, wall_clock};
 pub use crate::runtime::backoff::Backoff;
-pub use crate::wildcard::resolve::{Resolved, expand};
+pub use crate::wildcard::resolve::expand;
 
 // The recipes' own rules about node names. `zk who` and the health checks apply them to every node of a scan, for which
 // `recipes::inspect` would need requests of its own.

@@ -160,11 +160,11 @@ pub mod wildcard;
 #[doc(no_inline)]
 pub use bytes::Bytes;
 pub use cells::{Address, Cells, CellsBuilder};
-#[doc(hidden)]
-pub use conn::Intercept;
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::GlobalConn;
+#[doc(hidden)]
+pub use conn::intercept::Intercept;
 pub use conn::meta::MetaConn;
 pub use conn::meta::pool::ConnCache;
 pub use conn::mounted::MountedConn;

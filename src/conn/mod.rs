@@ -11,7 +11,7 @@ pub(crate) mod change;
 pub(crate) mod engine;
 mod ext;
 pub(crate) mod global;
-mod intercept;
+pub(crate) mod intercept;
 pub(crate) mod memory;
 pub(crate) mod meta;
 pub(crate) mod mounted;
@@ -40,8 +40,6 @@ use std::time::Duration;
 
 pub use call::Call;
 pub use ext::ConnExt;
-#[doc(hidden)]
-pub use intercept::Intercept;
 pub use memory::{MemoryConn, MemoryEnsemble};
 pub use pending::Pending;
 pub(crate) use pending::{Responder, yield_once};

@@ -103,7 +103,8 @@ impl Chroot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::{ConnExt as _, Intercept, MemoryConn};
+    use crate::Intercept;
+    use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::Scheduling;
     use crate::model::{ErrorKind, Mode, Multi, MultiReply, Op, TreeEvent, Version};
 

@@ -113,8 +113,7 @@ impl Auth {
     }
 
     /// Like [`new`](Self::new), but checks what the known schemes need. The error is one line.
-    #[doc(hidden)]
-    pub fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
+    pub(crate) fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
         match scheme {
             "" => Err("the scheme is empty; expected digest, sasl or kerberos".into()),
             "digest" | "sasl" if !secret.expose().contains(':') => {

@@ -291,8 +291,7 @@ impl Error {
 
     /// Calls [`after_write`](Self::after_write) if `has_written`.
     #[must_use]
-    #[doc(hidden)]
-    pub fn after_write_if(self, has_written: bool) -> Self {
+    pub(crate) fn after_write_if(self, has_written: bool) -> Self {
         if has_written { self.after_write() } else { self }
     }
 

@@ -14,7 +14,7 @@ use super::request::{MultiOp, Op, Read, Request};
 pub const MAX_REQUEST: usize = largest_request(None);
 
 /// The largest request in bytes for this `jute.maxbuffer`; `None` means the servers' default.
-pub const fn largest_request(maxbuffer: Option<usize>) -> usize {
+pub(crate) const fn largest_request(maxbuffer: Option<usize>) -> usize {
     // Servers add some bytes when they forward a write, and since 3.6 they allow for those.
     match maxbuffer {
         Some(maxbuffer) => maxbuffer,
@@ -143,8 +143,7 @@ impl Request {
     }
 
     /// The size of the request in bytes, never underestimated.
-    #[doc(hidden)]
-    pub fn wire_size(&self) -> usize {
+    pub(crate) fn wire_size(&self) -> usize {
         let body = match &self.op {
             Op::Create { data, options } => create_size(&self.path, data, options),
             Op::Set { data, version } => {

@@ -268,8 +268,7 @@ impl Op {
     }
 
     /// Returns the kind of one-shot watch that the operation sets, if any.
-    #[doc(hidden)]
-    pub fn watch_kind(&self) -> Option<WatchKind> {
+    pub(crate) fn watch_kind(&self) -> Option<WatchKind> {
         match self {
             Op::Get(LeaveWatch::Yes) | Op::Exists(LeaveWatch::Yes) => Some(WatchKind::Data),
             Op::Children(LeaveWatch::Yes) => Some(WatchKind::Children),

@@ -22,7 +22,7 @@ pub use zkcells_wire::EventKind;
 
 /// The kind of a one-shot watch. Servers keep separate lists of data watches and child watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum WatchKind {
+pub(crate) enum WatchKind {
     /// Data and existence of a node.
     Data,
     /// Children and deletion of a node.

@@ -259,7 +259,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble, Pending};
+    use crate::Intercept;
+    use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble, Pending};
     use crate::model::{Acl, ErrorKind, Mode, Op, Perms, Version};
     use crate::tree;
     use crate::view::mirror::MAX_QUEUED_BATCHES;

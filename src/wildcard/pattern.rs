@@ -151,8 +151,7 @@ impl Pattern {
     }
 
     /// The cells that the pattern spells out, such as `local` in `/zk/{local,n*}/app`.
-    #[doc(hidden)]
-    pub fn named_cells(&self) -> &[String] {
+    pub(crate) fn named_cells(&self) -> &[String] {
         self.names_at(1)
     }
 

@@ -1,10 +1,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
+use crate::Intercept;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{Intercept, MemoryConn, MemoryEnsemble};
+use crate::conn::{MemoryConn, MemoryEnsemble};
 use crate::model::{Acl, Mode, Perms, Version};
 
 /// A cache, and the number of reads that reach its connection.

@@ -8,8 +8,8 @@ use super::*;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, ErrorKind, Event, EventKind, Mode, Moment, Multi, MultiReply, Perms, SessionState,
-    TreeEvent, Version, ZkPath,
+    Acl, Auth, ErrorKind, Event, EventKind, Mode, Moment, Multi, MultiReply, Perms, Secret,
+    SessionState, TreeEvent, Version, ZkPath,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -222,7 +222,8 @@ async fn a_failed_multi_changes_nothing() {
 
 #[tokio::test]
 async fn an_unknown_scheme_fails_each_call() {
-    let conn = MemoryEnsemble::new().connect_as(&[("sasl", "alice")]);
+    let options = SessionOptions::default().with_auth(Auth::new("sasl", Secret::new("alice")));
+    let conn = MemoryEnsemble::new().connect_with(options);
     let err = conn.get("/").await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::AuthFailed);
     assert!(!err.to_string().contains("alice"), "{err}");
@@ -231,7 +232,8 @@ async fn an_unknown_scheme_fails_each_call() {
 #[tokio::test]
 async fn credentials_give_access_to_private_nodes() {
     let ensemble = MemoryEnsemble::new();
-    let alice = ensemble.connect_as(&[("digest", "alice:secret")]);
+    let alice =
+        ensemble.connect_with(SessionOptions::default().with_auth(Auth::digest("alice", "secret")));
     let other = ensemble.connect();
     let private = crate::model::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
     alice.create("/private", "", &private).await.unwrap();
@@ -251,7 +253,8 @@ async fn credentials_give_access_to_private_nodes() {
 #[tokio::test]
 async fn a_watch_on_an_unreadable_node_is_removed_silently() {
     let ensemble = MemoryEnsemble::new();
-    let alice = ensemble.connect_as(&[("digest", "alice:secret")]);
+    let alice =
+        ensemble.connect_with(SessionOptions::default().with_auth(Auth::digest("alice", "secret")));
     let other = ensemble.connect();
     let private = crate::model::CreateOptions::default().with_acl(vec![Acl::creator(Perms::ALL)]);
     alice.create("/private", "", &private).await.unwrap();

@@ -156,11 +156,12 @@ impl fmt::Debug for BoundConn {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Intercept;
     use crate::cells::Cells;
     use crate::conn::meta::MetaConn;
     use crate::conn::meta::pool::ConnCache;
     use crate::conn::scoped::ScopedConn;
-    use crate::conn::{ConnExt as _, Intercept, MemoryConn};
+    use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{Mode, Multi, Read, Version, ZkPath};
     use crate::recipes::Counter;
 

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use super::{Conn, Pending};
 use crate::cells::Cells;
 use crate::model::{Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
-use dialer::Dialer;
 use pool::{CellRoute, ConnCache};
 
 /// One tree over all cells.
@@ -81,12 +80,6 @@ impl MetaConn {
     /// A tree of `cells`. Does no I/O.
     pub fn new(cells: Cells) -> Self {
         Self::from_cache(ConnCache::new(cells))
-    }
-
-    /// A tree of `cells` that connects with `dialer`.
-    #[doc(hidden)]
-    pub fn with_dialer(cells: Cells, dialer: Arc<dyn Dialer>) -> Self {
-        Self::from_cache(ConnCache::with_dialer(cells, dialer))
     }
 
     /// A tree that shares its connections with other users of `cache`.

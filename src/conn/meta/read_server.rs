@@ -375,7 +375,8 @@ impl fmt::Debug for ReadServer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conn::{ConnExt as _, Intercept, MemoryConn};
+    use crate::Intercept;
+    use crate::conn::{ConnExt as _, MemoryConn};
     use crate::model::{Mode, Stat, Version, ZkPath};
 
     /// Returns a connection whose root has `data`, and on which the operations named `failing` time out.

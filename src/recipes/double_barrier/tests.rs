@@ -5,7 +5,8 @@ use std::sync::Arc;
 use zkcells_testkit::UntilStalled as _;
 
 use super::*;
-use crate::conn::{ConnExt, Intercept, MemoryConn, MemoryEnsemble};
+use crate::Intercept;
+use crate::conn::{ConnExt, MemoryConn, MemoryEnsemble};
 use crate::model::{Mode, Multi, MultiOp, Op, Version};
 use crate::spy::Spy;
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use zkcells::internal::{CellConfig, CellConnection, Dialer};
 use zkcells::{
-    Address, Auth, CacheOptions, CachedConn, CellName, Cells, Conn, ConnExt, Error, ErrorKind,
-    MemoryEnsemble, MetaConn, Mode, MountedConn, Pending, SessionOptions, ZkConn, ZkPath,
+    Address, Auth, CacheOptions, CachedConn, CellName, Cells, Conn, ConnCache, ConnExt, Error,
+    ErrorKind, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending, SessionOptions, ZkConn,
+    ZkPath,
 };
 use zkcells_server::Gateway;
 use zkcells_test_server::Server;
@@ -194,7 +195,8 @@ impl Subject for Meta {
         Pending::new(async move {
             zkcells::tree::ensure_path(&memory.connect(), "/zk/nyc").await?;
             let dialer = Arc::new(Dials { memory, auth });
-            Ok(Arc::new(MetaConn::with_dialer(cells, dialer)) as Arc<dyn Conn>)
+            Ok(Arc::new(MetaConn::from_cache(ConnCache::with_dialer(cells, dialer)))
+                as Arc<dyn Conn>)
         })
     }
 

@@ -70,7 +70,7 @@ fn two_cells() -> Cells {
 
 fn meta() -> (Arc<Memories>, MetaConn) {
     let dialer = Arc::<Memories>::default();
-    (dialer.clone(), MetaConn::with_dialer(two_cells(), dialer))
+    (dialer.clone(), MetaConn::from_cache(ConnCache::with_dialer(two_cells(), dialer)))
 }
 
 /// The cell `nyc`, mounted from `root`.
@@ -78,7 +78,7 @@ fn mounted(root: &str) -> (Arc<Memories>, MetaConn) {
     let dialer = Arc::<Memories>::default();
     let text = format!(r#"{{"nyc": {{"addrs": "memory:", "root": "{root}"}}}}"#);
     let cells = Cells::builder().config_json(text).local_cell("nyc").build().unwrap();
-    (dialer.clone(), MetaConn::with_dialer(cells, dialer))
+    (dialer.clone(), MetaConn::from_cache(ConnCache::with_dialer(cells, dialer)))
 }
 
 fn path(text: &str) -> ZkPath {
@@ -108,7 +108,7 @@ async fn a_read_server_does_not_bypass_a_custom_dialer() {
     let cells = Cells::builder().cell("nyc", "memory:").cell("nyc:_zkocc", server.connect_string());
     // The HTTP API has such a dialer, which removes the configured credentials.
     let dialer = Arc::<Memories>::default();
-    let conn = MetaConn::with_dialer(cells.build().unwrap(), dialer);
+    let conn = MetaConn::from_cache(ConnCache::with_dialer(cells.build().unwrap(), dialer));
     assert_eq!(conn.exists("/zk/nyc/private").await.unwrap(), None);
 }
 
@@ -218,7 +218,7 @@ async fn after_close_every_call_fails_and_nothing_is_dialled() {
 #[tokio::test]
 async fn two_trees_over_the_same_cells_are_independent() {
     let dialer = Arc::<Memories>::default();
-    let tree = || MetaConn::with_dialer(two_cells(), dialer.clone());
+    let tree = || MetaConn::from_cache(ConnCache::with_dialer(two_cells(), dialer.clone()));
     let one = tree();
     let other = tree();
     let id = one.session("/zk/nyc").await.unwrap().id();

@@ -3,8 +3,8 @@
 use tokio::time::sleep;
 use zkcells::mirror::{Mirror, State};
 use zkcells::{
-    Acl, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, MountedConn, Multi, Perms,
-    Version,
+    Acl, Auth, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, MountedConn, Multi, Perms,
+    SessionOptions, Version,
 };
 
 use super::{
@@ -93,11 +93,11 @@ async fn a_wrong_password_on_either_side_deletes_nothing() {
     sites.set_acl(SOURCE, private("alice"));
     drop(sites.mirror().await);
     sleep(ROUND).await;
-    let wrong = [("digest", "mirror:wrong")];
-    let source = sites.source.ensemble().connect_as(&wrong);
+    let wrong = SessionOptions::default().with_auth(Auth::digest("mirror", "wrong"));
+    let source = sites.source.ensemble().connect_with(wrong.clone());
     let err = refusal(source, SOURCE, sites.target_conn(), COPY).await;
     assert_error(&err, ErrorKind::NoAuth, SOURCE);
-    let target = sites.target.ensemble().connect_as(&wrong);
+    let target = sites.target.ensemble().connect_with(wrong);
     let err = refusal(sites.source_conn(), SOURCE, target, COPY).await;
     assert_error(&err, ErrorKind::NoAuth, "other credentials");
     sites.assert_equal();

@@ -41,7 +41,7 @@ pub(super) fn open_with(
     dialer: Arc<dyn Dialer>,
 ) -> Result<Arc<dyn Conn>, Error> {
     if !is_single_ensemble {
-        return Ok(Arc::new(MetaConn::with_dialer(cells, dialer)));
+        return Ok(Arc::new(MetaConn::from_cache(ConnCache::with_dialer(cells, dialer))));
     }
     let cell = cells.cell(&CellName::local())?;
     let conn = ConnCache::with_dialer(cells, dialer).conn(&CellName::local())?;

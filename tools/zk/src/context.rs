@@ -5,9 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::internal::NO_RESPONSE;
 use zkcells::internal::tree::{BatchReader, Window};
-use zkcells::internal::{MAX_REQUEST, largest_request};
+use zkcells::internal::{MAX_REQUEST, NO_RESPONSE};
 use zkcells::wildcard::Pattern;
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath,
@@ -385,7 +384,7 @@ impl Context {
     pub(super) fn max_node_size(&self) -> usize {
         let cells = self.cells.known();
         let cells = cells.iter().filter_map(|name| self.cells.cell(name).ok());
-        cells.map(|cell| largest_request(cell.max_request)).max().unwrap_or(MAX_REQUEST)
+        cells.map(|cell| cell.max_request.unwrap_or(MAX_REQUEST)).max().unwrap_or(MAX_REQUEST)
     }
 
     /// Performs many small reads in a few round trips. `extract` takes the value from each reply.

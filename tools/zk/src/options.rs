@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, Resettable};
 use serde_json::{Map, Value, json};
-use zkcells::{Auth, Cells, Error, ErrorKind, Secret, SessionOptions, StorePassword, Tls};
+use zkcells::{Auth, Cells, Error, ErrorKind, SessionOptions, StorePassword, Tls};
 
 use super::connect::with_single_ensemble;
 use super::input::saved::OfflineArgs;
@@ -292,13 +292,12 @@ impl SecurityOptions {
 
     /// Reads the credentials. Errors never quote the option values, which may be passwords typed by mistake.
     fn credentials(&self) -> Result<Vec<Auth>, Error> {
+        let reason = |err: Error| err.detail().unwrap_or_default().to_string();
         let read = |text: &String| match text.split_once(':') {
             None if text == Auth::KERBEROS => Ok(Auth::kerberos()),
-            Some((Auth::KERBEROS, principal)) => {
-                Auth::with_secret(Auth::KERBEROS, Secret::new(principal))
-            }
+            Some((Auth::KERBEROS, principal)) => Auth::kerberos_for(principal).map_err(reason),
             Some((scheme, file)) if Path::new(file).is_file() => {
-                Auth::from_file(scheme, file).map_err(|err| err.detail().unwrap_or_default().into())
+                Auth::from_file(scheme, file).map_err(reason)
             }
             _ => Err("expected SCHEME:FILE, such as digest:alice.txt, and an existing file".into()),
         };

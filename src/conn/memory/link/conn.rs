@@ -9,7 +9,7 @@ use crate::conn::memory::ensemble::access::ClientIdentity;
 use crate::conn::memory::ensemble::session_params::SessionParams;
 use crate::conn::options::SessionOptions;
 use crate::conn::{Conn, Pending, yield_once};
-use crate::model::{Acl, Auth, Reply, Request, Secret, WriteOrder};
+use crate::model::{Acl, Reply, Request, WriteOrder};
 
 /// A session on a [`MemoryEnsemble`].
 ///
@@ -100,17 +100,9 @@ impl MemoryEnsemble {
         self.connect_with(SessionOptions::default())
     }
 
-    /// Like [`connect`](Self::connect), with credentials: schemes and secrets, for example
-    /// `("digest", "alice:secret")`.
-    ///
-    /// If the ensemble does not know a scheme, all calls fail with `AuthFailed`.
-    #[doc(hidden)]
-    pub fn connect_as(&self, auth: &[(&str, &str)]) -> MemoryConn {
-        let auth = auth.iter().map(|(scheme, secret)| Auth::new(*scheme, Secret::new(*secret)));
-        self.connect_with(auth.fold(SessionOptions::default(), SessionOptions::with_auth))
-    }
-
     /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
+    ///
+    /// If the ensemble does not know the scheme of the credentials, all calls fail with `AuthFailed`.
     pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
         self.connect_with_params(options.into())
     }

@@ -17,8 +17,9 @@ use parking_lot::Mutex;
 use zkcells_testkit::UntilStalled as _;
 
 use super::*;
+use crate::Intercept;
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{ConnExt as _, Intercept, MemoryConn, MemoryEnsemble};
+use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};
 use crate::model::{ErrorKind, Loss, Mode, Multi, Perms, Version};
 use crate::recipes::common::Released;
 use crate::spy::Spy;

@@ -273,7 +273,8 @@ async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<()> {
     let paths: Vec<_> = group.iter().map(|edit| edit.path().clone()).collect();
     let send_steps = async |Batch { ops, .. }, has_written: bool| {
         let sent = send_ops(conn, pin, ops.clone()).await;
-        sent.map_err(|err| attribute_error(err, &ops, OPERATION).after_write_if(has_written))
+        let sent = sent.map_err(|err| attribute_error(err, &ops, OPERATION));
+        if has_written { sent.map_err(Error::after_write) } else { sent }
     };
     let mut has_written = false;
     let mut batch = Batch::default();

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures::stream;
-use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
 use zkcells::internal::tree::{
     CaptureInfo, Consistency, Entries, Entry, ScanOptions, Scope, Source,
 };
@@ -52,7 +52,9 @@ impl OfflineConn {
                     "data directories and backups are never written",
                 );
             }
-            _ if op.watch_kind().is_some() => {
+            Op::Get(LeaveWatch::Yes)
+            | Op::Exists(LeaveWatch::Yes)
+            | Op::Children(LeaveWatch::Yes) => {
                 return refuse(ErrorKind::Unsupported, "files cannot be watched");
             }
             Op::Get(_) => {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zkcells::internal::{CellConfig, largest_request};
+use zkcells::internal::{CellConfig, MAX_REQUEST};
 use zkcells::{Address, Cells, Conn, Error, Hosts, ScopedConn, ZkPath};
 use zkcells_wire::membership::Transport;
 
@@ -73,7 +73,7 @@ impl Target {
 
     /// Returns the `jute.maxbuffer` that the configuration states, or else the default, in bytes.
     pub(crate) fn max_request(&self) -> u64 {
-        largest_request(self.config.max_request) as u64
+        self.config.max_request.unwrap_or(MAX_REQUEST) as u64
     }
 
     /// Connects to the whole tree of the ensemble. Also returns the root of the cell in it.

@@ -12,8 +12,8 @@ use futures::stream::StreamExt as _;
 use zkcells::internal::servers::Servers;
 use zkcells::internal::{CellConfig, default_dialer, if_exists, tree};
 use zkcells::{
-    Acl, Address, CellName, Cells, Conn as _, ConnExt as _, Error, ErrorKind, MetaConn, Moment,
-    Tls, ZkPath,
+    Acl, Address, CellName, Cells, Conn as _, ConnCache, ConnExt as _, Error, ErrorKind, MetaConn,
+    Moment, Tls, ZkPath,
 };
 use zkcells_wire::rules::in_network;
 
@@ -37,7 +37,8 @@ pub(super) enum AclScope {
 
 /// Returns the problems of the cells `names`.
 pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) -> Vec<Error> {
-    let conn = MetaConn::with_dialer(cells.clone(), default_dialer(Some(Duration::ZERO)));
+    let dialer = default_dialer(Some(Duration::ZERO));
+    let conn = MetaConn::from_cache(ConnCache::with_dialer(cells.clone(), dialer));
     let check_one = async |cell: &CellName| {
         let mut problems = Vec::new();
         let checked = check_cell(&conn, cells, cell, scope, &mut problems).await;

@@ -11,7 +11,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use zkcells::internal::{CellConfig, CellConnection, Dialer, Notification, default_dialer};
-use zkcells::{Auth, CacheOptions, CachedConn, Cells, Error, MetaConn, Moment, ScopedConn, ZkPath};
+use zkcells::{
+    Auth, CacheOptions, CachedConn, Cells, ConnCache, Error, MetaConn, Moment, ScopedConn, ZkPath,
+};
 
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -155,7 +157,7 @@ impl HttpSource {
     ) -> HttpSource {
         let dialer =
             Arc::new(UserDialer { inner: default_dialer(None), settings: settings.clone() });
-        let uncached = Arc::new(MetaConn::with_dialer(cells, dialer));
+        let uncached = Arc::new(MetaConn::from_cache(ConnCache::with_dialer(cells, dialer)));
         let auth = settings.auth;
         let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };

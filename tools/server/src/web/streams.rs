@@ -61,8 +61,8 @@ pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec
         pattern.as_str() == Cells::PREFIX || pattern.matches(cell) || pattern.matches_below(cell)
     };
     let local = app.site.cells().local().ok().map(|_| CellName::local());
-    let named = pattern.named_cells();
-    let is_local_named = named.contains(&CellName::local().to_string());
+    let named_cells = pattern.names_at(1);
+    let is_local_named = named_cells.contains(&CellName::local().to_string());
     let known = app.site.cells().listed().into_iter().chain(local.filter(|_| is_local_named));
     let cells: Vec<String> = known
         .filter(|cell| is_covered(&Cells::path_of(cell)))
@@ -72,7 +72,7 @@ pub(super) fn cells_of(app: &AppState, pattern: &wildcard::Pattern) -> Reply<Vec
         let why = "matches no cell; expected a pattern such as /zk/*/app";
         return Err(failure(StatusCode::NOT_FOUND, format!("{} {why}", pattern.as_str())));
     }
-    if let Some(name) = named.iter().find(|name| !cells.contains(*name)) {
+    if let Some(name) = named_cells.iter().find(|name| !cells.contains(*name)) {
         return Err(failure(StatusCode::NOT_FOUND, format!("there is no cell {name}")));
     }
     Ok(cells)

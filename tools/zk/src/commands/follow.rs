@@ -305,7 +305,8 @@ impl Targets {
                 let mut cells = tree.cells().listed();
                 cells.retain(|cell| Some(cell) != source_cell.as_ref());
                 let is_skipped = |name: &&String| cells.iter().all(|cell| cell.as_str() != *name);
-                if let Some(name) = pattern.named_cells().iter().find(is_skipped) {
+                let named_cells = pattern.names_at(1);
+                if let Some(name) = named_cells.iter().find(is_skipped) {
                     let why = format!(
                         "{name} is the source's cell, or \"zk cells\" does not list it; name other cells"
                     );
