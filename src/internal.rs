@@ -3,7 +3,7 @@
 //! **SemVer does not cover this module**, or any other item with `#[doc(hidden)]`. They may change in any release, which
 //! is why those crates depend on an exact version.
 
-pub use crate::cells::config::{CellConfig, LOG_TARGET};
+pub use crate::cells::config::CellConfig;
 pub use crate::cells::missing_root::TopLevel;
 #[cfg(feature = "cache")]
 pub use crate::conn::cached::subtree::Notification;

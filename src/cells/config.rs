@@ -6,9 +6,6 @@ use super::embedded::Embedded;
 use super::{Address, Cells};
 use crate::model::{Acl, Auth, CellName, Rebase, Tls, ZkPath};
 
-/// The log target of warnings about the configuration.
-pub const LOG_TARGET: &str = "zkcells::cells";
-
 /// The configuration of one cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

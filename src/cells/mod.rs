@@ -90,7 +90,6 @@ use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};
 
 use builder::{FileStamps, config_error};
 pub(crate) use config::CellConfig;
-use config::LOG_TARGET;
 use embedded::Embedded;
 pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
@@ -268,12 +267,6 @@ impl Cells {
         listed
     }
 
-    /// Returns the error for `global` if only other sites have its address.
-    #[doc(hidden)]
-    pub fn unusable_global(&self) -> Option<Error> {
-        self.cell(&CellName::global()).err().filter(|_| self.0.has_site_globals)
-    }
-
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
     #[doc(hidden)]
     pub fn wrong_local_cell(&self) -> Option<Error> {
@@ -363,7 +356,7 @@ fn warn_once(warning: &str) {
     if !logged.iter().any(|it| it == warning) {
         logged.push(warning.to_owned());
         drop(logged);
-        contain(|| tracing::warn!(target: LOG_TARGET, warning, "configuration"));
+        contain(|| tracing::warn!(target: "zkcells::cells", warning, "configuration"));
     }
 }
 

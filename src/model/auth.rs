@@ -104,8 +104,7 @@ pub(crate) struct AuthFile {
 
 impl Auth {
     /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
-    #[doc(hidden)]
-    pub const KERBEROS: &str = "kerberos";
+    pub(crate) const KERBEROS: &str = "kerberos";
 
     /// Credentials for any scheme.
     pub fn new(scheme: impl Into<String>, secret: Secret) -> Self {

@@ -365,12 +365,6 @@ impl Error {
         )
     }
 
-    /// Whether the configuration does not lead to the nodes of this cell. Other cells may work.
-    #[doc(hidden)]
-    pub fn is_misconfigured_cell(&self) -> bool {
-        matches!(self.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
-    }
-
     /// The kind, to branch on.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind

@@ -50,13 +50,8 @@ impl Hosts {
         text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
     }
 
-    /// The optional start of a connect string.
-    #[doc(hidden)]
-    pub const SCHEME: &str = "zk://";
-
     /// The start of a connect string whose servers are listed by SRV records.
-    #[doc(hidden)]
-    pub const SRV_SCHEME: &str = "dns-srv://";
+    pub(crate) const SRV_SCHEME: &str = "dns-srv://";
 
     /// Parses a connect string. The error is the reason, and contains no password.
     pub(crate) fn parse(text: &str) -> Result<Hosts, String> {

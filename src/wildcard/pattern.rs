@@ -165,18 +165,6 @@ impl Pattern {
         }
     }
 
-    /// Returns the paths that continue `top` with spelled-out names, to the end of the pattern.
-    #[doc(hidden)]
-    pub fn named_below(&self, top: ZkPath) -> Vec<ZkPath> {
-        let levels = top.components().count()..self.components.len();
-        let mut paths = vec![top];
-        for names in levels.map(|level| self.names_at(level)) {
-            paths =
-                paths.iter().flat_map(|path| names.iter().map(|name| path.child(name))).collect();
-        }
-        paths
-    }
-
     /// Returns the number of components up to and including the last one with `*`, `?` or `[…]`.
     #[doc(hidden)]
     pub fn wildcard_depth(&self) -> usize {

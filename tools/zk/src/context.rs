@@ -11,6 +11,7 @@ use zkcells::wildcard::Pattern;
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath,
 };
+use zkcells_data::archive::is_misconfigured_cell;
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
 use super::child::signals::{SignalHandler, SignalOwner, Signals};
@@ -275,10 +276,16 @@ impl Context {
         self.print(err);
     }
 
+    /// Returns the error for `global` if only other sites have its address.
+    pub(super) fn unusable_global(&self) -> Option<Error> {
+        let global = CellName::global();
+        self.cells.cell(&global).err().filter(|_| self.cells.listed().contains(&global))
+    }
+
     /// Whether `err` is about a cell that `/zk` lists, but whose nodes the configuration does not lead to.
     pub(super) fn is_unusable_cell(&self, err: &Error) -> bool {
         let cell = ZkPath::new(err.path()).and_then(|path| Cells::cell_of(&path));
-        err.is_misconfigured_cell()
+        is_misconfigured_cell(err)
             && cell.is_ok_and(|cell| cell.is_local() || self.cells.listed().contains(&cell))
     }
 

@@ -15,6 +15,9 @@ use super::term::names::NameStyle;
 /// The variable in which `zk test-server` and `zk gateway` repeat the `$ZK_SERVER` that they give their command.
 pub(crate) const OWN_SERVER_VARIABLE: &str = "ZK_OWN_SERVER";
 
+/// The scheme of `--auth` and of the configuration file that takes a server principal in place of a file.
+const KERBEROS: &str = "kerberos";
+
 /// The options that all subcommands accept.
 #[derive(Debug, clap::Parser)]
 #[command(next_help_heading = "Global options")]
@@ -268,8 +271,8 @@ impl SecurityOptions {
     fn auth_setting(&self) -> Vec<Value> {
         let entry = |text: &String| match text.split_once(':') {
             None => json!({ "scheme": text }),
-            Some((Auth::KERBEROS, principal)) => {
-                json!({ "scheme": Auth::KERBEROS, "server_principal": principal })
+            Some((KERBEROS, principal)) => {
+                json!({ "scheme": KERBEROS, "server_principal": principal })
             }
             Some((scheme, file)) => json!({ "scheme": scheme, "file": absolute(Path::new(file)) }),
         };
@@ -294,8 +297,8 @@ impl SecurityOptions {
     fn credentials(&self) -> Result<Vec<Auth>, Error> {
         let reason = |err: Error| err.detail().unwrap_or_default().to_string();
         let read = |text: &String| match text.split_once(':') {
-            None if text == Auth::KERBEROS => Ok(Auth::kerberos()),
-            Some((Auth::KERBEROS, principal)) => Auth::kerberos_for(principal).map_err(reason),
+            None if text == KERBEROS => Ok(Auth::kerberos()),
+            Some((KERBEROS, principal)) => Auth::kerberos_for(principal).map_err(reason),
             Some((scheme, file)) if Path::new(file).is_file() => {
                 Auth::from_file(scheme, file).map_err(reason)
             }

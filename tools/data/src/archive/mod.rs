@@ -40,7 +40,7 @@ use zkcells::internal::tree::{
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 
-pub use self::cut::{Cut, CutOptions, makes_partial};
+pub use self::cut::{Cut, CutOptions, is_misconfigured_cell, makes_partial};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
 use self::hidden_acls::HiddenAcls;
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};

@@ -98,7 +98,7 @@ pub(crate) async fn expand(
         }
         head => {
             let head = target::pattern(&head.join("/"))?;
-            if head.named_below(ZkPath::root()).is_empty()
+            if target::named_below(&head, ZkPath::root()).is_empty()
                 && !head.names_at(head.wildcard_depth() - 1).is_empty()
             {
                 let why = "after a wildcard, braces cannot mix names and wildcards here; use two commands";
@@ -113,8 +113,8 @@ pub(crate) async fn expand(
     if tops.is_empty() && failures.is_empty() {
         return Err(nothing_matches(text));
     }
-    let paths = tops.into_iter().flat_map(|top| pattern.named_below(top)).collect();
-    let named = pattern.named_below(ZkPath::root()).into_iter().collect();
+    let paths = tops.into_iter().flat_map(|top| target::named_below(&pattern, top)).collect();
+    let named = target::named_below(&pattern, ZkPath::root()).into_iter().collect();
     Ok(Some(Matches { paths, failures, is_pattern: true, named }))
 }
 

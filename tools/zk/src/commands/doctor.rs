@@ -151,7 +151,7 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
     for (report, _) in &mut results {
         report.require(&requested, &options);
     }
-    let unusable = context.cells.wrong_local_cell().or_else(|| context.cells.unusable_global());
+    let unusable = context.cells.wrong_local_cell().or_else(|| context.unusable_global());
     if let Some((err, (report, _))) = unusable.zip(results.first_mut()) {
         report.add(Finding::new(Check::Configuration, with_causes(&err)), &options);
     }

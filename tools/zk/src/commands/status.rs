@@ -65,7 +65,7 @@ pub(super) async fn run(context: &mut Context, args: StatusArgs) -> Result<(), S
         return probe_member(context, &targets, &args.member_of, &options).await;
     }
     let reports = status(&targets, &options).await;
-    let left_out = context.cells.unusable_global().filter(|_| args.cells.is_empty());
+    let left_out = context.unusable_global().filter(|_| args.cells.is_empty());
     if let Some(err) = &left_out {
         context.print(err.clone());
     }

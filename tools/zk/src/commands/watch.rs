@@ -107,7 +107,7 @@ pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), St
         // The first two components are `/zk/<cell>`.
         let is_one_cell = pattern.is_literal()
             || pattern.extend_to_wildcard(ZkPath::root()).components().count() >= 2;
-        let mut unseen = pattern.named_below(ZkPath::root());
+        let mut unseen = target::named_below(&pattern, ZkPath::root());
         let view = view::watch(context.conn.clone(), pattern, options)?;
         let each = view.changes().inspect(move |change| warn_if_missing(&mut unseen, change));
         views.push(view);

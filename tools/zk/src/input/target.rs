@@ -169,7 +169,7 @@ pub(crate) async fn resolve_with(
             let err = error.at(&prefix);
             on_failed(context, pattern, prefix, err);
         }
-        let named: HashSet<_> = pattern.named_below(ZkPath::root()).into_iter().collect();
+        let named: HashSet<_> = named_below(pattern, ZkPath::root()).into_iter().collect();
         targets.extend(matches.found.into_iter().map(|path| {
             if named.contains(&path) {
                 NodeTarget { path, is_found: !pattern.is_literal(), missing }
@@ -181,12 +181,22 @@ pub(crate) async fn resolve_with(
     targets
 }
 
+/// Returns the paths that continue `top` with spelled-out names, to the end of `pattern`.
+pub(crate) fn named_below(pattern: &Pattern, top: ZkPath) -> Vec<ZkPath> {
+    let levels = top.components().count()..depth(pattern.as_str());
+    let mut paths = vec![top];
+    for names in levels.map(|level| pattern.names_at(level)) {
+        paths = paths.iter().flat_map(|path| names.iter().map(|name| path.child(name))).collect();
+    }
+    paths
+}
+
 /// Returns the paths that `pattern` spells out, and that its search has neither `found` nor `failed` to check.
 ///
 /// A pattern such as `/zk/*/{a,b}` spells out no whole path. If it has matches, a warning is printed for each of its
 /// names that is in none of them.
 pub(crate) fn missing_names(pattern: &Pattern, found: &[ZkPath], failed: &[Failed]) -> Vec<ZkPath> {
-    let mut named = pattern.named_below(ZkPath::root());
+    let mut named = named_below(pattern, ZkPath::root());
     if named.is_empty() {
         let seen = found.iter().chain(failed.iter().map(|it| &it.prefix));
         let seen: HashSet<_> = seen.flat_map(|path| path.components().enumerate()).collect();

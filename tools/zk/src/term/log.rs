@@ -24,6 +24,9 @@ use super::progress;
 /// The start of the targets of this crate's events.
 const TARGET: &str = "zkcells";
 
+/// The target of warnings about the configuration, as [`zkcells::telemetry`] documents it.
+const CONFIGURATION_TARGET: &str = "zkcells::cells";
+
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The options for the log.
@@ -143,9 +146,7 @@ impl<S: Subscriber> Layer<S> for Log {
         let is_warning = *metadata.level() <= Level::WARN;
         let is_wanted = match (&self.levels, self.default) {
             (Some(levels), _) => levels.would_enable(metadata.target(), metadata.level()),
-            (None, DefaultEvents::Off) => {
-                is_warning && metadata.target() == zkcells::internal::LOG_TARGET
-            }
+            (None, DefaultEvents::Off) => is_warning && metadata.target() == CONFIGURATION_TARGET,
             (None, DefaultEvents::Early) => is_warning && is_early(metadata),
             (None, _) => is_warning || has_field(metadata, "outage_ms"),
         };

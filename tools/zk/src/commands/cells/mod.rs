@@ -115,7 +115,7 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     let cells = context.cells.clone();
     let local = cells.local().ok();
     // A local cell that was only guessed matters only if `global` depends on it.
-    if let Some(err) = cells.unusable_global() {
+    if let Some(err) = context.unusable_global() {
         print_error(&err);
         context.count_unavailable();
     } else if let Some(err) = cells.wrong_local_cell() {
