@@ -29,11 +29,6 @@ pub mod naming {
     pub use crate::naming::lookup::is_member;
 }
 
-/// Conversions of null data, for servers and files.
-pub mod null {
-    pub use crate::model::null::{is_same, to_option};
-}
-
 /// The individual servers of an ensemble, with the name lookup, probing and TLS of `ZkConn`.
 pub mod servers {
     pub use crate::conn::zk::dial::probed_server::{ProbedServer, ServerStream, connect_to_host};

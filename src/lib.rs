@@ -124,11 +124,12 @@ pub mod null {
     //! conn.create("/brokers", null::data(), Mode::Persistent).await?;
     //! let node = conn.get("/brokers").await?;
     //! assert!(node.data.is_empty() && null::is_null(&node.data));
-    //! assert!(!null::is_null(b""));
+    //! assert!(!null::is_null(b"") && !null::is_same(&node.data, b""));
+    //! assert_eq!(null::to_option(node.data), None);
     //! # Ok(()) }
     //! ```
 
-    pub use crate::model::null::{data, is_null};
+    pub use crate::model::null::{data, is_null, is_same, to_option};
 }
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}

@@ -64,8 +64,25 @@ impl<'a, T: Send + 'static> Call<'a, T> {
         Call::new(move |_| Pending::ready(result))
     }
 
-    /// Queues the request now.
-    #[doc(hidden)]
+    /// Queues the request now, as the first poll would, and returns its reply as a future that borrows nothing.
+    ///
+    /// Use it to send requests in a fixed order without waiting for each reply. Await every result, because it reports
+    /// the errors, and because a call may need polls to finish.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, MemoryConn, Mode};
+    /// let conn = MemoryConn::new();
+    /// let created = conn.create("/motd", "hello", Mode::Persistent).start();
+    /// let read = conn.get("/motd").start();
+    /// assert_eq!(read.await?.data, "hello");
+    /// created.await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A write may be applied even if the result is dropped without a poll, as in a disabled branch of `select!`.
     pub fn start(mut self) -> Pending<T> {
         self.running();
         // Invariant: the line above has set it.

@@ -47,8 +47,19 @@ impl MirrorOptions {
         self
     }
 
-    /// Refuses a target that gives the session no identity, so that anyone could write the copy.
-    #[doc(hidden)]
+    /// Fails with `NoAuth` instead of creating a copy that anyone could write, if the target's session has no credentials.
+    ///
+    /// Unlike the choice of nodes, this option is not recorded in the copy.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::mirror::{Mirror, MirrorOptions};
+    /// let global = zkcells::MemoryEnsemble::from_json(r#"{"/config": ""}"#)?.connect();
+    /// let options = MirrorOptions::default().with_credentials_required();
+    /// let mirror = Mirror::start_with(global, "/config", zkcells::MemoryConn::new(), "/config", options)?;
+    /// assert_eq!(mirror.ready().await.unwrap_err().kind(), zkcells::ErrorKind::NoAuth);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_credentials_required(mut self) -> Self {
         self.needs_credentials = true;

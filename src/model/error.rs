@@ -281,9 +281,14 @@ impl Error {
         self
     }
 
-    /// Records that another request of the same call may have written something.
+    /// Records that another request of the same call may have written something, so that
+    /// [`may_have_applied`](Self::may_have_applied) is true. Helpers and connections that send several writes need it.
+    ///
+    /// ```
+    /// use zkcells::{Error, ErrorKind};
+    /// assert!(!Error::from(ErrorKind::NotSent).after_write().is_safe_to_retry());
+    /// ```
     #[must_use]
-    #[doc(hidden)]
     pub fn after_write(mut self) -> Self {
         Arc::make_mut(&mut self.0).is_after_write = true;
         self

@@ -94,7 +94,7 @@ impl Hosts {
     }
 
     /// Returns the same servers without the chroot.
-    #[doc(hidden)]
+    #[must_use]
     pub fn without_chroot(&self) -> Hosts {
         Hosts { hosts: self.hosts.clone(), chroot: ZkPath::root() }
     }
@@ -109,8 +109,14 @@ impl Hosts {
         servers(self) == servers(other)
     }
 
-    /// The path on the servers of `path`, which is relative to the chroot.
-    #[doc(hidden)]
+    /// Returns the full path under which the servers store `path`, which is relative to the chroot.
+    ///
+    /// ```
+    /// let hosts: zkcells::Hosts = "zk1:2181/app".parse()?;
+    /// assert_eq!(hosts.on_servers(&"/motd".parse()?), "/app/motd");
+    /// assert_eq!(hosts.without_chroot().to_string(), "zk1:2181");
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
     pub fn on_servers(&self, path: &ZkPath) -> ZkPath {
         path.components().fold(self.chroot.clone(), |below, name| below.child(name))
     }

@@ -165,8 +165,16 @@ impl Request {
 }
 
 impl MultiOp {
-    /// The size of the operation in a request, in bytes.
-    #[doc(hidden)]
+    /// Returns the size of the operation in a request, in bytes.
+    ///
+    /// Use it to split a long `multi` below [the servers' limit](crate::SessionOptions::with_max_request). Leave a margin
+    /// for the request's header, and for a chroot or a cell's root, which can lengthen each path.
+    ///
+    /// ```
+    /// let ops = zkcells::Multi::new().set("/motd", [0; 1000], zkcells::Version::Any).into_ops()?;
+    /// assert!(ops[0].wire_size() > 1000);
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
     pub fn wire_size(&self) -> usize {
         MULTI_HEADER
             + match self {

@@ -189,13 +189,19 @@ impl Acl {
     }
 
     /// Whether the server has hidden the password hash, as it does from clients without `ADMIN`.
-    #[doc(hidden)]
+    ///
+    /// Do not write such an entry to a node, because no password matches it.
     pub fn is_hidden(&self) -> bool {
         self.scheme == "digest" && self.id.ends_with(":x")
     }
 
-    /// Whether both entries are for the same clients. If a hash is hidden, only users are compared.
-    #[doc(hidden)]
+    /// Whether both entries are for the same clients. If a hash [is hidden](Self::is_hidden), only users are compared.
+    ///
+    /// ```
+    /// use zkcells::{Acl, Perms};
+    /// let listed = Acl::new(Perms::READ, "digest", "alice:x");
+    /// assert!(listed.is_hidden() && listed.is_same_identity(&Acl::digest(Perms::ALL, "alice", "secret")));
+    /// ```
     pub fn is_same_identity(&self, other: &Acl) -> bool {
         if self.is_hidden() || other.is_hidden() {
             return self.scheme == other.scheme

@@ -20,12 +20,12 @@ pub(crate) fn copy(from: &[u8]) -> Bytes {
     if is_null(from) { data() } else { Bytes::copy_from_slice(from) }
 }
 
-/// Returns `data` as the protocol has it: `None` for null.
+/// Returns `None` for null, and otherwise `data`. Use it to store data in a format that has its own null.
 pub fn to_option(data: Bytes) -> Option<Bytes> {
     (!is_null(&data)).then_some(data)
 }
 
-/// Whether both are the same bytes, or both null.
+/// Whether both are the same bytes, or both null. Unlike `==`, it distinguishes null from empty data.
 pub fn is_same(one: &[u8], other: &[u8]) -> bool {
     one == other && is_null(one) == is_null(other)
 }

@@ -42,7 +42,7 @@ impl ZkPath {
     ///
     /// ```
     /// use zkcells::ZkPath;
-    /// assert!(ZkPath::sequence_prefix("/queue/").is_ok());
+    /// assert!(ZkPath::sequence_prefix("/queue/").is_ok_and(|path| path.is_bare_prefix()));
     /// ```
     ///
     /// # Errors
@@ -74,7 +74,6 @@ impl ZkPath {
 
     /// Whether this is a [`sequence_prefix`](Self::sequence_prefix) that ends in a slash. Only
     /// sequential creates accept it.
-    #[doc(hidden)]
     pub fn is_bare_prefix(&self) -> bool {
         self.0.len() > 1 && self.0.ends_with('/')
     }

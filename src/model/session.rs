@@ -141,8 +141,20 @@ impl Session {
         self.0.generation
     }
 
-    /// A number that grows whenever the session loses its connection or ends.
-    #[doc(hidden)]
+    /// Returns a number that grows whenever the session loses its connection or ends.
+    ///
+    /// Compare two values to detect a disconnect that has already passed.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{ConnExt, MemoryConn};
+    /// let conn = MemoryConn::new();
+    /// let session = conn.session("/").await?;
+    /// let before = session.interruptions();
+    /// conn.cut();
+    /// assert!(session.interruptions() > before);
+    /// # Ok(()) }
+    /// ```
     pub fn interruptions(&self) -> u64 {
         self.0.commits.lock().interruptions
     }

@@ -90,8 +90,15 @@ impl From<Secret> for StorePassword {
 }
 
 impl Tls {
-    /// These settings, with missing values taken from `other`. A certificate never gets the key of another.
-    #[doc(hidden)]
+    /// Returns these settings, with missing values taken from `other`. A certificate never gets the key of another.
+    ///
+    /// ```
+    /// use zkcells::Tls;
+    /// let defaults = Tls::default().with_ca("ca.pem").with_identity("all.pem", "all.key");
+    /// let tls = Tls::default().with_identity("app.pem", "app.key").or(defaults);
+    /// assert_eq!((tls.ca, tls.cert), (Some("ca.pem".into()), Some("app.pem".into())));
+    /// ```
+    #[must_use]
     pub fn or(self, other: Tls) -> Tls {
         let either = |own: Vec<String>, other| if own.is_empty() { other } else { own };
         Tls {

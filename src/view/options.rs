@@ -53,7 +53,17 @@ impl ViewOptions {
     }
 
     /// Also keeps the descendants of the nodes that match the pattern.
-    #[doc(hidden)]
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::view::{TreeView, ViewOptions};
+    /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/web1/state": "up"}"#)?.connect();
+    /// let options = ViewOptions::default().with_pattern("/app/web*".parse()?).with_descendants();
+    /// let view = TreeView::new(conn, "/app", options)?;
+    /// view.ready().await?;
+    /// assert!(view.get("/app/web1/state").is_some());
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_descendants(mut self) -> Self {
         self.has_descendants = true;

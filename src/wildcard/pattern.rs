@@ -104,8 +104,13 @@ impl Pattern {
         self.components.iter().all(|one| names.next().is_some_and(|name| one.matches(name)))
     }
 
-    /// Whether nodes below `path` can match.
-    #[doc(hidden)]
+    /// Whether nodes below `path` can match. If not, a search need not list its children.
+    ///
+    /// ```
+    /// let pattern = zkcells::wildcard::Pattern::new("/zk/*/motd")?;
+    /// assert!(pattern.matches_below(&"/zk/nyc".parse()?) && !pattern.matches_below(&"/zk/nyc/app".parse()?));
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
     pub fn matches_below(&self, path: &ZkPath) -> bool {
         let mut components = self.components.iter();
         path.components().all(|name| components.next().is_some_and(|one| one.matches(name)))

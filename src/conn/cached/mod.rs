@@ -171,8 +171,16 @@ impl CachedConn {
         self.0.subtrees.watched(path.as_ref()).await;
     }
 
-    /// Whether changes of `path` are watched now, on a session that is connected.
-    #[doc(hidden)]
+    /// Whether changes of `path` are watched now, on a session that is connected. It does not wait.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{CacheOptions, CachedConn, MemoryConn, ZkPath};
+    /// let cache = CachedConn::new(MemoryConn::new(), CacheOptions::default());
+    /// cache.watched("/").await;
+    /// assert!(cache.is_watched(&ZkPath::root()));
+    /// # Ok(()) }
+    /// ```
     pub fn is_watched(&self, path: &ZkPath) -> bool {
         let ticket = self.0.subtrees.ticket(path);
         ticket.is_some_and(|ticket| ticket.connectivity() == Connectivity::Connected)

@@ -13,6 +13,7 @@ use crate::model::{Error, ErrorKind, IntoPath, Result, ZkPath};
 /// let options = CacheOptions::default()
 ///     .with_max_stale(Duration::from_secs(3600))
 ///     .with_preload("/zk/local/config")?;
+/// assert_eq!(options.max_stale(), Duration::from_secs(3600));
 /// # Ok::<(), zkcells::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,19 +37,16 @@ impl Default for CacheOptions {
 
 impl CacheOptions {
     /// Returns the setting of [`with_max_bytes`](Self::with_max_bytes).
-    #[doc(hidden)]
     pub fn max_bytes(&self) -> u64 {
         self.max_bytes
     }
 
     /// Returns the setting of [`with_max_stale`](Self::with_max_stale).
-    #[doc(hidden)]
     pub fn max_stale(&self) -> Duration {
         self.max_stale
     }
 
     /// Returns the setting of [`with_acl_bound`](Self::with_acl_bound).
-    #[doc(hidden)]
     pub fn acl_bound(&self) -> Duration {
         self.acl_bound
     }

@@ -3,9 +3,8 @@
 use std::collections::HashSet;
 
 use futures::future::try_join_all;
-use zkcells::internal::null;
 use zkcells::{
-    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath,
+    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Result, ZkPath, null,
 };
 
 use crate::openness::{admits_others, is_for};

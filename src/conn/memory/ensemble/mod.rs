@@ -118,8 +118,20 @@ impl MemoryEnsemble {
     }
 
     /// Sets how often emptied containers are deleted, like `znode.container.checkIntervalMs`; by default every minute.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use std::time::Duration;
+    /// use zkcells::{ConnExt, MemoryEnsemble, Mode, Version};
+    /// let conn = MemoryEnsemble::new().with_container_check_interval(Duration::from_secs(1)).connect();
+    /// conn.create("/jobs", "", Mode::Container).await?;
+    /// conn.create("/jobs/a", "", Mode::Persistent).await?;
+    /// conn.delete("/jobs/a", Version::Any).await?;
+    /// conn.ensemble().advance(Duration::from_secs(2));
+    /// assert_eq!(conn.exists("/jobs").await?, None);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
-    #[doc(hidden)]
     pub fn with_container_check_interval(self, interval: Duration) -> Self {
         self.state().set_container_check_interval(interval);
         self

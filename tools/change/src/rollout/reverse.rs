@@ -14,10 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use bytes::Bytes;
-use zkcells::internal::null;
 use zkcells::internal::tree::{Entry, Versions, get_all};
 use zkcells::{
-    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath,
+    Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath, null,
 };
 
 use super::acls::{add_acls, or_empty};

@@ -8,8 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use zkcells::internal::tree::Entry;
 use zkcells::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath,
-    internal, null,
+    Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath, null,
 };
 
 use super::{Edit, OPERATION};
@@ -92,7 +91,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 fn store_data(data: Bytes) -> StoredData {
-    internal::null::to_option(data).map(|data| STANDARD.encode(data))
+    null::to_option(data).map(|data| STANDARD.encode(data))
 }
 
 fn load_data(data: StoredData) -> Result<Bytes> {

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use zkcells::internal::tree::Entry;
-use zkcells::{Acl, Error, Node, ZkPath, internal, null};
+use zkcells::{Acl, Error, Node, ZkPath, null};
 use zkcells_wire::{JuteRecord, WireError};
 
 use super::format::{Cursor, Saved};
@@ -50,7 +50,7 @@ impl Spool {
             Ok(Entry { path, data, stat, acl, .. }) => {
                 path.to_string().write(to);
                 NO_ERROR.write(to);
-                internal::null::to_option(data).write(to);
+                null::to_option(data).write(to);
                 stat.write(to);
                 acl.into_iter().map(zkcells_wire::Acl::from).collect::<Vec<_>>().write(to);
             }

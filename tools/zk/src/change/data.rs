@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use zkcells::internal::null;
 use zkcells::internal::tree::Entry;
-use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath};
+use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath, null};
 use zkcells_change::plans::below_cell;
 use zkcells_change::rollout::Edit;
 
