@@ -3,15 +3,22 @@
 //! **SemVer does not cover this module**, or any other item with `#[doc(hidden)]`. They may change in any release, which
 //! is why those crates depend on an exact version.
 
+// How a cell is configured and dialled. The tools open their own sessions, which must behave like the library's.
+// These types change with each new setting.
 pub use crate::cells::config::CellConfig;
 pub use crate::cells::missing_root::TopLevel;
+pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialer};
+
+// The arguments of hidden methods: the cache's listener, and test hooks of the in-memory ensemble.
 #[cfg(feature = "cache")]
 pub use crate::conn::cached::subtree::Notification;
 pub use crate::conn::memory::{LocalSessions, MemorySnapshot};
-pub use crate::conn::meta::dialer::{CellConnection, Dialer, default_dialer};
+
+// Where a mirror keeps its state. Backups and health checks must recognize copies as the mirror does.
 pub use crate::mirror::nodes::{MIRROR_SUFFIX, enclosing_copy};
-pub use crate::model::if_exists;
-pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, wall_clock};
+
+// Plumbing that both products use, and that must not differ between them: limits, paths, the clock, retries, searches.
+pub use crate::model::{GIVE_UP_AFTER, MAX_REQUEST, Rebase, if_exists, wall_clock};
 pub use crate::runtime::backoff::Backoff;
 pub use crate::wildcard::resolve::expand;
 
@@ -23,20 +30,22 @@ pub use crate::recipes::node_kind::NodeKind;
 // The recipes write this text into their errors, and `zk` chooses its exit code by it.
 pub use crate::recipes::common::NO_RESPONSE;
 
-/// The rules for service names, for the DNS server.
+/// The rules for service names, which the DNS server must apply as lookups do.
 pub mod naming {
     pub use crate::naming::entry::is_label;
     pub use crate::naming::lookup::is_member;
 }
 
 /// The individual servers of an ensemble, with the name lookup, probing and TLS of `ZkConn`.
+///
+/// The gateway and the health checks must reach servers as sessions do. These types change with the dialling code.
 pub mod servers {
     pub use crate::conn::zk::dial::probed_server::{ProbedServer, ServerStream, connect_to_host};
     pub use crate::conn::zk::dial::servers::{DialPurpose, ProbedEnsemble, Servers};
     pub use crate::conn::zk::server_session::ServerSession;
 }
 
-/// The inside of a `MemoryEnsemble`, for the test server.
+/// The inside of a `MemoryEnsemble`, for the test server, so that both have one implementation of ZooKeeper.
 pub mod store {
     pub use crate::conn::memory::ensemble::access::ClientIdentity;
     pub use crate::conn::memory::ensemble::frontend::Frontend;
@@ -46,6 +55,8 @@ pub mod store {
 }
 
 /// The queue of log reports, which keeps a slow subscriber from blocking its caller.
+///
+/// The servers and `zk` share it with the library, so that one flush at exit covers all reports.
 pub mod telemetry {
     pub use crate::runtime::reports::{flush, send};
 }

@@ -164,7 +164,7 @@ pub use cells::{Address, Cells, CellsBuilder};
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
 pub use conn::global::GlobalConn;
-#[doc(hidden)]
+#[doc(hidden)] // A test hook.
 pub use conn::intercept::Intercept;
 pub use conn::meta::MetaConn;
 pub use conn::meta::pool::ConnCache;

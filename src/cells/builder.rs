@@ -311,7 +311,7 @@ impl CellsBuilder {
     }
 
     /// Whether a configuration file is named, or one of the default files exists.
-    #[doc(hidden)]
+    #[doc(hidden)] // For `zk`, which must find files as this builder does.
     pub fn has_file(&self) -> bool {
         self.named_file().is_some()
             || self.environment.default_file.exists()
@@ -323,7 +323,7 @@ impl CellsBuilder {
     /// # Errors
     ///
     /// `Config` if the user has no home directory.
-    #[doc(hidden)]
+    #[doc(hidden)] // For `zk`, which must find files as this builder does.
     pub fn file_to_edit(&self) -> Result<PathBuf> {
         self.named_file().or_else(|| self.environment.user_file()).ok_or_else(|| {
             let why = format!("this user has no home directory; name a file in {FILE_VARIABLE}");
@@ -336,7 +336,7 @@ impl CellsBuilder {
     /// # Errors
     ///
     /// `Config` if a file is invalid or has the cell already, or if the user has no home directory.
-    #[doc(hidden)]
+    #[doc(hidden)] // For `zk`, which must find files as this builder does.
     pub fn file_for_new(&self, cell: &CellName) -> Result<PathBuf> {
         let system_file = self.named_file().is_none().then_some(&self.environment.default_file);
         let target = self.file_to_edit()?;

@@ -164,13 +164,13 @@ impl Cells {
     }
 
     /// Returns the settings from which this configuration was built.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the options of `zk`. It needs the private sources.
     pub fn settings(&self) -> CellsBuilder {
         self.0.settings.clone()
     }
 
     /// Returns this configuration with other TLS settings and credentials for all cells, where they are given.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the options of `zk`. It needs the private sources.
     pub fn with_security(&self, tls: Option<Tls>, auth: Vec<Auth>) -> Result<Cells> {
         let mut settings = self.settings();
         settings.options.tls = tls.or(settings.options.tls);
@@ -181,7 +181,7 @@ impl Cells {
     }
 
     /// Returns this configuration without the credentials and client certificates in its file, also after a reload.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the options of `zk`. It needs the private sources.
     pub fn without_cell_credentials(&self) -> Result<Cells> {
         let mut settings = self.settings();
         settings.uses_cell_credentials = false;
@@ -189,7 +189,7 @@ impl Cells {
     }
 
     /// Whether the options for all cells have credentials or a client certificate.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the tools. It reads private settings.
     pub fn has_common_credentials(&self) -> bool {
         let options = &self.0.settings.options;
         !options.auth.is_empty() || options.tls.as_ref().is_some_and(|tls| tls.cert.is_some())
@@ -256,7 +256,7 @@ impl Cells {
 
     /// Returns the children of `/zk`: the [known](Self::known) cells, and `global` even if only other sites have
     /// its address. Searches then report that cell as failed, and do not leave it out silently.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the tools. Other programs list `/zk`.
     pub fn listed(&self) -> Vec<CellName> {
         let mut listed = self.known();
         if self.0.has_site_globals
@@ -268,7 +268,7 @@ impl Cells {
     }
 
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the tools. It reads private settings.
     pub fn wrong_local_cell(&self) -> Option<Error> {
         self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
     }
@@ -305,7 +305,7 @@ impl Cells {
     /// # Errors
     ///
     /// `UnknownCell` if there is no such cell. The message lists the known ones.
-    #[doc(hidden)]
+    #[doc(hidden)] // `CellConfig` is internal.
     pub fn cell(&self, cell: &CellName) -> Result<CellConfig> {
         let name = self.resolve(cell)?;
         self.0.cells.get(&name).cloned().ok_or_else(|| self.unknown_cell_error(cell, &name))
@@ -321,7 +321,7 @@ impl Cells {
     /// assert_eq!(cells.gateway_ports(), [("nyc".parse()?, 2182)]);
     /// # Ok::<(), zkcells::Error>(())
     /// ```
-    #[doc(hidden)]
+    #[doc(hidden)] // For the tools. It reads private settings.
     pub fn gateway_ports(&self) -> Vec<(CellName, u16)> {
         self.0.gateway_ports.clone().into_iter().collect()
     }

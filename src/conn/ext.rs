@@ -421,7 +421,7 @@ pub trait ConnExt: Conn {
     /// # Errors
     ///
     /// The errors of [`lease`](Self::lease), if a check is needed.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with `zk`. A `stat` of another session would make a false lease.
     fn lease_seen(&self, path: impl IntoPath, stat: &Stat) -> Call<'_, Lease> {
         let op = Op::Lease { from: LeaseFrom::LastWrite, czxid: Some(stat.czxid) };
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))

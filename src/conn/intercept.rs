@@ -27,7 +27,7 @@ type Handler = Box<dyn FnMut(&Request) -> Option<Pending<Reply>> + Send>;
 /// assert_eq!(conn.sync("/").await.unwrap_err().kind(), ErrorKind::NotSent);
 /// # }
 /// ```
-#[doc(hidden)]
+#[doc(hidden)] // A test hook, which `zk` also uses to observe requests.
 pub struct Intercept<C: ?Sized = dyn Conn> {
     handler: Mutex<Handler>,
     inner: Mutex<Arc<C>>,

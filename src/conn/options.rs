@@ -121,7 +121,7 @@ impl SessionOptions {
     /// ([`Session::valid_until`](crate::Session::valid_until)). The default assumes half of the session
     /// timeout, the longest that servers allow.
     #[must_use]
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook. A wrong tick would make leases too long.
     pub fn with_tick(mut self, tick: Duration) -> Self {
         self.tick = Some(tick);
         self
@@ -248,7 +248,7 @@ impl SessionOptions {
     }
 
     /// Like `"merge_reads": false` in the configuration file.
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     #[must_use]
     pub fn with_read_merging_disabled(mut self) -> Self {
         self.merges_reads = false;

@@ -143,7 +143,7 @@ impl<C: Conn> ScopedConn<C> {
     }
 
     /// Makes all plain reads bulk reads, for programs that read many nodes at once on behalf of their users.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the tools. It exposes how requests are scheduled, which may change.
     #[must_use]
     pub fn with_bulk_reads(mut self) -> Self {
         self.has_bulk_reads = true;
@@ -151,7 +151,7 @@ impl<C: Conn> ScopedConn<C> {
     }
 
     /// Does not let requests wait until their deadlines for servers that refuse connections.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the tools. It exposes how requests are scheduled, which may change.
     #[must_use]
     pub fn failing_fast(mut self) -> Self {
         self.fails_fast = true;

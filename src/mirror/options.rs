@@ -67,7 +67,7 @@ impl MirrorOptions {
     }
 
     /// Sets [`Status::source`](super::Status::source), for a source whose path means something else in other sites.
-    #[doc(hidden)]
+    #[doc(hidden)] // For `zk`, which resolves `/zk/local` itself.
     #[must_use]
     pub fn with_source_name(mut self, name: String) -> Self {
         self.source_name = Some(name);

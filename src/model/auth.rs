@@ -32,14 +32,14 @@ impl Secret {
     /// The error is one line.
     ///
     /// Rejects files that other users may write: they could replace the secret with their own.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the tools. Other programs use `Auth::from_file`.
     pub fn from_file(file: &Path) -> Result<Secret, String> {
         let secret = Some(Self::from_file_or_empty(file)?).filter(|it| !it.expose().is_empty());
         secret.ok_or_else(|| format!("the file {} is empty", file.display()))
     }
 
     /// Like [`from_file`](Self::from_file), but an empty file is no error.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the tools. Other programs use `Auth::from_file`.
     pub fn from_file_or_empty(file: &Path) -> Result<Secret, String> {
         let shown = file.display();
         let unreadable = |err| format!("the file {shown} cannot be read: {err}");

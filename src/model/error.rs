@@ -152,7 +152,7 @@ pub enum ErrorKind {
     Io,
     /// Another socket listens on the address.
     #[error("address in use")]
-    #[doc(hidden)]
+    #[doc(hidden)] // Only the test server and the tools listen on ports.
     AddressInUse,
     /// The server sent a reply that this crate does not know.
     #[error("unexpected reply")]
@@ -216,7 +216,7 @@ impl Error {
     }
 
     /// A connection returned a reply that does not match the operation.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the tools, which build their own requests.
     pub fn unexpected_reply(op: &'static str, path: impl Into<Arc<str>>) -> Self {
         let err = Error::new(op, path, ErrorKind::Unexpected);
         err.with_detail("the reply does not match the request; this is a bug in the connection")
@@ -242,7 +242,7 @@ impl Error {
 
     /// Sets or removes the index of the failed operation in a `multi`.
     #[must_use]
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the tools, which build their own requests.
     pub fn at_index(mut self, index: Option<usize>) -> Self {
         Arc::make_mut(&mut self.0).index = index;
         self

@@ -46,7 +46,7 @@ impl OpKind {
     }
 
     /// Whether this kind includes `exact`, the most specific kind of a request.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the testkit's proxy, so that both select the same requests.
     pub fn includes(self, exact: OpKind) -> bool {
         match self {
             OpKind::Any => exact != OpKind::Ping,
@@ -74,7 +74,7 @@ impl From<OpKind> for Target {
 
 impl Target {
     /// Removes the first target that matches a request. Returns whether there was one.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the testkit's proxy, so that both select the same requests.
     pub fn take_first_match(targets: &mut Vec<Target>, kind: OpKind, paths: &[String]) -> bool {
         let first = targets.iter().position(|target| target.matches(kind, paths));
         first.map(|index| targets.remove(index)).is_some()

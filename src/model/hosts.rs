@@ -41,11 +41,11 @@ impl Hosts {
     pub const PORT: u16 = 2181;
 
     /// The cell name of an ensemble that is known only by its address.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with `zk`, whose node addresses must follow the same rules.
     pub const UNNAMED_CELL: &str = "server";
 
     /// Returns the address `text` for a message, with `***` in place of `user:password`.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with `zk`, whose node addresses must follow the same rules.
     pub fn without_credentials(text: &str) -> String {
         text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("***@{rest}"))
     }
@@ -59,7 +59,7 @@ impl Hosts {
     }
 
     /// Returns `text` without `zk://`, `hbase+zk://` or BookKeeper's `zk+LAYOUT://`; `None` if it has none of them.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with `zk`, whose node addresses must follow the same rules.
     pub fn after_scheme(text: &str) -> Option<&str> {
         let (scheme, rest) = text.split_once("://")?;
         let layout = scheme.strip_prefix("zk+");

@@ -489,14 +489,14 @@ impl fmt::Display for Version {
     }
 }
 
-#[doc(hidden)]
+#[doc(hidden)] // SemVer does not cover `zkcells-wire`.
 impl From<Acl> for zkcells_wire::Acl {
     fn from(acl: Acl) -> Self {
         Self { perms: acl.perms.bits().cast_signed(), scheme: acl.scheme, id: acl.id }
     }
 }
 
-#[doc(hidden)]
+#[doc(hidden)] // SemVer does not cover `zkcells-wire`.
 impl From<zkcells_wire::Acl> for Acl {
     fn from(acl: zkcells_wire::Acl) -> Self {
         Acl::new(Perms::from_bits(acl.perms.cast_unsigned()), acl.scheme, acl.id)

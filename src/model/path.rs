@@ -111,7 +111,7 @@ impl ZkPath {
     /// Appends a `name` that a server has listed, or that is a literal. For any other text, use [`join`](Self::join).
     ///
     /// The name is not checked. If it is empty, `.` or `..`, or has a `/`, the result is invalid or names another node.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with the tools. It can make an invalid path.
     pub fn child(&self, name: &str) -> ZkPath {
         ZkPath(self.concat(name).into())
     }

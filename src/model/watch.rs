@@ -261,7 +261,7 @@ impl TreeWatch {
     ///
     /// `receiver` runs on the thread of the connection, before any later reply. It must be fast and
     /// must not use the connection. If it panics, it is called again with a [`TreeEvent::Gap`].
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with backups. A slow `receiver` stalls all sessions.
     pub fn deliver_to(&mut self, mut receiver: impl FnMut(TreeEvent) + Send + 'static) {
         let rebases = std::mem::take(&mut self.rebases);
         let mut receiver = move |event: TreeEvent| {

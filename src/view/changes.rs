@@ -85,7 +85,7 @@ impl State {
     }
 
     /// Whether a view of `root` in this state is up to date, and may read at least `root` itself.
-    #[doc(hidden)]
+    #[doc(hidden)] // Shared with `zk watch`, which must start as a view does.
     pub fn has_read(&self, root: &ZkPath) -> bool {
         match self {
             State::Live => true,

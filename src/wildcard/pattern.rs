@@ -120,7 +120,7 @@ impl Pattern {
     /// Extends `path`, which matches the first components, by the components up to the next wildcard.
     ///
     /// All matching nodes in its subtree are at or below the result.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the searches of the tools. It exposes the parsed components.
     pub fn extend_to_wildcard(&self, path: ZkPath) -> ZkPath {
         let rest = self.components.iter().skip(path.components().count());
         let names = rest.map_while(|component| match component {
@@ -138,7 +138,7 @@ impl Pattern {
     /// assert!(pattern.matches_name(1, "nyc") && !pattern.matches_name(1, "lax"));
     /// # Ok::<(), zkcells::Error>(())
     /// ```
-    #[doc(hidden)]
+    #[doc(hidden)] // For the searches of the tools. It exposes the parsed components.
     pub fn matches_name(&self, level: usize, name: &str) -> bool {
         self.components.get(level).is_some_and(|component| component.matches(name))
     }
@@ -146,7 +146,7 @@ impl Pattern {
     /// Returns the cells to search, sorted: those in `listed` that match, and those that the pattern spells out.
     ///
     /// `/zk` does not list `local`, and a cell that is named but unknown must be reported.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the searches of the tools. It exposes the parsed components.
     pub fn cells(&self, mut listed: Vec<String>) -> Vec<String> {
         listed.retain(|name| self.matches_name(1, name));
         listed.extend_from_slice(self.named_cells());
@@ -161,7 +161,7 @@ impl Pattern {
     }
 
     /// Returns the names that the component at `level` spells out without `*`, `?` or `[…]`.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the searches of the tools. It exposes the parsed components.
     pub fn names_at(&self, level: usize) -> &[String] {
         match self.components.get(level) {
             Some(Component::Name(name)) => std::slice::from_ref(name),
@@ -171,7 +171,7 @@ impl Pattern {
     }
 
     /// Returns the number of components up to and including the last one with `*`, `?` or `[…]`.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the searches of the tools. It exposes the parsed components.
     pub fn wildcard_depth(&self) -> usize {
         let last = self.components.iter().rposition(|it| matches!(it, Component::Wild { .. }));
         last.map_or(0, |level| level + 1)

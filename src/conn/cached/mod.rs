@@ -139,7 +139,7 @@ impl CachedConn {
     ///
     /// `listener` learns of each change after the cache, and before any later reply. It runs on the thread
     /// of the connection. It must be fast and must not use the connection.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the web UI, which shares the inside of the cache.
     pub fn with_listener(conn: impl Conn, options: CacheOptions, listener: Listener) -> CachedConn {
         Self::start(Arc::new(conn), options, Callers::Independent, listener)
     }
@@ -187,7 +187,7 @@ impl CachedConn {
     }
 
     /// Returns the size of the entries of a cache with a listener, as [`CacheOptions::with_max_bytes`] counts it.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the web UI, which shares the inside of the cache.
     pub fn cached_bytes(&self) -> u64 {
         let Some(entries) = self.0.subtrees.shared_entries() else { return 0 };
         // `moka` updates its total lazily.

@@ -104,7 +104,7 @@ impl ConnCache {
     }
 
     /// Returns a pool that connects with `dialer`.
-    #[doc(hidden)]
+    #[doc(hidden)] // `Dialer` is internal. Other programs use `MetaConn::with_conn`.
     pub fn with_dialer(cells: Cells, dialer: Arc<dyn Dialer>) -> Self {
         let state = PoolState {
             cells,

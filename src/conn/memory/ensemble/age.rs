@@ -47,7 +47,7 @@ impl MemoryEnsemble {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn with_age(self, seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let zxid = (rng.i64(2..100_000) << 32) | rng.i64(0..1 << 31);
@@ -79,7 +79,7 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn set_sequence(&self, parent: impl IntoPath, next: i32) -> Result<()> {
         self.change_node("set_sequence", parent, |node| node.set_sequence(next))
     }
@@ -98,13 +98,13 @@ impl MemoryEnsemble {
     /// # Errors
     ///
     /// `BadPath`, `NoNode`.
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn set_data_version(&self, path: impl IntoPath, version: i32) -> Result<()> {
         self.change_node("set_data_version", path, |node| node.version = version)
     }
 
     /// Returns a copy of the ensemble's nodes, for [`restore`](Self::restore).
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn snapshot(&self) -> MemorySnapshot {
         let state = self.state();
         MemorySnapshot { tree: state.tree.clone(), zxid: state.zxid }
@@ -125,7 +125,7 @@ impl MemoryEnsemble {
     /// assert_eq!(conn.exists("/new").await?, None);
     /// # Ok(()) }
     /// ```
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn restore(&self, snapshot: &MemorySnapshot) {
         let mut state = self.state();
         for frontend in state.frontends.clone() {

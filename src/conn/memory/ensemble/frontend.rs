@@ -48,7 +48,7 @@ impl MemoryEnsemble {
     /// assert_eq!(ensemble.lock().node("/").unwrap().names(), ["motd", "zookeeper"]);
     /// # Ok::<(), zkcells::Error>(())
     /// ```
-    #[doc(hidden)]
+    #[doc(hidden)] // For the test server, which shares the inside of the ensemble.
     pub fn lock(&self) -> impl DerefMut<Target = EnsembleState> + '_ {
         self.state()
     }

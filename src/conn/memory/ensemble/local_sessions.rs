@@ -34,7 +34,7 @@ impl MemoryEnsemble {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn with_local_sessions(self, local_sessions: LocalSessions) -> Self {
         self.state().local_sessions = local_sessions;
         self

@@ -219,7 +219,7 @@ impl MemoryConn {
     /// assert!(conn.exists("/a").await?.is_some());
     /// # Ok(()) }
     /// ```
-    #[doc(hidden)]
+    #[doc(hidden)] // A test hook.
     pub fn deliver_dropped(&self) -> bool {
         let link = &self.link;
         let Some((session, request)) = link.state().faults.dropped.take() else { return false };
