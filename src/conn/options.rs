@@ -247,14 +247,6 @@ impl SessionOptions {
         self
     }
 
-    /// Like `"merge_reads": false` in the configuration file.
-    #[doc(hidden)] // A test hook.
-    #[must_use]
-    pub fn with_read_merging_disabled(mut self) -> Self {
-        self.merges_reads = false;
-        self
-    }
-
     /// Keeps [null data](crate::null) apart from empty data, as exact copies must.
     ///
     /// All requests then pass through a port of this process, which costs some microseconds each.

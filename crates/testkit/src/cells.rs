@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use zkcells::internal::wall_clock;
-use zkcells::{Error, ErrorKind, MemoryEnsemble};
+use zkcells::{CellName, Cells, Error, ErrorKind, MemoryEnsemble, SessionOptions};
 
 /// The cells of `cells/cells.map`, running.
 ///
@@ -101,6 +101,17 @@ pub fn fresh_root() -> String {
     let nanos = wall_clock().as_nanos();
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     format!("test-{}-{nanos:x}-{count}", std::process::id())
+}
+
+/// Returns the session options of a cell with `"merge_reads": false`, which only the configuration can set.
+///
+/// # Errors
+///
+/// `Config` if the library no longer has that setting.
+pub fn options_without_merging() -> Result<SessionOptions, Error> {
+    let json = r#"{"unmerged": {"addrs": "localhost", "merge_reads": false}}"#;
+    let cells = Cells::builder().config_json(json).build()?;
+    Ok(cells.cell(&CellName::new("unmerged")?)?.session_options(None))
 }
 
 fn start() -> Result<LocalCells, Error> {

@@ -10,11 +10,11 @@ use serde_json::json;
 use zkcells::internal::tree;
 use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms,
-    Read, ScopedConn, SessionOptions, Version, ZkConn, ZkPath,
+    Read, ScopedConn, Version, ZkConn, ZkPath,
 };
 use zkcells_server::Gateway;
 use zkcells_test_server::Server;
-use zkcells_testkit::cells::{LocalCells, fresh_root};
+use zkcells_testkit::cells::{LocalCells, fresh_root, options_without_merging};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpCode, OpKind};
 
 use crate::support::clients::{PATIENT, connect};
@@ -409,7 +409,7 @@ async fn reads_are_not_merged_for_a_gateway_whose_cache_would_be_bypassed() {
 #[tokio::test]
 async fn merging_can_be_turned_off() {
     let (_server, proxy, paths) = serve(1200, 0).await;
-    let options = SessionOptions::default().with_read_merging_disabled();
+    let options = options_without_merging().unwrap();
     let conn = ZkConn::connect(&proxy.addr(), options).await.unwrap();
     let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
     let gets =

@@ -9,6 +9,7 @@ use zkcells::{
     ZkConn, ZkPath,
 };
 use zkcells_test_server::Server;
+use zkcells_testkit::cells::options_without_merging;
 use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame};
 
@@ -247,7 +248,7 @@ async fn lone_and_unmerged_reads_are_plain_reads_with_the_same_results() {
     for read in reads() {
         lone.extend(conn.read_many([read]).await.unwrap());
     }
-    let unmerging = members.connect(SessionOptions::default().with_read_merging_disabled()).await;
+    let unmerging = members.connect(options_without_merging().unwrap()).await;
     let unmerged = unmerging.read_many(reads()).await.unwrap();
     assert_eq!(members.count(OpCode::MultiRead), 0);
 
