@@ -99,17 +99,11 @@ impl Target {
 pub struct FaultCounts {
     /// Connections with a session, broken by command.
     pub cut: u64,
-    /// Connections broken as soon as they were accepted.
-    #[doc(hidden)]
-    pub refused: u64,
     /// Frames and closed connections that were not passed on, and calls on a connection that was
     /// lost.
     pub held: u64,
     /// Frames or replies that were delayed.
     pub delayed: u64,
-    /// Frames that were slowed down.
-    #[doc(hidden)]
-    pub throttled: u64,
     /// Requests that were applied, but whose replies were discarded.
     pub swallowed: u64,
     /// Requests that were discarded.
@@ -118,15 +112,6 @@ pub struct FaultCounts {
     pub late: u64,
     /// Watch events that were delivered twice.
     pub doubled: u64,
-    /// Clients that received a false report of session expiry.
-    #[doc(hidden)]
-    pub false_expirations: u64,
-    /// Clients that tried to resume their session and got a different session.
-    #[doc(hidden)]
-    pub another_session: u64,
-    /// Clients that got a shorter session timeout than they asked for.
-    #[doc(hidden)]
-    pub shortened: u64,
     /// Sessions that were expired on purpose.
     pub ended: u64,
 }

@@ -608,7 +608,7 @@ async fn a_lost_delete_is_sent_again_after_a_create_with_a_lost_reply() {
         conn.create(&path, "mine", options).await.unwrap();
         conn.delete(&path, Version::Any).await.unwrap();
     }
-    for counts in [proxy.fault_counts(), memory.fault_counts()] {
+    for counts in [proxy.fault_counts().common, memory.fault_counts()] {
         assert_eq!((counts.swallowed, counts.dropped), (1, 1));
     }
 }

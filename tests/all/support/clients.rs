@@ -12,7 +12,7 @@ use zkcells::{
     SessionOptions, Version, ZkConn, ZkPath, tree,
 };
 use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::{FaultCounts, FaultProxy};
+use zkcells_testkit::proxy::{FaultProxy, ProxyCounts};
 
 use super::until;
 
@@ -113,7 +113,7 @@ impl Clients {
     }
 
     /// Fails if no fault has affected a request.
-    pub fn assert_faults(&self, has_happened: impl Fn(&FaultCounts) -> bool) {
+    pub fn assert_faults(&self, has_happened: impl Fn(&ProxyCounts) -> bool) {
         let counts = self.proxy.fault_counts();
         assert!(has_happened(&counts), "the fault affected no request: {counts:?}");
     }

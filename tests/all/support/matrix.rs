@@ -8,7 +8,7 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::fault::Target;
-use zkcells_testkit::proxy::{FaultCounts, FaultProxy};
+use zkcells_testkit::proxy::{FaultProxy, ProxyCounts};
 use zkcells_testkit::servers::Ensemble;
 
 use super::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
@@ -18,7 +18,7 @@ use super::stalls::Stalls;
 #[derive(Clone, Copy)]
 pub struct RequestFault {
     inject: fn(&FaultProxy, Target),
-    count: fn(&FaultCounts) -> u64,
+    count: fn(&ProxyCounts) -> u64,
 }
 
 /// The request is applied, and its reply is lost.
@@ -40,7 +40,7 @@ impl RequestFault {
     }
 
     /// How many requests have met the fault.
-    pub fn count(self, counts: &FaultCounts) -> u64 {
+    pub fn count(self, counts: &ProxyCounts) -> u64 {
         (self.count)(counts)
     }
 

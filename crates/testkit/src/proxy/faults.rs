@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use zkcells::fault::{FaultCounts, OpKind, Target};
+use zkcells::fault::{OpKind, Target};
 use zkcells_wire::Request;
 
 use super::connection::{BreakKind, Live};
+use super::counts::ProxyCounts;
 use super::hooks::Hooks;
 use super::log::Log;
 
@@ -57,7 +58,7 @@ impl ProxyFaults {
 /// The state that the methods and all connections of a proxy share.
 pub(super) struct ProxyState {
     pub(super) faults: watch::Sender<ProxyFaults>,
-    pub(super) counts: watch::Sender<FaultCounts>,
+    pub(super) counts: watch::Sender<ProxyCounts>,
     pub(super) hooks: Mutex<Hooks>,
     log: Mutex<Log>,
     live: Mutex<(u64, BTreeMap<u64, Live>)>,
@@ -78,7 +79,7 @@ impl ProxyState {
         self.faults.send_modify(change);
     }
 
-    pub(super) fn count(&self, count: impl FnOnce(&mut FaultCounts)) {
+    pub(super) fn count(&self, count: impl FnOnce(&mut ProxyCounts)) {
         self.counts.send_modify(count);
     }
 

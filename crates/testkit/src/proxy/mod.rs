@@ -1,7 +1,7 @@
 //! A TCP proxy in front of one server that understands the protocol and injects faults.
 //!
 //! It runs on its own thread in real time, so neither a blocking test nor a paused clock delays it.
-//! Each method injects one fault, and each fault has a counter in [`FaultCounts`]. Wait for the
+//! Each method injects one fault, and each fault has a counter in [`ProxyCounts`]. Wait for the
 //! fault with [`until`](FaultProxy::until), or assert its counter at the end, so that a test fails
 //! if its fault did not happen.
 //!
@@ -23,17 +23,17 @@
 //! | method | fault | counter |
 //! |---|---|---|
 //! | [`cut`](FaultProxy::cut), [`reset`](FaultProxy::reset) | all connections break, new connections work | [`cut`](FaultCounts::cut) |
-//! | [`refuse`](FaultProxy::refuse) until [`accept`](FaultProxy::accept) | new connections break at once | [`refused`](FaultCounts::refused) |
-//! | [`down`](FaultProxy::down) until [`accept`](FaultProxy::accept) | both | [`cut`](FaultCounts::cut), [`refused`](FaultCounts::refused) |
+//! | [`refuse`](FaultProxy::refuse) until [`accept`](FaultProxy::accept) | new connections break at once | [`refused`](ProxyCounts::refused) |
+//! | [`down`](FaultProxy::down) until [`accept`](FaultProxy::accept) | both | [`cut`](FaultCounts::cut), [`refused`](ProxyCounts::refused) |
 //! | [`black_hole`](FaultProxy::black_hole) until [`heal`](FaultProxy::heal) | nothing is delivered, connections stay open | [`held`](FaultCounts::held) |
 //! | [`delay`](FaultProxy::delay), [`round_trip`](FaultProxy::round_trip) | everything is delayed | [`delayed`](FaultCounts::delayed) |
-//! | [`throttle`](FaultProxy::throttle) | bandwidth is limited | [`throttled`](FaultCounts::throttled) |
+//! | [`throttle`](FaultProxy::throttle) | bandwidth is limited | [`throttled`](ProxyCounts::throttled) |
 //! | [`swallow_reply`](FaultProxy::swallow_reply) | a request reaches the server, its reply is lost | [`swallowed`](FaultCounts::swallowed) |
 //! | [`drop_request`](FaultProxy::drop_request) | a request does not reach the server | [`dropped`](FaultCounts::dropped) |
 //! | [`late_event`](FaultProxy::late_event) | a watch event comes after later replies | [`late`](FaultCounts::late) |
 //! | [`duplicate_event`](FaultProxy::duplicate_event) | a watch event comes twice | [`doubled`](FaultCounts::doubled) |
-//! | [`fake_expiry`](FaultProxy::fake_expiry) | a client gets a false report that its session has expired | [`false_expirations`](FaultCounts::false_expirations) |
-//! | [`give_another_session`](FaultProxy::give_another_session) | a client asks for its session and gets a new session | [`another_session`](FaultCounts::another_session) |
+//! | [`fake_expiry`](FaultProxy::fake_expiry) | a client gets a false report that its session has expired | [`false_expirations`](ProxyCounts::false_expirations) |
+//! | [`give_another_session`](FaultProxy::give_another_session) | a client asks for its session and gets a new session | [`another_session`](ProxyCounts::another_session) |
 //! | [`end_sessions`](FaultProxy::end_sessions) | sessions really expire | [`ended`](FaultCounts::ended) |
 //!
 //! A [`MemoryConn`](zkcells::MemoryConn) has methods of the same names, for tests without servers.
@@ -45,6 +45,7 @@
 //! [`rewrite`](FaultProxy::rewrite), which imitate firewalls, load balancers and unusual servers.
 
 mod connection;
+mod counts;
 mod end_sessions;
 mod faults;
 mod hooks;
@@ -59,6 +60,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use counts::ProxyCounts;
 pub use faults::Direction;
 use faults::ProxyState;
 use hooks::Rewriter;
@@ -147,7 +149,7 @@ impl FaultProxy {
     }
 
     /// How often each fault has happened so far.
-    pub fn fault_counts(&self) -> FaultCounts {
+    pub fn fault_counts(&self) -> ProxyCounts {
         self.shared.counts.borrow().clone()
     }
 
@@ -163,7 +165,7 @@ impl FaultProxy {
     /// # Panics
     ///
     /// If the faults do not happen within 30 s.
-    pub async fn until(&self, enough: impl Fn(&FaultCounts) -> bool) -> FaultCounts {
+    pub async fn until(&self, enough: impl Fn(&ProxyCounts) -> bool) -> ProxyCounts {
         let mut counts = self.shared.counts.subscribe();
         let waited = tokio::time::timeout(UNTIL, counts.wait_for(|counts| enough(counts))).await;
         match waited {

@@ -11,10 +11,10 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use zkcells::fault::FaultCounts;
 use zkcells_wire::frame;
 
 use super::connection::{BreakKind, Live};
+use super::counts::ProxyCounts;
 use super::faults::{Direction, ProxyState};
 
 /// The maximum number of queued frames. Beyond it, senders wait.
@@ -54,7 +54,7 @@ pub(super) enum CountedFault {
 }
 
 impl CountedFault {
-    fn count(self, counts: &mut FaultCounts) {
+    fn count(self, counts: &mut ProxyCounts) {
         match self {
             CountedFault::Swallowed => counts.swallowed += 1,
             CountedFault::Dropped => counts.dropped += 1,

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use zkcells::{Conn, ConnExt as _, Mode, ZkConn};
 use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
+use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind, ProxyCounts};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::clients::{PATIENT, connect};
@@ -69,7 +69,7 @@ impl Arena {
         Contest::start(&self.recipe, &self.path, &clients, rng)
     }
 
-    fn fault_counts(&self) -> Vec<FaultCounts> {
+    fn fault_counts(&self) -> Vec<ProxyCounts> {
         self.proxies.iter().map(FaultProxy::fault_counts).collect()
     }
 
@@ -110,7 +110,7 @@ impl Arena {
         // On a busy machine, the faults that the test requires take longer.
         let is_missing = || {
             let counts = self.fault_counts();
-            let met = |of: fn(&FaultCounts) -> u64| counts.iter().any(|counts| of(counts) > 0);
+            let met = |of: fn(&ProxyCounts) -> u64| counts.iter().any(|counts| of(counts) > 0);
             !met(|counts| counts.cut) || !met(|counts| counts.swallowed)
         };
         let limit = until + Duration::from_secs(60);
@@ -161,9 +161,9 @@ async fn inject_server_faults(ensemble: &Ensemble, rng: &mut Rng) {
     }
 }
 
-fn report(recipe: &dyn Recipe, verdict: &Verdict, counts: &[FaultCounts]) {
+fn report(recipe: &dyn Recipe, verdict: &Verdict, counts: &[ProxyCounts]) {
     println!("{}: {verdict}", recipe.name());
-    let sum = |of: fn(&FaultCounts) -> u64| counts.iter().map(of).sum::<u64>();
+    let sum = |of: fn(&ProxyCounts) -> u64| counts.iter().map(of).sum::<u64>();
     println!(
         "{}: faults: {} cut {} held {} delayed {} swallowed {} dropped {} late {} doubled {} false expiries",
         recipe.name(),
@@ -203,7 +203,7 @@ async fn contend(
         arena.until_no_nodes().await;
     }
     let counts: Vec<_> = arenas.iter().flat_map(Arena::fault_counts).collect();
-    let met = |of: fn(&FaultCounts) -> u64| counts.iter().any(|counts| of(counts) > 0);
+    let met = |of: fn(&ProxyCounts) -> u64| counts.iter().any(|counts| of(counts) > 0);
     assert!(met(|b| b.cut) && met(|b| b.held) && met(|b| b.swallowed), "{counts:?}");
     let sum = |of: fn(&Verdict) -> usize| verdicts.iter().map(of).sum::<usize>();
     assert!(sum(|v| v.lost) > 0, "no guard was lost: {verdicts:#?}");

@@ -20,7 +20,7 @@ use zkcells::{
     Version, ZkConn, tree,
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
-use zkcells_testkit::proxy::{FaultCounts, FaultProxy};
+use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::clients::{PATIENT, connect};
 use crate::support::random::{random, rounds};
@@ -63,8 +63,12 @@ impl Client {
         }
     }
 
-    fn counts(&self) -> FaultCounts {
-        on_link!(self, link => link.fault_counts())
+    fn dropped(&self) -> u64 {
+        on_link!(self, link => link.fault_counts().dropped)
+    }
+
+    fn swallowed(&self) -> u64 {
+        on_link!(self, link => link.fault_counts().swallowed)
     }
 
     async fn expire(&self) {
@@ -82,7 +86,7 @@ impl Client {
         // Calls in memory do not yield by themselves.
         yield_now().await;
         let mut call = pin!(call);
-        let before = self.counts().swallowed;
+        let before = self.swallowed();
         match fault {
             Fault::None => {}
             Fault::RequestLost => on_link!(self, link => link.drop_request(OpKind::Write)),
@@ -91,7 +95,7 @@ impl Client {
                 on_link!(self, link => link.swallow_reply(OpKind::Write));
                 on_link!(self, link => link.refuse());
                 // The call may not write, or the client may be unable to send it.
-                let lost = until("the lost reply", || async { self.counts().swallowed > before });
+                let lost = until("the lost reply", || async { self.swallowed() > before });
                 let done = tokio::select! {
                     done = &mut call => Some(done),
                     _ = tokio::time::timeout(Duration::from_millis(500), lost) => None,
@@ -153,10 +157,12 @@ impl Site {
 
     /// Returns the number of lost replies and requests. Fails if there were none.
     async fn end(self) -> (u64, u64) {
-        let counts: Vec<_> = self.clients.iter().map(Client::counts).collect();
-        let replies = counts.iter().map(|counts| counts.swallowed).sum();
-        let requests = counts.iter().map(|counts| counts.dropped).sum();
-        assert!(replies > 0 && requests > 0, "too few faults: {counts:?}");
+        let replies = self.clients.iter().map(Client::swallowed).sum();
+        let requests = self.clients.iter().map(Client::dropped).sum();
+        assert!(
+            replies > 0 && requests > 0,
+            "too few faults: {replies} replies, {requests} requests"
+        );
         join_all(self.clients.iter().map(|client| client.conn().close())).await;
         tree::remove_all(&self.healthy, &self.root).await.unwrap();
         (replies, requests)

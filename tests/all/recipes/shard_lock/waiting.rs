@@ -10,7 +10,7 @@ use zkcells::recipes::{Released, ShardGuard, ShardLock};
 use zkcells::{
     Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
 };
-use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy};
+use zkcells_testkit::proxy::{Direction, FaultProxy, ProxyCounts};
 
 use crate::recipes::shard_lock::WAIT;
 use crate::support::backends::until_children;
@@ -130,7 +130,7 @@ async fn take_turn(rig: Rig, op: OpKind, is_leader: bool, fault: RequestFault) {
     fault.assert_once(&clients.proxy);
 }
 
-async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&FaultCounts) -> bool) {
+async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&ProxyCounts) -> bool) {
     let waiter = rig.wait_after(&rig.faulty, 0).await;
     fault(&rig.proxy);
     rig.hand_over(waiter).await.proxy.until(has_happened).await;

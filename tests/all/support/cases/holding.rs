@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::Released;
 use zkcells::{DEFAULT_TIMEOUT, Loss};
-use zkcells_testkit::proxy::{Direction, FaultCounts};
+use zkcells_testkit::proxy::{Direction, ProxyCounts};
 
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::RequestFault;
@@ -46,7 +46,7 @@ pub async fn release_in_partition(rig: Rig) {
 }
 
 /// The holder keeps its guard.
-pub async fn keep(rig: Rig, fault: fn(&Rig), has_happened: fn(&FaultCounts) -> bool) {
+pub async fn keep(rig: Rig, fault: fn(&Rig), has_happened: fn(&ProxyCounts) -> bool) {
     let guard = rig.acquire(&rig.faulty).await;
     let next = rig.contend(&rig.healthy).await;
     fault(&rig);

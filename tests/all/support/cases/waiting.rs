@@ -3,14 +3,14 @@
 use tokio::time::sleep;
 use zkcells::ConnExt as _;
 use zkcells::recipes::Released;
-use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
+use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind, ProxyCounts};
 
 use crate::support::clients::{GRACE, TIMEOUT};
 use crate::support::matrix::RequestFault;
 use crate::support::rig::{Rig, acquired, acquired_within};
 
 /// The waiter keeps its position.
-pub async fn keep_waiting(rig: Rig, fault: fn(&Rig), has_happened: fn(&FaultCounts) -> bool) {
+pub async fn keep_waiting(rig: Rig, fault: fn(&Rig), has_happened: fn(&ProxyCounts) -> bool) {
     let holder = rig.acquire(&rig.healthy).await;
     let contender = rig.contend_and_watch().await;
     fault(&rig);
@@ -20,7 +20,7 @@ pub async fn keep_waiting(rig: Rig, fault: fn(&Rig), has_happened: fn(&FaultCoun
 }
 
 /// The event that announces its turn to the waiter is late, or comes twice.
-pub async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&FaultCounts) -> bool) {
+pub async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&ProxyCounts) -> bool) {
     let holder = rig.acquire(&rig.healthy).await;
     let contender = rig.contend_and_watch().await;
     let last = rig.contend(&rig.third).await;

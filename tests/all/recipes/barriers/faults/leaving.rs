@@ -2,7 +2,7 @@
 
 use zkcells::recipes::Inside;
 use zkcells::{ConnExt as _, Error, ErrorKind, Loss, Version};
-use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, LogEntry, OpKind};
+use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpKind, ProxyCounts};
 use zkcells_wire::OpCode;
 
 use super::rig::{BarrierRig, FAULTY, exit_all};
@@ -57,7 +57,7 @@ pub async fn wait_to_exit(
     rig: BarrierRig,
     id: &str,
     fault: fn(&FaultProxy),
-    has_happened: fn(&FaultCounts) -> bool,
+    has_happened: fn(&ProxyCounts) -> bool,
 ) {
     let (ours, others) = enter(&rig, id).await;
     rig.proxy.clear_log();
@@ -82,7 +82,7 @@ pub async fn wait_to_exit(
 }
 
 /// The party is lost. It learns of that before its node is deleted, and the others can leave.
-pub async fn lose(rig: BarrierRig, fault: fn(&FaultProxy), has_happened: fn(&FaultCounts) -> bool) {
+pub async fn lose(rig: BarrierRig, fault: fn(&FaultProxy), has_happened: fn(&ProxyCounts) -> bool) {
     let (ours, others) = enter(&rig, FAULTY).await;
     let id = rig.session().await.id();
     let exits = start_exits(others);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use zkcells::recipes::Barrier;
 use zkcells::{ConnExt as _, Error, ErrorKind, Mode, Perms, Version, tree};
-use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy, OpKind};
+use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind, ProxyCounts};
 use zkcells_wire::OpCode;
 
 use super::rig::error_of;
@@ -159,7 +159,7 @@ async fn read(rig: SimpleRig, fault: RequestFault) {
 async fn keep_waiting(
     rig: SimpleRig,
     fault: fn(&FaultProxy),
-    has_happened: fn(&FaultCounts) -> bool,
+    has_happened: fn(&ProxyCounts) -> bool,
 ) {
     let waiter = rig.wait().await;
     fault(&rig.proxy);
@@ -172,7 +172,7 @@ async fn keep_waiting(
 async fn event_fault(
     rig: SimpleRig,
     fault: fn(&FaultProxy),
-    has_happened: fn(&FaultCounts) -> bool,
+    has_happened: fn(&ProxyCounts) -> bool,
 ) {
     let waiter = rig.wait().await;
     fault(&rig.proxy);

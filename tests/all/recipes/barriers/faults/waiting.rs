@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use zkcells::{ConnExt as _, ErrorKind};
-use zkcells_testkit::proxy::{Direction, FaultCounts, FaultProxy};
+use zkcells_testkit::proxy::{Direction, FaultProxy, ProxyCounts};
 
 use super::rig::{BarrierRig, Kind, Party, Passed, failed, passed, passed_all, passed_within};
 use crate::support::clients::{GRACE, TIMEOUT};
@@ -14,7 +14,7 @@ use crate::support::soon;
 pub async fn keep_waiting(
     rig: BarrierRig,
     fault: fn(&BarrierRig),
-    has_happened: fn(&FaultCounts) -> bool,
+    has_happened: fn(&ProxyCounts) -> bool,
     before: usize,
 ) {
     let (faulty, mut parties) = rig.wait_after(before).await;
@@ -56,7 +56,7 @@ pub async fn short_black_hole(rig: BarrierRig) {
 pub async fn event_fault(
     rig: BarrierRig,
     fault: fn(&FaultProxy),
-    has_happened: fn(&FaultCounts) -> bool,
+    has_happened: fn(&ProxyCounts) -> bool,
     before: usize,
 ) {
     let (faulty, mut parties) = rig.wait_after(before).await;

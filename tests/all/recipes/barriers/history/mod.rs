@@ -87,7 +87,7 @@ impl Line {
     fn fault_counts(&self) -> u64 {
         let counts = match self {
             Line::Memory(conn) => conn.fault_counts(),
-            Line::Servers(_, proxy) => proxy.fault_counts(),
+            Line::Servers(_, proxy) => proxy.fault_counts().common,
         };
         counts.swallowed + counts.dropped + counts.cut + counts.doubled + counts.late + counts.held
     }
