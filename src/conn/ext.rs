@@ -427,15 +427,6 @@ pub trait ConnExt: Conn {
         send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
     }
 
-    /// Takes a lease that is never renewed, on a node that the caller has seen with this `stat`.
-    ///
-    /// It reports the end of the node or the session ([`Lease::lost`]) and proves nothing.
-    #[doc(hidden)]
-    fn lease_unrenewed(&self, path: impl IntoPath, stat: &Stat) -> Call<'_, Lease> {
-        let op = Op::Lease { from: LeaseFrom::Nothing, czxid: Some(stat.czxid) };
-        send(self, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
-    }
-
     /// Returns the session that serves the cell of `path`. Opens a session if there is none.
     fn session(&self, path: impl IntoPath) -> Call<'_, Session> {
         send(self, Op::Session, path.into_path(), expect!(Reply::Session(session) => session))
@@ -443,6 +434,18 @@ pub trait ConnExt: Conn {
 }
 
 impl<C: Conn + ?Sized> ConnExt for C {}
+
+/// Takes a lease that is never renewed, on a node that the caller has seen with this `stat`.
+///
+/// It reports the end of the node or the session ([`Lease::lost`]) and proves nothing.
+pub(crate) fn lease_unrenewed<'a>(
+    conn: &'a dyn Conn,
+    path: &ZkPath,
+    stat: &Stat,
+) -> Call<'a, Lease> {
+    let op = Op::Lease { from: LeaseFrom::Nothing, czxid: Some(stat.czxid) };
+    send(conn, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
+}
 
 /// Explains that the parent is missing, if a create failed with `NoNode`.
 fn missing_parent(err: Error, is_create: impl FnOnce(Option<usize>) -> bool) -> Error {

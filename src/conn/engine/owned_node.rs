@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{Conn, ConnExt, Pending};
+use crate::conn::{Conn, ConnExt, Pending, lease_unrenewed};
 use crate::model::panics::contain;
 use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp,
@@ -194,7 +194,7 @@ impl OwnedNode {
     pub(crate) async fn watch(&mut self) -> Option<Lease> {
         let node = self.0.as_mut()?;
         if node.lease.is_none() {
-            node.lease = node.conn.lease_unrenewed(&node.path, &node.stat).await.ok();
+            node.lease = lease_unrenewed(&*node.conn, &node.path, &node.stat).await.ok();
         }
         node.lease.clone()
     }

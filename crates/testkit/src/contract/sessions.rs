@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use zkcells::conn::plumbing::{LeaseFrom, Op, Reply, Request};
 use zkcells::{
     Acl, Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Moment, Multi, Read, ScopedConn,
     SessionState, Version,
@@ -116,7 +117,10 @@ pub async fn a_lease_on_a_node_just_seen_starts_from_the_last_write(b: Bench) {
 pub async fn a_lease_ends_with_its_node(b: Bench) {
     let stat = b.make("/a", "").await;
     let renewed = b.ok(b.conn.lease(b.at("/a")).await);
-    let unrenewed = b.ok(b.conn.lease_unrenewed(b.at("/a"), &stat).await);
+    let request = Request::new(Op::lease(LeaseFrom::Nothing, Some(stat.czxid)), b.path("/a"));
+    let Reply::Lease(unrenewed) = b.ok(b.conn.call(request).await) else {
+        panic!("{b}: the reply is not a lease");
+    };
     b.set("/a", "changed").await;
     assert!(renewed.is_valid() && unrenewed.is_valid(), "{b}");
     let other = b.another().await;
