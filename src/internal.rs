@@ -68,8 +68,8 @@ pub mod tree {
     pub use crate::tree::concat::concat;
     pub use crate::tree::cut::{Changes, INTERRUPTED, Tracker, Value, some_of};
     pub use crate::tree::diff::{
-        Aspects, Consistency, Pair, Scope, Source, Subtree, common_scope, compared_scope, diff,
-        no_acls, pairs,
+        Aspects, Consistency, Pair, Source, Subtree, common_scope, compared_scope, diff, no_acls,
+        pairs,
     };
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
     pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, repeat_if_lost};
@@ -81,6 +81,7 @@ pub mod tree {
     pub use crate::tree::scan::{
         Entries, Entry, ScanOptions, get_all, read_entries, scan, scan_all,
     };
+    pub use crate::tree::scope::Scope;
     pub use crate::tree::stats::stats;
     pub use crate::tree::topology::{
         CaptureInfo, CellList, Place, Reserved, is_mount, looks_virtual,

@@ -28,8 +28,8 @@ use crate::recipes::common::{Json as _, Owner, random_id};
 use crate::runtime::background::sleep;
 use crate::runtime::reports;
 use crate::tree::cut::last_change;
-use crate::tree::diff::Scope;
 use crate::tree::scan::{ScanOptions, scan};
+use crate::tree::scope::Scope;
 use crate::tree::topology::Reserved;
 use crate::tree::{Entry, ensure_path};
 

@@ -18,8 +18,9 @@ use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree::cut::last_change;
-use crate::tree::diff::{Aspects, Pair, Scope, Source, Subtree, pairs};
+use crate::tree::diff::{Aspects, Pair, Source, Subtree, pairs};
 use crate::tree::scan::{Entries, ScanOptions};
+use crate::tree::scope::Scope;
 
 /// The shortest pause between comparisons.
 const MIN_PAUSE: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, wall_clock};
 use crate::recipes::common::Json as _;
 use crate::tree::ancestors::is_shared;
-use crate::tree::diff::Scope;
+use crate::tree::scope::Scope;
 use crate::tree::topology::is_mount;
 
 pub(super) const OPERATION: &str = "mirror";

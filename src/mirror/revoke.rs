@@ -17,8 +17,8 @@ use crate::conn::ConnExt as _;
 use crate::model::{ErrorKind, MultiOp, Result, Version, ZkPath};
 use crate::runtime::reports;
 use crate::tree::cut::some_of;
-use crate::tree::diff::Scope;
 use crate::tree::scan::{Entry, ScanOptions, scan_all};
+use crate::tree::scope::Scope;
 
 /// How many ACLs of the source are requested at once.
 const MAX_IN_FLIGHT: usize = 1000;

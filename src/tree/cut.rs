@@ -36,9 +36,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::diff::Scope;
 use super::read::{MAX_PENDING_BYTES, NODES_PER_REQUEST};
 use super::scan::{Entry, get_all};
+use super::scope::Scope;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Result, Stat, TreeEvent,

@@ -36,6 +36,7 @@ pub(crate) mod pin;
 pub(crate) mod read;
 pub(crate) mod remove;
 pub(crate) mod scan;
+pub(crate) mod scope;
 pub(crate) mod stats;
 pub(crate) mod topology;
 pub(crate) mod versions;

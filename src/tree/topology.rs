@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
-use super::diff::Scope;
+use super::scope::Scope;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Result, Session, Stat, ZkPath};
