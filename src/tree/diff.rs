@@ -320,7 +320,8 @@ async fn open_pairs<'a>(
         Reserved::find(source.conn(), source.scope()),
         Reserved::find(target.conn(), &compared)
     )?;
-    let counters = aspects.counters.then(|| (Counters::of(source), Counters::of(target)));
+    let counters =
+        aspects.counters.then(|| (Counters::of(source.conn()), Counters::of(target.conn())));
     let options = |excluded| ScanOptions { acl: aspects.acl, excluded, ..ScanOptions::default() };
     // Each side leaves out its own reserved nodes, and reports its nodes at the paths that the other side reserves.
     let excluded = [rebase_all(&common.excluded, &to_source), in_source.subtrees.clone()].concat();
@@ -404,8 +405,10 @@ impl Merge<'_> {
             (Ok(source), Ok(target)) => {
                 let mut pair = Pair { path, source, target };
                 self.complete_bare_node(&mut pair);
-                if let Some((source, target)) = &mut self.counters {
-                    check_counters(&pair, source, target).await?;
+                if let Some((source, target)) = &mut self.counters
+                    && let Some(from) = &pair.source
+                {
+                    check_counters(from, pair.target.as_ref(), source, target).await?;
                 }
                 Ok(pair)
             }

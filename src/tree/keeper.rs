@@ -5,28 +5,28 @@
 
 use std::collections::HashMap;
 
-use super::diff::{Pair, Source};
 use super::scan::Entry;
 use crate::cells::Cells;
-use crate::conn::ConnExt as _;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Result, ZkPath};
 
-/// Whether `path` of `tree` is on Keeper. If no server is reachable, the reads of the tree report that.
-async fn is_on_keeper(tree: &dyn Source, path: &ZkPath) -> bool {
-    let Some(conn) = tree.conn() else { return false };
+/// Whether `path` is on Keeper. If no server is reachable, the reads of the tree report that.
+async fn is_on_keeper(conn: Option<&dyn Conn>, path: &ZkPath) -> bool {
+    let Some(conn) = conn else { return false };
     conn.session(path).await.is_ok_and(|session| session.is_keeper())
 }
 
 /// Finds the sequence counters of a tree that cannot be trusted.
 pub(super) struct Counters<'a> {
-    tree: &'a dyn Source,
+    /// The connection to the tree, unless it is in a file.
+    conn: Option<&'a dyn Conn>,
     /// Whether each cell is on Keeper. Paths outside of cells have the key `None`.
     is_keeper: HashMap<Option<CellName>, bool>,
 }
 
 impl<'a> Counters<'a> {
-    pub(super) fn of(tree: &'a dyn Source) -> Self {
-        Counters { tree, is_keeper: HashMap::new() }
+    pub(super) fn of(conn: Option<&'a dyn Conn>) -> Self {
+        Counters { conn, is_keeper: HashMap::new() }
     }
 
     /// Fails with `Unsupported` if the counter of `entry` is unknown.
@@ -38,7 +38,7 @@ impl<'a> Counters<'a> {
         let cell = Cells::cell_of(&entry.path).ok();
         let is_keeper = match self.is_keeper.get(&cell) {
             Some(known) => *known,
-            None => is_on_keeper(self.tree, &entry.path).await,
+            None => is_on_keeper(self.conn, &entry.path).await,
         };
         self.is_keeper.insert(cell, is_keeper);
         if !is_keeper {
@@ -49,15 +49,15 @@ impl<'a> Counters<'a> {
     }
 }
 
-/// Fails with `Unsupported` if the lag of the counter of `pair` is unknown.
+/// Fails with `Unsupported` if it is unknown how far the counter of `to` is behind the counter of `from`.
 pub(super) async fn check_counters(
-    pair: &Pair,
+    from: &Entry,
+    to: Option<&Entry>,
     source: &mut Counters<'_>,
     target: &mut Counters<'_>,
 ) -> Result<()> {
-    let Some(from) = &pair.source else { return Ok(()) };
     source.check(from).await?;
-    match &pair.target {
+    match to {
         // The target's counter is at least its number of children, so it can lag only if the source's is higher.
         Some(to) if from.stat.next_sequence() > to.stat.num_children.unsigned_abs() => {
             target.check(to).await
