@@ -64,7 +64,7 @@ pub mod telemetry {
 /// Scans, comparisons, cuts and batches, from which backups and plans are built.
 pub mod tree {
     pub use crate::tree::ancestors::{is_shared, parent_options};
-    pub use crate::tree::batch::{Batch, COUNTER_STEP, attribute_error, counter_step};
+    pub use crate::tree::batch::attribute_error;
     pub use crate::tree::concat::concat;
     pub use crate::tree::cut::{Changes, INTERRUPTED, Tracker, Value, some_of};
     pub use crate::tree::diff::{

@@ -14,8 +14,8 @@ use super::{MAX_IN_FLIGHT, ancestors};
 use crate::cells::Cells;
 use crate::conn::{Conn, Pending};
 use crate::model::{
-    Acl, CellName, CreateOptions, Error, ErrorKind, LeaveWatch, MAX_REQUEST, MultiOp, Op, Reply,
-    Request, Result, Version, ZkPath,
+    CellName, Error, ErrorKind, LeaveWatch, MAX_REQUEST, MultiOp, Op, Reply, Request, Result,
+    ZkPath,
 };
 
 /// The maximum number of operations in a batch of a `Wave`.
@@ -24,26 +24,17 @@ const MAX_BATCH_OPS: usize = 500;
 /// The maximum size of a batch of a `Wave`. It leaves room for the header of the request.
 const MAX_BATCH_BYTES: usize = MAX_REQUEST - 64;
 
-/// The size of a batch that even servers with a low `jute.maxbuffer` accept.
-const SMALL_BATCH_BYTES: usize = 60_000;
-
 /// The writes of one `multi` request.
-#[derive(Debug, Default)]
-pub struct Batch {
+#[derive(Debug)]
+struct Batch {
     /// The writes, in order.
-    pub ops: Vec<MultiOp>,
+    ops: Vec<MultiOp>,
     bytes: usize,
 }
 
 impl Batch {
-    /// Whether the batch is empty, or stays small enough with `ops` for servers with a low `jute.maxbuffer`.
-    pub fn can_add(&self, ops: &[MultiOp]) -> bool {
-        let bytes: usize = ops.iter().map(MultiOp::wire_size).sum();
-        self.ops.is_empty() || self.bytes + bytes <= SMALL_BATCH_BYTES
-    }
-
     /// Adds `ops`, however large the batch becomes.
-    pub fn extend(&mut self, ops: impl IntoIterator<Item = MultiOp>) {
+    fn extend(&mut self, ops: impl IntoIterator<Item = MultiOp>) {
         for op in ops {
             self.bytes += op.wire_size();
             self.ops.push(op);
@@ -54,17 +45,6 @@ impl Batch {
     fn has_room_for(&self, count: usize, bytes: usize) -> bool {
         self.ops.len() + count <= MAX_BATCH_OPS && self.bytes + bytes <= MAX_BATCH_BYTES
     }
-}
-
-/// The name of the node that a step of a sequence counter creates and deletes.
-pub const COUNTER_STEP: &str = ".zkcells-counter";
-
-/// Returns a create and a delete that raise the sequence counter of `parent` by one. Send both in one batch.
-pub fn counter_step(parent: &ZkPath) -> [MultiOp; 2] {
-    let path = parent.child(COUNTER_STEP);
-    let options = CreateOptions::default().with_acl(Acl::open());
-    let create = MultiOp::Create { path: path.clone(), data: Default::default(), options };
-    [create, MultiOp::Delete { path, version: Version::Any }]
 }
 
 /// Batches that do not depend on one another.

@@ -10,6 +10,7 @@
 //!
 //! This crate belongs to the command `zk`. Its API may change in any release.
 
+mod batch;
 pub mod damage;
 pub mod drift;
 pub mod executor;

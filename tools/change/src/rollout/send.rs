@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::tree::{
-    Batch, Entry, TreePin, attribute_error, counter_step, get_all, is_shared, parent_options,
+    Entry, TreePin, attribute_error, get_all, is_shared, parent_options,
 };
 use zkcells::internal::{MAX_REQUEST, if_exists};
 use zkcells::{
@@ -21,6 +21,7 @@ use zkcells::{
 use super::acls::{MAX_CONCURRENT_ACLS, read_with_acl};
 use super::progress::{is_half_created, is_stored_acl};
 use super::{Edit, EditKind, OPERATION};
+use crate::batch::{SmallBatch, counter_step};
 
 /// How many transactions of one cell are sent without waiting for a reply.
 pub(super) const MAX_PIPELINED: usize = 16;
@@ -61,12 +62,12 @@ fn group_length(edits: &[&Edit]) -> usize {
     let count = |limit, is_alike: fn(&Edit) -> bool| {
         edits.iter().take(limit).take_while(|edit| is_alike(edit)).count()
     };
-    let mut batch = Batch::default();
+    let mut batch = SmallBatch::default();
     for op in edits.iter().take_while(|it| it.is_conditional()).map_while(|edit| operation(edit)) {
         if !batch.can_add(std::slice::from_ref(&op)) {
             break;
         }
-        batch.extend([op]);
+        batch.extend(vec![op]);
     }
     // A group sets each node's ACL only once. If two replies were lost, the node would not show the first outcome.
     let mut paths = HashSet::new();
@@ -271,13 +272,13 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> S
 /// Raises counters and versions from their present values. Each request waits for the last, so that none is too high.
 async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<()> {
     let paths: Vec<_> = group.iter().map(|edit| edit.path().clone()).collect();
-    let send_steps = async |Batch { ops, .. }, has_written: bool| {
+    let send_steps = async |SmallBatch { ops, .. }, has_written: bool| {
         let sent = send_ops(conn, pin, ops.clone()).await;
         let sent = sent.map_err(|err| attribute_error(err, &ops, OPERATION));
         if has_written { sent.map_err(Error::after_write) } else { sent }
     };
     let mut has_written = false;
-    let mut batch = Batch::default();
+    let mut batch = SmallBatch::default();
     for (edit, node) in group.iter().zip(get_all(conn, &paths).await) {
         let start = match (edit, node) {
             (Edit::RaiseVersion(wanted), Ok(node)) if wanted.data == node.data => {

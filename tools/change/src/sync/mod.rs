@@ -18,14 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
 use zkcells::internal::tree::{
-    Aspects, COUNTER_STEP, Consistency, Entry, Pair, Reserved, ScanOptions, Source, Subtree,
-    compared_scope, is_shared, pairs,
+    Aspects, Consistency, Entry, Pair, Reserved, ScanOptions, Source, Subtree, compared_scope,
+    is_shared, pairs,
 };
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{check_root_identity, root_identity};
 
 use self::probe::{Access, PlannedWrites, Prober};
+use crate::batch::COUNTER_STEP;
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
     Edit, MAX_PROBLEMS, Plan, Removal, acl_key, add_acls_to_deletes, after_create, after_set_acl,

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use zkcells::internal::MAX_REQUEST;
-use zkcells::internal::tree::{COUNTER_STEP, Entry, TreePin, counter_step, repeat_if_lost};
+use zkcells::internal::tree::{Entry, TreePin, repeat_if_lost};
 use zkcells::{
     Acl, Conn, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Perms, Result, Version,
     ZkPath,
 };
 
 use super::OPERATION;
+use crate::batch::{COUNTER_STEP, counter_step};
 use crate::rollout::send_ops;
 
 /// The most ACLs whose results are remembered.
