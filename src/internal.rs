@@ -66,23 +66,19 @@ pub mod tree {
     pub use crate::tree::ancestors::{is_shared, parent_options};
     pub use crate::tree::batch::attribute_error;
     pub use crate::tree::concat::concat;
-    pub use crate::tree::cut::{Changes, INTERRUPTED, Tracker, Value, some_of};
+    pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
     pub use crate::tree::diff::{
         Aspects, Consistency, Pair, Source, Subtree, common_scope, compared_scope, diff, no_acls,
         pairs,
     };
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
-    pub use crate::tree::lost_write::{MAX_INTERRUPTIONS, repeat_if_lost};
+    pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
     pub use crate::tree::read::{
-        BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, ReadBatch, Window, read_batch,
-        read_sized,
+        BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, Window, read_batch, read_sized,
     };
-    pub use crate::tree::scan::{
-        Entries, Entry, ScanOptions, get_all, read_entries, scan, scan_all,
-    };
+    pub use crate::tree::scan::{Entries, Entry, ScanOptions, read_entries, scan, scan_all};
     pub use crate::tree::scope::Scope;
-    pub use crate::tree::stats::stats;
     pub use crate::tree::topology::{
         CaptureInfo, CellList, Place, Reserved, is_mount, looks_virtual,
     };

@@ -76,7 +76,7 @@ const OPERATION: &str = "cut";
 pub const INTERRUPTED: &str = "the connection was interrupted while the tree was read";
 
 /// A node at one time: `None` if it does not exist, `NoAuth` if it cannot be read.
-pub type Value = Result<Option<Entry>>;
+pub(crate) type Value = Result<Option<Entry>>;
 
 /// The result of [`Tracker::cut`].
 #[derive(Debug)]
@@ -84,7 +84,8 @@ pub type Value = Result<Option<Entry>>;
 pub struct Changes {
     /// The zxid of the cut.
     pub zxid: i64,
-    /// The values at `zxid` of all nodes that have changed since the last cut, and perhaps of others.
+    /// The values at `zxid` of all nodes that have changed since the last cut, and perhaps of others. A value is
+    /// `None` if the node does not exist, and `NoAuth` if it cannot be read.
     pub nodes: BTreeMap<ZkPath, Value>,
 }
 

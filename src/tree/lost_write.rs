@@ -3,7 +3,7 @@
 use crate::model::{Error, ErrorKind, Result};
 
 /// How often in a row an operation continues after an interruption without having made progress.
-pub const MAX_INTERRUPTIONS: u32 = 5;
+pub(super) const MAX_INTERRUPTIONS: u32 = 5;
 
 /// Whether `err` is about a write whose request or reply was lost.
 pub(super) fn is_lost(err: &Error) -> bool {

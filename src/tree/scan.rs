@@ -610,7 +610,7 @@ fn entry_of(path: &ZkPath, reply: Result<ReadReply>) -> Result<Entry> {
 }
 
 /// Reads `paths`, without ACLs.
-pub async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry>> {
+pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry>> {
     read_entries(conn, paths.iter().cloned().map(Read::Get).collect()).await
 }
 

@@ -10,6 +10,6 @@ pub(crate) fn is_large(stat: &Stat) -> bool {
 }
 
 /// Returns the replies to `exists` for `paths`, in order.
-pub async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply>> {
+pub(crate) async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply>> {
     read_each(conn, paths.iter().cloned().map(Read::Exists).collect(), None).await
 }

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use bytes::Bytes;
-use zkcells::internal::tree::{Entry, Versions, get_all};
+use zkcells::internal::tree::{Entry, Versions, read_entries};
 use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath, null,
 };
@@ -152,8 +152,8 @@ async fn read_nodes(
         }
     }
     add_acls(conn, without_acl).await?;
-    let paths: Vec<_> = without_data.iter().map(|node| node.path.clone()).collect();
-    for (node, found) in without_data.into_iter().zip(get_all(conn, &paths).await) {
+    let reads = without_data.iter().map(|node| Read::Get(node.path.clone())).collect();
+    for (node, found) in without_data.into_iter().zip(read_entries(conn, reads).await) {
         node.data = or_empty(found.map(|found| found.data))?;
     }
     Ok(nodes)

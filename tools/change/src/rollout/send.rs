@@ -10,12 +10,12 @@ use bytes::Bytes;
 use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::tree::{
-    Entry, TreePin, attribute_error, get_all, is_shared, parent_options,
+    Entry, TreePin, attribute_error, is_shared, parent_options, read_entries,
 };
 use zkcells::internal::{MAX_REQUEST, if_exists};
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
-    Result, Stat, Version, ZkPath,
+    Read, Result, Stat, Version, ZkPath,
 };
 
 use super::acls::{MAX_CONCURRENT_ACLS, read_with_acl};
@@ -271,7 +271,7 @@ async fn create_in_two_writes(conn: &dyn Conn, pin: &TreePin, node: &Entry) -> S
 
 /// Raises counters and versions from their present values. Each request waits for the last, so that none is too high.
 async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<()> {
-    let paths: Vec<_> = group.iter().map(|edit| edit.path().clone()).collect();
+    let reads = group.iter().map(|edit| Read::Get(edit.path().clone())).collect();
     let send_steps = async |SmallBatch { ops, .. }, has_written: bool| {
         let sent = send_ops(conn, pin, ops.clone()).await;
         let sent = sent.map_err(|err| attribute_error(err, &ops, OPERATION));
@@ -279,7 +279,7 @@ async fn raise(conn: &dyn Conn, pin: &TreePin, group: &[&Edit]) -> Result<()> {
     };
     let mut has_written = false;
     let mut batch = SmallBatch::default();
-    for (edit, node) in group.iter().zip(get_all(conn, &paths).await) {
+    for (edit, node) in group.iter().zip(read_entries(conn, reads).await) {
         let start = match (edit, node) {
             (Edit::RaiseVersion(wanted), Ok(node)) if wanted.data == node.data => {
                 node.stat.version.cast_unsigned()

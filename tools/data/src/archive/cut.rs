@@ -17,9 +17,8 @@ use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
 use zkcells::internal::tree::{
-    CaptureInfo, CellList, Consistency, Entries, INTERRUPTED, MAX_INTERRUPTIONS, NODES_PER_REQUEST,
-    Place, Reserved, ScanOptions, Scope, Source, Tracker, Value, depth_first, looks_virtual,
-    read_sized, some_of,
+    CaptureInfo, CellList, Consistency, Entries, Entry, INTERRUPTED, NODES_PER_REQUEST, Place,
+    Reserved, ScanOptions, Scope, Source, Tracker, depth_first, looks_virtual, read_sized, some_of,
 };
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, TreeWatch, ZkPath};
 
@@ -29,6 +28,8 @@ use super::spool::Spool;
 use super::{Archive, select};
 use crate::sources::{RootIdentity, check_root_identity, root_identity};
 
+/// How often a tree is read again because the connection was interrupted.
+const MAX_INTERRUPTIONS: u32 = 5;
 /// How many cuts are tried while nodes change without events.
 const MAX_CHECKS: usize = 4;
 /// How many nodes are checked for such changes at the same time.
@@ -43,6 +44,9 @@ const MIN_REQUESTS: usize = 1000;
 const MAX_REMEMBERED_ACLS: usize = 1 << 16;
 
 const OPERATION: &str = "cut";
+
+/// The values at the cut of the nodes that changed during the scan, as [`Tracker::cut`] returns them.
+type ChangedNodes = BTreeMap<TreeOrder, Result<Option<Entry>, Error>>;
 
 /// The options of [`Cut::take`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -78,7 +82,7 @@ pub struct Cut<'a> {
     /// `None` if the source is not live, and so needs no cut.
     scanned: Option<Spool>,
     /// The values that replace scanned nodes.
-    changes: BTreeMap<TreeOrder, Value>,
+    changes: ChangedNodes,
     consistency: Consistency,
     capture_info: CaptureInfo,
     has_acls: bool,
@@ -111,7 +115,7 @@ struct CellCut {
     /// Where the spool has the nodes of this cell.
     parts: Vec<Range<u64>>,
     /// The values that replace scanned nodes.
-    changes: BTreeMap<TreeOrder, Value>,
+    changes: ChangedNodes,
     /// How many nodes the scan has read in batches.
     nodes: usize,
     /// How many other requests the scan has needed at least.
@@ -553,7 +557,7 @@ impl<'a> Cut<'a> {
     fn merged<'b>(
         &'b self,
         parts: Vec<Range<u64>>,
-        changes: &'b BTreeMap<TreeOrder, Value>,
+        changes: &'b ChangedNodes,
         roots: &'b [ZkPath],
     ) -> SavedNodes<'b> {
         let parts = parts.into_iter().filter_map(|part| Some(self.scanned.as_ref()?.read(part)));

@@ -17,9 +17,9 @@ use futures::{FutureExt as _, SinkExt as _, Stream, StreamExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::internal::tree::{Entry, ScanOptions, get_all, scan_all};
+use zkcells::internal::tree::{Entry, ScanOptions, read_entries, scan_all};
 use zkcells::wildcard::Pattern;
-use zkcells::{Conn, Error, ErrorKind, ScopedConn, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, Read, ScopedConn, ZkPath};
 use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};
@@ -208,7 +208,8 @@ pub(super) async fn matching(request: SearchRequest) -> Reply<Response> {
 
 async fn send_matching(search: &mut CellSearch) {
     for paths in search.first_roots().await.chunks(NODES_PER_READ) {
-        for found in get_all(&*search.conn, paths).await {
+        let reads = paths.iter().cloned().map(Read::Get).collect();
+        for found in read_entries(&*search.conn, reads).await {
             let is_down = found.as_ref().is_err_and(Error::is_unavailable);
             if let Some(Entry { path, data, stat, .. }) = search.count(found).await {
                 let hash = sha256(&data);

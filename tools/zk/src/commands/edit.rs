@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::process::Command;
-use zkcells::internal::tree::{Entry, get_all};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
+use zkcells::internal::tree::{Entry, read_entries};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ZkPath};
 use zkcells_change::fields::{MissingFields, edits_between, patch};
 use zkcells_change::plans::{Secrets, differences};
 use zkcells_change::rollout::Edit;
@@ -122,7 +122,7 @@ async fn first_node(
     matches: &Matches,
     args: &EditArgs,
 ) -> Result<(ZkPath, Node), Error> {
-    let replies = get_all(conn, &matches.paths).await;
+    let replies = read_entries(conn, matches.paths.iter().cloned().map(Read::Get).collect()).await;
     for (path, reply) in matches.paths.iter().zip(&replies) {
         // The plan would fail, so the editor is not even opened.
         if let Err(err) = reply

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::vec;
 
-use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, read_sized, stats};
-use zkcells::{Conn, Error, ErrorKind, Node, Read, ReadReply, ZkPath};
+use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, read_entries, read_sized};
+use zkcells::{Conn, Error, Node, Read, ReadReply, ZkPath};
 
 /// How many stats are read ahead.
 const MAX_SIZED_NODES: usize = 2000;
@@ -53,12 +53,11 @@ impl ReadAhead {
             return;
         }
         let paths: Vec<_> = self.unread.by_ref().take(MAX_SIZED_NODES).collect();
-        let replies = stats(&*self.conn, &paths).await;
+        let reads = paths.iter().cloned().map(Read::Exists).collect();
+        let replies = read_entries(&*self.conn, reads).await;
         for (path, reply) in paths.into_iter().zip(replies) {
             let size = match reply {
-                Ok(ReadReply::Exists(Some(stat))) => Ok(usize::try_from(stat.data_length).ok()),
-                Ok(ReadReply::Exists(None)) => Err(Error::new("get", &path, ErrorKind::NoNode)),
-                Ok(_) => Err(Error::unexpected_reply("get", &path)),
+                Ok(entry) => Ok(usize::try_from(entry.stat.data_length).ok()),
                 Err(err) => Err(err.with_op("get")),
             };
             self.sized.push_back((path, size));
@@ -87,7 +86,7 @@ impl ReadAhead {
 
 #[cfg(test)]
 mod tests {
-    use zkcells::{MemoryConn, Mode, tree};
+    use zkcells::{ErrorKind, MemoryConn, Mode, tree};
     use zkcells_testkit::Spy;
 
     use super::*;

@@ -2,9 +2,9 @@
 
 use crate::inspect::recipes::{is_group, member_id};
 use zkcells::internal::NodeKind;
-use zkcells::internal::tree::{read_batch, stats};
+use zkcells::internal::tree::{read_batch, read_entries};
 use zkcells::recipes::Owner;
-use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ZkPath};
 
 use super::Holder;
 use crate::inspect::item::Item;
@@ -108,14 +108,11 @@ async fn ephemeral_children(
     path: &ZkPath,
     names: &[String],
 ) -> Result<Vec<Holder>, Error> {
-    let paths: Vec<ZkPath> = names.iter().map(|name| path.child(name)).collect();
-    let stats = stats(conn, &paths).await;
-    check_replies(&stats)?;
-    let is_ephemeral =
-        |reply| matches!(reply, Ok(ReadReply::Exists(Some(stat))) if Stat::is_ephemeral(&stat));
-    let paths =
-        paths.into_iter().zip(stats).filter_map(|(path, stat)| is_ephemeral(stat).then_some(path));
-    let paths: Vec<_> = paths.collect();
+    let reads = names.iter().map(|name| Read::Exists(path.child(name))).collect();
+    let entries = read_entries(conn, reads).await;
+    check_replies(&entries)?;
+    let ephemeral = entries.into_iter().flatten().filter(|entry| entry.stat.is_ephemeral());
+    let paths: Vec<_> = ephemeral.map(|entry| entry.path).collect();
     let replies = read_batch(conn, paths.iter().cloned().map(Read::Get).collect()).await?;
     check_replies(&replies)?;
     let members = paths.into_iter().zip(replies).filter_map(|(path, reply)| match reply {
@@ -126,7 +123,7 @@ async fn ephemeral_children(
 }
 
 /// Fails if a read has failed, unless its node is gone or unreadable. A `WhoReport` finds unreadable nodes itself.
-fn check_replies(replies: &[Result<ReadReply, Error>]) -> Result<(), Error> {
+fn check_replies<T>(replies: &[Result<T, Error>]) -> Result<(), Error> {
     let mut errors = replies.iter().filter_map(|reply| reply.as_ref().err());
     let failure = errors.find(|err| !matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth));
     failure.cloned().map_or(Ok(()), Err)

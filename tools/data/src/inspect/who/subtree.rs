@@ -10,7 +10,7 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::internal::NodeKind;
-use zkcells::internal::tree::{BatchReader, ScanOptions, Window, read_batch, scan, stats};
+use zkcells::internal::tree::{BatchReader, ScanOptions, Window, read_batch, read_entries, scan};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Node, Read, ReadReply, Stat, ZkPath};
 
 use super::{Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_in_search};
@@ -164,14 +164,9 @@ fn add_rival_semaphores(places: &mut Vec<(ZkPath, Finding)>) {
 
 /// Returns those of `paths` that have much data. Errors are left to the next read.
 async fn large_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeMap<ZkPath, Stat> {
-    let replies = paths.iter().zip(stats(conn, paths).await);
-    let large = replies.filter_map(|(path, reply)| match reply {
-        Ok(ReadReply::Exists(Some(stat))) if stat.data_length > MAX_DATA_BYTES => {
-            Some((path.clone(), stat))
-        }
-        _ => None,
-    });
-    large.collect()
+    let entries = read_entries(conn, paths.iter().cloned().map(Read::Exists).collect()).await;
+    let large = entries.into_iter().flatten().filter(|it| it.stat.data_length > MAX_DATA_BYTES);
+    large.map(|entry| (entry.path, entry.stat)).collect()
 }
 
 /// A walk that finds the paths in use. Each round reads many nodes, and then their children.
