@@ -88,16 +88,6 @@ impl Entry {
         Entry { mode, ..self }
     }
 
-    /// Returns an error if the ACL lacks its password hashes. A copy would lock the owner out.
-    pub fn hidden_acl(&self) -> Option<Error> {
-        self.acl.iter().any(Acl::is_hidden).then(|| {
-            Error::new("sync", &self.path, ErrorKind::NoAuth).with_detail(
-                "only clients with the ADMIN permission see its whole ACL; \
-                 use such credentials, or leave out ACLs",
-            )
-        })
-    }
-
     /// Returns about how many bytes the result of a scan has allocated.
     pub fn heap_size(read: &Result<Entry>) -> usize {
         read.as_ref().map_or(0, |entry| entry.path.as_str().len() + entry.data.len())

@@ -4,11 +4,21 @@ use futures::TryStreamExt as _;
 use zkcells::internal::tree::{
     CellList, Entry, Reserved, ScanOptions, Scope, Source, looks_virtual,
 };
-use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
+use zkcells::{Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
 
 /// Whether `entry` is a saved virtual node above the cells. Its blank stat does not fit a real node.
 pub fn is_above_cells(entry: &Entry) -> bool {
     (entry.path.is_root() || entry.path == Cells::PREFIX) && looks_virtual(&entry.stat)
+}
+
+/// Returns an error if the ACL of `entry` lacks its password hashes. A copy would lock the owner out.
+pub fn hidden_acl(entry: &Entry) -> Option<Error> {
+    entry.acl.iter().any(Acl::is_hidden).then(|| {
+        Error::new("sync", &entry.path, ErrorKind::NoAuth).with_detail(
+            "only clients with the ADMIN permission see its whole ACL; \
+             use such credentials, or leave out ACLs",
+        )
+    })
 }
 
 /// Whether two paths are known to be in the same cell.

@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use bytes::Bytes;
 use zkcells::internal::tree::{Entry, Versions, parent_options};
 use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Stat, ZkPath};
+use zkcells_data::sources::hidden_acl;
 
 use super::{Edits, OPERATION};
 
@@ -207,7 +208,7 @@ impl Edit {
     pub(crate) fn irreversibility(&self) -> Option<Error> {
         match self {
             Edit::Delete(node) => unrestorable(node).or_else(|| counter_too_high(node)),
-            Edit::SetAcl { before, .. } => before.hidden_acl().map(|_| hash_is_hidden(before)),
+            Edit::SetAcl { before, .. } => hidden_acl(before).map(|_| hash_is_hidden(before)),
             Edit::Blind(MultiOp::Check { .. }) => None,
             Edit::Blind(MultiOp::Create { options, .. }) if options.mode.is_sequential() => None,
             Edit::Blind(_) | Edit::DeleteAll { .. } => {
@@ -260,7 +261,7 @@ pub(super) fn unrestorable(node: &Entry) -> Option<Error> {
     } else if node.acl.is_empty() {
         Some(err("its ACL was not read, so it cannot be restored"))
     } else {
-        node.hidden_acl().map(|_| hash_is_hidden(node))
+        hidden_acl(node).map(|_| hash_is_hidden(node))
     }
 }
 

@@ -18,6 +18,7 @@ use zkcells::internal::tree::{Entry, Versions, read_entries};
 use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath, null,
 };
+use zkcells_data::sources::hidden_acl;
 
 use super::acls::{add_acls, or_empty};
 use super::apply::{self, MAX_ROUNDS, Part, read_with};
@@ -342,7 +343,7 @@ impl CellReversal {
                     self.leave(edit, CHANGED);
                 } else if self.has_created_acl(new, &node, progress) {
                     // A redo needs the password hashes, which the plan has.
-                    if node.hidden_acl().is_some() && new.acl.iter().all(|it| it.scheme != "auth") {
+                    if hidden_acl(&node).is_some() && new.acl.iter().all(|it| it.scheme != "auth") {
                         node.acl.clone_from(&new.acl);
                     }
                     self.delete(edit, node);

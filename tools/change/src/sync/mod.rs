@@ -23,7 +23,7 @@ use zkcells::internal::tree::{
 };
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
-use zkcells_data::sources::{check_root_identity, root_identity};
+use zkcells_data::sources::{check_root_identity, hidden_acl, root_identity};
 
 use self::probe::{Access, PlannedWrites, Prober};
 use crate::batch::COUNTER_STEP;
@@ -470,7 +470,7 @@ impl Pass<'_> {
                 Some(saved) => Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl),
                 None => new_parent(path, &child_acl).map_err(CopyError::Skip)?,
             };
-            if let Some(why) = parent.hidden_acl() {
+            if let Some(why) = hidden_acl(&parent) {
                 return Err(CopyError::Skip(why));
             }
             let needs = PlannedWrites { children: true, write: false };
@@ -658,7 +658,7 @@ fn skip_reason(pair: &Pair) -> Option<Error> {
             err.with_detail("it is ephemeral here, but not in the source; stop its owner"),
         );
     }
-    source.hidden_acl().filter(|_| pair.target.is_none() || pair.acl_differs())
+    hidden_acl(source).filter(|_| pair.target.is_none() || pair.acl_differs())
 }
 
 /// Returns the warning for a restore of data into the node `path`, which another client has created again as a parent.

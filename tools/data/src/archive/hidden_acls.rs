@@ -13,6 +13,7 @@ use zkcells::internal::{MIRROR_SUFFIX, enclosing_copy};
 use zkcells::{Conn, Error, ZkPath};
 
 use super::cut::makes_partial;
+use crate::sources::hidden_acl;
 
 /// How many paths are checked for a copy at once.
 const MAX_IN_FLIGHT: usize = 64;
@@ -61,7 +62,7 @@ impl HiddenAcls {
                 Err(err) if makes_partial(&err) => continue,
                 entry => entry?,
             };
-            if let Some(err) = entry.hidden_acl()
+            if let Some(err) = hidden_acl(&entry)
                 && (!entry.stat.is_ephemeral() || scope.roots.contains(&entry.path))
                 && !std::iter::successors(Some(entry.path), ZkPath::parent).any(is_mirrored)
             {

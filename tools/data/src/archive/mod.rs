@@ -43,7 +43,9 @@ use zkcells_os::files;
 pub use self::cut::{Cut, CutOptions, is_misconfigured_cell, makes_partial};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
 use self::hidden_acls::HiddenAcls;
+
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
+use crate::sources::hidden_acl;
 
 /// The encoding of a backup. Readers detect it automatically.
 ///
@@ -171,7 +173,7 @@ async fn write_lines(
                 options.ephemerals.then(|| NodeLine::of(entry))
             }
             Ok(entry) => {
-                match entry.hidden_acl() {
+                match hidden_acl(entry) {
                     Some(_) if cut.conn().is_some() => hidden_acls.add(&entry.path, &roots),
                     Some(err) => report(Err(&err)),
                     None => {}

@@ -15,7 +15,7 @@ use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 use crate::PathFilter;
 use crate::snapshot_file::Parts;
-use crate::sources::{is_above_cells, scope_without_reserved};
+use crate::sources::{hidden_acl, is_above_cells, scope_without_reserved};
 
 const OPERATION: &str = "restore";
 const CONTAINER_OWNER: i64 = i64::MIN;
@@ -125,7 +125,7 @@ pub async fn write_snapshot(
         if entry.stat.is_ephemeral() {
             // Without its session, only the leader would delete it, and the servers would differ.
             writer.written.ephemerals += 1;
-        } else if let Some(err) = entry.hidden_acl() {
+        } else if let Some(err) = hidden_acl(&entry) {
             report(Err(&err.with_op(OPERATION)));
             skipped = Some(entry.path);
             continue;
