@@ -67,10 +67,7 @@ pub mod tree {
     pub use crate::tree::batch::attribute_error;
     pub use crate::tree::concat::concat;
     pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
-    pub use crate::tree::diff::{
-        Aspects, Consistency, Pair, Source, Subtree, common_scope, compared_scope, diff, no_acls,
-        pairs,
-    };
+    pub use crate::tree::diff::{Aspects, ComparedTree, Pair, difference, pairs};
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
     pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
@@ -79,9 +76,7 @@ pub mod tree {
     };
     pub use crate::tree::scan::{Entries, Entry, ScanOptions, read_entries, scan, scan_all};
     pub use crate::tree::scope::Scope;
-    pub use crate::tree::topology::{
-        CaptureInfo, CellList, Place, Reserved, is_mount, looks_virtual,
-    };
+    pub use crate::tree::topology::{CellList, Reserved, is_mount, looks_virtual};
     pub use crate::tree::versions::Versions;
     pub use crate::tree::walk::{depth_first, walk_partial};
 }

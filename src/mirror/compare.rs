@@ -18,8 +18,8 @@ use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 use crate::tree::cut::last_change;
-use crate::tree::diff::{Aspects, Pair, Source, Subtree, pairs};
-use crate::tree::scan::{Entries, ScanOptions};
+use crate::tree::diff::{Aspects, ComparedTree, Pair, pairs};
+use crate::tree::scan::{ScanOptions, scan_all};
 use crate::tree::scope::Scope;
 
 /// The shortest pause between comparisons.
@@ -36,25 +36,11 @@ enum Depth {
     Stats,
 }
 
-/// One side of a comparison.
-struct Side<'a> {
-    subtree: Subtree<'a>,
-    depth: Depth,
-}
-
-impl Source for Side<'_> {
-    fn scope(&self) -> &Scope {
-        self.subtree.scope()
-    }
-
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
-        self.subtree
-            .entries(roots, ScanOptions { only_stats: self.depth == Depth::Stats, ..options })
-    }
-
-    fn conn(&self) -> Option<&dyn Conn> {
-        self.subtree.conn()
-    }
+/// Returns one side of a comparison.
+fn side<'a>(conn: &'a dyn Conn, scope: &'a Scope, depth: Depth) -> ComparedTree<'a> {
+    let only_stats = depth == Depth::Stats;
+    let read = move |roots, options| scan_all(conn, roots, ScanOptions { only_stats, ..options });
+    ComparedTree { conn: Some(conn), scope, missing: &[], read: Box::new(read) }
 }
 
 /// Compares the trees for each catch-up and periodically, until an error.
@@ -76,14 +62,14 @@ pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result
 
 /// Adds all possible differences to `inbox`. Returns how long it has read, without its waits for rounds.
 async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) -> Result<Duration> {
-    let scope = trees.settings.scope.clone();
-    let source = Side { subtree: Subtree { conn: &trees.source, scope }, depth };
-    let target = Side { subtree: Subtree::at(&trees.target, &trees.paths.copy)?, depth };
+    let copy = Scope::new([trees.paths.copy.clone()]);
+    let source = side(&trees.source, &trees.settings.scope, depth);
+    let target = side(&trees.target, &copy, depth);
     let to_source = trees.to_copy.inverse();
     let mut unvisited_skipped = inbox.skipped.lock().clone();
     let mut newest_zxid = 0;
     let mut read_time = Duration::ZERO;
-    let mut pairs = pairs(&source, &target, Aspects { counters: false, ..Aspects::default() });
+    let mut pairs = pairs(source, target, Aspects { counters: false, ..Aspects::default() });
     loop {
         let start = Moment::now();
         let Some(pair) = pairs.next().await else { break };

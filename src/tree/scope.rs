@@ -1,7 +1,7 @@
 //! `Scope`: the subtrees that a comparison, a cut or a mirror covers.
 
 use super::walk::depth_first;
-use crate::model::ZkPath;
+use crate::model::{Rebase, ZkPath};
 
 /// Which nodes belong to a tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,4 +39,27 @@ impl Scope {
     pub fn top(&self) -> ZkPath {
         if let [only] = &self.roots[..] { only.clone() } else { ZkPath::root() }
     }
+
+    /// Returns the mapping of these paths to the paths of `target`.
+    pub(super) fn rebase_to(&self, target: &Scope) -> Rebase {
+        Rebase::new(self.top(), target.top())
+    }
+
+    /// Returns the part of `target` that is compared with this scope, if the source lacks the subtrees `missing`.
+    pub fn in_target(&self, target: &Scope, missing: &[ZkPath]) -> Scope {
+        let to_target = self.rebase_to(target);
+        let mut excluded = rebase_all(&self.excluded, &to_target);
+        excluded.extend_from_slice(&target.excluded);
+        excluded.extend(rebase_all(missing, &to_target));
+        let roots = if target.roots.len() > 1 {
+            target.roots.clone()
+        } else {
+            rebase_all(&self.roots, &to_target)
+        };
+        Scope { roots, excluded }
+    }
+}
+
+pub(super) fn rebase_all(paths: &[ZkPath], by: &Rebase) -> Vec<ZkPath> {
+    paths.iter().filter_map(|path| by.apply(path)).collect()
 }

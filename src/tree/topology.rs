@@ -3,56 +3,12 @@
 //! A path does not show that, because a chroot, a cell's `root` or a gateway can put any node at `/` or at
 //! `/zk/<cell>`. Stats do: the nodes that no transaction has created have the `czxid` 0.
 
-use std::time::SystemTime;
-
 use futures::future::try_join_all;
-use serde::{Deserialize, Serialize};
 
 use super::scope::Scope;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Result, Session, Stat, ZkPath};
-
-/// Where and when a saved tree was read.
-///
-/// ```
-/// use zkcells::internal::tree::{CaptureInfo, Place};
-/// use zkcells::ZkPath;
-/// let mut info = CaptureInfo::default();
-/// info.places.push(Place::new(ZkPath::root(), "zk1:2181", None));
-/// assert_eq!(info.places[0].servers, "zk1:2181");
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CaptureInfo {
-    /// When the reading started, by the clock of the reader.
-    pub time: Option<SystemTime>,
-    /// The servers of its subtrees.
-    pub places: Vec<Place>,
-    /// The paths that are the top of a whole ensemble, and not of a chroot.
-    pub ensembles: Vec<ZkPath>,
-}
-
-/// The servers of one subtree of a [`CaptureInfo`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct Place {
-    /// The path in the tree.
-    pub path: ZkPath,
-    /// The address of the servers, or else the name of the connection or data directory. It has no credentials.
-    pub servers: String,
-    /// The path at that address, including any chroot; `None` if it is unknown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub server_path: Option<ZkPath>,
-}
-
-impl Place {
-    /// Returns a place with these fields.
-    pub fn new(path: ZkPath, servers: impl Into<String>, server_path: Option<ZkPath>) -> Self {
-        Place { path, servers: servers.into(), server_path }
-    }
-}
 
 /// Ignores the errors that concern only one node. The reads of the tree report them.
 fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {

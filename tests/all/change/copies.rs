@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use zkcells::internal::tree::Subtree;
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Pending, Perms, SessionOptions, Version, ZkConn, tree,
 };
 use zkcells_change::rollout::{Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, plan_sync};
+use zkcells_data::sources::Subtree;
 use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::{ScanOptions, Subtree};
+use zkcells::internal::tree::ScanOptions;
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, internal, null,
@@ -14,6 +14,7 @@ use zkcells::{
 };
 use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, as_transaction, plan_rename};
+use zkcells_data::sources::Subtree;
 use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 

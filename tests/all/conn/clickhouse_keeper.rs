@@ -4,15 +4,16 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::{Aspects, Subtree};
+use zkcells::internal::tree::Aspects;
 use zkcells::recipes::{Lock, ShardLock};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryEnsemble, Mode,
-    Multi, Version, internal, tree,
+    Multi, Version, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, BackupOptions, Format};
+use zkcells_data::sources::{Subtree, diff};
 
 use crate::support::changes;
 use crate::support::command::{Outcome, Workdir};
@@ -118,8 +119,7 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
     for _ in 0..10 {
         conn.set("/a/b", "", Version::Any).await.unwrap();
     }
-    let differences =
-        internal::tree::diff(&here, &there, Aspects::default()).try_collect::<Vec<_>>();
+    let differences = diff(&here, &there, Aspects::default()).try_collect::<Vec<_>>();
     assert_names(differences.await, "sequence counters");
     // Keeper's counter is now behind, but looks ahead.
     other.create("/a/c", "", Mode::Persistent).await.unwrap();

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::internal::tree::{Consistency, Source as _, Subtree};
 use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, MetaConn, Pending, Stat, tree};
 use zkcells_data::archive::{Cut, CutOptions};
+use zkcells_data::sources::{Consistency, Source as _, Subtree};
 use zkcells_server::Gateway;
 use zkcells_test_server::Server;
 

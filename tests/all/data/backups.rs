@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::{Aspects, ScanOptions, Source, Subtree};
+use zkcells::internal::tree::{Aspects, ScanOptions};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
     Pending, Perms, SessionOptions, Version, ZkConn, internal, null, tree,
@@ -14,6 +14,7 @@ use zkcells::{
 use zkcells_change::rollout::{Edit, Rollout};
 use zkcells_change::{SyncOptions, plan_sync};
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
+use zkcells_data::sources::{Source, Subtree, diff};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, LogEntry, OpKind};
 use zkcells_testkit::servers::Ensemble;
@@ -109,10 +110,8 @@ async fn round_trip(from: &dyn Conn, to: &dyn Conn, random: &mut fastrand::Rng) 
     let (next, _) = from.create(format!("{top}/"), "", Mode::PersistentSequential).await.unwrap();
     for copy in [restored, synced] {
         assert!(dump(to, &copy).await == original, "{copy}");
-        let found: Vec<_> = internal::tree::diff(&archive, &at(to, &copy), Aspects::default())
-            .try_collect()
-            .await
-            .unwrap();
+        let found: Vec<_> =
+            diff(&archive, &at(to, &copy), Aspects::default()).try_collect().await.unwrap();
         assert_eq!(found, []);
         let (created, _) =
             to.create(format!("{copy}/"), "", Mode::PersistentSequential).await.unwrap();

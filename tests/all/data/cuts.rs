@@ -8,17 +8,15 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::{
-    Aspects, Consistency, Entry, NODES_PER_REQUEST, ScanOptions, Source, Subtree, Versions,
-};
+use zkcells::internal::tree::{Aspects, Entry, NODES_PER_REQUEST, ScanOptions, Versions};
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,
-    internal, tree,
+    tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions};
-use zkcells_data::sources::nodes_to_serve;
+use zkcells_data::sources::{Consistency, Source, Subtree, diff, nodes_to_serve};
 use zkcells_test_server::Server;
 use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
@@ -539,8 +537,7 @@ async fn kafka_gives_no_broker_id_twice_after_a_restore() {
         options.aspects.versions = versions;
         let target = at(&conn, &new);
         changes::sync(&saved, &target, &options).await.unwrap();
-        let found: Vec<_> =
-            internal::tree::diff(&saved, &target, Aspects::default()).try_collect().await.unwrap();
+        let found: Vec<_> = diff(&saved, &target, Aspects::default()).try_collect().await.unwrap();
         assert_eq!((found.is_empty(), next_id(&new).await), (id == 1004, id));
     }
 }
@@ -569,8 +566,7 @@ async fn versions_of_read_only_and_large_nodes_are_raised_exactly() {
     options.aspects.versions = Versions::All;
     let target = at(&conn, "/all");
     changes::sync(&source, &target, &options).await.unwrap();
-    let found: Vec<_> =
-        internal::tree::diff(&source, &target, options.aspects).try_collect().await.unwrap();
+    let found: Vec<_> = diff(&source, &target, options.aspects).try_collect().await.unwrap();
     assert!(found.is_empty());
     assert_eq!(conn.get("/all/large").await.unwrap().stat.version, 3);
 }

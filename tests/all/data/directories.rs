@@ -11,9 +11,10 @@ use futures::future::join_all;
 use tokio::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::internal::tree::{Consistency, Entries, Entry, ScanOptions, Source as _, scan};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, scan};
 use zkcells::{Acl, Conn as _, ConnExt as _, SessionOptions, Stat, ZkConn, ZkPath, null};
 use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
+use zkcells_data::sources::{Consistency, Source as _};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::random::random;

@@ -8,13 +8,14 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use zkcells::internal::tree::{self, Consistency, Entries, Entry, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{self, Entries, Entry, ScanOptions, Scope};
 use zkcells::{
     Acl, Auth, ConnExt as _, Error, ErrorKind, Mode, Perms, SessionOptions, Stat, Version, ZkConn,
     ZkPath, null,
 };
 use zkcells_data::archive;
 use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};
+use zkcells_data::sources::{Consistency, Source};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Outcome, Workdir, outcome};

@@ -1,9 +1,10 @@
 //! Plans copies, and applies them as `zk` does.
 
-use zkcells::internal::tree::{Source, Subtree, TreePin};
+use zkcells::internal::tree::TreePin;
 use zkcells::{Conn, Result};
 use zkcells_change::rollout::{Plan, Rollout, RolloutOptions, Unsupervised, cell_name};
 use zkcells_change::{PlannedSync, SyncOptions, plan_sync};
+use zkcells_data::sources::{Source, Subtree};
 
 /// Applies `rollout`, and rolls it back after a failure.
 pub async fn apply(conn: &dyn Conn, rollout: &mut Rollout) -> Result<()> {

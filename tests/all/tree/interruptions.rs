@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::{Consistency, ScanOptions, Source as _, Subtree, Versions};
+use zkcells::internal::tree::{ScanOptions, Versions};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn, MemoryEnsemble,
     Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, internal, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};
+use zkcells_data::sources::{Consistency, Source as _, Subtree};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, OpKind};
 

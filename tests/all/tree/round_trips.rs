@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::internal::tree::{Aspects, Entry, ScanOptions, Subtree, diff, scan};
+use zkcells::internal::tree::{Aspects, Entry, ScanOptions, scan};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     Acl, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, Mode, Pending, ReadReply, Result,
@@ -20,6 +20,7 @@ use zkcells_change::rollout::{Edit, Plan, Rollout, plan_removal};
 use zkcells_change::{Depth, Fingerprint, SyncOptions};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_data::inspect::who::WhoReport;
+use zkcells_data::sources::{Subtree, diff};
 
 use crate::support::changes::{apply, sync};
 use crate::support::table::Table;

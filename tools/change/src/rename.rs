@@ -5,9 +5,9 @@
 
 use std::collections::HashSet;
 
-use zkcells::internal::tree::{Entry, Pair, Subtree};
+use zkcells::internal::tree::{Entry, Pair};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
-use zkcells_data::sources::scope_without_reserved;
+use zkcells_data::sources::{Subtree, scope_without_reserved};
 
 use crate::rollout::{Edit, Plan, Removal, add_acls_to_deletes, operations};
 use crate::sync::probe::rejection;
@@ -42,7 +42,7 @@ pub struct PlannedRename {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::internal::tree::Subtree;
+/// use zkcells_data::sources::Subtree;
 /// use zkcells_change::rollout::Plan;
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/old/motd": "hello"}"#)?.connect();
 /// let old = Subtree::at(&conn, "/old")?;

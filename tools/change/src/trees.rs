@@ -6,8 +6,9 @@
 use std::collections::HashSet;
 
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Place, TreeIdentity, TreePin};
+use zkcells::internal::tree::{TreeIdentity, TreePin};
 use zkcells::{Acl, Address, CellName, Cells, Conn, Result, ZkPath};
+use zkcells_data::sources::Place;
 
 use crate::rollout::{CellPlan, Edit, EditKind};
 

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use clap::CommandFactory as _;
 use zkcells::internal::telemetry;
-use zkcells::internal::tree::{Consistency, Source};
 use zkcells::{Cells, Conn, DEFAULT_TIMEOUT, Error, ErrorKind, ScopedConn};
 use zkcells_data::offline::OfflineConn;
+use zkcells_data::sources::{Consistency, Source};
 
 use super::child::signals::{
     SECOND_SIGNAL_DELAY, SignalHandler, SignalOwner, Signals, signal_after,

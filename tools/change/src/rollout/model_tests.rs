@@ -10,11 +10,12 @@ use fastrand::Rng;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use zkcells::internal::tree::{ScanOptions, Subtree, scan};
+use zkcells::internal::tree::{ScanOptions, scan};
 use zkcells::{
     Auth, ConnExt as _, Intercept, MemoryConn, MemoryEnsemble, Mode, Pending, Perms,
     SessionOptions, Version,
 };
+use zkcells_data::sources::Subtree;
 use zkcells_testkit::UntilStalled as _;
 
 use super::*;

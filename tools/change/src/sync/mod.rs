@@ -17,13 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree::{
-    Aspects, Consistency, Entry, Pair, Reserved, ScanOptions, Source, Subtree, compared_scope,
-    is_shared, pairs,
-};
+use zkcells::internal::tree::{Aspects, Entry, Pair, Reserved, ScanOptions, is_shared};
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
-use zkcells_data::sources::{check_root_identity, hidden_acl, root_identity};
+use zkcells_data::sources::{
+    Consistency, Source, Subtree, check_root_identity, compared_scope, hidden_acl, pairs,
+    root_identity,
+};
 
 use self::probe::{Access, PlannedWrites, Prober};
 use crate::batch::COUNTER_STEP;
@@ -120,7 +120,7 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::internal::tree::Subtree;
+/// use zkcells_data::sources::Subtree;
 /// use zkcells::{ConnExt, MemoryEnsemble};
 /// use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 /// let conn = MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();

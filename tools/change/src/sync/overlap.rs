@@ -8,15 +8,13 @@
 
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::internal::tree::{
-    Scope, Source, Subtree, common_scope, is_mount, read_batch, repeat_if_lost,
-};
+use zkcells::internal::tree::{Scope, is_mount, read_batch, repeat_if_lost};
 use zkcells::internal::{Rebase, if_exists};
 use zkcells::{
     Cells, Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Result, Stat, Version,
     ZkPath,
 };
-use zkcells_data::sources::is_one_cell;
+use zkcells_data::sources::{Source, Subtree, is_one_cell};
 
 use super::{OPERATION, SyncOptions};
 
@@ -86,7 +84,7 @@ pub(crate) async fn check(
         return if seems_nested { Err(overlap) } else { Ok(()) };
     }
     // The paths prove nothing, so each tree is searched for the top of the other.
-    let target = Subtree { conn, scope: common_scope(source.scope(), &target.scope).1 };
+    let target = Subtree { conn, scope: source.scope().in_target(&target.scope, &[]) };
     let source = Subtree { conn: source_conn, scope: source.scope().clone() };
     let (in_source, in_target) =
         tokio::try_join!(find_inside(&source, &target), find_inside(&target, &source))?;

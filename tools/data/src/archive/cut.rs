@@ -17,8 +17,8 @@ use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
 use zkcells::internal::tree::{
-    CaptureInfo, CellList, Consistency, Entries, Entry, INTERRUPTED, NODES_PER_REQUEST, Place,
-    Reserved, ScanOptions, Scope, Source, Tracker, depth_first, looks_virtual, read_sized, some_of,
+    CellList, Entries, Entry, INTERRUPTED, NODES_PER_REQUEST, Reserved, ScanOptions, Scope,
+    Tracker, depth_first, looks_virtual, read_sized, some_of,
 };
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, TreeWatch, ZkPath};
 
@@ -26,7 +26,9 @@ use super::base::scan_with_base;
 use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
-use crate::sources::{RootIdentity, check_root_identity, root_identity};
+use crate::sources::{
+    CaptureInfo, Consistency, Place, RootIdentity, Source, check_root_identity, root_identity,
+};
 
 /// How often a tree is read again because the connection was interrupted.
 const MAX_INTERRUPTIONS: u32 = 5;
@@ -65,7 +67,8 @@ pub struct CutOptions<'a> {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::archive::{Cut, CutOptions};
 /// use futures::StreamExt;
-/// use zkcells::internal::tree::{self, Aspects, Consistency, Source, Subtree};
+/// use zkcells::internal::tree::Aspects;
+/// use zkcells_data::sources::{Consistency, Source, Subtree, diff};
 /// use zkcells::{ConnExt, MemoryEnsemble, Version};
 /// let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let live = Subtree::at(&conn, "/app")?;
@@ -73,7 +76,7 @@ pub struct CutOptions<'a> {
 /// assert!(matches!(cut.consistency(), Consistency::At(_)));
 ///
 /// conn.set("/app/motd", "bye", Version::Any).await?;
-/// assert_eq!(tree::diff(&cut, &live, Aspects::default()).count().await, 1);
+/// assert_eq!(diff(&cut, &live, Aspects::default()).count().await, 1);
 /// # Ok(()) }
 /// ```
 pub struct Cut<'a> {

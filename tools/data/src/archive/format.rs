@@ -11,12 +11,13 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use zkcells::internal::tree::{CaptureInfo, Consistency, Entry, Place, Scope, Source, depth_first};
+use zkcells::internal::tree::{Entry, Scope, depth_first};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 use super::BackupOptions;
+use crate::sources::{CaptureInfo, Consistency, Place, Source};
 
 const VERSION: u64 = 2;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
@@ -84,11 +85,11 @@ impl HeaderLine {
 
     pub(super) fn capture_info(&self) -> CaptureInfo {
         let time = self.time.map(Duration::from_millis);
-        let mut capture_info = CaptureInfo::default();
-        capture_info.time = time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time));
-        capture_info.places = self.places.clone();
-        capture_info.ensembles = self.ensembles.clone();
-        capture_info
+        CaptureInfo {
+            time: time.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time)),
+            places: self.places.clone(),
+            ensembles: self.ensembles.clone(),
+        }
     }
 
     pub(super) fn has_acls(&self) -> bool {

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, stream};
-use zkcells::internal::tree::{Entry, ScanOptions, Source};
+use zkcells::internal::tree::{Entry, ScanOptions};
 use zkcells::internal::{MIRROR_SUFFIX, enclosing_copy};
 use zkcells::{Conn, Error, ZkPath};
 
 use super::cut::makes_partial;
-use crate::sources::hidden_acl;
+use crate::sources::{Source, hidden_acl};
 
 /// How many paths are checked for a copy at once.
 const MAX_IN_FLIGHT: usize = 64;

@@ -3,13 +3,14 @@
 //! # Example
 //!
 //! An [`Archive`] is a [`Source`], so `zkcells_change::plan_sync` plans its restore, and
-//! [`tree::diff`](zkcells::internal::tree::diff) compares it. This module reads and writes files with blocking calls.
+//! [`diff`](crate::sources::diff) compares it. This module reads and writes files with blocking calls.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use zkcells_data::archive::{self, Archive, BackupOptions};
 //! use futures::StreamExt;
-//! use zkcells::internal::tree::{self, Aspects, Subtree};
+//! use zkcells::internal::tree::Aspects;
+//! use zkcells_data::sources::{Subtree, diff};
 //! use zkcells::MemoryEnsemble;
 //! let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 //! let file = tempfile::NamedTempFile::new()?;
@@ -17,7 +18,7 @@
 //!
 //! let saved = Archive::open(file.path())?;
 //! let live = Subtree::at(&conn, "/app")?;
-//! assert_eq!(tree::diff(&saved, &live, Aspects::default()).count().await, 0);
+//! assert_eq!(diff(&saved, &live, Aspects::default()).count().await, 0);
 //! # Ok(()) }
 //! ```
 
@@ -34,9 +35,7 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use futures::stream;
-use zkcells::internal::tree::{
-    CaptureInfo, Consistency, Entries, Entry, ScanOptions, Scope, Source, depth_first, is_mount,
-};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope, depth_first, is_mount};
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 
@@ -45,7 +44,7 @@ use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_lin
 use self::hidden_acls::HiddenAcls;
 
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
-use crate::sources::hidden_acl;
+use crate::sources::{CaptureInfo, Consistency, Source, hidden_acl};
 
 /// The encoding of a backup. Readers detect it automatically.
 ///

@@ -8,14 +8,14 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Consistency, Entry, ScanOptions, Source};
+use zkcells::internal::tree::{Entry, ScanOptions};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 use crate::PathFilter;
 use crate::snapshot_file::Parts;
-use crate::sources::{hidden_acl, is_above_cells, scope_without_reserved};
+use crate::sources::{Consistency, Source, hidden_acl, is_above_cells, scope_without_reserved};
 
 const OPERATION: &str = "restore";
 const CONTAINER_OWNER: i64 = i64::MIN;
@@ -72,7 +72,7 @@ pub struct WrittenSnapshot {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use zkcells_data::archive::{self, SnapshotOptions};
-/// use zkcells::internal::tree::Subtree;
+/// use zkcells_data::sources::Subtree;
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
 /// let source = Subtree::at(&conn, "/app")?;
 /// let dir = tempfile::tempdir()?;

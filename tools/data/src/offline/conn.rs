@@ -4,13 +4,12 @@ use std::sync::atomic::Ordering;
 
 use futures::stream;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
-use zkcells::internal::tree::{
-    CaptureInfo, Consistency, Entries, Entry, ScanOptions, Scope, Source,
-};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
 use super::store::{NodeId, ROOT, UNREADABLE};
+use crate::sources::{CaptureInfo, Consistency, Source};
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {

@@ -24,7 +24,7 @@ use std::time::SystemTime;
 use std::{fmt, io, iter};
 
 use futures::FutureExt as _;
-use zkcells::internal::tree::{CaptureInfo, Consistency, Entry, Place, ScanOptions, Scope, Source};
+use zkcells::internal::tree::{Entry, ScanOptions, Scope};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
 pub use self::deletion::Deletion;
@@ -36,6 +36,7 @@ pub use self::recovery::Recovery;
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
 use crate::archive::Archive;
+use crate::sources::{CaptureInfo, Consistency, Place, Source};
 
 /// A point in the history of an ensemble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use proptest::prelude::*;
 use tempfile::TempDir;
-use zkcells::internal::tree::Subtree;
 use zkcells::{Acl, ConnExt as _, MemoryEnsemble, Mode, Perms, Version};
 
 use super::*;
 use crate::archive::{BackupOptions, backup};
+use crate::sources::Subtree;
 
 const SESSION: i64 = 0x51;
 const EPOCH: i64 = 1 << 32;

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Consistency, ScanOptions, Source as _};
+use zkcells::internal::tree::ScanOptions;
 use zkcells::{Error, ZkPath};
 use zkcells_data::offline::{NumberedFile, OfflineConn};
+use zkcells_data::sources::{Consistency, Source as _};
 
 use super::nodes::{NEED_NODES, NodeChecks, TreeAge};
 use super::quotas::{self, Enforcement, NEED_QUOTAS};

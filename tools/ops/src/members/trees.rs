@@ -5,8 +5,9 @@
 
 use futures::TryStreamExt as _;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree::{Aspects, Entry, Subtree, pairs};
+use zkcells::internal::tree::{Aspects, Entry};
 use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
+use zkcells_data::sources::{Subtree, pairs};
 
 use super::observed::TreeComparison;
 use super::pace::Pace;

@@ -8,13 +8,14 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use futures::future::join_all;
-use zkcells::internal::tree::{Entry, ScanOptions, Source as _, depth_first, some_of};
+use zkcells::internal::tree::{Entry, ScanOptions, depth_first, some_of};
 use zkcells::internal::{Rebase, if_exists};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::rollout::{Edit, EditState, Plan, Reversal, Rollout};
 use zkcells_change::{SyncOptions, may_be_container};
 use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, History, OfflineConn, OfflineOptions, Point, Recovery};
+use zkcells_data::sources::Source as _;
 
 use super::guards::GuardArgs;
 use super::targets::cell_top;

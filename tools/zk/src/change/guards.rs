@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 use indicatif::DecimalBytes;
-use zkcells::internal::tree::{self, Consistency, Source as _};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};
+use zkcells_data::sources::{Consistency, Source};
 
 use crate::input::location::Location;
 use crate::term::names::display_name;
@@ -70,7 +70,7 @@ impl GuardArgs {
     /// Fails if `source` is inconsistent, unless this is a dry run or the user allows it.
     pub(crate) fn check_consistency(
         self,
-        source: &dyn tree::Source,
+        source: &dyn Source,
         options: &SyncOptions,
     ) -> Result<(), Error> {
         let Consistency::Inconsistent(why) = source.consistency() else { return Ok(()) };

@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{
-    Consistency, Pair, Scope, Source, Subtree, Versions, compared_scope,
-};
+use zkcells::internal::tree::{Pair, Scope, Versions};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_private;
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
 use zkcells_data::PathFilter;
+use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
 
 use super::guards::{GuardArgs, zxids_text};
 use super::{JsonArgs, Planner, report};

@@ -5,11 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
-use zkcells::internal::tree::{CellList, Consistency, is_mount};
+use zkcells::internal::tree::{CellList, is_mount};
 use zkcells::wildcard::Pattern;
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Format};
 use zkcells_data::inspect::item::Item;
+use zkcells_data::sources::Consistency;
 
 use crate::change::guards::zxids_text;
 use crate::change::targets::cell_of;

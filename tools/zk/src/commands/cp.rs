@@ -17,13 +17,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::{Consistency, ScanOptions, Source as _, no_acls};
+use zkcells::internal::tree::ScanOptions;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::openness::{is_more_open, is_open, reveals};
 use zkcells_change::rollout::read_with_acl;
 use zkcells_change::{Depth, SyncOptions};
 use zkcells_data::archive::{Cut, makes_partial};
 use zkcells_data::inspect::item::Item;
+use zkcells_data::sources::{Consistency, Source as _, no_acls};
 use zkcells_os::files;
 
 use crate::change::data::{Put, PutRules, Puts};

@@ -11,15 +11,12 @@ use std::time::SystemTime;
 
 use futures::future::join_all;
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{
-    Aspects, CaptureInfo, CellList, Place, Reserved, ScanOptions, Scope, Source as _,
-    compared_scope, some_of,
-};
+use zkcells::internal::tree::{Aspects, CellList, Reserved, ScanOptions, Scope, some_of};
 use zkcells::{Address, Cells, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::PathFilter;
 use zkcells_data::archive::SnapshotOptions;
-use zkcells_data::sources::is_above_cells;
+use zkcells_data::sources::{CaptureInfo, Place, Source as _, compared_scope, is_above_cells};
 
 use super::follow::FollowArgs;
 use crate::change::guards::GuardArgs;

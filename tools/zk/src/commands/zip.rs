@@ -7,11 +7,13 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
-use zkcells::internal::tree::{CellList, Entry, ScanOptions, Scope, Source as _};
+use zkcells::internal::tree::{CellList, Entry, ScanOptions, Scope};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_open;
 use zkcells_data::inspect::item::Item;
-use zkcells_data::sources::{check_root_identity, root_identity, scope_without_reserved};
+use zkcells_data::sources::{
+    Source as _, check_root_identity, root_identity, scope_without_reserved,
+};
 
 use super::backup::{Selection, select};
 use crate::change::data::{Put, PutRules, Puts};

@@ -17,9 +17,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::stream;
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope, Source, depth_first};
+use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope, depth_first};
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
+use zkcells_data::sources::Source;
 
 use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};

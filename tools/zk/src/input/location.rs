@@ -7,15 +7,13 @@ use std::sync::Arc;
 
 use futures::{FutureExt as _, stream};
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{
-    Aspects, CaptureInfo, Consistency, Entries, Place, ScanOptions, Scope, Source, Subtree,
-    Versions, scan_all,
-};
+use zkcells::internal::tree::{Aspects, Entries, ScanOptions, Scope, Versions, scan_all};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::trees;
 use zkcells_data::archive::Archive;
 use zkcells_data::offline;
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
+use zkcells_data::sources::{CaptureInfo, Consistency, Place, Source, Subtree};
 use zkcells_os::files;
 
 use super::args::AlwaysRecursive;

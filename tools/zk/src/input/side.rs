@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use zkcells::internal::tree::{Scope, Subtree};
+use zkcells::internal::tree::Scope;
 use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
+use zkcells_data::sources::Subtree;
 
 use super::location::Location;
 use super::{address, target};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use zkcells::internal::tree::Source as _;
 use zkcells::{Cells, ZkPath};
 use zkcells_data::archive;
 use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};
 use zkcells_data::inspect::item::Item;
+use zkcells_data::sources::Source as _;
 
 use super::names::display_name;
 use super::output::print_message;

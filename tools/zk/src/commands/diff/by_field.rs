@@ -9,12 +9,13 @@ use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::{self, Entry, ScanOptions, Source as _};
+use zkcells::internal::tree::{self, Entry, ScanOptions};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use zkcells_data::inspect::item::Item;
+use zkcells_data::sources::Source as _;
 
 use super::DiffArgs;
 use crate::change::targets::has_cell_wildcard;

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
-use zkcells::internal::tree::{Aspects, Consistency, Entry, Pair, Source, Versions};
+use zkcells::internal::tree::{Aspects, Entry, Pair, Versions, difference};
 use zkcells::{ConnExt as _, ErrorKind, null};
 use zkcells_change::fields::FieldName;
 use zkcells_change::plans::{self, Secrets};
+use zkcells_data::sources::{Consistency, Source, common_aspects, pairs};
 use zkcells_data::{decode, offline};
 
 use super::sync::{check_saved_paths, describe_backup};
@@ -108,7 +109,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     if aspects.versions == Versions::All && !(source.has_stats() && target.has_stats()) {
         return Err(no_versions());
     }
-    let aspects = aspects.common(&source, &target);
+    let aspects = common_aspects(aspects, &source, &target);
     for (name, tree) in [("A", &source), ("B", &target)] {
         if let Consistency::Inconsistent(why) = tree.consistency() {
             print_message(format!("{name} is inconsistent: {why}"));
@@ -116,10 +117,10 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     }
     let progress = Progress::new("nodes compared");
     progress.add_total(source.node_count().max(target.node_count()));
-    let mut pairs = zkcells::internal::tree::pairs(&source, &target, aspects);
+    let mut pairs = pairs(&source, &target, aspects);
     while let Some(pair) = pairs.next().await {
         progress.add(1);
-        match pair.map(|pair| pair.into_difference(aspects)) {
+        match pair.map(|pair| difference(pair, aspects)) {
             Ok(None) => {}
             Ok(Some(pair)) => {
                 context.count_difference();

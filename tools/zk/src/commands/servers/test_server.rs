@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use zkcells::internal::LocalSessions;
-use zkcells::internal::tree::{Consistency, Source as _};
 use zkcells::{Error, ErrorKind, Secret};
 use zkcells_data::offline;
 use zkcells_data::offline::OfflineOptions;
-use zkcells_data::sources::nodes_to_serve;
+use zkcells_data::sources::{Consistency, Source as _, nodes_to_serve};
 use zkcells_test_server::{Limits, Server, ServerBuilder};
 
 use super::access::ExposureArgs;

@@ -1,10 +1,14 @@
 //! What backups, copies and moves must know about the trees that they read.
 
+mod compare;
+mod source;
+
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::{
-    CellList, Entry, Reserved, ScanOptions, Scope, Source, looks_virtual,
-};
+use zkcells::internal::tree::{CellList, Entry, Reserved, ScanOptions, Scope, looks_virtual};
 use zkcells::{Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
+
+pub use self::compare::{common_aspects, compared_scope, diff, no_acls, pairs};
+pub use self::source::{CaptureInfo, Consistency, Place, Source, Subtree};
 
 /// Whether `entry` is a saved virtual node above the cells. Its blank stat does not fit a real node.
 pub fn is_above_cells(entry: &Entry) -> bool {
