@@ -65,7 +65,6 @@ pub mod telemetry {
 pub mod tree {
     pub use crate::tree::ancestors::{is_shared, parent_options};
     pub use crate::tree::batch::attribute_error;
-    pub use crate::tree::concat::concat;
     pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
     pub use crate::tree::diff::{Aspects, ComparedTree, Pair, difference, pairs};
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
@@ -74,9 +73,8 @@ pub mod tree {
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, Window, read_batch, read_sized,
     };
-    pub use crate::tree::scan::{Entries, Entry, ScanOptions, read_entries, scan, scan_all};
+    pub use crate::tree::scan::{concat_scans, read_entries, scan_all};
     pub use crate::tree::scope::Scope;
     pub use crate::tree::topology::{CellList, Reserved, is_mount, looks_virtual};
     pub use crate::tree::versions::Versions;
-    pub use crate::tree::walk::{depth_first, walk_partial};
 }

@@ -55,6 +55,7 @@
 //! | read, write and watch a node | [`ConnExt`] |
 //! | handle an error | [`Error::kind`] |
 //! | create, read or delete a subtree | [`tree::create_all`], [`tree::read()`], [`tree::remove_all`] |
+//! | read a subtree with its stats and ACLs | [`tree::scan()`] |
 //! | change a node that others change, too | [`ConnExt::retry_change`] |
 //! | find nodes in all cells | [`wildcard::resolve`] |
 //! | keep such nodes in memory | [`view::watch`] |

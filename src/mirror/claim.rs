@@ -11,6 +11,7 @@
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use tracing::{Level, warn};
 
 use super::acl::CopyAcls;
@@ -28,7 +29,7 @@ use crate::recipes::common::{Json as _, Owner, random_id};
 use crate::runtime::background::sleep;
 use crate::runtime::reports;
 use crate::tree::cut::last_change;
-use crate::tree::scan::{ScanOptions, scan};
+use crate::tree::scan::{ScanOptions, scan_all};
 use crate::tree::scope::Scope;
 use crate::tree::topology::Reserved;
 use crate::tree::{Entry, ensure_path};
@@ -363,7 +364,7 @@ impl Trees {
     pub(super) async fn progress(&self, zxid: i64) -> Result<Progress> {
         let excluded = self.settings.scope.excluded.clone();
         let options = ScanOptions { only_stats: true, excluded, ..ScanOptions::default() };
-        let mut entries = scan(&self.source, self.top(), options);
+        let mut entries = scan_all(&self.source, vec![self.top().clone()], options);
         let mut progress = Progress::Behind;
         while let Some(entry) = entries.next().await {
             match entry {

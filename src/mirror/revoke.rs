@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::StreamExt as _;
 use futures::future::try_join_all;
 use tracing::{Level, warn};
 

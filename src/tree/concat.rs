@@ -34,7 +34,7 @@ impl<S: Stream + Unpin> Started<S> {
 /// Yields the items of one of `streams` after the other, each with the index of its stream.
 ///
 /// While a stream waits, the next ones read ahead. At most `concurrency` streams run at the same time.
-pub fn concat<'a, S>(
+pub(super) fn concat<'a, S>(
     streams: impl Iterator<Item = S> + Send + 'a,
     concurrency: usize,
     heap_size: fn(&S::Item) -> usize,

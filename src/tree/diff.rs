@@ -11,7 +11,7 @@ use futures::future::{self, join};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 
 use super::keeper::{Counters, check_counters};
-use super::scan::{Entries, Entry, ScanOptions};
+use super::scan::{Entry, EntryStream, ScanOptions};
 use super::scope::{Scope, rebase_all};
 use super::topology::Reserved;
 use super::versions::Versions;
@@ -116,7 +116,7 @@ pub struct ComparedTree<'a> {
     pub read: ReadSubtrees<'a>,
 }
 
-type ReadSubtrees<'a> = Box<dyn FnOnce(Vec<ZkPath>, ScanOptions) -> Entries<'a> + Send + 'a>;
+type ReadSubtrees<'a> = Box<dyn FnOnce(Vec<ZkPath>, ScanOptions) -> EntryStream<'a> + Send + 'a>;
 
 /// Returns each node of either tree with its counterpart, also if they are equal or ephemeral.
 pub fn pairs<'a>(
@@ -128,7 +128,7 @@ pub fn pairs<'a>(
 }
 
 /// Replaces the nodes at the paths that the other tree has `reserved` with errors, so that none is dropped silently.
-fn refuse_reserved(entries: Entries<'_>, reserved: Vec<ZkPath>) -> Entries<'_> {
+fn refuse_reserved(entries: EntryStream<'_>, reserved: Vec<ZkPath>) -> EntryStream<'_> {
     let why = "the other ensemble reserves this name; choose another path, or exclude this node";
     let check = move |entry: Result<Entry>| match entry {
         Ok(entry) if reserved.contains(&entry.path) => {
@@ -136,7 +136,7 @@ fn refuse_reserved(entries: Entries<'_>, reserved: Vec<ZkPath>) -> Entries<'_> {
         }
         entry => entry,
     };
-    Entries::new(entries.map(check))
+    entries.map(check).boxed()
 }
 
 async fn open_pairs<'a>(
@@ -167,7 +167,7 @@ async fn open_pairs<'a>(
         });
     let merge = Merge {
         source: MergeSide { entries: source.fuse(), to_target: Some(to_target), head: None },
-        target: MergeSide { entries: Entries::new(target).fuse(), to_target: None, head: None },
+        target: MergeSide { entries: target.boxed().fuse(), to_target: None, head: None },
         unreadable: None,
         counters,
     };
@@ -224,7 +224,7 @@ impl Merge<'_> {
 
 /// One input stream of a `Merge`, with one node of lookahead.
 struct MergeSide<'a> {
-    entries: stream::Fuse<Entries<'a>>,
+    entries: stream::Fuse<EntryStream<'a>>,
     /// Maps this side's paths to the target's paths; `None` for the target itself.
     to_target: Option<Rebase>,
     /// The next node, and its path in the target.

@@ -32,6 +32,7 @@ pub(crate) mod follow;
 mod keeper;
 pub(crate) mod lost_write;
 mod nodes;
+mod owning;
 pub(crate) mod pin;
 pub(crate) mod read;
 pub(crate) mod remove;
@@ -48,9 +49,9 @@ pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 pub use nodes::{Nodes, read};
 pub(crate) use read::LevelWalk;
 pub use remove::{remove_all, remove_all_if};
-pub(crate) use scan::{Entry, get_all};
-pub use walk::walk;
-pub(crate) use walk::walk_partial;
+pub(crate) use scan::get_all;
+pub use scan::{Entries, Entry, ScanOptions, scan};
+pub use walk::{depth_first, walk, walk_partial};
 
 /// How many times an operation is tried if other clients change the tree at the same time.
 const MAX_ATTEMPTS: u32 = 10;

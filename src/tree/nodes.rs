@@ -1,4 +1,4 @@
-//! `read`: the public form of a scan.
+//! `read`: the simplest form of a scan.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,12 +11,13 @@ use crate::model::{IntoPath, Node, Result, ZkPath};
 
 /// Reads `path` and all its descendants with their data. Each node comes before its children, and siblings are sorted.
 ///
-/// It reads ahead in bounded batches, so the subtree need not fit in memory. The result is not a snapshot.
+/// It reads ahead in bounded batches, so the subtree need not fit in memory. The result is not a snapshot. The stream
+/// keeps `conn`, so a function can return it. [`scan`](super::scan()) also reads ACLs, or only a part of the subtree.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
-/// let mut nodes = zkcells::tree::read(&conn, "/app");
+/// let mut nodes = zkcells::tree::read(conn.clone(), "/app");
 /// assert_eq!(nodes.next().await.unwrap()?.0, "/app");
 /// assert_eq!(nodes.next().await.unwrap()?.1.data, "hello");
 /// assert!(nodes.next().await.is_none());
@@ -27,23 +28,23 @@ use crate::model::{IntoPath, Node, Result, ZkPath};
 ///
 /// An error takes the place of an unreadable subtree or an unreachable cell, and the stream continues after it.
 /// `NoNode` is only reported for `path`.
-pub fn read(conn: &dyn Conn, path: impl IntoPath) -> Nodes<'_> {
+pub fn read(conn: impl Conn, path: impl IntoPath) -> Nodes {
     Nodes(scan(conn, path, ScanOptions::default()))
 }
 
 /// The stream that [`read()`] returns.
 #[derive(Debug)]
 #[must_use = "nodes are read only while the stream is polled"]
-pub struct Nodes<'a>(Entries<'a>);
+pub struct Nodes(Entries);
 
-impl Nodes<'_> {
+impl Nodes {
     /// Returns the next node, or `None` after the last. Dropping the future loses no node.
     pub async fn next(&mut self) -> Option<Result<(ZkPath, Node)>> {
         StreamExt::next(self).await
     }
 }
 
-impl Stream for Nodes<'_> {
+impl Stream for Nodes {
     type Item = Result<(ZkPath, Node)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {

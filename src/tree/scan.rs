@@ -23,6 +23,7 @@ use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 
 use super::MAX_ATTEMPTS;
 use super::concat::concat;
+use super::owning::owning;
 use super::read::{
     BatchReader, MAX_PENDING_BYTES, NODES_PER_ROUND_TRIP, Window, nodes_that_fit, read_each,
     read_sized,
@@ -54,7 +55,7 @@ const MAX_CELLS: usize = 1000;
 
 const OPERATION: &str = "scan";
 
-/// A node with its path.
+/// A node with its path, as [`scan()`] and [`diff`](super::diff()) return it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Entry {
@@ -66,12 +67,12 @@ pub struct Entry {
     pub stat: Stat,
     /// The ACL that the node had when its data and children were read; empty if ACLs were not read.
     pub acl: Vec<Acl>,
-    /// `Container` or `Ttl` if the source shows that. Data directories do; ZooKeeper servers do not.
+    /// The mode, if the maker of the entry knows it. A scan leaves it `None`, because servers do not show it.
     pub mode: Option<Mode>,
 }
 
 impl Entry {
-    /// Returns an entry whose ACL and mode are unknown, for an implementation of [`Source`](super::diff::Source).
+    /// Returns an entry whose ACL and mode are unknown.
     pub fn new(path: ZkPath, data: Bytes, stat: Stat) -> Self {
         Entry { path, data, stat, acl: Vec::new(), mode: None }
     }
@@ -88,38 +89,27 @@ impl Entry {
         Entry { mode, ..self }
     }
 
-    /// Returns about how many bytes the result of a scan has allocated.
-    pub fn heap_size(read: &Result<Entry>) -> usize {
-        read.as_ref().map_or(0, |entry| entry.path.as_str().len() + entry.data.len())
-    }
-
     /// Returns the entry of a node whose ACL was not read.
-    pub fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
+    pub(super) fn without_acl(path: ZkPath, Node { data, stat }: Node) -> Self {
         Entry::new(path, data, stat)
     }
 }
 
-/// Nodes in the order of [`walk`](super::walk). An error takes the place of a subtree.
+/// Nodes in the order of [`walk`](super::walk()). An error takes the place of a subtree.
+pub(super) type EntryStream<'a> = BoxStream<'a, Result<Entry>>;
+
+/// The stream that [`scan()`] returns.
 #[must_use = "nodes are read only while the stream is polled"]
-pub struct Entries<'a>(BoxStream<'a, Result<Entry>>);
+pub struct Entries(EntryStream<'static>);
 
-impl<'a> Entries<'a> {
-    /// Wraps `entries`, for an implementation of [`Source`](super::diff::Source).
-    pub fn new(entries: impl Stream<Item = Result<Entry>> + Send + 'a) -> Self {
-        Entries(entries.boxed())
-    }
-
-    /// Returns the next node; `None` after the last.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future loses no node.
+impl Entries {
+    /// Returns the next node, or `None` after the last. Dropping the future loses no node.
     pub async fn next(&mut self) -> Option<Result<Entry>> {
         self.0.next().await
     }
 }
 
-impl Stream for Entries<'_> {
+impl Stream for Entries {
     type Item = Result<Entry>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -127,13 +117,13 @@ impl Stream for Entries<'_> {
     }
 }
 
-impl fmt::Debug for Entries<'_> {
+impl fmt::Debug for Entries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Entries")
     }
 }
 
-/// The options of [`scan`].
+/// The options of [`scan()`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ScanOptions {
@@ -146,7 +136,7 @@ pub struct ScanOptions {
     /// The result can then include childless nodes that the session may not read: on servers before 3.8.4 and 3.9.2,
     /// or with ACLs and the `ADMIN` permission.
     pub only_stats: bool,
-    /// The most nodes that are read at once, for a caller that limits its rate. Default: 8,000.
+    /// The most nodes that are read at once, for a caller that limits its rate. Default and maximum: 8,000.
     pub max_round: Option<usize>,
     /// Subtrees that are left out.
     pub excluded: Vec<ZkPath>,
@@ -167,13 +157,29 @@ impl ScanOptions {
         self
     }
 
+    /// Sets [`only_stats`](Self::only_stats), so that the data of large nodes is not transferred.
+    #[must_use]
+    pub fn without_data(mut self) -> Self {
+        self.only_stats = true;
+        self
+    }
+
+    /// Leaves out `path` and its descendants.
+    #[must_use]
+    pub fn excluding(mut self, path: ZkPath) -> Self {
+        self.excluded.push(path);
+        self
+    }
+
     /// Whether `path` is in an excluded subtree.
     pub fn excludes(&self, path: &ZkPath) -> bool {
         self.excluded.iter().any(|excluded| path.is_in(excluded))
     }
 }
 
-/// Reads `path` and all its descendants. Each node comes before its children, and siblings are sorted.
+/// Like [`read`](super::read()), but can also read ACLs, and leave out data, deep levels or subtrees.
+///
+/// Each node comes before its children, and siblings are sorted. The stream keeps `conn`, so it borrows nothing.
 ///
 /// The result is not a snapshot. For each level of the tree, memory holds one list of children and
 /// at most 8,000 nodes. Their data is limited to 4 MiB: within one node with ACLs, and otherwise by
@@ -181,6 +187,20 @@ impl ScanOptions {
 ///
 /// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
 /// they read before their turn.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::tree::{self, ScanOptions};
+/// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();
+/// let mut entries = tree::scan(conn, "/app", ScanOptions::default().including_acls().without_data());
+/// let mut bytes = 0;
+/// while let Some(entry) = entries.next().await.transpose()? {
+///     assert_eq!(entry.acl, zkcells::Acl::open());
+///     bytes += entry.stat.data_length;
+/// }
+/// assert_eq!(bytes, 5);
+/// # Ok(()) }
+/// ```
 ///
 /// # Errors
 ///
@@ -191,16 +211,31 @@ impl ScanOptions {
 /// # Cancel safety
 ///
 /// Dropping the future of `next` loses no node.
-pub fn scan(conn: &dyn Conn, path: impl IntoPath, options: ScanOptions) -> Entries<'_> {
-    match path.into_path() {
-        Ok(path) => scan_all(conn, vec![path], options),
-        Err(err) => Entries::new(stream::iter([Err(err.with_op(OPERATION))])),
-    }
+pub fn scan(conn: impl Conn, path: impl IntoPath, options: ScanOptions) -> Entries {
+    scan_owned(Box::new(conn), path.into_path(), options)
 }
 
-/// Like [`scan`], for several subtrees.
-pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+fn scan_owned(conn: Box<dyn Conn>, path: Result<ZkPath>, options: ScanOptions) -> Entries {
+    Entries(owning(conn, move |conn| match path {
+        Ok(path) => scan_all(&**conn, vec![path], options),
+        Err(err) => stream::iter([Err(err.with_op(OPERATION))]).boxed(),
+    }))
+}
+
+/// Like [`scan()`], for several subtrees of a borrowed connection.
+pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
     scan_cells(conn, roots, 0, options)
+}
+
+/// Yields the nodes of one of `scans` after the other, each with the index of its scan. Up to `concurrency` read ahead.
+pub fn concat_scans<'a>(
+    scans: impl Iterator<Item = EntryStream<'a>> + Send + 'a,
+    concurrency: usize,
+) -> BoxStream<'a, (usize, Result<Entry>)> {
+    let heap_size = |read: &Result<Entry>| {
+        read.as_ref().map_or(0, |entry| entry.path.as_str().len() + entry.data.len())
+    };
+    concat(scans, concurrency, heap_size)
 }
 
 /// Scans `roots`, which are at `depth`, with one `Scan` for each cell.
@@ -209,7 +244,7 @@ fn scan_cells(
     mut roots: Vec<ZkPath>,
     depth: usize,
     options: ScanOptions,
-) -> Entries<'_> {
+) -> EntryStream<'_> {
     roots.retain(|root| !options.excludes(root));
     let cells: Vec<Vec<ZkPath>> = roots
         .chunk_by(|one, other| Cells::cell_of(one).ok() == Cells::cell_of(other).ok())
@@ -231,9 +266,9 @@ fn scan_cells(
             },
             max_nodes,
         };
-        Entries::new(stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }))
+        stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).boxed()
     });
-    Entries::new(concat(scans, MAX_CONCURRENT_CELLS, Entry::heap_size).map(|(_, entry)| entry))
+    concat_scans(scans, MAX_CONCURRENT_CELLS).map(|(_, entry)| entry).boxed()
 }
 
 /// One entry in the queue of a scan.
@@ -294,7 +329,7 @@ struct Scan<'a> {
     options: ScanOptions,
     queue: VecDeque<ScanItem>,
     /// The scans of the cells, whose nodes come before the nodes in `queue`.
-    cells: Option<Entries<'a>>,
+    cells: Option<EntryStream<'a>>,
     /// The number of nodes in the next round.
     window: usize,
     max_nodes: usize,

@@ -37,11 +37,22 @@ pub fn walk(
     async move { walking.await?.complete() }
 }
 
-/// Like [`walk`], but continues if the children of a node cannot be listed.
+/// Like [`walk()`], but continues if the children of a node cannot be listed. Such a node is in both lists of the result.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{Acl, ConnExt, MemoryEnsemble, Perms, Version, tree};
+/// let conn = MemoryEnsemble::from_json(r#"{"/app/keys/tls": "", "/app/motd": ""}"#)?.connect();
+/// conn.set_acl("/app/keys", vec![Acl::world(Perms::ADMIN)], Version::Any).await?;
+/// let walked = tree::walk_partial(&conn, "/app").await?;
+/// assert_eq!(walked.found, ["/app/keys", "/app/motd"]);
+/// assert_eq!(walked.failed[0].prefix, "/app/keys");
+/// # Ok(()) }
+/// ```
 ///
 /// # Errors
 ///
-/// The errors of [`walk`], but only for `path` itself.
+/// The errors of [`walk()`] for `path` itself, and the error of a batch of reads that fails as a whole.
 pub fn walk_partial(
     conn: &dyn Conn,
     path: impl IntoPath,
@@ -74,7 +85,15 @@ async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Partial<ZkPath>> {
     Ok(walked)
 }
 
-/// Compares by component. As plain text, `/a-b` would be between `/a` and `/a/b`.
+/// Compares two paths in the order of [`walk()`], [`scan`](super::scan()) and [`diff`](super::diff()): name by name.
+///
+/// Use it to merge their results with your own paths. As plain text, `/a-b` would be between `/a` and `/a/b`.
+///
+/// ```
+/// use zkcells::{ZkPath, tree};
+/// assert!(tree::depth_first(&ZkPath::new("/a/b")?, &ZkPath::new("/a-b")?).is_lt());
+/// # Ok::<(), zkcells::Error>(())
+/// ```
 pub fn depth_first(one: &ZkPath, other: &ZkPath) -> Ordering {
     // Paths do not contain the byte 0.
     let slash_first = |byte| if byte == b'/' { 0 } else { byte };

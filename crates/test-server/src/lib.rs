@@ -43,7 +43,7 @@ use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use zkcells::internal::LocalSessions;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, MemoryEnsemble, Secret, Tls};
 pub use zkcells_wire::OpCode;
 pub use zkcells_wire::server::status::MemberMode;

@@ -74,6 +74,17 @@ async fn values_over_time_are_streams() {
     assert_eq!(limits.next().await, Some(2));
 }
 
+#[tokio::test]
+async fn a_function_can_return_the_stream_of_a_subtree() {
+    fn settings(conn: &MetaConn, cell: &str) -> tree::Nodes {
+        tree::read(conn.clone(), format!("/zk/{cell}/settings"))
+    }
+    let conn = cells();
+    tree::create_all(&conn, "/zk/nyc/settings/port", "80", Mode::Persistent).await.unwrap();
+    let nodes = settings(&conn, "nyc").map(|node| node.unwrap().1.data);
+    assert_eq!(tokio::spawn(nodes.collect::<Vec<_>>()).await.unwrap(), ["", "80"]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_wildcard_view_is_ready_although_a_cell_is_down() {
     let sjc = std::sync::Arc::new(zkcells::MemoryConn::new());

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::ScanOptions;
+use zkcells::tree::ScanOptions;
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, internal, null,
-    tree,
+    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, ZkPath,
+    internal, null, tree,
 };
 use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, as_transaction, plan_rename};
@@ -61,12 +61,13 @@ async fn plant(conn: &dyn Conn, top: &str, extra: usize) {
 }
 
 async fn dump(conn: &dyn Conn, top: &str) -> BTreeMap<String, (Bytes, bool, Vec<Acl>, u32)> {
-    let entries =
-        internal::tree::scan(conn, top, ScanOptions::default().including_acls()).map_ok(|entry| {
-            let is_null = null::is_null(&entry.data);
-            let counter = entry.stat.next_sequence();
-            (entry.path.as_str()[top.len()..].into(), (entry.data, is_null, entry.acl, counter))
-        });
+    let roots = vec![ZkPath::new(top).unwrap()];
+    let options = ScanOptions::default().including_acls();
+    let entries = internal::tree::scan_all(conn, roots, options).map_ok(|entry| {
+        let is_null = null::is_null(&entry.data);
+        let counter = entry.stat.next_sequence();
+        (entry.path.as_str()[top.len()..].into(), (entry.data, is_null, entry.acl, counter))
+    });
     entries.try_collect().await.unwrap()
 }
 

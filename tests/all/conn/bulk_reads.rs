@@ -7,10 +7,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{FutureExt as _, TryStreamExt as _};
 use serde_json::json;
-use zkcells::internal::tree;
 use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms,
-    Read, ScopedConn, Version, ZkConn, ZkPath,
+    Read, ScopedConn, Version, ZkConn, ZkPath, tree,
 };
 use zkcells_server::Gateway;
 use zkcells_test_server::Server;
@@ -82,7 +81,7 @@ async fn all_bulk_readers_of_a_session_share_the_bound() {
     let long = conn.read_many(paths.iter().cloned().map(Read::Get)).start();
     let scans = paths
         .iter()
-        .map(|path| tree::scan(&conn, path, Default::default()).try_collect::<Vec<_>>());
+        .map(|path| tree::scan(conn.clone(), path, Default::default()).try_collect::<Vec<_>>());
     let bulk = conn.clone().with_bulk_reads();
     let gets = join_all(paths.iter().map(|path| bulk.get(path).start()));
     let (long, scans, gets) = tokio::join!(long, join_all(scans), gets);
@@ -145,7 +144,7 @@ async fn a_new_connection_forgets_that_the_last_server_was_near() {
 async fn a_scan_stops_requesting_if_large_nodes_follow_small_ones() {
     let (_server, proxy, _) = serve(200, 70).await;
     let conn = distant(&proxy).await;
-    let mut entries = tree::scan(&conn, "/d", Default::default());
+    let mut entries = tree::scan(conn.clone(), "/d", Default::default());
     while entries.next().await.unwrap().unwrap().data.is_empty() {}
     let received: usize = proxy.log().iter().map(|entry| entry.bytes).sum();
     assert!(received < 42 * MIB, "{received}");
@@ -158,7 +157,8 @@ async fn a_scan_does_not_fill_a_slow_link() {
     let (_server, proxy, _) = serve(0, 8).await;
     let conn = distant(&proxy).await;
     proxy.throttle(Some(2_000_000));
-    let entries: Vec<_> = tree::scan(&conn, "/d", Default::default()).try_collect().await.unwrap();
+    let entries: Vec<_> =
+        tree::scan(conn.clone(), "/d", Default::default()).try_collect().await.unwrap();
     assert_eq!(entries.len(), 9);
     let most = most_bytes_in_flight(&proxy.log());
     assert!(most < 6 * MIB, "{most}");
@@ -185,16 +185,14 @@ async fn a_scan_of_a_near_server_starts_with_few_nodes() {
 }
 
 fn only_stats() -> tree::ScanOptions {
-    let mut options = tree::ScanOptions::default();
-    options.only_stats = true;
-    options
+    tree::ScanOptions::default().without_data()
 }
 
 #[tokio::test]
 async fn large_data_is_not_read_for_a_stat_or_merged_with_a_small_node() {
     let (_server, proxy, paths) = serve(1, 15).await;
     let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT);
-    let entries: Vec<_> = tree::scan(&conn, "/d", only_stats()).try_collect().await.unwrap();
+    let entries: Vec<_> = tree::scan(conn.clone(), "/d", only_stats()).try_collect().await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.stat.data_length).sum::<i32>(), 15_000_000);
     assert!(most_bytes_in_flight(&proxy.log()) < 10_000);
     assert!(
@@ -261,15 +259,15 @@ async fn a_scan_takes_few_rounds_whatever_its_shape_and_its_number_of_cells() {
                 leaves = leaves.into_iter().flat_map(below).collect();
             }
             let nodes = leaves.into_iter().map(|path| (path, ""));
-            zkcells::tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+            tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         }
-        let expected = zkcells::tree::walk(&conn, "/zk").await.unwrap();
+        let expected = tree::walk(&conn, "/zk").await.unwrap();
         let far = Intercept::new(conn.clone()).on(move |request| {
             let reply = conn.call(request.clone());
             Some(Pending::new(tokio::time::sleep(Duration::from_secs(1)).then(|()| reply)))
         });
         let start = tokio::time::Instant::now();
-        let paths = tree::scan(&*far, "/zk", only_stats()).map_ok(|entry| entry.path);
+        let paths = tree::scan(far, "/zk", only_stats()).map_ok(|entry| entry.path);
         let paths: Vec<_> = paths.try_collect().await.unwrap();
         assert!(paths[1..] == expected, "{fan_outs:?}");
         assert!(start.elapsed().as_secs() <= max_rounds, "{fan_outs:?}: {:?}", start.elapsed());

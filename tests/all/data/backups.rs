@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::{Aspects, ScanOptions};
+use zkcells::internal::tree::Aspects;
+use zkcells::tree::ScanOptions;
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
-    Pending, Perms, SessionOptions, Version, ZkConn, internal, null, tree,
+    Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
 };
 use zkcells_change::rollout::{Edit, Rollout};
 use zkcells_change::{SyncOptions, plan_sync};
@@ -242,7 +243,7 @@ async fn a_scan_has_the_order_of_a_walk() {
     plant(&conn, "/top", &mut random("scan")).await;
     fill(&conn, "/top/wide", 5000).await;
     let scanned =
-        internal::tree::scan(&conn, "/top", ScanOptions::default()).map_ok(|entry| entry.path);
+        tree::scan(conn.clone(), "/top", ScanOptions::default()).map_ok(|entry| entry.path);
     assert_eq!(
         scanned.try_collect::<Vec<_>>().await.unwrap()[1..],
         tree::walk(&conn, "/top").await.unwrap()

@@ -11,10 +11,11 @@ use futures::future::join_all;
 use tokio::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, scan};
+use zkcells::internal::tree::scan_all;
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Acl, Conn as _, ConnExt as _, SessionOptions, Stat, ZkConn, ZkPath, null};
 use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
-use zkcells_data::sources::{Consistency, Source as _};
+use zkcells_data::sources::{Consistency, EntryStream, Source as _};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::random::random;
@@ -159,7 +160,7 @@ fn options() -> ScanOptions {
     options
 }
 
-async fn nodes(entries: Entries<'_>) -> Nodes {
+async fn nodes(entries: EntryStream<'_>) -> Nodes {
     let node = |Entry { path, data, stat, acl, .. }| {
         (path, (!null::is_null(&data)).then_some(data), stat, acl)
     };
@@ -219,12 +220,13 @@ async fn compare_after_restart(servers: &Ensemble) -> usize {
     servers.until_serving(*leader).await;
     servers.mend().await;
     let read = saved(newest).await;
-    assert_same(&nodes(scan(newest, "/", options())).await, &read, "as a connection");
+    let scanned = nodes(scan_all(newest, vec![ZkPath::root()], options())).await;
+    assert_same(&scanned, &read, "as a connection");
     let session = SessionOptions::default().with_null_data();
     let conn = ZkConn::connect(servers.addr(*leader), session).await.unwrap();
     conn.until_ready("/", Duration::from_secs(60)).await.unwrap();
     let conn = zkcells::ScopedConn::new(conn).with_timeout(Duration::from_secs(60));
-    let mut served = nodes(scan(&conn, "/", options())).await;
+    let mut served = nodes(scan_all(&conn, vec![ZkPath::root()], options())).await;
     // ZooKeeper 3.4.14 skips a logged delete whose node a fuzzy snapshot lacks, so the parent's `pzxid` can stay too low.
     if is_3_4(servers).await {
         for ((_, _, served, _), (_, _, read, _)) in served.iter_mut().zip(&read) {

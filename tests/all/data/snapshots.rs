@@ -8,14 +8,15 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use zkcells::internal::tree::{self, Entries, Entry, ScanOptions, Scope};
+use zkcells::internal::tree::Scope;
+use zkcells::tree::{Entry, ScanOptions, scan};
 use zkcells::{
     Acl, Auth, ConnExt as _, Error, ErrorKind, Mode, Perms, SessionOptions, Stat, Version, ZkConn,
     ZkPath, null,
 };
 use zkcells_data::archive;
 use zkcells_data::archive::{SnapshotOptions, WrittenSnapshot};
-use zkcells_data::sources::{Consistency, Source};
+use zkcells_data::sources::{Consistency, EntryStream, Source};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::support::command::{Outcome, Workdir, outcome};
@@ -53,8 +54,8 @@ impl Source for Listed {
         &self.scope
     }
 
-    fn entries(&self, _: Vec<ZkPath>, _: ScanOptions) -> Entries<'_> {
-        Entries::new(stream::iter(self.entries.clone()))
+    fn entries(&self, _: Vec<ZkPath>, _: ScanOptions) -> EntryStream<'_> {
+        stream::iter(self.entries.clone()).boxed()
     }
 
     fn consistency(&self) -> Consistency {
@@ -131,7 +132,7 @@ fn dump_of(entries: &[Entry]) -> Dump {
 
 async fn dump(conn: &ZkConn, top: &str) -> Dump {
     conn.sync(top).await.unwrap();
-    let entries = tree::scan(conn, top, ScanOptions::default().including_acls());
+    let entries = scan(conn.clone(), top, ScanOptions::default().including_acls());
     dump_of(&entries.map(Result::unwrap).collect::<Vec<_>>().await)
 }
 

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::{ScanOptions, Versions};
+use zkcells::internal::tree::Versions;
+use zkcells::tree::ScanOptions;
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn, MemoryEnsemble,
-    Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, internal, tree,
+    Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, ZkPath, internal, tree,
 };
 use zkcells_change::SyncOptions;
 use zkcells_data::archive::{Cut, CutOptions};
@@ -74,10 +75,9 @@ async fn fill(conn: &dyn Conn, top: &str, count: usize, data: &str) {
 
 /// Returns what a sync copies of the subtree `top`.
 async fn dump(conn: &dyn Conn, top: &str) -> Vec<(String, Vec<u8>, Vec<Acl>)> {
-    let entries = internal::tree::scan(conn, top, ScanOptions::default().including_acls());
-    let row = |it: internal::tree::Entry| {
-        (it.path.as_str()[top.len()..].into(), it.data.to_vec(), it.acl)
-    };
+    let roots = vec![ZkPath::new(top).unwrap()];
+    let entries = internal::tree::scan_all(conn, roots, ScanOptions::default().including_acls());
+    let row = |it: tree::Entry| (it.path.as_str()[top.len()..].into(), it.data.to_vec(), it.acl);
     entries.map_ok(row).try_collect().await.unwrap()
 }
 

@@ -4,4 +4,5 @@ mod interruptions;
 mod operations;
 pub(crate) mod permissions;
 mod round_trips;
+mod scans;
 mod wildcards;

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::internal::tree::{Aspects, Entry, ScanOptions, scan};
+use zkcells::internal::tree::Aspects;
+use zkcells::tree::{Entry, ScanOptions, scan};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     Acl, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, Mode, Pending, ReadReply, Result,
@@ -155,7 +156,7 @@ async fn readers_stop_soon_if_large_nodes_follow_small_ones() {
         }))
     });
 
-    let mut entries = scan(&*conn, "/d", ScanOptions::default());
+    let mut entries = scan(conn.clone(), "/d", ScanOptions::default());
     while entries.next().await.unwrap().unwrap().data.is_empty() {}
     drop(entries);
     let by_scan = downloaded.swap(0, Ordering::SeqCst);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, Result, ZkPath};
 
 use crate::fields::{self, FieldName, FieldValues};

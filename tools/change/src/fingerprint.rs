@@ -3,7 +3,8 @@
 use futures::stream::{self, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
-use zkcells::internal::tree::{self, ScanOptions};
+use zkcells::internal::tree::scan_all;
+use zkcells::tree::ScanOptions;
 use zkcells::{Conn, Error, ErrorKind, Result, ZkPath};
 
 use crate::plans::Secrets;
@@ -44,7 +45,7 @@ impl Fingerprint {
         let mut options = ScanOptions::default().including_acls();
         options.max_depth = (depth == Depth::Node).then_some(0);
         options.only_stats = true;
-        let mut entries = tree::scan(conn, path, options);
+        let mut entries = scan_all(conn, vec![path.clone()], options);
         let mut hash = Sha1::new();
         while let Some(entry) = entries.next().await {
             match entry {

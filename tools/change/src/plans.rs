@@ -538,7 +538,7 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use zkcells::Stat;
-    use zkcells::internal::tree::Entry;
+    use zkcells::tree::Entry;
 
     use super::*;
 

@@ -5,7 +5,8 @@
 
 use std::collections::HashSet;
 
-use zkcells::internal::tree::{Entry, Pair};
+use zkcells::internal::tree::Pair;
+use zkcells::tree::Entry;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
 use zkcells_data::sources::{Subtree, scope_without_reserved};
 

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use zkcells::internal::store::{ClientIdentity, EnsembleState};
-use zkcells::internal::tree::Entry;
 use zkcells::internal::{LocalSessions, MemorySnapshot};
+use zkcells::tree::Entry;
 use zkcells::{MemoryEnsemble, Result, ZkPath};
 use zkcells_wire::server::outbox::{ConnectionEnd, Outbox};
 use zkcells_wire::server::status::{ConnectionStatus, MemberMode};

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{self, Entry, ScanOptions};
+use zkcells::internal::tree::scan_all;
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, ConnExt as _, Error, Result, ZkPath};
 
 use super::OPERATION;
@@ -21,7 +22,7 @@ pub(super) const MAX_CONCURRENT_ACLS: usize = 1000;
 /// It only reads.
 pub async fn read_with_acl(conn: &dyn Conn, path: &ZkPath) -> Result<Entry> {
     let options = ScanOptions::default().with_max_depth(0).including_acls();
-    let entry = tree::scan(conn, path, options).next().await;
+    let entry = scan_all(conn, vec![path.clone()], options).next().await;
     entry.unwrap_or_else(|| Err(Error::unexpected_reply(OPERATION, path)))
 }
 

@@ -22,7 +22,8 @@ use std::collections::HashMap;
 use futures::stream::{self, StreamExt as _};
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::{Entry, TreePin, is_shared, read_entries};
+use zkcells::internal::tree::{TreePin, is_shared, read_entries};
+use zkcells::tree::Entry;
 use zkcells::{Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, Stat, Version, ZkPath};
 
 use super::acls::{MAX_CONCURRENT_ACLS, add_acls, read_acl};

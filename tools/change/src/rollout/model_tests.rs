@@ -10,7 +10,7 @@ use fastrand::Rng;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use zkcells::internal::tree::{ScanOptions, scan};
+use zkcells::tree::{ScanOptions, scan};
 use zkcells::{
     Auth, ConnExt as _, Intercept, MemoryConn, MemoryEnsemble, Mode, Pending, Perms,
     SessionOptions, Version,
@@ -57,7 +57,7 @@ async fn plant(conn: &MemoryConn, top: &str, rng: &mut Rng) {
 }
 
 async fn nodes(conn: &MemoryConn) -> Nodes {
-    let entries = scan(conn, "/to", ScanOptions::default().including_acls());
+    let entries = scan(conn.clone(), "/to", ScanOptions::default().including_acls());
     entries.map_ok(|it| (it.path.to_string(), (it.data, it.acl))).try_collect().await.unwrap()
 }
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::try_join_all;
-use zkcells::internal::tree::{self, BatchReader, Entry, ScanOptions, Window};
+use zkcells::internal::tree::{BatchReader, Window, is_shared, scan_all};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Read, ReadReply, Result, ZkPath};
 
 use super::acls::read_acls;
@@ -52,7 +54,7 @@ pub async fn plan_create(
 ///
 /// It only reads.
 pub async fn missing_ancestors(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<ZkPath> {
-    let is_below_cell = |path: &ZkPath| !path.is_root() && !tree::is_shared(path);
+    let is_below_cell = |path: &ZkPath| !path.is_root() && !is_shared(path);
     let mut ancestors = BTreeSet::new();
     for path in paths {
         ancestors
@@ -101,7 +103,7 @@ pub async fn plan_removal_of_at_most(
     let mut options = ScanOptions::default().including_acls();
     // This limits how many nodes are read at once, so that the scan does not read far beyond the limit.
     options.max_round = Some(max_nodes);
-    let mut entries = tree::scan(conn, path, options);
+    let mut entries = scan_all(conn, vec![path.clone()], options);
     let mut removal = Removal::default();
     let mut nodes = 0;
     while let Some(entry) = entries.next().await {

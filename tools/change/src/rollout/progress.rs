@@ -4,7 +4,8 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 use zkcells::internal::MAX_REQUEST;
-use zkcells::internal::tree::{Entry, TreePin};
+use zkcells::internal::tree::TreePin;
+use zkcells::tree::Entry;
 use zkcells::{Acl, Error, Result, Stat, ZkPath};
 use zkcells_wire::quota::STATS_NODE;
 

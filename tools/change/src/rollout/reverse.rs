@@ -14,7 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use bytes::Bytes;
-use zkcells::internal::tree::{Entry, Versions, read_entries};
+use zkcells::internal::tree::{Versions, read_entries};
+use zkcells::tree::Entry;
 use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath, null,
 };

@@ -9,10 +9,9 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures::future::join_all;
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::internal::tree::{
-    Entry, TreePin, attribute_error, is_shared, parent_options, read_entries,
-};
+use zkcells::internal::tree::{TreePin, attribute_error, is_shared, parent_options, read_entries};
 use zkcells::internal::{MAX_REQUEST, if_exists};
+use zkcells::tree::Entry;
 use zkcells::{
     Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Mode, MultiOp, MultiReply, Pending,
     Read, Result, Stat, Version, ZkPath,

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{
     Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath, null,
 };

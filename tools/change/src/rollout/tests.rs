@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-use zkcells::internal::tree::ScanOptions;
+use zkcells::tree::ScanOptions;
 use zkcells::{
     Acl, ConnExt as _, CreateOptions, Intercept, MemoryConn, Mode, Pending, Perms, Version, ZkPath,
     internal, tree,
@@ -69,8 +69,9 @@ type CellState = BTreeMap<String, (Vec<u8>, Vec<Acl>, u32)>;
 
 async fn state(conn: &dyn Conn, cell: &str) -> CellState {
     let options = ScanOptions::default().including_acls();
+    let top = ZkPath::new(format!("/zk/{cell}")).unwrap();
     let entries: Vec<_> =
-        internal::tree::scan(conn, format!("/zk/{cell}"), options).try_collect().await.unwrap();
+        internal::tree::scan_all(conn, vec![top], options).try_collect().await.unwrap();
     let below = entries.into_iter().skip(1);
     below
         .map(|it| (it.path.to_string(), (it.data.to_vec(), it.acl, it.stat.next_sequence())))

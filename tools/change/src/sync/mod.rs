@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree::{Aspects, Entry, Pair, Reserved, ScanOptions, is_shared};
+use zkcells::internal::tree::{Aspects, Pair, Reserved, is_shared};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use zkcells::internal::MAX_REQUEST;
-use zkcells::internal::tree::{Entry, TreePin, repeat_if_lost};
+use zkcells::internal::tree::{TreePin, repeat_if_lost};
+use zkcells::tree::Entry;
 use zkcells::{
     Acl, Conn, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Perms, Result, Version,
     ZkPath,

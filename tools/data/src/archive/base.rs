@@ -4,10 +4,12 @@ use std::iter::Peekable;
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, depth_first, scan, scan_all};
+use zkcells::internal::tree::scan_all;
+use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Pending, Stat, ZkPath};
 
 use super::Archive;
+use crate::sources::EntryStream;
 
 /// The most nodes whose ACLs are requested at the same time.
 const CHUNK_NODES: usize = 256;
@@ -31,7 +33,7 @@ pub(super) fn scan_with_base<'a>(
     roots: Vec<ZkPath>,
     mut options: ScanOptions,
     base: &'a Archive,
-) -> Entries<'a> {
+) -> EntryStream<'a> {
     let saved = base.read(base.scope.roots.clone(), ScanOptions::default().including_acls());
     // If the base can no longer be read, the ACLs come from the servers.
     let mut saved = saved.filter_map(Result::ok).peekable();
@@ -41,7 +43,7 @@ pub(super) fn scan_with_base<'a>(
         .ready_chunks(CHUNK_NODES)
         .then(move |chunk| add_acls(conn, chunk))
         .flat_map(stream::iter);
-    Entries::new(entries)
+    entries.boxed()
 }
 
 /// Returns the ACL of `node` in `saved`, if it is surely the current one.
@@ -96,7 +98,7 @@ async fn with_server_acl(
         // perhaps never had, so both are read again.
         Ok(_) => {
             let options = ScanOptions::default().with_max_depth(0).including_acls();
-            scan(conn, node.path, options).next().await?
+            scan_all(conn, vec![node.path], options).next().await?
         }
         Err(err) => Err(err),
     };

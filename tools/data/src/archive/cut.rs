@@ -17,9 +17,10 @@ use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
 use zkcells::internal::tree::{
-    CellList, Entries, Entry, INTERRUPTED, NODES_PER_REQUEST, Reserved, ScanOptions, Scope,
-    Tracker, depth_first, looks_virtual, read_sized, some_of,
+    CellList, INTERRUPTED, NODES_PER_REQUEST, Reserved, Scope, Tracker, looks_virtual, read_sized,
+    some_of,
 };
+use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
@@ -27,7 +28,8 @@ use super::format::Saved;
 use super::spool::Spool;
 use super::{Archive, select};
 use crate::sources::{
-    CaptureInfo, Consistency, Place, RootIdentity, Source, check_root_identity, root_identity,
+    CaptureInfo, Consistency, EntryStream, Place, RootIdentity, Source, check_root_identity,
+    root_identity,
 };
 
 /// How often a tree is read again because the connection was interrupted.
@@ -651,12 +653,12 @@ impl Source for Cut<'_> {
         &self.scope
     }
 
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
         let Some(spool) = &self.scanned else { return self.source.entries(roots, options) };
         let all = 0..spool.end();
         let nodes = self.merged(vec![all], &self.changes, &self.scope.roots);
         let nodes = nodes.map(|node| node.map_err(spool_error));
-        Entries::new(stream::iter(select(nodes, roots, options)))
+        stream::iter(select(nodes, roots, options)).boxed()
     }
 
     fn conn(&self) -> Option<&dyn Conn> {

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, stream};
-use zkcells::internal::tree::{Entry, ScanOptions};
 use zkcells::internal::{MIRROR_SUFFIX, enclosing_copy};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, Error, ZkPath};
 
 use super::cut::makes_partial;

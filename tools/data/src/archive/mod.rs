@@ -34,8 +34,9 @@ use std::io;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use futures::stream;
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope, depth_first, is_mount};
+use futures::{StreamExt as _, stream};
+use zkcells::internal::tree::{Scope, is_mount};
+use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Error, ErrorKind, IntoPath, ZkPath};
 use zkcells_os::files;
 
@@ -44,7 +45,7 @@ use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_lin
 use self::hidden_acls::HiddenAcls;
 
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
-use crate::sources::{CaptureInfo, Consistency, Source, hidden_acl};
+use crate::sources::{CaptureInfo, Consistency, EntryStream, Source, hidden_acl};
 
 /// The encoding of a backup. Readers detect it automatically.
 ///
@@ -318,8 +319,8 @@ impl Source for Archive {
         &self.scope
     }
 
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
-        Entries::new(stream::iter(self.read(roots, options)))
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
+        stream::iter(self.read(roots, options)).boxed()
     }
 
     fn consistency(&self) -> Consistency {

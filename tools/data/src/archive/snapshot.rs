@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
+use futures::StreamExt as _;
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Entry, ScanOptions};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;

@@ -6,7 +6,7 @@ use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{Acl, Error, Node, ZkPath, null};
 use zkcells_wire::{JuteRecord, WireError};
 

@@ -2,14 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope};
+use zkcells::internal::tree::Scope;
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Children, Conn, Error, ErrorKind, Node, Pending, Read, ZkPath};
 
 use super::OfflineConn;
 use super::store::{NodeId, ROOT, UNREADABLE};
-use crate::sources::{CaptureInfo, Consistency, Source};
+use crate::sources::{CaptureInfo, Consistency, EntryStream, Source};
 
 impl OfflineConn {
     fn find(&self, path: &ZkPath) -> Result<NodeId, Error> {
@@ -153,11 +154,11 @@ impl Source for OfflineConn {
         &self.0.scope
     }
 
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
         let subtrees = roots
             .into_iter()
             .flat_map(move |root| self.clone().into_subtree(root, options.clone()));
-        Entries::new(stream::iter(subtrees))
+        stream::iter(subtrees).boxed()
     }
 
     fn consistency(&self) -> Consistency {

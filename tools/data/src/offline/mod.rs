@@ -23,8 +23,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 use std::{fmt, io, iter};
 
-use futures::FutureExt as _;
-use zkcells::internal::tree::{Entry, ScanOptions, Scope};
+use futures::{FutureExt as _, StreamExt as _};
+use zkcells::internal::tree::Scope;
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
 
 pub use self::deletion::Deletion;

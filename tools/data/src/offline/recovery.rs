@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{Error, Mode, Stat, ZkPath};
 
 use super::replay::FIRST_ZXIDS;

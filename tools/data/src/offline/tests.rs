@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use proptest::prelude::*;
 use tempfile::TempDir;
 use zkcells::{Acl, ConnExt as _, MemoryEnsemble, Mode, Perms, Version};

@@ -6,9 +6,8 @@
 use bytes::Bytes;
 use futures::future;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
-use zkcells::internal::tree::{
-    self, Aspects, ComparedTree, Entry, Pair, Scope, Versions, difference,
-};
+use zkcells::internal::tree::{self, Aspects, ComparedTree, Pair, Scope, Versions, difference};
+use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, Result, Stat, ZkPath, null};
 
 use super::source::Source;

@@ -4,11 +4,12 @@ mod compare;
 mod source;
 
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::{CellList, Entry, Reserved, ScanOptions, Scope, looks_virtual};
+use zkcells::internal::tree::{CellList, Reserved, Scope, looks_virtual};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Acl, Cells, Conn, ConnExt as _, Error, ErrorKind, Result, ZkPath};
 
 pub use self::compare::{common_aspects, compared_scope, diff, no_acls, pairs};
-pub use self::source::{CaptureInfo, Consistency, Place, Source, Subtree};
+pub use self::source::{CaptureInfo, Consistency, EntryStream, Place, Source, Subtree};
 
 /// Whether `entry` is a saved virtual node above the cells. Its blank stat does not fit a real node.
 pub fn is_above_cells(entry: &Entry) -> bool {

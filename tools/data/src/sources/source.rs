@@ -2,9 +2,14 @@
 
 use std::time::SystemTime;
 
+use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
-use zkcells::internal::tree::{Entries, ScanOptions, Scope, scan_all};
+use zkcells::internal::tree::{Scope, scan_all};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, IntoPath, Result, ZkPath};
+
+/// Nodes in the order of a scan. An error takes the place of a subtree.
+pub type EntryStream<'a> = BoxStream<'a, Result<Entry>>;
 
 /// A tree that can be read more than once: a [`Subtree`] or a backup.
 pub trait Source: Send + Sync {
@@ -12,7 +17,7 @@ pub trait Source: Send + Sync {
     fn scope(&self) -> &Scope;
 
     /// Reads the subtrees `roots`, like [`scan_all`].
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_>;
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_>;
 
     /// Returns the connection to the tree, unless it is in a file.
     fn conn(&self) -> Option<&dyn Conn> {
@@ -90,7 +95,7 @@ impl Source for Subtree<'_> {
         &self.scope
     }
 
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
         scan_all(self.conn, roots, options)
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::ScanOptions;
+use zkcells::tree::ScanOptions;
 use zkcells::{Error, ZkPath};
 use zkcells_data::offline::{NumberedFile, OfflineConn};
 use zkcells_data::sources::{Consistency, Source as _};

@@ -20,8 +20,9 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
-use zkcells::internal::tree::{ScanOptions, scan};
+use zkcells::internal::tree::scan_all;
 use zkcells::internal::{MAX_REQUEST, Rebase, TopLevel};
+use zkcells::tree::ScanOptions;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 
 pub use self::files::{SavedFiles, check_files};
@@ -356,7 +357,7 @@ impl<'a> Exam<'a> {
         let wants_nodes = NEED_NODES.iter().any(|check| options.wants(*check));
         for root in roots.iter().filter(|_| wants_nodes) {
             checks.find_copy_around(root).await;
-            let mut entries = scan(conn, root, scan_options.clone());
+            let mut entries = scan_all(conn, vec![root.clone()], scan_options.clone());
             while let Some(entry) = entries.next().await {
                 if checks.visit(entry) {
                     checks.check_suspects().await;

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::internal::tree::Entry;
 use zkcells::internal::{NodeKind, mixed_names_warning};
 use zkcells::internal::{Rebase, enclosing_copy, wall_clock};
 use zkcells::mirror::Status;
+use zkcells::tree::Entry;
 use zkcells::{Conn, Error, Stat, ZkPath};
 use zkcells_data::inspect::recipes::{RIVAL_SEMAPHORE, is_contender, rival_semaphore};
 

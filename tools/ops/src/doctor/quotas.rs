@@ -1,6 +1,8 @@
 //! Checks the quotas that concern a cell: how much of each is used, and whether servers enforce it.
 
-use zkcells::internal::tree::{ScanOptions, scan};
+use futures::StreamExt as _;
+use zkcells::internal::tree::scan_all;
+use zkcells::tree::ScanOptions;
 use zkcells::{Conn, ConnExt as _, ErrorKind, Mode, Multi, Version, ZkPath};
 use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 
@@ -50,7 +52,7 @@ pub(super) enum Enforcement {
 /// Checks the quotas in and above `roots`.
 pub(super) async fn check(checks: &mut NodeChecks<'_>, roots: &[ZkPath], enforcement: Enforcement) {
     let conn = checks.conn;
-    let mut entries = scan(conn, QUOTAS, ScanOptions::default());
+    let mut entries = scan_all(conn, Vec::from_iter(ZkPath::new(QUOTAS)), ScanOptions::default());
     while let Some(entry) = entries.next().await {
         let entry = match entry {
             Ok(entry) => entry,

@@ -10,10 +10,10 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::internal::servers::Servers;
-use zkcells::internal::{CellConfig, default_dialer, if_exists, tree};
+use zkcells::internal::{CellConfig, default_dialer, if_exists};
 use zkcells::{
     Acl, Address, CellName, Cells, Conn as _, ConnCache, ConnExt as _, Error, ErrorKind, MetaConn,
-    Moment, Tls, ZkPath,
+    Moment, Tls, ZkPath, tree,
 };
 use zkcells_wire::rules::in_network;
 

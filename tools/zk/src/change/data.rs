@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath, null};
 use zkcells_change::plans::below_cell;
 use zkcells_change::rollout::Edit;

@@ -7,9 +7,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
-use zkcells::internal::tree::{Entry, ScanOptions, depth_first, some_of};
+use zkcells::internal::tree::some_of;
 use zkcells::internal::{Rebase, if_exists};
+use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::rollout::{Edit, EditState, Plan, Reversal, Rollout};
 use zkcells_change::{SyncOptions, may_be_container};

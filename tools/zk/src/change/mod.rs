@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use zkcells::Error;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells_change::fields::check_json;
 use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::Edit;

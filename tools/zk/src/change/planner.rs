@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, join3};
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{Entry, NODES_PER_ROUND_TRIP, TreePin, read_entries};
+use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, TreePin, read_entries};
 use zkcells::internal::{Backoff, if_exists};
+use zkcells::tree::Entry;
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Read, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::journal::Change;

@@ -5,7 +5,7 @@
 
 use futures::future::try_join_all;
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath, tree};
 use zkcells_change::journal::Change;
 use zkcells_change::rollout::Edit;

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{self, Entry};
+use zkcells::tree;
+use zkcells::tree::Entry;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, ZkPath};
 use zkcells_change::Depth;
 use zkcells_change::openness::admits_others;

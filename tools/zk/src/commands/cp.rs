@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::ScanOptions;
+use zkcells::tree::ScanOptions;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::openness::{is_more_open, is_open, reveals};
 use zkcells_change::rollout::read_with_acl;

@@ -2,8 +2,7 @@
 
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree;
-use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath};
+use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath, tree};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells::{
     Address, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, ZkPath,
 };

@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
-use zkcells::internal::tree;
-use zkcells::{Conn, Error, ErrorKind, MultiOp, Version, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, MultiOp, Version, ZkPath, tree};
 use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use zkcells::Version;
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells_change::fields::{self, FieldEdit, FieldName, MissingFields};
 
 use crate::change::data::{self, IfMissing, PutRules};

@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Aspects, CellList, Reserved, ScanOptions, Scope, some_of};
+use zkcells::internal::tree::{Aspects, CellList, Reserved, Scope, some_of};
+use zkcells::tree::ScanOptions;
 use zkcells::{Address, Cells, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_data::PathFilter;

@@ -1,6 +1,6 @@
 //! `zk tree`: prints subtrees as a tree.
 
-use zkcells::internal::tree::Entry;
+use zkcells::tree::Entry;
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;

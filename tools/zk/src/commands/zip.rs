@@ -4,10 +4,12 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
 use std::path::PathBuf;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
-use zkcells::internal::tree::{CellList, Entry, ScanOptions, Scope};
+use zkcells::internal::tree::{CellList, Scope};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_open;
 use zkcells_data::inspect::item::Item;

@@ -16,11 +16,12 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use futures::stream;
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, Scope, depth_first};
+use futures::{StreamExt as _, stream};
+use zkcells::internal::tree::Scope;
+use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
-use zkcells_data::sources::Source;
+use zkcells_data::sources::{EntryStream, Source};
 
 use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};
@@ -433,14 +434,14 @@ impl Source for Directory {
         &self.scope
     }
 
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
         let reads_acls = options.acl;
         let is_wanted = move |path: &ZkPath| {
             roots.iter().any(|root| path.is_in(root)) && !options.excludes(path)
         };
         // Before the first node, so that a copy fails before its first write.
         if let Some((_, err)) = self.problems.iter().find(|(path, _)| is_wanted(path)) {
-            return Entries::new(stream::iter([Err(err.clone())]));
+            return stream::iter([Err(err.clone())]).boxed();
         }
         let nodes = self.nodes.iter().filter(move |(path, _)| is_wanted(path));
         let read = move |(path, file): &(ZkPath, Option<PathBuf>)| {
@@ -449,7 +450,7 @@ impl Source for Directory {
                 .read(path, file.as_deref())?
                 .with_acl(stated.map(|(_, acl)| acl.clone()).unwrap_or_default()))
         };
-        Entries::new(stream::iter(nodes.map(read)))
+        stream::iter(nodes.map(read)).boxed()
     }
 
     fn has_stats(&self) -> bool {

@@ -5,15 +5,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use futures::{FutureExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Aspects, Entries, ScanOptions, Scope, Versions, scan_all};
+use zkcells::internal::tree::{Aspects, Scope, Versions, scan_all};
+use zkcells::tree::ScanOptions;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::trees;
 use zkcells_data::archive::Archive;
 use zkcells_data::offline;
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
-use zkcells_data::sources::{CaptureInfo, Consistency, Place, Source, Subtree};
+use zkcells_data::sources::{CaptureInfo, Consistency, EntryStream, Place, Source, Subtree};
 use zkcells_os::files;
 
 use super::args::AlwaysRecursive;
@@ -284,14 +285,14 @@ impl Source for Location {
         &self.scope
     }
 
-    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> Entries<'_> {
+    fn entries(&self, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
         match &self.store {
             Store::Nodes(conn) => scan_all(&**conn, roots, options),
             Store::File(archive) => archive.entries(roots, options),
             Store::Directory(directory) => directory.entries(roots, options),
             Store::Offline(conn) => {
                 match roots.iter().find_map(|root| unsaved_ancestor(conn, root)) {
-                    Some(err) => Entries::new(stream::iter([Err(err)])),
+                    Some(err) => stream::iter([Err(err)]).boxed(),
                     None => conn.entries(roots, options),
                 }
             }

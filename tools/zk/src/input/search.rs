@@ -5,7 +5,8 @@
 use futures::FutureExt as _;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use regex::bytes::{Regex, RegexBuilder};
-use zkcells::internal::tree::{Entries, Entry, ScanOptions, concat, scan};
+use zkcells::internal::tree::{concat_scans, scan_all};
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_data::decode::{Compression, Decoded, MAX_UNPACKED};
 
@@ -58,10 +59,10 @@ impl<'a> SubtreeSearch<'a> {
         // The tree of `--offline` needs no requests.
         let offline = context.offline.clone();
         let scans = tops.clone().into_iter().map(move |top| match offline.clone() {
-            Some(tree) => Entries::new(stream::iter(tree.into_subtree(top.path, options.clone()))),
-            None => scan(conn, top.path, options.clone()),
+            Some(tree) => stream::iter(tree.into_subtree(top.path, options.clone())).boxed(),
+            None => scan_all(conn, vec![top.path], options.clone()),
         });
-        let entries = concat(scans, MAX_CONCURRENT_SCANS, Entry::heap_size);
+        let entries = concat_scans(scans, MAX_CONCURRENT_SCANS);
         SubtreeSearch { tops, entries, progress: Progress::new("nodes read") }
     }
 

@@ -10,7 +10,8 @@ use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::internal::NodeKind;
-use zkcells::internal::tree::{BatchReader, ScanOptions, Window, read_batch, read_entries, scan};
+use zkcells::internal::tree::{BatchReader, Window, read_batch, read_entries, scan_all};
+use zkcells::tree::ScanOptions;
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Node, Read, ReadReply, Stat, ZkPath};
 
 use super::{Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_in_search};
@@ -49,7 +50,7 @@ impl WhoReport {
         // An unreadable child may be one more member.
         if matches!(found, Finding::Other(Foreign::Members(_) | Foreign::Group(_))) {
             let options = ScanOptions::default().with_max_depth(1);
-            let mut children = scan(conn, top.clone(), options);
+            let mut children = scan_all(conn, vec![top.clone()], options);
             while let Some(child) = children.next().await {
                 failed.extend(child.err());
             }

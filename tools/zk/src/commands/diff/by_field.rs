@@ -9,7 +9,7 @@ use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
 use zkcells::internal::if_exists;
-use zkcells::internal::tree::{self, Entry, ScanOptions};
+use zkcells::tree::{Entry, ScanOptions, scan};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
@@ -100,7 +100,7 @@ impl Fleet {
                 ErrorKind::NoAuth => err,
                 _ => err.at(&top),
             };
-            let entries = tree::scan(&*conn, &target.path, options);
+            let entries = scan(conn.clone(), &target.path, options);
             let earlier = scans_by_address.entry(servers_of(context, &target.path)).or_insert(0);
             let scan = entries.map(move |read| read.map_err(&name_subtree)).boxed();
             rounds.entry(*earlier / MAX_TREES_OF_SESSION).or_default().push(scan);
