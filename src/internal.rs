@@ -66,7 +66,7 @@ pub mod tree {
     pub use crate::tree::ancestors::{is_shared, parent_options};
     pub use crate::tree::batch::attribute_error;
     pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
-    pub use crate::tree::diff::{Aspects, ComparedTree, Pair, difference, pairs};
+    pub use crate::tree::diff::{ComparedTree, difference, pairs};
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
     pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
@@ -76,5 +76,4 @@ pub mod tree {
     pub use crate::tree::scan::{concat_scans, read_entries, scan_all};
     pub use crate::tree::scope::Scope;
     pub use crate::tree::topology::{CellList, Reserved, is_mount, looks_virtual};
-    pub use crate::tree::versions::Versions;
 }

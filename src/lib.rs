@@ -55,7 +55,7 @@
 //! | read, write and watch a node | [`ConnExt`] |
 //! | handle an error | [`Error::kind`] |
 //! | create, read or delete a subtree | [`tree::create_all`], [`tree::read()`], [`tree::remove_all`] |
-//! | read a subtree with its stats and ACLs | [`tree::scan()`] |
+//! | read a subtree with its stats and ACLs, or compare two subtrees | [`tree::scan()`], [`tree::diff()`] |
 //! | change a node that others change, too | [`ConnExt::retry_change`] |
 //! | find nodes in all cells | [`wildcard::resolve`] |
 //! | keep such nodes in memory | [`view::watch`] |
@@ -70,7 +70,7 @@
 //! | operations | [`ConnExt`], on any [`Conn`]; [`Error`] and [`ErrorKind`] |
 //! | connections | [`ZkConn`] (one ensemble), [`MetaConn`] (all cells), [`GlobalConn`] (a subtree and its copies), [`MemoryConn`] (for tests), [`CachedConn`], [`MountedConn`], [`ScopedConn`] (timeouts), [`ConnCache`] |
 //! | configuration | [`cells`], [`SessionOptions`], [`Auth`], [`Tls`] |
-//! | many nodes | [`tree`], [`wildcard`], [`view`] |
+//! | many nodes | [`tree`] (create, delete, scan, diff), [`wildcard`], [`view`] |
 //! | copies, renames, and changes of many cells by a plan | the crate `zkcells-change` |
 //! | global data that each site reads locally | [`mirror`], [`GlobalConn`] |
 //! | coordination | [`change`]; [`recipes`]: locks, read-write locks, semaphores, elections, barriers, queues, counters, groups, typed nodes, shard locks, PID nodes, fenced registers |

@@ -69,7 +69,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
     let mut unvisited_skipped = inbox.skipped.lock().clone();
     let mut newest_zxid = 0;
     let mut read_time = Duration::ZERO;
-    let mut pairs = pairs(source, target, Aspects { counters: false, ..Aspects::default() });
+    let mut pairs = pairs(source, target, Aspects::default().without_counters());
     loop {
         let start = Moment::now();
         let Some(pair) = pairs.next().await else { break };

@@ -6,31 +6,154 @@
 //! *Reserved* nodes, such as `/zookeeper`, belong to the servers and are not compared.
 
 use std::cmp::Ordering;
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 use futures::future::{self, join};
-use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 
 use super::keeper::{Counters, check_counters};
-use super::scan::{Entry, EntryStream, ScanOptions};
+use super::owning::owning;
+use super::scan::{Entry, EntryStream, ScanOptions, scan_all};
 use super::scope::{Scope, rebase_all};
 use super::topology::Reserved;
 use super::versions::Versions;
 use super::walk::depth_first;
 use crate::conn::Conn;
-use crate::model::{Acl, Error, ErrorKind, Rebase, Result, ZkPath, null};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, ZkPath, null};
 
-/// The node properties to compare and copy besides names and data.
+/// Returns the nodes in which the subtree `target_path` differs from `source_path`, in the order of a scan.
+///
+/// The subtrees may be on different connections. The stream keeps both connections, so it borrows nothing. It needs as
+/// much memory as two [scans](super::scan()), and like them it is not a snapshot.
+///
+/// Ephemeral nodes count as missing. Zxids and times are not compared. At the top of an ensemble, `/zookeeper` and
+/// `/zkcells` are left out, and so is `/keeper` on ClickHouse Keeper.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::tree::{self, Aspects};
+/// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/live/motd": "hello", "/test/motd": "bye"}"#)?.connect();
+/// let mut differences = tree::diff(conn.clone(), "/live", conn, "/test", Aspects::default());
+/// let pair = differences.next().await.unwrap()?;
+/// assert!(pair.path == "/test/motd" && pair.data_differs());
+/// assert!(differences.next().await.is_none());
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// `NoAuth` names a subtree that was not compared, and the stream continues. Any other error ends it, such as `NoNode`
+/// if `source_path` is missing, or `Unsupported` for a sequence counter that ClickHouse Keeper does not show. A missing
+/// `target_path` is a difference.
+///
+/// # Cancel safety
+///
+/// Dropping the future of `next` loses no difference.
+pub fn diff(
+    source: impl Conn,
+    source_path: impl IntoPath,
+    target: impl Conn,
+    target_path: impl IntoPath,
+    aspects: Aspects,
+) -> Differences {
+    let source = OwnedTree::new(Box::new(source), source_path.into_path());
+    let target = OwnedTree::new(Box::new(target), target_path.into_path());
+    diff_owned(source, target, aspects)
+}
+
+fn diff_owned(
+    source: Result<OwnedTree>,
+    target: Result<OwnedTree>,
+    aspects: Aspects,
+) -> Differences {
+    let trees = match (source, target) {
+        (Ok(source), Ok(target)) => (source, target),
+        (Err(err), _) | (_, Err(err)) => return Differences(stream::iter([Err(err)]).boxed()),
+    };
+    Differences(owning(trees, move |(source, target)| {
+        pairs(source.side(), target.side(), aspects)
+            .try_filter_map(move |pair| future::ok(difference(pair, aspects)))
+            .boxed()
+    }))
+}
+
+/// A live subtree with its connection.
+struct OwnedTree {
+    conn: Box<dyn Conn>,
+    scope: Scope,
+}
+
+impl OwnedTree {
+    fn new(conn: Box<dyn Conn>, path: Result<ZkPath>) -> Result<Self> {
+        Ok(OwnedTree { conn, scope: Scope::new([path?]) })
+    }
+
+    fn side(&self) -> ComparedTree<'_> {
+        let conn = &*self.conn;
+        let read = Box::new(move |roots, options| scan_all(conn, roots, options));
+        ComparedTree { conn: Some(conn), scope: &self.scope, missing: &[], read }
+    }
+}
+
+/// The stream that [`diff()`] returns.
+#[must_use = "trees are compared only while the stream is polled"]
+pub struct Differences(BoxStream<'static, Result<Pair>>);
+
+impl Differences {
+    /// Returns the next difference, or `None` after the last. Dropping the future loses no difference.
+    pub async fn next(&mut self) -> Option<Result<Pair>> {
+        futures::StreamExt::next(self).await
+    }
+}
+
+impl Stream for Differences {
+    type Item = Result<Pair>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(cx).map_err(|err| err.with_op("diff"))
+    }
+}
+
+impl fmt::Debug for Differences {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Differences")
+    }
+}
+
+/// The node properties that [`diff()`] compares besides names and data.
 ///
 /// Default: ACLs, sequence counters, and the versions that are known counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Aspects {
-    /// ACLs.
+    /// Whether ACLs are compared, which takes one request for each node.
     pub acl: bool,
-    /// Sequence counters.
+    /// Whether a node differs if its sequence counter is behind in the target.
     pub counters: bool,
-    /// Data versions.
+    /// Which data versions are compared.
     pub versions: Versions,
+}
+
+impl Aspects {
+    /// Leaves out ACLs.
+    #[must_use]
+    pub fn without_acls(self) -> Self {
+        Aspects { acl: false, ..self }
+    }
+
+    /// Leaves out sequence counters.
+    #[must_use]
+    pub fn without_counters(self) -> Self {
+        Aspects { counters: false, ..self }
+    }
+
+    /// Sets [`versions`](Self::versions).
+    #[must_use]
+    pub fn with_versions(self, versions: Versions) -> Self {
+        Aspects { versions, ..self }
+    }
 }
 
 impl Default for Aspects {
@@ -39,15 +162,15 @@ impl Default for Aspects {
     }
 }
 
-/// The same node in two trees.
+/// The same node in two trees, as [`diff()`] returns it. At least one of them has the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pair {
     /// The path in the target.
     pub path: ZkPath,
-    /// The node in the source, with its path there.
+    /// The node in the source, with its path there; `None` if only the target has it.
     pub source: Option<Entry>,
-    /// The node in the target.
+    /// The node in the target; `None` if only the source has it.
     pub target: Option<Entry>,
 }
 
@@ -112,7 +235,7 @@ pub struct ComparedTree<'a> {
     pub scope: &'a Scope,
     /// The subtrees that a partial source lacks. They are not read in the target.
     pub missing: &'a [ZkPath],
-    /// Reads subtrees, like [`scan_all`](super::scan::scan_all).
+    /// Reads subtrees, like [`scan_all`].
     pub read: ReadSubtrees<'a>,
 }
 

@@ -1,7 +1,7 @@
 //! Operations on whole subtrees.
 //!
-//! These functions are the `mkdir -p`, `rm -r` and `find` of ZooKeeper. To copy, sync or rename
-//! a subtree, use the crate `zkcells-change`.
+//! These functions are the `mkdir -p`, `rm -r`, `find` and `diff -r` of ZooKeeper. To copy, sync or
+//! rename a subtree, use the crate `zkcells-change`.
 //!
 //! They need few round trips, because they send up to 1,000 reads or 500 writes in one request.
 //!
@@ -40,17 +40,19 @@ pub(crate) mod scan;
 pub(crate) mod scope;
 pub(crate) mod stats;
 pub(crate) mod topology;
-pub(crate) mod versions;
+mod versions;
 pub(crate) mod walk;
 
 pub use create::{create_all, ensure_path, put};
 pub use create_many::{Created, create_many, put_many};
+pub use diff::{Aspects, Differences, Pair, diff};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 pub use nodes::{Nodes, read};
 pub(crate) use read::LevelWalk;
 pub use remove::{remove_all, remove_all_if};
 pub(crate) use scan::get_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
+pub use versions::Versions;
 pub use walk::{depth_first, walk, walk_partial};
 
 /// How many times an operation is tried if other clients change the tree at the same time.

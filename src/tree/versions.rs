@@ -2,7 +2,7 @@
 
 use super::scan::Entry;
 
-/// Which data versions are compared and copied. A copy can only raise a version, by one write for each step.
+/// Which data versions [`diff`](super::diff()) compares. A version can only be raised, by one write for each step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Versions {

@@ -37,7 +37,7 @@ pub fn walk(
     async move { walking.await?.complete() }
 }
 
-/// Like [`walk()`], but continues if the children of a node cannot be listed. Such a node is in both lists of the result.
+/// Like [`walk()`], but continues if the children of a node cannot be listed. That node is both found and failed.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::Aspects;
 use zkcells::recipes::{Lock, ShardLock};
+use zkcells::tree::Aspects;
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryEnsemble, Mode,

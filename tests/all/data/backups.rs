@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use zkcells::internal::tree::Aspects;
-use zkcells::tree::ScanOptions;
+use zkcells::tree::{Aspects, ScanOptions};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
     Pending, Perms, SessionOptions, Version, ZkConn, null, tree,
@@ -181,7 +180,7 @@ async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
         let to = at(&target, top);
         let options = SyncOptions::default();
         let mut compared = 0;
-        let mut visit = |_: &internal::tree::Pair| {
+        let mut visit = |_: &tree::Pair| {
             compared += 1;
             if compared == 10 {
                 source.replace(Arc::new(memory()));
@@ -368,7 +367,7 @@ mod real_time {
             let to = at(&faulty, "/b");
             let options = SyncOptions::default();
             let mut left = random.i32(1..600);
-            let mut visit = |_: &internal::tree::Pair| {
+            let mut visit = |_: &tree::Pair| {
                 left -= 1;
                 match (left, round % 4) {
                     (0, 0) => proxy.cut(),

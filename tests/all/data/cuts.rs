@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::{Aspects, NODES_PER_REQUEST, Versions};
-use zkcells::tree::{Entry, ScanOptions};
+use zkcells::internal::tree::NODES_PER_REQUEST;
+use zkcells::tree::{Aspects, Entry, ScanOptions, Versions};
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
     MemoryEnsemble, MetaConn, Mode, Multi, Pending, Perms, Read, SessionOptions, Version, ZkConn,

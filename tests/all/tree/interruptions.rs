@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::Versions;
-use zkcells::tree::ScanOptions;
+use zkcells::tree::{ScanOptions, Versions};
 use zkcells::{
     Acl, Auth, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn, MemoryEnsemble,
     Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, ZkPath, internal, tree,

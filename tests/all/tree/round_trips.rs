@@ -10,8 +10,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::internal::tree::Aspects;
-use zkcells::tree::{Entry, ScanOptions, scan};
+use zkcells::tree::{Aspects, Entry, ScanOptions, scan};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
     Acl, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, Mode, Pending, ReadReply, Result,

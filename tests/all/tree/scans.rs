@@ -1,7 +1,7 @@
 //! Scans and diffs through the public API, in memory.
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use zkcells::tree::{self, Entry, ScanOptions};
+use zkcells::tree::{self, Aspects, Entry, Pair, ScanOptions, Versions};
 use zkcells::{Acl, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, ZkPath};
 
 /// Returns a new ensemble with `nodes`.
@@ -58,5 +58,66 @@ async fn a_scan_of_an_invalid_or_missing_path_yields_one_error() {
         let mut entries = tree::scan(MemoryConn::new(), path, ScanOptions::default());
         assert_eq!(entries.next().await.unwrap().unwrap_err().kind(), kind);
         assert!(entries.next().await.is_none());
+    }
+}
+
+/// Compares `/old` of `source` with `/new` of `target`.
+async fn differences(source: &MemoryConn, target: &MemoryConn, aspects: Aspects) -> Vec<Pair> {
+    tree::diff(source.clone(), "/old", target.clone(), "/new", aspects).try_collect().await.unwrap()
+}
+
+#[tokio::test]
+async fn a_diff_returns_changed_missing_and_extra_nodes_but_no_ephemeral_ones() {
+    let source = ensemble(&[("/old/a", "1"), ("/old/b", ""), ("/old/same", "x")]).await;
+    let target = ensemble(&[("/new/a", "2"), ("/new/c", ""), ("/new/same", "x")]).await;
+    target.create("/new/member", "", Mode::Ephemeral).await.unwrap();
+    let found = differences(&source, &target, Aspects::default()).await;
+    let [changed, missing, extra] = &found[..] else { panic!("{found:?}") };
+    assert!(changed.path == "/new/a" && changed.data_differs());
+    assert!(missing.path == "/new/b" && missing.target.is_none());
+    assert_eq!(missing.source.as_ref().unwrap().path, "/old/b");
+    assert!(extra.path == "/new/c" && extra.source.is_none());
+}
+
+#[tokio::test]
+async fn a_diff_compares_only_the_chosen_aspects() {
+    let source =
+        ensemble(&[("/old/acl", ""), ("/old/counter/item", ""), ("/old/version", "")]).await;
+    let target = ensemble(&[("/new/acl", ""), ("/new/counter", ""), ("/new/version", "")]).await;
+    set_perms(&source, "/old/acl", Perms::READ).await;
+    source.delete("/old/counter/item", Version::Any).await.unwrap();
+    source.set("/old/version", "", Version::Any).await.unwrap();
+
+    let found =
+        differences(&source, &target, Aspects::default().with_versions(Versions::All)).await;
+    let [acl, counter, version] = &found[..] else { panic!("{found:?}") };
+    assert!(acl.acl_differs() && !acl.data_differs());
+    assert_eq!(counter.counter_lag(), 1);
+    assert!(version.version_differs(Versions::All));
+    let only_data = Aspects::default().without_acls().without_counters();
+    assert_eq!(differences(&source, &target, only_data).await, []);
+}
+
+#[tokio::test]
+async fn a_diff_continues_after_an_unreadable_subtree() {
+    let source = ensemble(&[("/old/keys/tls", ""), ("/old/motd", "hello")]).await;
+    let target = ensemble(&[("/new/keys/other", ""), ("/new/motd", "bye")]).await;
+    set_perms(&source, "/old/keys", Perms::ADMIN).await;
+    let found: Vec<_> =
+        tree::diff(source, "/old", target, "/new", Aspects::default()).collect().await;
+    let [Err(err), Ok(motd)] = &found[..] else { panic!("{found:?}") };
+    assert_eq!((err.kind(), err.path(), err.op()), (ErrorKind::NoAuth, "/old/keys", "diff"));
+    assert_eq!(motd.path, "/new/motd");
+}
+
+#[tokio::test]
+async fn a_missing_target_is_a_difference_and_a_missing_or_invalid_source_is_an_error() {
+    let conn = ensemble(&[("/old", "")]).await;
+    let found = differences(&conn, &conn, Aspects::default()).await;
+    assert!(matches!(&found[..], [top] if top.path == "/new" && top.target.is_none()));
+    for (path, kind) in [("new", ErrorKind::BadPath), ("/new", ErrorKind::NoNode)] {
+        let mut found = tree::diff(conn.clone(), path, conn.clone(), "/old", Aspects::default());
+        assert_eq!(found.next().await.unwrap().unwrap_err().kind(), kind);
+        assert!(found.next().await.is_none());
     }
 }

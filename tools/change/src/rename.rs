@@ -5,8 +5,7 @@
 
 use std::collections::HashSet;
 
-use zkcells::internal::tree::Pair;
-use zkcells::tree::Entry;
+use zkcells::tree::{Entry, Pair};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
 use zkcells_data::sources::{Subtree, scope_without_reserved};
 
@@ -61,7 +60,7 @@ pub struct PlannedRename {
 ///
 /// - `NodeExists` if the target exists, and `NoNode` if the source does not.
 /// - `BadArguments` if the trees overlap, a tree has several roots, or the source has an ephemeral node.
-/// - `NoAuth` if a part of the source cannot be read or copied. With [`Aspects::acl`](zkcells::internal::tree::Aspects::acl), also
+/// - `NoAuth` if a part of the source cannot be read or copied. With [`Aspects::acl`](zkcells::tree::Aspects::acl), also
 ///   if it cannot be deleted, except in a dry run.
 /// - `TooLarge` if a node does not fit into the target.
 ///

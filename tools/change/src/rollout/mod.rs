@@ -518,7 +518,7 @@ impl Rollout {
     /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
-    /// their versions, except for [known counters](zkcells::internal::tree::Versions::Counters). Ephemeral nodes do not return.
+    /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
     /// Containers and TTL nodes return as persistent nodes, because servers do not show these modes.
     ///
     /// # Cancel safety

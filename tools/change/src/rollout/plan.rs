@@ -7,8 +7,8 @@ use std::collections::{HashMap, HashSet, hash_map};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use bytes::Bytes;
-use zkcells::internal::tree::{Versions, parent_options};
-use zkcells::tree::Entry;
+use zkcells::internal::tree::parent_options;
+use zkcells::tree::{Entry, Versions};
 use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Stat, ZkPath};
 use zkcells_data::sources::hidden_acl;
 

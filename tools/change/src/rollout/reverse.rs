@@ -14,15 +14,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use bytes::Bytes;
-use zkcells::internal::tree::{Versions, read_entries};
-use zkcells::tree::Entry;
+use zkcells::internal::tree::read_entries;
+use zkcells::tree::{Entry, Versions};
 use zkcells::{
     Acl, Conn, ConnExt as _, Error, ErrorKind, Identity, MultiOp, Perms, Read, Result, ZkPath, null,
 };
 use zkcells_data::sources::hidden_acl;
 
 use super::acls::{add_acls, or_empty};
-use super::apply::{self, MAX_ROUNDS, Part, read_with};
+use super::apply::{MAX_ROUNDS, Part, read_with};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
@@ -30,7 +30,7 @@ use super::progress::{
 use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, OPERATION, Page, Plan,
-    PlanAge, RolloutEvent, Supervisor, missing_ancestors,
+    PlanAge, RolloutEvent, Supervisor, apply, missing_ancestors,
 };
 use crate::openness::{admits_others, is_for, is_open};
 

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree::{Aspects, Pair, Reserved, is_shared};
-use zkcells::tree::{Entry, ScanOptions};
+use zkcells::internal::tree::{Reserved, is_shared};
+use zkcells::tree::{Aspects, Entry, Pair, ScanOptions};
 use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{
@@ -106,7 +106,7 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 /// - Data and ACLs are exact, and so is [null data](zkcells::null) if both connections keep it.
 /// - Sequence counters are raised to the source's values, by creating and deleting a child once for
 ///   each missing number.
-/// - [Versions](zkcells::internal::tree::Versions) are raised to the source's values, by one write for each missing number.
+/// - [Versions](zkcells::tree::Versions) are raised to the source's values, by one write for each missing number.
 /// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Missing ancestors of the target get their data and ACLs from a backup that has them under the same names.
 ///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all).

@@ -69,7 +69,7 @@ pub struct CutOptions<'a> {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells_data::archive::{Cut, CutOptions};
 /// use futures::StreamExt;
-/// use zkcells::internal::tree::Aspects;
+/// use zkcells::tree::Aspects;
 /// use zkcells_data::sources::{Consistency, Source, Subtree, diff};
 /// use zkcells::{ConnExt, MemoryEnsemble, Version};
 /// let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();

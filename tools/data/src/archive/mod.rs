@@ -9,7 +9,7 @@
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use zkcells_data::archive::{self, Archive, BackupOptions};
 //! use futures::StreamExt;
-//! use zkcells::internal::tree::Aspects;
+//! use zkcells::tree::Aspects;
 //! use zkcells_data::sources::{Subtree, diff};
 //! use zkcells::MemoryEnsemble;
 //! let conn = MemoryEnsemble::from_json(r#"{"/app/motd": "hello"}"#)?.connect();

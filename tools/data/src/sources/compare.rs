@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use futures::future;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
-use zkcells::internal::tree::{self, Aspects, ComparedTree, Pair, Scope, Versions, difference};
-use zkcells::tree::Entry;
+use zkcells::internal::tree::{self, ComparedTree, Scope, difference};
+use zkcells::tree::{Aspects, Entry, Pair, Versions};
 use zkcells::{Error, ErrorKind, Result, Stat, ZkPath, null};
 
 use super::source::Source;
@@ -19,7 +19,7 @@ use super::source::Source;
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use futures::TryStreamExt;
-/// use zkcells::internal::tree::Aspects;
+/// use zkcells::tree::Aspects;
 /// use zkcells_data::sources::{Subtree, diff};
 /// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/a/motd": "hello", "/b/motd": "bye"}"#)?.connect();
 /// let a = Subtree::at(&conn, "/a")?;

@@ -5,8 +5,7 @@
 
 use futures::TryStreamExt as _;
 use futures::stream::StreamExt as _;
-use zkcells::internal::tree::Aspects;
-use zkcells::tree::Entry;
+use zkcells::tree::{Aspects, Entry};
 use zkcells::{Bytes, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_data::sources::{Subtree, pairs};
 

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{Pair, Scope, Versions};
+use zkcells::internal::tree::Scope;
+use zkcells::tree::{Pair, Versions};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_private;
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};

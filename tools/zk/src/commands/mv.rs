@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use zkcells::internal::tree::{Pair, Reserved, Versions};
+use zkcells::internal::tree::Reserved;
+use zkcells::tree::{Pair, Versions};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::rollout::Plan;
 use zkcells_change::{Depth, PlannedRename, SyncOptions, as_transaction, plan_rename};

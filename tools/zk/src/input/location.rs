@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
 use zkcells::internal::Rebase;
-use zkcells::internal::tree::{Aspects, Scope, Versions, scan_all};
-use zkcells::tree::ScanOptions;
+use zkcells::internal::tree::{Scope, scan_all};
+use zkcells::tree::{Aspects, ScanOptions, Versions};
 use zkcells::{CellName, Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::trees;
 use zkcells_data::archive::Archive;

@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use zkcells::internal::tree::{Aspects, Pair};
 use zkcells::recipes::Owner;
+use zkcells::tree::{Aspects, Pair};
 use zkcells::{Stat, ZkPath};
 use zkcells_data::decode::Decoded;
 use zkcells_data::inspect::item::Item;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::stream::StreamExt as _;
 use similar::TextDiff;
-use zkcells::internal::tree::{Aspects, Pair, Versions, difference};
-use zkcells::tree::Entry;
+use zkcells::internal::tree::difference;
+use zkcells::tree::{Aspects, Entry, Pair, Versions};
 use zkcells::{ConnExt as _, ErrorKind, null};
 use zkcells_change::fields::FieldName;
 use zkcells_change::plans::{self, Secrets};
