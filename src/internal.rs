@@ -61,19 +61,32 @@ pub mod telemetry {
     pub use crate::runtime::reports::{flush, send};
 }
 
-/// Scans, comparisons, cuts and batches, from which backups and plans are built.
+/// The mechanisms behind [`crate::tree`] and mirrors, from which the tools build backups and plans.
+///
+/// The library itself needs each of them, so they cannot move to the tools, and a copy could drift apart from them.
 pub mod tree {
+    // Plans must create parents, detect another ensemble and report failed writes as `create_all` and `remove_all` do.
     pub use crate::tree::ancestors::{is_shared, parent_options};
     pub use crate::tree::batch::attribute_error;
-    pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
-    pub use crate::tree::diff::{ComparedTree, difference, pairs};
-    pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
     pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
+
+    // Backups take the same consistent cut as mirrors. It is correct only if its caller follows a protocol.
+    pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
+
+    // The merge behind `diff`, which the tools also feed from files.
+    pub use crate::tree::diff::{ComparedTree, difference, pairs};
+    pub use crate::tree::scope::Scope;
+
+    // `zk shards --watch` renews its watch with the loop of views and the cache.
+    pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
+
+    // Bulk reads on a borrowed connection. Their sizes and scheduling are tuned to the engine, and change with it.
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, Window, read_batch, read_sized,
     };
     pub use crate::tree::scan::{concat_scans, read_entries, scan_all};
-    pub use crate::tree::scope::Scope;
+
+    // Heuristics that recognize cells and the nodes of servers. Mirrors, diffs and backups must agree on them.
     pub use crate::tree::topology::{CellList, Reserved, is_mount, looks_virtual};
 }
