@@ -27,6 +27,8 @@ mod round_trip;
 pub(super) mod sessions;
 pub(super) mod silence;
 pub(super) mod tasks;
+#[cfg(test)]
+mod tests;
 mod throttle;
 pub(super) mod timer;
 
