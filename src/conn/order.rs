@@ -5,17 +5,18 @@
 //! are not sent or resent. [`WriteOrder`] keeps that state.
 
 use super::{Pending, yield_once};
-use crate::model::{ErrorKind, Reply, Request, Result, Seen, WriteOrder, WriteTurn};
+use crate::model::{
+    CallKind, ErrorKind, Order, Reply, Request, Result, Seen, WriteOrder, WriteTurn,
+};
 
 impl WriteOrder {
-    /// Passes `request` to `send`. A write gets its turn first, unless it has one or is reorderable.
+    /// Passes `request` to `send`. A write gets its turn first, unless it has one or its kind needs none.
     pub(crate) fn call(
         &self,
         mut request: Request,
         send: impl FnOnce(Request) -> Pending<Reply>,
     ) -> Pending<Reply> {
-        let is_exempt = !request.op.is_write() || request.is_reorderable || request.only_checks();
-        if is_exempt {
+        if !request.op.is_write() || CallKind::of(&request).rules().order != Order::Turn {
             return send(request);
         }
         // A request can pass through nested connections. The outermost one assigns the turn, and finishes it.

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+use super::call_kind::CallKind;
 use super::error::{Error, ErrorKind, Result};
 use super::node::{Acl, CreateOptions, Mode, Version};
 use super::path::ZkPath;
@@ -101,8 +102,9 @@ impl Request {
 
     /// Refuses a write that is declared safe to repeat, although its first attempt changes the result of a second.
     fn check_idempotence(&self) -> Result<()> {
+        let may_repeat = self.op.is_write() && CallKind::of(self).rules().may_repeat;
         let write = match &self.op {
-            _ if !self.may_repeat() || self.only_checks() || self.only_overwrites() => {
+            _ if !may_repeat || self.only_checks() || self.only_overwrites() => {
                 return Ok(());
             }
             Op::Create { .. } if self.is_sequential_create() => "a sequential create",

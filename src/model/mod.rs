@@ -3,6 +3,7 @@
 //! Other modules import them from here, as in `use crate::model::{Error, ZkPath}`.
 
 mod auth;
+mod call_kind;
 mod commits;
 mod error;
 pub mod fault;
@@ -27,6 +28,7 @@ mod watch;
 mod write_order;
 
 pub use auth::*;
+pub(crate) use call_kind::*;
 pub use error::*;
 pub use hosts::*;
 pub use lease::*;

@@ -61,7 +61,7 @@ pub struct Request {
     /// Set if it is a step of an operation that must not continue in another cell or root after the configuration is
     /// reloaded. No cache or read server serves it.
     pub(crate) pin: Option<BindingPin>,
-    /// Whether it is independent of the requests before and after it.
+    /// Whether it is independent of the requests before and after it. `CallKind` combines this and the next flags.
     pub(crate) is_reorderable: bool,
     /// Whether its caller has declared it safe to repeat.
     pub(crate) is_idempotent: bool,
@@ -595,14 +595,6 @@ impl Request {
     #[doc(hidden)]
     pub fn reorderable(self) -> Self {
         Request { is_reorderable: true, turn: None, ..self }
-    }
-
-    /// Whether this write may be sent again although it may have been applied.
-    ///
-    /// `is_idempotent` does not cover the writes of recipes, which have their own protocols. Those writes are
-    /// recognized by the other two flags.
-    pub(crate) fn may_repeat(&self) -> bool {
-        self.is_idempotent && !self.is_reorderable && !self.delete_if_abandoned
     }
 
     /// Whether it at most replaces the data of nodes, whatever their versions.

@@ -8,16 +8,13 @@
 //! - more than twice, if it is large;
 //! - in another session, or after its lease has lapsed;
 //! - if a later write of its task to a related node may have been applied;
-//! - if a later *release* may have been applied. That is a write that deletes the node of a guard, or any ephemeral node
-//!   of the session. Guards move between tasks, so any task may have written for the holder.
+//! - if a later *release* may have been applied.
 //!
 //! The last two rules would fail idempotent writes, so the later write waits for their results instead (`waits_for`).
-//! A release also waits for reorderable writes, which no later write stops.
+//! [`CallKind`] defines releases, and has the table of the rules that apply to each kind of call.
 //!
 //! # Terms
 //!
-//! - An *ordered* write has a `Request::turn`, which is its position among the writes of its cell. It fails after a
-//!   lost write of its task. A *reorderable* request is exempt from its task's order.
 //! - A call is *overtaken* if a later write forbids sending it again, as in the last two rules.
 //! - A call is *withdrawn* if no caller waits for its reply any more.
 //!
@@ -41,9 +38,11 @@ use super::late_copy::IssuingSession;
 use super::meters::Meters;
 use super::outcome::WriteOutcome;
 use super::owned_node::{SendRequest, unclaimed};
-use super::precedence::{hinders_repetition, must_precede};
+use super::precedence::{hinders_repetition, would_show};
 use crate::conn::{Pending, Responder};
-use crate::model::{Error, ErrorKind, Loss, Op, Reply, Request, Result, ZkPath};
+use crate::model::{
+    CallKind, Error, ErrorKind, Loss, Op, Order, Release, Reply, Request, Result, ZkPath,
+};
 use crate::runtime::reports;
 
 /// The size above which a request may have exceeded a limit of the servers.
@@ -54,6 +53,7 @@ const MAX_LARGE_RESENDS: usize = 2;
 /// A request in progress. `S` is extra state that is specific to the kind of connection.
 pub(crate) struct Job<S = ()> {
     pub(crate) request: Arc<Request>,
+    pub(crate) kind: CallKind,
     pub(crate) state: S,
     /// A zxid from before the request was sent, from `SeenZxids`. If the write is applied, it gets a higher one.
     pub(crate) zxid_before: i64,
@@ -75,9 +75,6 @@ pub(crate) struct Job<S = ()> {
     sent_in: Option<i64>,
     /// Whether the last attempt of this write is not known to have failed.
     is_attempt_unresolved: bool,
-    /// Whether this is any kind of release. `request.is_release` is narrower: it covers the node of a guard, but not
-    /// the other ephemeral nodes that `detect_release` finds.
-    is_release: bool,
 }
 
 impl<S: Default> Job<S> {
@@ -87,7 +84,7 @@ impl<S: Default> Job<S> {
         let for_error = request.clone();
         let (responder, pending) = Pending::channel(move || for_error.error(ErrorKind::Closed));
         let job = Job {
-            is_release: request.is_release,
+            kind: CallKind::of(&request),
             request,
             state: S::default(),
             zxid_before: 0,
@@ -134,7 +131,7 @@ impl<S> Job<S> {
             ErrorKind::OutcomeUnknown => err,
             // The write would get the same error if it were called now, and callers branch on these kinds.
             ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::NotEmpty
-                if self.request.may_repeat() =>
+                if self.kind.rules().may_repeat =>
             {
                 err.after_write()
             }
@@ -148,33 +145,29 @@ impl<S> Job<S> {
 
     /// Makes this call a release if it deletes an ephemeral node that `is_own` recognizes. It must not be queued yet.
     pub(crate) fn detect_release(&mut self, is_own: impl FnMut(&ZkPath) -> bool) {
-        self.is_release |= self.request.deleted_paths().any(is_own);
+        if self.kind.release.is_none() && self.request.deleted_paths().any(is_own) {
+            self.kind.release = Some(Release::Detected);
+        }
     }
 
-    pub(crate) fn is_release(&self) -> bool {
-        self.is_release
-    }
-
-    /// Whether this call must wait for the result of an `earlier` call in flight, which may have to be resent.
+    /// Whether this write must wait for the result of an `earlier` call in flight, which may have to be resent.
     pub(crate) fn waits_for(&self, earlier: &Self) -> bool {
-        // A plain delete of an ephemeral node does not wait for an earlier release, or a session could send only one
-        // per round trip. For the same reason, `delays_releases` is false for the release of a guard.
-        let are_peers = earlier.is_release && !self.request.is_release;
-        let waits = hinders_repetition(&earlier.request, &self.request)
-            || (self.is_release && !are_peers && earlier.delays_releases());
-        waits && !earlier.is_withdrawn()
+        let rules = earlier.kind.rules();
+        let waits_as_release =
+            self.kind.release.is_some_and(|release| rules.waiting_releases.contains(&release));
+        let waits_in_task = rules.task_waits
+            && self.request.turn.is_some()
+            && self.request.caller == earlier.request.caller
+            && (!self.kind.rules().may_repeat
+                || hinders_repetition(&earlier.request, &self.request));
+        (waits_as_release || waits_in_task) && !earlier.is_withdrawn()
     }
 
     /// Whether this write would be resent even after a release, and may be a write of its holder.
     ///
     /// That includes all idempotent writes, so `waits_for` is false for any other `earlier` call.
     pub(crate) fn delays_releases(&self) -> bool {
-        let write = &self.request;
-        // A recipe that joins a queue or claims an item does not write for a holder.
-        let is_contender =
-            write.is_reorderable && write.session.is_some() && write.op.creates_ephemeral();
-        let is_resent = write.op.is_write() && (write.is_reorderable || write.may_repeat());
-        is_resent && !write.only_checks() && !write.is_release && !is_contender
+        !self.kind.rules().waiting_releases.is_empty()
     }
 
     /// Whether this call may be sent while `release`, the release of a guard by its own task, still waits.
@@ -243,14 +236,14 @@ impl<S> Job<S> {
         self.breaks += usize::from(self.request.wire_size() > LARGE_REQUEST_BYTES);
         // Earlier idempotent writes are not marked as overtaken: if this write conflicted with one, it has waited for
         // that result before it was sent.
-        let earlier = earlier.filter(|job| !job.request.may_repeat());
+        let earlier = earlier.filter(|job| !job.kind.rules().may_repeat);
         let broke = "the connection broke";
         match outcome {
             Ok(WriteOutcome::Applied(reply)) => self.respond(Ok(reply)),
             Ok(WriteOutcome::NotApplied) => return self.for_next_attempt(),
             Ok(WriteOutcome::Repeatable) => {
                 self.may_be_applied = true;
-                if self.is_release || self.request.may_repeat() {
+                if self.kind.release.is_some() || self.kind.rules().may_repeat {
                     self.mark_overtaken(earlier);
                 }
                 return self.for_next_attempt();
@@ -285,8 +278,14 @@ impl<S> Job<S> {
 
     /// Whether this call must not be executed after the `later` write.
     pub(crate) fn must_precede(&self, later: &Self) -> bool {
-        (later.is_release && self.request.turn.is_some())
-            || must_precede(&self.request, &later.request)
+        // Apart from releases, only the writes of its own task count, because one task must not fail another's calls.
+        let is_same_task = self.request.caller == later.request.caller;
+        let precedes_in_task = match self.kind.rules().order {
+            Order::Turn | Order::BeforeWrites => is_same_task,
+            Order::BeforeVisibleWrites => is_same_task && would_show(&self.request, &later.request),
+            Order::Preferred | Order::Exempt => false,
+        };
+        precedes_in_task || (later.kind.release.is_some() && self.request.turn.is_some())
     }
 
     /// Marks the `earlier` reads in flight that would show this write if they were repeated.
@@ -294,7 +293,7 @@ impl<S> Job<S> {
     where
         S: 'a,
     {
-        if !self.request.op.is_write() || self.request.is_reorderable {
+        if !self.request.op.is_write() || self.kind.rules().order == Order::Exempt {
             return;
         }
         for job in earlier {
@@ -312,7 +311,8 @@ impl<S> Job<S> {
     where
         S: 'a,
     {
-        if self.request.turn.is_none() && !self.is_release {
+        let is_release = self.kind.release.is_some();
+        if self.request.turn.is_none() && !is_release {
             return;
         }
         let written: HashSet<ZkPath> = self.request.paths().into_iter().cloned().collect();
@@ -324,7 +324,7 @@ impl<S> Job<S> {
         };
         for job in earlier.filter(|job| job.request.turn.is_some()) {
             job.is_overtaken |= job.must_precede(self)
-                && (self.is_release || job.request.paths().into_iter().any(is_affected));
+                && (is_release || job.request.paths().into_iter().any(is_affected));
         }
     }
 
@@ -371,7 +371,7 @@ impl<S> Job<S> {
     /// Whether the outcome is needed even without a caller: an abandoned node would block other clients, and a release
     /// decides whether earlier writes are sent again.
     pub(crate) fn outlives_caller(&self) -> bool {
-        self.abandon.is_some() || self.is_release
+        self.abandon.is_some() || self.kind.release.is_some()
     }
 
     /// Gives up a write whose reply was lost, unless its outcome is needed. Returns whether it is.

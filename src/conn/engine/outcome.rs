@@ -17,8 +17,8 @@ use super::late_copy::{IssuingSession, LateCopy};
 use super::node_batch::NodeBatch;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    CreateOptions, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Result, Stat, Version,
-    ZkPath,
+    CallKind, CreateOptions, ErrorKind, MultiOp, MultiReply, Op, Reply, Request, Result, Stat,
+    Version, ZkPath,
 };
 
 /// How many operations of a multi, or candidates for a sequential node, are read together.
@@ -61,7 +61,7 @@ pub(crate) async fn resolve(
         Ok(WriteOutcome::Repeatable | WriteOutcome::Unknown(_)) => true,
         Err(err) => err.kind() == ErrorKind::NoAuth,
     };
-    if !is_inconclusive || !request.may_repeat() {
+    if !is_inconclusive || !CallKind::of(request).rules().may_repeat {
         return outcome;
     }
     // A later session may be on another ensemble, whose nodes prove nothing.
@@ -197,8 +197,8 @@ async fn resolve_so_far(
     let owner = request.session.filter(|_| request.delete_if_abandoned);
     let retryable_prefix = request.retryable_prefix;
     let nodes = NodeBatch::new(conn);
-    let is_contender = is_single_write && request.delete_if_abandoned;
-    let mut resolver = Resolver { nodes, zxid_before, is_contender, retryable_prefix, owner };
+    let may_recreate = is_single_write && request.delete_if_abandoned;
+    let mut resolver = Resolver { nodes, zxid_before, may_recreate, retryable_prefix, owner };
     let path = &request.path;
     let step = match &request.op {
         Op::Create { data, options } => resolver.create(path, data, options).await?,
@@ -220,9 +220,9 @@ async fn resolve_so_far(
 struct Resolver<'a> {
     nodes: NodeBatch<'a>,
     zxid_before: i64,
-    /// Whether the write only creates the node of a recipe. If another client has deleted that ephemeral node, a new
-    /// one just joins the queue again. Any other node may have been consumed, so it must not be created twice.
-    is_contender: bool,
+    /// Whether the write only creates a node that is deleted if abandoned. If another client has deleted that ephemeral
+    /// node, a new one just replaces it. Any other node may have been consumed, so it must not be created twice.
+    may_recreate: bool,
     /// How many operations at the start may be applied twice.
     retryable_prefix: usize,
     /// The session of a write that creates the node of a recipe.
@@ -270,7 +270,7 @@ impl Resolver<'_> {
 
     /// The outcome of a create whose node is missing, although its parent has changed.
     fn missing(&self, options: &CreateOptions) -> OpOutcome {
-        if self.is_contender && options.mode.is_ephemeral() && options.id.is_some() {
+        if self.may_recreate && options.mode.is_ephemeral() && options.id.is_some() {
             OpOutcome::Repeatable
         } else {
             OpOutcome::Unknown("there is no node now".into())

@@ -1,20 +1,9 @@
-//! Decides which requests must not be executed after a later write.
+//! The rules about paths: whether a later write affects the second attempt of an earlier request.
 
 use crate::model::{CreateOptions, MultiOp, Op, Request, ZkPath};
 
-/// Whether `earlier` must not be executed after `write`. A read may, unless it would show that write.
-///
-/// Only the writes of its own task count, because one task must not fail another's calls.
-pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
-    if earlier.is_reorderable || earlier.caller != write.caller {
-        return false;
-    }
-    if earlier.op.is_write() {
-        return true;
-    }
-    if earlier.is_idempotent {
-        return false;
-    }
+/// Whether the read `earlier` would show `write` if it were executed after it.
+pub(super) fn would_show(earlier: &Request, write: &Request) -> bool {
     let read = earlier.paths();
     if matches!(earlier.op, Op::WatchTree) {
         return write.paths().iter().any(|path| path.is_in(&earlier.path));
@@ -47,18 +36,10 @@ pub(super) fn must_precede(earlier: &Request, write: &Request) -> bool {
     }
 }
 
-/// Whether `earlier` is an idempotent write that could not be repeated once the `later` call of its task is sent.
+/// Whether the idempotent write `earlier` could not be repeated once the idempotent write `later` is sent.
 ///
 /// For example, a set hides the result of a create, and a delete makes a second set fail.
 pub(super) fn hinders_repetition(earlier: &Request, later: &Request) -> bool {
-    let are_ordered =
-        earlier.turn.is_some() && later.turn.is_some() && earlier.caller == later.caller;
-    if !are_ordered || !earlier.may_repeat() {
-        return false;
-    }
-    if !later.may_repeat() {
-        return true;
-    }
     // These are repeated together, which restores their order.
     if earlier.only_overwrites() && later.only_overwrites() {
         return false;
@@ -79,11 +60,11 @@ mod tests {
             request(Op::Create { data: Default::default(), options: mode.into() }, "/a/b/k")
         };
         let numbered = request(Op::Exists(LeaveWatch::No), "/a/b/k0000000000");
-        assert!(must_precede(&numbered, &create(Mode::PersistentSequential)));
-        assert!(!must_precede(&numbered, &create(Mode::Persistent)));
-        assert!(must_precede(&request(Op::Ephemerals, "/"), &create(Mode::Ephemeral)));
+        assert!(would_show(&numbered, &create(Mode::PersistentSequential)));
+        assert!(!would_show(&numbered, &create(Mode::Persistent)));
+        assert!(would_show(&request(Op::Ephemerals, "/"), &create(Mode::Ephemeral)));
         let unrelated = request(Op::Exists(LeaveWatch::No), "/a/b/keys/x");
-        assert!(!must_precede(&unrelated, &create(Mode::PersistentSequential)));
-        assert!(must_precede(&request(Op::WatchTree, "/a"), &create(Mode::Persistent)));
+        assert!(!would_show(&unrelated, &create(Mode::PersistentSequential)));
+        assert!(would_show(&request(Op::WatchTree, "/a"), &create(Mode::Persistent)));
     }
 }

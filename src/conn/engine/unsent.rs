@@ -1,7 +1,7 @@
 //! `UnsentCalls`: the bounded queue in which calls wait for a session.
 //!
 //! A call is either a *bulk read* or a *single* call, which is any other: see [`Scheduling`]. A *release* deletes the
-//! node of a guard, or another ephemeral node of the session: see [`super::job`].
+//! node of a guard, or another ephemeral node of the session: see [`CallKind`](crate::model::CallKind).
 //!
 //! Single calls leave in the order in which they were queued. The exception is a write that needs the result of an
 //! earlier call, which blocks only the later calls of its own task. Bulk reads wait for the earlier single calls of
@@ -11,12 +11,12 @@
 //!
 //! - A `Sequence` has the calls of one task with one `Scheduling`. Its *heads* wait for no other call in it. They are
 //!   its first call, and a write that may overtake the releases before it.
-//! - A [`Line`] has the heads of one kind, from all sequences.
+//! - A [`Line`] has the heads that wait for the same thing, from all sequences.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::job::Job;
-use crate::model::{Caller, Error, ErrorKind, Moment, Request, Result, Scheduling};
+use crate::model::{Caller, Error, ErrorKind, Moment, Release, Request, Result, Scheduling};
 
 /// The maximum number of calls in a queue. Further calls fail with `NotSent`.
 pub(crate) const MAX_CALLS: usize = 64 * 1024;
@@ -33,7 +33,7 @@ pub(crate) fn queue_is_full(request: &Request) -> Error {
     request.error(ErrorKind::NotSent).with_detail(why)
 }
 
-/// A kind of call. Each kind queues separately, because it waits for something else than the others.
+/// A part of the queue. Each line queues separately, because it waits for something else than the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     /// Single calls other than releases.
@@ -51,7 +51,7 @@ impl Line {
 
     pub(crate) fn of<S>(job: &Job<S>) -> Line {
         match job.request.scheduling {
-            Scheduling::Single if job.is_release() => Line::Release,
+            Scheduling::Single if job.kind.release.is_some() => Line::Release,
             Scheduling::Single => Line::Single,
             Scheduling::Short => Line::Short,
             Scheduling::Scan => Line::Scan,
@@ -106,7 +106,7 @@ impl<S: Default> UnsentCalls<S> {
         debug_assert!(!self.calls.contains_key(&position), "two calls have one position");
         let size = call.request.wire_size();
         self.deadlines.insert((call.request.deadline(), position));
-        if call.request.op.is_write() && !call.request.is_release {
+        if call.request.op.is_write() && call.kind.release != Some(Release::Declared) {
             self.writes.insert(position);
         }
         let sequence = Sequence::of(&call);
@@ -196,10 +196,10 @@ impl<S: Default> UnsentCalls<S> {
             if !call.request.op.is_write() {
                 // A read is ready, unless it is marked as a release. That read lists the nodes of a closed cell, whose
                 // watches and leases end with it, so all earlier calls go first.
-                return !call.is_release() || self.is_front(position);
+                return call.kind.release.is_none() || self.is_front(position);
             }
-            let would_overtake_write =
-                call.is_release() && self.writes.first().is_some_and(|first| *first < position);
+            let would_overtake_write = call.kind.release.is_some()
+                && self.writes.first().is_some_and(|first| *first < position);
             !would_overtake_write && !waits(position, call)
         };
         let releases = &self.lines[Line::Release as usize];
@@ -252,7 +252,7 @@ impl<S: Default> UnsentCalls<S> {
             "a call overtakes a single read that need not wait"
         );
         debug_assert!(
-            !call.is_release() || self.writes.range(..position).next().is_none(),
+            call.kind.release.is_none() || self.writes.range(..position).next().is_none(),
             "a release overtakes a write"
         );
         self.remove(position)
@@ -299,7 +299,8 @@ fn for_each_head<S>(
         if releases.iter().all(|release| call.may_overtake(release)) {
             visit(Line::of(call), *position);
         }
-        let releases_guard = call.request.is_release && call.request.op.is_write();
+        let releases_guard =
+            call.kind.release == Some(Release::Declared) && call.request.op.is_write();
         if !releases_guard || releases.len() == MAX_OVERTAKEN {
             return;
         }

@@ -13,7 +13,7 @@
 //! - *Bulk reads*, such as scans, are scheduled by `Reads`.
 //! - All other calls are *single* calls. They form one FIFO, which stops while a fixed limit in flight is reached.
 //! - A *release* deletes a guard's node or an ephemeral node of the session, so it may hand a lock to another client.
-//! - A [`Line`] is the part of the queue for one kind of call.
+//! - A [`Line`] is the part of the queue for calls that wait for the same thing.
 //! - The driver is *cautious* for a while after the server has throttled a call; see [`Throttle`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -29,7 +29,7 @@ use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
 use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
 use crate::model::{
-    Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Reply, Request, Scheduling, ZkPath,
+    Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Order, Reply, Request, Scheduling, ZkPath,
 };
 
 /// The most nodes and lists that single calls read at a time.
@@ -79,7 +79,7 @@ fn is_overdue(job: &mut Job, last_reply: Option<Moment>, now: Moment) -> bool {
 
 /// Whether `job` is a write whose outcome a reconnect could make unknown.
 fn needs_its_reply(job: &Job) -> bool {
-    job.request.op.is_write() && !job.request.may_repeat() && !job.is_withdrawn()
+    job.request.op.is_write() && !job.kind.rules().may_repeat && !job.is_withdrawn()
 }
 
 /// What the single call `job` counts as.
@@ -90,10 +90,10 @@ pub(super) fn single_load(job: &Job) -> Load {
 }
 
 /// The entries of the call `seq` in `Calls::idempotent`.
-fn idempotent_keys(seq: u64, request: &Request) -> impl Iterator<Item = (ZkPath, bool, u64)> {
-    let paths =
-        if request.op.is_write() && request.may_repeat() { request.paths() } else { Vec::new() };
-    let only_overwrites = request.only_overwrites();
+fn idempotent_keys(seq: u64, job: &Job) -> impl Iterator<Item = (ZkPath, bool, u64)> {
+    let is_indexed = job.request.op.is_write() && job.kind.rules().may_repeat;
+    let paths = if is_indexed { job.request.paths() } else { Vec::new() };
+    let only_overwrites = job.request.only_overwrites();
     paths.into_iter().map(move |path| (path.clone(), only_overwrites, seq))
 }
 
@@ -158,7 +158,7 @@ impl Calls {
         let is_cautious = self.is_cautious(now);
         // Unrelated bulk reads do not count, or the write would wait for a whole scan.
         let keeps_order = |job: &Job| match job.request.scheduling {
-            Scheduling::Single => !job.request.is_reorderable,
+            Scheduling::Single => job.kind.rules().order != Order::Exempt,
             Scheduling::Short | Scheduling::Scan => job.must_precede(write),
         };
         let waits_for_any = |calls: &BTreeSet<u64>| {
@@ -166,13 +166,13 @@ impl Calls {
             earlier.any(|job| write.waits_for(job) || (is_cautious && keeps_order(job)))
         };
         // Any task may have written for the lock holder, so a release considers the calls of all tasks.
-        if write.is_release() {
+        if write.kind.release.is_some() {
             return self.awaited.values().any(waits_for_any);
         }
         let Some(own) = self.awaited.get(&write.request.caller) else { return false };
         // A task can have 1,000 idempotent writes in flight, so look up conflicts by node instead of testing each
         // write. That index covers all tasks, so it does not pay for a task with one call in flight.
-        if write.request.may_repeat() && !is_cautious && own.len() > 1 {
+        if write.kind.rules().may_repeat && !is_cautious && own.len() > 1 {
             return self.waits_for_idempotent(seq, write);
         }
         let is_ordered = write.request.turn.is_some();
@@ -181,7 +181,7 @@ impl Calls {
 
     /// Whether the idempotent `write`, the call `seq`, must wait for an earlier idempotent write to one of its nodes.
     fn waits_for_idempotent(&self, seq: u64, write: &Job) -> bool {
-        let rivals = idempotent_keys(seq, &write.request).flat_map(|(path, only_overwrites, _)| {
+        let rivals = idempotent_keys(seq, write).flat_map(|(path, only_overwrites, _)| {
             // A node's overwrites sort last. The range ends before them if `write` is an overwrite, too.
             let includes_overwrites = !only_overwrites;
             self.idempotent.range((path.clone(), false, 0)..(path, includes_overwrites, seq))
@@ -246,9 +246,10 @@ impl Calls {
                 job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
             }
             self.writes_in_flight += 1;
-            self.idempotent.extend(idempotent_keys(seq, &job.request));
+            self.idempotent.extend(idempotent_keys(seq, &job));
         }
-        if job.delays_releases() || (self.is_cautious(now) && !job.request.is_reorderable) {
+        let keeps_order = self.is_cautious(now) && job.kind.rules().order != Order::Exempt;
+        if job.delays_releases() || keeps_order {
             self.awaited.entry(job.request.caller).or_default().insert(seq);
         }
         job.state.sent = Some(now);
@@ -280,7 +281,7 @@ impl Calls {
             self.awaited.remove(&job.request.caller);
         }
         self.loads[Line::of(&job) as usize].subtract(job.state.load);
-        for key in idempotent_keys(seq, &job.request) {
+        for key in idempotent_keys(seq, &job) {
             self.idempotent.remove(&key);
         }
         self.writes_in_flight -= usize::from(job.request.op.is_write());

@@ -1,0 +1,116 @@
+//! `CallKind`: the kinds of call, and the table of who waits for whom and what may be resent.
+//!
+//! Callers and wrappers set the flags of a `Request`, and their declarations combine. [`CallKind::of`] derives the kind
+//! from them, and [`CallKind::rules`] is the table. The engine's `Job` adds the rules about paths and tasks.
+//!
+//! | class | meaning |
+//! |---|---|
+//! | `Read`, `Check`, `Write` | a call that is no write, such as a get or a sync; a multi of checks; any other write |
+//! | `Idempotent…` | declared safe to repeat. That does not cover a write that is reorderable or deletes abandoned nodes, because recipes have their own protocols |
+//! | `Reorderable…` | independent of the calls around it, as in recipes and bulk writes. Such a check counts as a read |
+//! | `Contender` | a reorderable write that creates an ephemeral node in a given session. It joins a queue or claims an item, so it does not write for a holder |
+//!
+//! A call of any class can also be a *release*, which may hand a lock to another client. Guards move between tasks, so
+//! any earlier write may be the holder's. A release is `Declared` if it deletes the node of a guard, or lists the nodes
+//! of a closed cell. It is `Detected` if the engine finds that it deletes another ephemeral node of the session.
+//!
+//! | rule | meaning |
+//! |---|---|
+//! | `order` | which later writes the call must precede. They can make it fail instead of being resent |
+//! | `may_repeat` | it is resent even if it may have been applied. Other writes need the evidence of `engine::outcome` |
+//! | `task_waits` | its task's later writes wait for its result, if they would make a second attempt fail |
+//! | `waiting_releases` | these releases of any task wait for its result, because it would be resent after them. None waits for a declared release, and no detected release for another, or a session could send only one per round trip |
+
+use super::request::Request;
+
+#[derive(Clone, Copy)]
+pub(crate) struct CallKind {
+    class: Class,
+    pub(crate) release: Option<Release>,
+}
+
+#[derive(Clone, Copy)]
+enum Class {
+    Read,
+    IdempotentRead,
+    ReorderableRead,
+    Check,
+    IdempotentCheck,
+    Write,
+    IdempotentWrite,
+    ReorderableWrite,
+    Contender,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Release {
+    Declared,
+    Detected,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// It gets a `WriteTurn`, so a lost write of its task stops it. It precedes that task's writes, and all releases.
+    Turn,
+    /// It precedes the later writes of its task.
+    BeforeWrites,
+    /// It precedes the later writes of its task that it would show.
+    BeforeVisibleWrites,
+    /// It may follow any write. After throttling, later writes still wait for it, as for the calls above.
+    Preferred,
+    /// It may follow any write, and makes no earlier read fail after a lost reply.
+    Exempt,
+}
+
+pub(crate) struct Rules {
+    pub(crate) order: Order,
+    pub(crate) may_repeat: bool,
+    pub(crate) task_waits: bool,
+    pub(crate) waiting_releases: &'static [Release],
+}
+
+impl CallKind {
+    /// Derives the kind of `request`. Only a connection can add a `Detected` release.
+    pub(crate) fn of(request: &Request) -> CallKind {
+        let is_safe_to_repeat = request.is_idempotent && !request.delete_if_abandoned;
+        let class = match (request.op.is_write(), request.is_reorderable) {
+            (false, true) => Class::ReorderableRead,
+            (false, false) if request.is_idempotent => Class::IdempotentRead,
+            (false, false) => Class::Read,
+            (true, true) if request.only_checks() => Class::ReorderableRead,
+            (true, true) if request.session.is_some() && request.op.creates_ephemeral() => {
+                Class::Contender
+            }
+            (true, true) => Class::ReorderableWrite,
+            (true, false) if request.only_checks() && is_safe_to_repeat => Class::IdempotentCheck,
+            (true, false) if request.only_checks() => Class::Check,
+            (true, false) if is_safe_to_repeat => Class::IdempotentWrite,
+            (true, false) => Class::Write,
+        };
+        CallKind { class, release: request.is_release.then_some(Release::Declared) }
+    }
+
+    #[rustfmt::skip]
+    pub(crate) fn rules(self) -> Rules {
+        use {Class::*, Order::*, Release::*};
+        let row = |order, may_repeat, task_waits, waiting_releases: &'static [Release]| {
+            Rules { order, may_repeat, task_waits, waiting_releases }
+        };
+        match (self.class, self.release) {
+            //                                        order                may_repeat task_waits waiting_releases
+            (Read,             _)              => row(BeforeVisibleWrites, false,     false,     &[]),
+            (IdempotentRead,   _)              => row(Preferred,           true,      false,     &[]),
+            (ReorderableRead,  _)              => row(Exempt,              false,     false,     &[]),
+            (Check,            _)              => row(BeforeWrites,        false,     false,     &[]),
+            (IdempotentCheck,  _)              => row(BeforeWrites,        true,      false,     &[]),
+            (Write,            _)              => row(Turn,                false,     false,     &[]),
+            (IdempotentWrite,  None)           => row(Turn,                true,      true,      &[Declared, Detected]),
+            (IdempotentWrite,  Some(Detected)) => row(Turn,                true,      true,      &[Declared]),
+            (IdempotentWrite,  Some(Declared)) => row(Turn,                true,      true,      &[]),
+            (ReorderableWrite, None)           => row(Exempt,              false,     false,     &[Declared, Detected]),
+            (ReorderableWrite, Some(Detected)) => row(Exempt,              false,     false,     &[Declared]),
+            (ReorderableWrite, Some(Declared)) => row(Exempt,              false,     false,     &[]),
+            (Contender,        _)              => row(Exempt,              false,     false,     &[]),
+        }
+    }
+}
