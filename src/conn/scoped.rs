@@ -135,7 +135,7 @@ impl<C: Conn> ScopedConn<C> {
     ///
     /// Such writes are not stopped by a lost write, and stop no other write. If a server throttles them, they are sent
     /// again even after later writes. A release waits for their results.
-    #[doc(hidden)]
+    #[doc(hidden)] // For the tools. It gives up the promises about order, and its rules may change.
     #[must_use]
     pub fn with_reordering(mut self) -> Self {
         self.is_reorderable = true;

@@ -592,7 +592,7 @@ impl Request {
     }
 
     /// Declares that this request is independent of the requests before and after it.
-    #[doc(hidden)]
+    #[doc(hidden)] // For tools that borrow their connection, and so cannot use `ScopedConn::with_reordering`.
     pub fn reorderable(self) -> Self {
         Request { is_reorderable: true, turn: None, ..self }
     }

@@ -145,8 +145,7 @@ impl Grant {
     }
 
     /// Same as [`multi`](Self::multi), for a write that its recipe awaits before the next one.
-    #[doc(hidden)]
-    pub fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
+    pub(crate) fn multi_reorderable(&self, ops: Multi) -> Pending<Vec<MultiReply>> {
         self.multi_if_held(self.conn.clone(), ops, None)
     }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const INTERNAL_NAMES: usize = 91;
 
 /// The number of `doc(hidden)` markers in `src`.
-const HIDDEN_MARKERS: usize = 54;
+const HIDDEN_MARKERS: usize = 53;
 
 const ADVICE: &str = "If there are fewer, lower the number in this test. If there are more, use the public API, \
     or move the code to the crate that needs it. Raise the number only for shared plumbing or a test hook, and say \

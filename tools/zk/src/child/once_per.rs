@@ -286,8 +286,7 @@ async fn confirm_start(lock: &Grant, record: &ZkPath) -> Result<(), Error> {
     let Some(node) = if_exists(lock.session_conn().get(record).await)? else { return Ok(()) };
     let Some(last) = LastRun::from_json(&node.data) else { return Ok(()) };
     let data = LastRun { started: true, ..last }.to_json();
-    lock.multi_reorderable(Multi::new().set(record, data, Version::Exact(node.stat.version)))
-        .await?;
+    lock.multi(Multi::new().set(record, data, Version::Exact(node.stat.version))).await?;
     Ok(())
 }
 
@@ -342,7 +341,7 @@ async fn try_claim(
             Multi::new().set(record, data, Version::Exact(node.stat.version))
         }
     };
-    lock.multi_reorderable(write).await.map_err(|err| err.at_index(None))?;
+    lock.multi(write).await.map_err(|err| err.at_index(None))?;
     Ok(Claim::Due)
 }
 
@@ -359,7 +358,7 @@ mod tests {
 
     use zkcells::fault::OpKind;
     use zkcells::recipes::Lock;
-    use zkcells::{MemoryConn, MemoryEnsemble, SessionOptions};
+    use zkcells::{MemoryConn, MemoryEnsemble, ScopedConn, SessionOptions};
     use zkcells_testkit::UntilStalled as _;
 
     use super::*;
@@ -451,7 +450,7 @@ mod tests {
     #[tokio::test]
     async fn a_lost_reply_or_request_neither_doubles_nor_drops_a_run() {
         let conn = Arc::new(MemoryConn::new());
-        let lock = Lock::new(conn.clone(), "/job");
+        let lock = Lock::new(ScopedConn::new(conn.clone()).with_reordering(), "/job");
         // The first round creates the record, and the others set it.
         for loses_reply in [true, true, false] {
             let guard = lock.acquire().await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use zkcells::recipes::{Guard, Layout, Lock, RwLock, Semaphore};
-use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells::{Error, ErrorKind, ScopedConn, ZkPath};
 
 use crate::child::directories::DirectoryConn;
 use crate::child::{guarded, once_per};
@@ -144,6 +144,8 @@ pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Sto
 }
 
 async fn acquire(conn: DirectoryConn, path: &ZkPath, args: &LockArgs) -> Result<Guard, Error> {
+    // --once-per awaits each write that it makes through the guard, so those need no order, like the lock's own.
+    let conn = ScopedConn::new(conn).with_reordering();
     if let Some(limit) = args.permits {
         let layout = args.names.unwrap_or_default();
         let semaphore = Semaphore::new(conn, path, limit).with_layout(layout);
