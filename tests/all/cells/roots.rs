@@ -3,21 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use serde_json::json;
 use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Barrier, Counter, Group};
 use zkcells::view::{self, ViewOptions};
 use zkcells::{
-    CellName, Cells, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode,
-    MountedConn, Multi, SessionOptions, ZkConn, tree, wildcard,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MemoryEnsemble, Mode, MountedConn, Multi,
+    SessionOptions, ZkConn, tree, wildcard,
 };
-use zkcells_server::Gateway;
 use zkcells_test_server::Server;
 use zkcells_testkit::UntilStalled as _;
 
-use crate::support::command::Workdir;
+use crate::support::soon;
 use crate::support::table::Table;
-use crate::support::{soon, until};
 use crate::tree::permissions::{CALLS, as_cell, call};
 
 #[tokio::test]
@@ -190,33 +187,6 @@ async fn a_missing_mount_does_not_look_empty() {
             soon("the view", nodes.ready()).await.is_ok_and(|failed| failed.is_empty()),
         ];
         assert_eq!(look_empty, [exists; 3], "exists, wildcard, view");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn adding_a_cell_creates_its_root_beside_another_cell() {
-    let server = Server::memory().with_tree(r#"{"/zk/sjc": ""}"#).unwrap();
-    let server = server.bind("127.0.0.1:0").await.unwrap();
-    let words = ["cells", "add", "nyc", &server.connect_string(), "--root", "/zk/nyc"];
-    let (code, _, errors) = Workdir::new("{}").run(&words);
-    assert_eq!(code, Some(0), "{errors}");
-    assert!(server.ensemble().connect().exists("/zk/nyc").await.unwrap().is_some());
-}
-
-#[tokio::test]
-async fn a_cell_port_creates_a_root_only_while_the_ensemble_is_empty() {
-    for (other, is_created) in [("/zk", true), ("/zk/sjc", false)] {
-        let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
-        let config = json!({"nyc": server.connect_string()}).to_string();
-        let cells = Cells::builder().config_json(config).local_cell("nyc").build().unwrap();
-        let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
-        let port = gateway.bind_cell(&CellName::local(), "127.0.0.1:0").await.unwrap();
-        let reader =
-            ZkConn::new(&gateway.address().to_string(), SessionOptions::default()).unwrap();
-        until("the cell", || async { reader.exists("/zk/nyc/a").await.is_ok() }).await;
-        tree::ensure_path(&server.ensemble().connect(), other).await.unwrap();
-        let writer = ZkConn::new(&port.to_string(), SessionOptions::default()).unwrap();
-        assert_eq!(writer.create("/a", "", Mode::Persistent).await.is_ok(), is_created);
     }
 }
 

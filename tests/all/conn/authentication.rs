@@ -1,6 +1,7 @@
-//! SASL with servers that require it or ignore it, and `zk whoami`. Kerberos is in `tests/long.d/kerberos`.
+//! SASL with servers that require it or ignore it. Kerberos is in `tests/long.d/kerberos`.
 
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, EventKind, Identity, Mode, Secret, SessionOptions,
     TreeEvent, Version, ZkConn,
@@ -10,7 +11,6 @@ use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 use zkcells_wire::OpCode;
 
-use crate::support::command::{Workdir, done};
 use crate::support::servers::nyc;
 use crate::support::{LIMIT, disconnect, soon};
 
@@ -20,9 +20,9 @@ fn alice(password: &str) -> SessionOptions {
 }
 
 /// Starts a server with the SASL user `alice`, and the Java `properties`.
-async fn sasl_server(properties: &str) -> (Ensemble, Workdir) {
-    let files = Workdir::new("{}");
-    let jaas = files.dir.join("jaas");
+async fn sasl_server(properties: &str) -> (Ensemble, TempDir) {
+    let files = TempDir::new().unwrap();
+    let jaas = files.path().join("jaas");
     let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
     std::fs::write(&jaas, format!("Server {{ {module} required user_alice=\"right\"; }};"))
         .unwrap();
@@ -106,20 +106,4 @@ fn the_configuration_names_the_server_principal_and_no_secret() {
     assert!(named("zk/all@EXAMPLE").unwrap_err().contains("[domain_realm]"));
     assert!(named("zk/").unwrap_err().contains("SERVICE/HOST"));
     assert!(read(json!({ "scheme": "kerberos", "file": "keytab" })).unwrap_err().contains("kinit"));
-}
-
-#[test]
-fn whoami_shows_the_identities_of_each_cell() {
-    let own = json!({ "addrs": nyc(), "auth": [{ "scheme": "digest", "file": "secret" }] });
-    let dir = Workdir::new(&json!({ "nyc": own, "sjc": nyc(), "lax": "127.0.0.1:1" }).to_string());
-    std::fs::write(dir.dir.join("secret"), "bob:hunter2").unwrap();
-    let lines = "nyc  digest  bob\nnyc  ip      127.0.0.1\nsjc  ip      127.0.0.1\n";
-    assert_eq!(dir.run(&["whoami", "local", "sjc"]), done(lines));
-    let (code, output, errors) = dir.run(&["whoami"]);
-    assert_eq!((code, output.as_str()), (Some(3), lines), "{errors}");
-    assert!(errors.contains("whoami /zk/lax"), "{errors}");
-    let (_, output, _) = dir.run(&["whoami", "--json", "sjc"]);
-    let expected = json!([{ "cell": "sjc", "scheme": "ip", "user": "127.0.0.1" }]);
-    assert_eq!(serde_json::from_str::<Value>(&output).unwrap(), expected);
-    assert_eq!(dir.run(&["--server", &nyc(), "whoami"]), done("ip  127.0.0.1\n"));
 }

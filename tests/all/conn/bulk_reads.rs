@@ -11,13 +11,13 @@ use zkcells::{
     Acl, Cells, Conn as _, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms,
     Read, ScopedConn, Version, ZkConn, ZkPath, tree,
 };
-use zkcells_server::Gateway;
 use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root, options_without_merging};
 use zkcells_testkit::proxy::{Direction, FaultProxy, LogEntry, OpCode, OpKind};
 
 use crate::support::clients::{PATIENT, connect};
-use crate::support::{LIMIT, disconnect, soon, until};
+use crate::support::merged_reads::{queued, requests};
+use crate::support::{LIMIT, soon, until};
 
 const MIB: usize = 1 << 20;
 
@@ -50,13 +50,6 @@ fn most_bytes_in_flight(log: &[LogEntry]) -> usize {
         most = most.max(owed);
     }
     most
-}
-
-fn requests(proxy: &FaultProxy, op: OpCode) -> usize {
-    let log = proxy.log();
-    log.iter()
-        .filter(|entry| entry.direction == Direction::ToServer && entry.op == Some(op))
-        .count()
 }
 
 #[tokio::test]
@@ -288,15 +281,6 @@ async fn until_merged(proxy: &FaultProxy, conn: &ZkConn, attempt: impl AsyncFn()
     .await;
 }
 
-/// Makes the calls of `queue` while `conn` is disconnected, so that they wait together.
-async fn queued<T>(proxy: &FaultProxy, conn: &ZkConn, queue: impl FnOnce() -> T) -> T {
-    disconnect(proxy, conn).await;
-    let calls = queue();
-    proxy.clear_log();
-    proxy.accept();
-    calls
-}
-
 async fn real() -> (FaultProxy, Arc<ZkConn>) {
     let proxy = FaultProxy::start(&LocalCells::up().unwrap().addrs("nyc").unwrap()).await.unwrap();
     let conn = connect(&format!("{}/{}", proxy.addr(), fresh_root()), PATIENT).await;
@@ -389,22 +373,6 @@ async fn a_throttled_merged_read_is_repeated() {
 }
 
 #[tokio::test]
-async fn reads_are_not_merged_for_a_gateway_whose_cache_would_be_bypassed() {
-    let tree = r#"{"/zk/nyc/a": ""}"#;
-    let server = Server::memory().with_tree(tree).unwrap().bind("127.0.0.1:0").await.unwrap();
-    let cells = Cells::builder().cell("nyc", server.connect_string()).local_cell("nyc");
-    let gateway = Gateway::builder(cells.build().unwrap()).bind("127.0.0.1:0").await.unwrap();
-    let proxy = FaultProxy::start(&gateway.address().to_string()).await.unwrap();
-    let conn = connect(&proxy.addr(), PATIENT).await;
-    let patient = ScopedConn::new(conn.clone()).with_timeout(LIMIT);
-    let gets =
-        queued(&proxy, &conn, || join_all((0..1200).map(|_| patient.get("/zk/nyc/a").start())))
-            .await;
-    assert!(gets.await.iter().all(Result::is_ok));
-    assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 1200));
-}
-
-#[tokio::test]
 async fn merging_can_be_turned_off() {
     let (_server, proxy, paths) = serve(1200, 0).await;
     let options = options_without_merging().unwrap();
@@ -415,17 +383,6 @@ async fn merging_can_be_turned_off() {
             .await;
     assert!(gets.await.iter().all(Result::is_ok));
     assert_eq!((requests(&proxy, OpCode::MultiRead), requests(&proxy, OpCode::GetData)), (0, 1200));
-}
-
-#[tokio::test]
-async fn zk_load_sends_one_request_for_each_call() {
-    let (_server, proxy, _) = serve(2, 0).await;
-    let dir = crate::support::command::Workdir::new("{}");
-    let args =
-        ["--server", &proxy.addr(), "load", "--clients=1", "--duration=1s", "/d/0000", "/d/0001"];
-    let output = tokio::process::Command::from(dir.zk(&args)).output().await.unwrap();
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(requests(&proxy, OpCode::MultiRead), 0);
 }
 
 #[tokio::test]

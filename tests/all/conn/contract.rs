@@ -8,11 +8,10 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use zkcells::internal::{CellConfig, CellConnection, Dialer};
 use zkcells::{
-    Address, Auth, CacheOptions, CachedConn, CellName, Cells, Conn, ConnCache, ConnExt, Error,
+    Address, Auth, CacheOptions, CachedConn, Cells, Conn, ConnCache, ConnExt as _, Error,
     ErrorKind, MemoryEnsemble, MetaConn, Mode, MountedConn, Pending, SessionOptions, ZkConn,
     ZkPath,
 };
-use zkcells_server::Gateway;
 use zkcells_test_server::Server;
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, aged_ensemble, next_age};
 use zkcells_testkit::contract::Subject;
@@ -128,29 +127,6 @@ impl Subject for Served {
     }
 }
 
-/// A real cell through a cell port of a gateway.
-#[derive(Default)]
-struct ThroughGateway(Arc<tokio::sync::OnceCell<Gateway>>);
-
-impl Subject for ThroughGateway {
-    fn connect(&self, auth: Vec<Auth>) -> Pending<Arc<dyn Conn>> {
-        let gateway = self.0.clone();
-        Pending::new(async move {
-            let config = format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, servers("sjc"));
-            let cells = Cells::builder().config_json(config).local_cell("nyc").build()?;
-            // The version of the real servers, because permissions differ.
-            let options = Gateway::builder(cells).with_version([3, 8, 0]);
-            let start = || options.with_root(CellName::local()).bind("127.0.0.1:0");
-            let servers = gateway.get_or_try_init(start).await?.address().to_string();
-            Zk { servers, chroot: "" }.connect(auth).await
-        })
-    }
-
-    fn top(&self) -> ZkPath {
-        ZkPath::root()
-    }
-}
-
 /// Connects to any cell with the credentials of a clause. All memory cells are one ensemble, so all
 /// connections see the same tree.
 #[derive(Debug)]
@@ -263,7 +239,6 @@ contract_suite!(cached_zk, Cached(Zk::of("sjc")));
 contract_suite!(cached_meta, Cached(Meta::new("\"memory:\"", "/zk/local")));
 contract_suite!(memory, Memory::new());
 contract_suite!(memory_3_9, Memory(aged_ensemble().with_version([3, 9, 5])));
-contract_suite!(gateway, ThroughGateway::default());
 contract_suite!(served, Served::default());
 contract_suite!(zk_of_three, Zk::of("global"));
 contract_suite!(zk_below_a_node, Zk::below("nyc", AGED_ROOT));

@@ -6,40 +6,24 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde_json::json;
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 use zkcells::internal::servers::{DialPurpose, Servers};
 use zkcells::{
     Auth, Cells, ConnExt as _, ErrorKind, Identity, MetaConn, Mode, Multi, MultiReply, ScopedConn,
     Secret, SessionOptions, ZkConn,
 };
-use zkcells_test_server::{Server, ServerBuilder};
+use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 
-use crate::support::command::Workdir;
+use crate::support::passwords::{bind, config_with_secret, proxy_to, rotate, with_password};
 use crate::support::{LIMIT, soon, until};
-
-async fn proxy_to(server: &Server) -> FaultProxy {
-    FaultProxy::start(&server.address().to_string()).await.unwrap()
-}
 
 /// Returns a proxy that passes each connection on after `delay`.
 async fn slow_proxy_to(server: &Server, delay: Duration) -> FaultProxy {
     let proxy = proxy_to(server).await;
     proxy.route(move |_| Route::ForwardAfter(delay));
     proxy
-}
-
-async fn bind(builder: ServerBuilder) -> Server {
-    builder.with_max_session_timeout(LIMIT).bind("127.0.0.1:0").await.unwrap()
-}
-
-async fn with_password(password: &str) -> Server {
-    bind(Server::memory().with_sasl_user(Secret::new(format!("alice:{password}")))).await
-}
-
-/// Makes `server` expect the password `new`. Servers on one ensemble share their settings.
-async fn rotate(server: &Server) -> Server {
-    bind(Server::builder(server.ensemble().clone()).with_sasl_user(Secret::new("alice:new"))).await
 }
 
 /// Returns a member of `server` that knows its sessions, but not the user `alice`.
@@ -219,12 +203,12 @@ async fn a_wrong_password_is_named_although_a_member_is_down() {
 }
 
 /// Returns a connection to `front` whose credentials are in the file `secret` of the directory.
-fn with_file(front: &FaultProxy, scheme: &str, content: &str) -> (Workdir, ScopedConn<MetaConn>) {
-    let auth = json!([{"scheme": scheme, "file": "secret"}]);
-    let config = json!({"nyc": {"addrs": front.addr(), "root": "/", "auth": auth}});
-    let files = Workdir::new(&config.to_string());
-    std::fs::write(files.dir.join("secret"), content).unwrap();
-    let cells = Cells::load(files.dir.join("cells.json")).unwrap();
+fn with_file(front: &FaultProxy, scheme: &str, content: &str) -> (TempDir, ScopedConn<MetaConn>) {
+    let files = TempDir::new().unwrap();
+    let config = config_with_secret(front, scheme).to_string();
+    std::fs::write(files.path().join("cells.json"), config).unwrap();
+    std::fs::write(files.path().join("secret"), content).unwrap();
+    let cells = Cells::load(files.path().join("cells.json")).unwrap();
     (files, ScopedConn::new(MetaConn::new(cells)).with_timeout(LIMIT))
 }
 
@@ -236,7 +220,7 @@ async fn a_password_file_is_read_again_after_a_rejection() {
         let front = proxy_to(&old).await;
         let (files, conn) = with_file(&front, scheme, &template.replace("PASSWORD", "old"));
         conn.exists("/zk/nyc").await.unwrap();
-        std::fs::write(files.dir.join("secret"), template.replace("PASSWORD", "new")).unwrap();
+        std::fs::write(files.path().join("secret"), template.replace("PASSWORD", "new")).unwrap();
         // The old password stays in use while it works.
         old.cut();
         conn.exists("/zk/nyc").await.unwrap();
@@ -253,59 +237,10 @@ async fn a_digest_file_is_read_again_for_each_connection() {
     let front = proxy_to(&server).await;
     let (files, conn) = with_file(&front, "digest", "alice:old");
     conn.exists("/zk/nyc").await.unwrap();
-    std::fs::write(files.dir.join("secret"), "bob:new").unwrap();
+    std::fs::write(files.path().join("secret"), "bob:new").unwrap();
     server.cut();
     conn.exists("/zk/nyc").await.unwrap();
     assert!(conn.who_am_i("/zk/nyc").await.unwrap().contains(&Identity::new("digest", "bob")));
-}
-
-#[tokio::test]
-async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
-    let old = with_password("old").await;
-    let front = proxy_to(&old).await;
-    let (files, _) = with_file(&front, "sasl", "alice:old");
-    let path = files.dir.join("output");
-    let output = std::fs::File::create(&path).unwrap();
-    let mut watch = tokio::process::Command::from(files.zk(&["watch", "/zk/nyc/app"]));
-    watch.stdout(output.try_clone().unwrap()).stderr(output).kill_on_drop(true);
-    let _watch = watch.spawn().unwrap();
-    let printed = async |text: &str| {
-        until(text, || async { std::fs::read_to_string(&path).unwrap().contains(text) }).await;
-    };
-    printed("live").await;
-    front.down();
-    printed("cell lost").await;
-    let new = rotate(&old).await;
-    let address = new.address();
-    front.route(move |_| Route::ForwardTo(address));
-    front.accept();
-    printed("rejected the credentials").await;
-    printed("zookeeper.fips-mode=false").await;
-}
-
-/// The deadline is an hour away, so a cell that waits for the turn of another is never dialled.
-#[tokio::test]
-async fn zk_dials_all_cells_of_a_pattern_at_once() {
-    for words in [
-        &["find", "/zk/*"][..],
-        &["ls", "-R", "/zk"],
-        &["cat", "/zk/*/motd"],
-        &["quota", "get", "/zk/*"],
-    ] {
-        let mut config = json!({});
-        let mut listeners = Vec::new();
-        for n in 0..40 {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            config[format!("c{n}")] = listener.local_addr().unwrap().to_string().into();
-            listeners.push(listener);
-        }
-        let workdir = Workdir::new(&config.to_string());
-        let mut command = tokio::process::Command::from(workdir.zk(words));
-        command.args(["--timeout", "1h", "--local-cell", "c0"]).kill_on_drop(true);
-        let _running = command.stderr(std::process::Stdio::null()).spawn().unwrap();
-        let dials = futures::future::try_join_all(listeners.iter().map(TcpListener::accept));
-        soon(words[0], dials).await.unwrap();
-    }
 }
 
 mod real_time {

@@ -125,7 +125,6 @@ async fn leases_count_on_a_shorter_timeout_from_the_moment_it_is_granted() {
 }
 
 mod real_time {
-    use std::process::Stdio;
     use std::time::Instant;
 
     use futures::future::join_all;
@@ -134,7 +133,6 @@ mod real_time {
     use zkcells_testkit::servers::Ensemble;
 
     use super::*;
-    use crate::support::command::Workdir;
     use crate::support::random::rounds;
     use crate::support::shared::ensemble;
 
@@ -199,37 +197,6 @@ mod real_time {
         proxy.stall();
         tokio::try_join!(conn.set(&path, "new", Version::Any).start(), conn.get(&path).start())
             .unwrap();
-    }
-
-    #[tokio::test]
-    async fn fifty_jobs_survive_a_frozen_follower() {
-        let ensemble = ensemble().await;
-        let leader = ensemble.until_one_leads().await;
-        let frozen = leader % 3 + 1;
-        let healthy = (leader + 1) % 3 + 1;
-        // Jobs start while they cannot reach the healthy follower, so all use the other one.
-        let proxy = FaultProxy::start(ensemble.addr(healthy)).await.unwrap();
-        proxy.refuse();
-        let workdir =
-            Workdir::new(&format!(r#"{{"nyc": "{},{}"}}"#, ensemble.addr(frozen), proxy.addr()));
-        assert_eq!(workdir.run(&["touch", "/zk/nyc"]).0, Some(0));
-        let root = fresh_root();
-        let start = |n| {
-            let path = format!("/zk/nyc/{root}/{n}");
-            let script = format!("touch up-{n}; exec cat");
-            let mut command = workdir.zk(&["lock", &path, "--", "sh", "-c", &script]);
-            command.stdin(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap()
-        };
-        let jobs: Vec<_> = (0..50).map(start).collect();
-        let are_up = || async { (0..50).all(|n| workdir.dir.join(format!("up-{n}")).exists()) };
-        until("the jobs", are_up).await;
-        assert!(ensemble.connected(frozen).await.len() >= 50);
-        proxy.accept();
-        ensemble.stop(frozen);
-        // Longer than any lease that the frozen server has confirmed.
-        tokio::time::sleep(SessionOptions::TIMEOUT).await;
-        let codes: Vec<_> = jobs.into_iter().map(|mut job| job.wait().unwrap().code()).collect();
-        assert_eq!(codes, [Some(0); 50]);
     }
 
     #[tokio::test]

@@ -1,6 +1,5 @@
 //! A faulty cell affects no other cell.
 
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,12 +7,8 @@ use futures::FutureExt as _;
 use zkcells::conn::plumbing::{LeaveWatch, Op, Reply, Request};
 use zkcells::{Conn, ConnExt as _, Mode, Pending, ScopedConn, Version, ZkPath, wildcard};
 
-use crate::support::faulty_cell::{CellFault, FaultyCells};
+use crate::support::faulty_cell::{CellFault, DEADLINE, FaultyCells, LONG_DEADLINE};
 
-/// The deadline of each call.
-const DEADLINE: Duration = Duration::from_secs(2);
-/// The deadline of a second attempt, if a healthy cell was late. The slow cell needs 5 s.
-const LONG_DEADLINE: Duration = Duration::from_millis(4500);
 /// The additional time for the other cells.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -118,32 +113,6 @@ async fn resolve_reports_the_bad_cell(fault: CellFault) {
     cells.until_affected().await;
 }
 
-async fn ls_prints_the_other_cells_and_exits_with_3(fault: CellFault) {
-    let cells = FaultyCells::new(fault).await;
-    cells.start_fault();
-    let config = std::env::temp_dir().join(format!("{}.json", cells.root));
-    std::fs::write(&config, &cells.config).unwrap();
-    let ls = |deadline: Duration| {
-        let mut zk = Command::new(env!("CARGO_BIN_EXE_zk"));
-        let timeout = format!("{}ms", deadline.as_millis());
-        zk.args(["--timeout", &timeout, "ls", "-d", &cells.at("*", "/a")]).stdin(Stdio::null());
-        zk.env("ZK_CLIENT_CONFIG", &config).env("ZK_CLIENT_LOCAL_CELL", "nyc");
-        tokio::task::spawn_blocking(move || zk.output())
-    };
-    let mut output = ls(DEADLINE).await.unwrap().unwrap();
-    let is_late = |cell: &str| String::from_utf8_lossy(&output.stderr).contains(cell);
-    if is_late("/zk/nyc") || is_late("/zk/sjc") {
-        output = ls(LONG_DEADLINE).await.unwrap().unwrap();
-    }
-    let output_text = String::from_utf8(output.stdout).unwrap();
-    let errors = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(3), "{fault}: {errors}");
-    assert_eq!(output_text, format!("{}\n{}\n", cells.at("nyc", "/a"), cells.at("sjc", "/a")));
-    assert!(errors.contains("/zk/bad"), "{fault}: {errors}");
-    // The system deletes the file if this fails.
-    let _ = std::fs::remove_file(config);
-}
-
 macro_rules! each_fault {
     ($($name:ident: $fault:ident,)+) => {$(
         mod $name {
@@ -157,11 +126,6 @@ macro_rules! each_fault {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn resolve_reports_the_bad_cell() {
                 super::resolve_reports_the_bad_cell(CellFault::$fault).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn ls_prints_the_other_cells_and_exits_with_3() {
-                super::ls_prints_the_other_cells_and_exits_with_3(CellFault::$fault).await;
             }
         }
     )+};

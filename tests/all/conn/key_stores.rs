@@ -2,40 +2,16 @@
 
 use std::sync::Arc;
 
-use serde_json::json;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ALL_VERSIONS, ServerConfig, SupportedProtocolVersion, crypto};
-use zkcells::{Conn as _, ErrorKind, Secret, SessionOptions, StorePassword, Tls, ZkConn};
+use zkcells::{Secret, StorePassword};
 use zkcells_test_server::Server;
 
-use crate::support::command::{outcome, zk};
-use crate::support::pki::{Pki, STORE_PASSWORD};
+use crate::support::pki::{Pki, STORE_PASSWORD, assert_verdict, refusal};
 use crate::support::secured::Secured;
 use crate::support::tls_front::tls_front;
-
-/// Connects, and returns the reason of a refusal.
-pub(crate) async fn refusal(address: &str, tls: Tls) -> Option<String> {
-    match ZkConn::connect(address, SessionOptions::default().with_tls(tls)).await {
-        Ok(conn) => conn.close().await.map(|()| None).unwrap(),
-        Err(err) => {
-            assert_eq!(err.kind(), ErrorKind::AuthFailed, "{err}");
-            assert!(!format!("{err:?}").contains(STORE_PASSWORD));
-            Some(err.to_string())
-        }
-    }
-}
-
-/// Asserts that `found` contains `expected`, or that both are absent.
-#[track_caller]
-pub(crate) fn assert_verdict(case: &str, found: Option<String>, expected: Option<&str>) {
-    match (&found, expected) {
-        (None, None) => {}
-        (Some(found), Some(expected)) if found.contains(expected) => {}
-        _ => panic!("{case}: found {found:?}, expected {expected:?}"),
-    }
-}
 
 /// Puts TLS in front of `server`, with any certificate and any key. Returns the address.
 async fn front(
@@ -213,42 +189,5 @@ async fn stores_of_keytool_and_openssl_work_with_a_server_that_demands_a_certifi
         (opened("password"), Some("it is not a PEM, PKCS12 or JKS file")),
     ] {
         assert_verdict(&format!("{tls:?}"), refusal(&address, tls).await, expected);
-    }
-
-    let java = format!(
-        "zookeeper.client.secure=true\n\
-         zookeeper.ssl.keyStore.location=ec.p12\nzookeeper.ssl.keyStore.password={STORE_PASSWORD}\n\
-         zookeeper.ssl.trustStore.location=trust.jks\nzookeeper.ssl.trustStore.passwordPath=password\n"
-    );
-    let tls = json!({
-        "cert": "rsa.jks", "password": { "env": "STORE" },
-        "ca": "trust.jks", "ca_password": { "file": "password" },
-    });
-    let config = |tls| json!({ "nyc": { "addrs": address, "root": "/", "tls": tls } }).to_string();
-    for (name, text) in [
-        ("old.properties", format!("{java}zookeeper.ssl.ciphersuites=TLS_RSA_WITH_NULL_MD5")),
-        ("java.properties", java),
-        ("stores.json", config(tls)),
-        ("java.json", config(json!({ "properties": "java.properties" }))),
-        ("inline.json", config(json!({ "password": STORE_PASSWORD }))),
-    ] {
-        std::fs::write(pki.file(name), text).unwrap();
-    }
-    let flags = "ls / --tls-cert ec.p12 --tls-password-file password --tls-ca trust.jks \
-                 --tls-ca-password-file password";
-    for (args, expected) in [
-        (flags, None),
-        ("ls / --client-properties java.properties", None),
-        ("ls /zk/nyc --config stores.json", None),
-        ("ls /zk/nyc --config java.json", None),
-        ("ls / --client-properties old.properties", Some("none of the configured protocols")),
-        ("ls /zk/nyc --config inline.json", Some("tls: password: expected {\"file\"")),
-    ] {
-        let mut zk = zk();
-        zk.args(args.split(' ')).current_dir(pki.file("")).env("RUST_LOG", "trace");
-        zk.env("ZK_SERVER", &address).env("STORE", STORE_PASSWORD).env("ZK_TIMEOUT", "60s");
-        let (code, _, errors) = outcome(zk.output().unwrap());
-        assert!(!errors.contains(STORE_PASSWORD), "{errors}");
-        assert_verdict(args, (code != Some(0)).then_some(errors), expected);
     }
 }

@@ -15,7 +15,6 @@ use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 
-use crate::support::changes;
 use crate::support::soon;
 
 /// Connects to in-memory ensembles, one for each cell, and logs all requests.
@@ -451,13 +450,10 @@ async fn the_size_limit_of_each_cell_applies() {
     );
     conn.multi(both).await.unwrap();
     assert!(conn.get("/zk/big/a/1").await.unwrap().data == large);
-
-    // To memory and back, in batches.
-    changes::copy(&conn, "/zk/big/a", "/zk/memory/a").await.unwrap();
-    changes::copy(&conn, "/zk/memory/a", "/zk/big/b").await.unwrap();
-    let paths = ["/zk/big/b/1", "/zk/big/b/2", "/zk/big/b", "/zk/big/a/1", "/zk/big/a/2"];
+    tree::create_all(&conn, "/zk/memory/a", &large, Mode::Persistent).await.unwrap();
+    let paths = ["/zk/big/a/1", "/zk/big/a/2", "/zk/big/a"];
     let found = conn.read_many(paths.map(|at| Read::Get(path(at)))).await.unwrap();
-    for (found, expected) in found.into_iter().zip([&large, &half, &half, &large, &half]) {
+    for (found, expected) in found.into_iter().zip([&large, &half, &half]) {
         let ReadReply::Node(node) = found.unwrap() else { panic!() };
         assert!(node.data == *expected);
     }

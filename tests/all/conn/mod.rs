@@ -9,11 +9,11 @@ mod contract;
 mod create_outcomes;
 mod deadlines;
 mod dialling;
-mod dns_srv;
 mod failover;
 mod fresh_reads;
 mod isolation;
-pub(crate) mod key_stores;
+#[cfg(feature = "key-stores")]
+mod key_stores;
 mod lazy_calls;
 mod linearizability;
 mod meta;

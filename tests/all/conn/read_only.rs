@@ -3,47 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
 use zkcells::conn::plumbing::{LeaseFrom, Op, Request};
 use zkcells::recipes::Lock;
 use zkcells::{
-    CacheOptions, CachedConn, CellName, Cells, Conn as _, ConnExt as _, ErrorKind, Mode,
-    ScopedConn, SessionOptions, SessionState, Version, ZkConn, ZkPath,
+    CacheOptions, CachedConn, Conn as _, ConnExt as _, ErrorKind, SessionOptions, SessionState,
+    Version, ZkConn, ZkPath,
 };
-use zkcells_server::Gateway;
-use zkcells_testkit::servers::Ensemble;
 
-use crate::support::command::{Workdir, done};
+use crate::support::read_only::{LOCAL_SESSIONS, allowed, ensemble, until_error, until_read_only};
 use crate::support::{soon, until};
-
-fn allowed() -> SessionOptions {
-    SessionOptions::default().with_read_only_allowed()
-}
-
-/// Starts three servers with the node `/a`.
-async fn ensemble(settings: &str) -> Ensemble {
-    let ensemble = Ensemble::start_with(3, "-Dreadonlymode.enabled=true", settings).await.unwrap();
-    until("a write", || async {
-        let conn = ZkConn::new(ensemble.addr(1), SessionOptions::default()).unwrap();
-        conn.create("/a", "old", Mode::Persistent).await.is_ok() || conn.get("/a").await.is_ok()
-    })
-    .await;
-    ensemble
-}
-
-async fn until_read_only(ensemble: &Ensemble) {
-    until("read-only mode", || async { ensemble.ask(1, "isro").await.as_deref() == Some("ro") })
-        .await;
-}
-
-/// Waits until a read from `address` fails with an error that contains `text`.
-async fn until_error(address: &str, options: SessionOptions, text: &str) {
-    let conn = ScopedConn::new(ZkConn::new(address, options).unwrap())
-        .with_timeout(Duration::from_secs(1));
-    until(text, || async { conn.get("/a").await.unwrap_err().to_string().contains(text) }).await;
-}
-
-const LOCAL_SESSIONS: &str = "localSessionsEnabled=true\nlocalSessionsUpgradingEnabled=true\n";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
@@ -75,29 +43,6 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
     // A connection from before the outage gives up its session.
     until("a read", || async { earlier.get("/a").await.is_ok() }).await;
     assert_eq!(ordinary.state(), SessionState::Expired);
-
-    let cell =
-        json!({ "nyc": { "addrs": ensemble.addrs(), "root": "/", "allow_read_only": true } });
-    let dir = Workdir::new(&cell.to_string());
-    assert_eq!(dir.run(&["cat", "/zk/nyc/a"]), done("old"));
-    assert!(dir.run(&["cells"]).1.contains(" read-only "));
-    let with_flag = ["--server", ensemble.addr(1), "--allow-read-only"];
-    assert_eq!(dir.run(&[&with_flag[..], &["cat", "/a"]].concat()), done("old"));
-    let (code, _, errors) = dir.run(&[&with_flag[..], &["backup", "/", "-o", "all.zst"]].concat());
-    assert_eq!(code, Some(3), "{errors}");
-    assert!(
-        errors.contains("inconsistent backup") && errors.contains("read-only mode"),
-        "{errors}"
-    );
-
-    // A gateway passes on a read-only session only if the client allows it.
-    let cells = Cells::builder().config_json(cell.to_string()).build().unwrap();
-    let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
-    let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
-    until_error(&port.to_string(), SessionOptions::default(), "no server reached").await;
-    let relayed = ZkConn::new(&port.to_string(), allowed()).unwrap();
-    until("a relayed read", || async { relayed.get("/a").await.is_ok() }).await;
-    assert!(relayed.session("/").await.unwrap().is_read_only());
 
     // The other servers form a quorum, while the first stays read-only.
     ensemble.cut_from_peers(1);

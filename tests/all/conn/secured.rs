@@ -1,9 +1,6 @@
 //! Connections with TLS and SASL to a real server, and what goes wrong with them.
 
-use std::net::TcpListener;
-use std::process::Output;
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use zkcells::{
@@ -13,9 +10,8 @@ use zkcells::{
 use zkcells_testkit::contract::Subject;
 use zkcells_testkit::contract_suite;
 
-use crate::support::command::zk;
 use crate::support::own_process::in_own_process;
-use crate::support::secured::{PASSWORD, Secured};
+use crate::support::secured::{DIGESTS, PASSWORD, Secured};
 
 /// An ensemble that is reached through TLS.
 struct Encrypted;
@@ -179,10 +175,7 @@ impl Log {
     }
 }
 
-/// The passwords of two digest identities.
-const DIGESTS: [(&str, &str); 2] = [("bob", "rabbithole"), ("carol", "lookingglass")];
-
-/// Uses secrets in the library and in the command. Returns what values and errors print.
+/// Uses secrets in the library. Returns what values and errors print.
 async fn use_secrets(server: &Secured) -> String {
     let sasl = |password| Auth::new("sasl", Secret::new(format!("alice:{password}")));
     let options = SessionOptions::default().with_tls(server.tls()).with_auth(sasl(PASSWORD));
@@ -211,53 +204,19 @@ async fn use_secrets(server: &Secured) -> String {
         let err = ZkConn::connect(&address, wrong).await.unwrap_err();
         printed += &format!("{err} {err:?} {:?}", err.detail());
     }
-
-    let mut auth = Vec::new();
-    let sasl = ("sasl", "alice", PASSWORD);
-    for (scheme, user, password) in
-        DIGESTS.map(|(user, password)| ("digest", user, password)).into_iter().chain([sasl])
-    {
-        let file = server.file(&format!("{user}.secret"));
-        std::fs::write(&file, format!("{user}:{password}\n")).unwrap();
-        auth.push(format!("{scheme}:{}", file.display()));
-    }
-    let file = |name: &str| server.file(name).display().to_string();
-    let ca = file("ca.pem");
-    let cert = file("client.pem");
-    let key = file("client.key");
-    let tls = ["--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
-    let access = ["--server", &address, "--auth", &auth.join(",")];
-    for (subcommand, is_ok) in [
-        (&["acl", "get", &path][..], true),
-        (&["cells"], true),
-        (&["rm", &path], true),
-        (&["cat", &path], false),
-        (&["--auth", DIGESTS[0].1, "ls", "/"], false),
-    ] {
-        let output = run(&[&access[..], &tls, subcommand].concat());
-        assert_eq!(output.status.success(), is_ok, "{subcommand:?}: {output:?}");
-        printed += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
-    }
     printed
 }
 
 /// Asserts that no secret is in `log` or `printed`, also not as a list of bytes.
 fn assert_no_secrets(server: &Secured, log: &Log, printed: &str) {
-    let key = std::fs::read_to_string(server.file("client.key")).unwrap();
-    let secrets = [DIGESTS[0].1, DIGESTS[1].1, PASSWORD, key.lines().nth(1).unwrap()];
-    let bytes = secrets.map(|secret| format!("{:?}", secret.as_bytes()));
-    let has_secret = |line: &&str| {
-        secrets.iter().any(|secret| line.contains(secret))
-            || bytes.iter().any(|bytes| line.contains(bytes.trim_matches(['[', ']'])))
-    };
-    let text = log.text() + printed;
-    assert_eq!(text.lines().find(has_secret), None);
+    assert_eq!(server.lines_with_secrets(&(log.text() + printed)), [""; 0]);
     // The same search finds secrets that are logged on purpose.
-    for secret in secrets {
+    let secrets = server.secrets();
+    for secret in &secrets {
         tracing::trace!("{secret}");
         tracing::trace!("{:?}", secret.as_bytes());
     }
-    assert_eq!(log.text().lines().filter(has_secret).count(), 2 * secrets.len());
+    assert_eq!(server.lines_with_secrets(&log.text()).len(), 2 * secrets.len());
 }
 
 #[test]
@@ -288,86 +247,4 @@ fn secrets_are_not_in_the_log_of_the_client_crate() {
         assert!(is_complete, "the log is incomplete: {}", log.text());
         assert_no_secrets(server, &log, &printed);
     });
-}
-
-/// A server that answers every connection with `greeting`, after it has read `wait` bytes.
-fn foreign(greeting: &'static str, wait: usize) -> String {
-    use std::io::{Read as _, Write as _};
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    thread::spawn(move || {
-        for stream in listener.incoming() {
-            thread::spawn(move || {
-                let mut stream = stream.unwrap();
-                let _ = stream.read_exact(&mut vec![0; wait]);
-                let _ = stream.write_all(greeting.as_bytes());
-                // Keeps the connection open until the client closes it.
-                let _ = stream.read_to_end(&mut Vec::new());
-            });
-        }
-    });
-    address
-}
-
-fn run(args: &[&str]) -> Output {
-    zk().args(args).env_remove("ZK_CLIENT_CONFIG").output().unwrap()
-}
-
-#[test]
-fn servers_of_other_protocols_are_named() {
-    for (server, name) in [
-        (foreign("SSH-2.0-OpenSSH_9.2\r\n", 0), "SSH"),
-        (foreign("HTTP/1.0 400 Bad Request\r\n\r\n", 16), "HTTP"),
-    ] {
-        let start = Instant::now();
-        let output = run(&["--server", &server, "ls", "/"]);
-        let text = String::from_utf8(output.stderr).unwrap();
-        assert!(text.contains(&format!("this is an {name} server, not ZooKeeper")), "{text}");
-        assert_eq!(text.lines().count(), 1, "{text}");
-        assert!(start.elapsed() < Duration::from_secs(8), "{text}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn command_uses_one_ensemble_without_a_file() {
-    let server = Secured::shared().await;
-    let file = |name: &str| server.file(name).display().to_string();
-    let plain = server.ensemble.addrs();
-    let name = format!("/{}", zkcells_testkit::cells::fresh_root());
-    let ok = |args: &[&str]| {
-        let output = run(args);
-        assert!(output.status.success(), "{args:?}: {output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    ok(&["--server", &plain, "touch", "-p", &format!("{name}/conf/port")]);
-    ok(&["--server", &plain, "set", &format!("{name}/conf/port"), "80"]);
-    let below = format!("{plain}{name}");
-    assert_eq!(ok(&["--server", &below, "cat", "/conf/*"]), "80");
-    assert_eq!(ok(&["--server", &below, "ls", "-R", "/"]), "/conf\n/conf/port\n");
-    let missing = format!("{plain}{name}/none");
-    for subcommand in
-        [&["touch", "-p", "/a/b"][..], &["touch", "/a"], &["cp", "Cargo.toml", "/a/b"]]
-    {
-        let output = run(&[&["--server", &missing], subcommand].concat());
-        let text = String::from_utf8(output.stderr).unwrap();
-        let why = format!(
-            "the cell's root is missing: the chroot {name}/none is not on its servers; check"
-        );
-        assert_eq!((text.matches(&why).count(), text.lines().count()), (1, 1), "{text}");
-    }
-    let tls = format!("localhost:{}{name}", server.address.port());
-    let ca = file("ca.pem");
-    let cert = file("client.pem");
-    let key = file("client.key");
-    let tls = ["--server", &tls, "--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
-    assert_eq!(ok(&[&tls[..], &["cat", "/conf/port"]].concat()), "80");
-    // A plain port refuses TLS, so each of these works only if one side alone uses it.
-    let plain = format!("zk://{below}");
-    let secure = format!("zk://{}", tls[1]);
-    let conf = format!("{plain}/conf");
-    let copy = format!("{secure}/copy");
-    ok(&["sync", "--yes", "--target-tls-ca", &ca, &conf, &copy]);
-    ok(&["diff", "--source-tls-ca", &ca, &copy, &conf]);
-    ok(&["mv", "--yes", "--source-tls-ca", &ca, &copy, &format!("{plain}/moved")]);
-    assert_eq!(ok(&["--server", &below, "ls", "/"]), "conf\nmoved\n");
 }

@@ -72,17 +72,3 @@ async fn the_traffic_of_one_cell_evicts_no_node_of_another() {
     }
     assert!(evicted.iter().all(|(_, count)| *count == 0), "{evicted:?}");
 }
-
-#[tokio::test]
-async fn zk_plans_no_change_from_the_read_server() {
-    let serve = |tree| Server::memory().with_tree(tree).unwrap().bind("127.0.0.1:0");
-    let cell = serve(r#"{"/zk/nyc/jobs/new": ""}"#).await.unwrap();
-    let stale = serve(r#"{"/zk/nyc/jobs/old": ""}"#).await.unwrap();
-    let config = json!({ "nyc": cell.connect_string(), "nyc:_zkocc": stale.connect_string() });
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, config.to_string()).unwrap();
-    let mut zk = tokio::process::Command::new(env!("CARGO_BIN_EXE_zk"));
-    zk.env("ZK_CLIENT_CONFIG", file.path()).args(["rm", "-n", "/zk/nyc/jobs/*"]);
-    let output = zk.output().await.unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "delete  /zk/nyc/jobs/new\n", "{output:?}");
-}

@@ -1,126 +1,16 @@
 //! A write is applied on members of all versions, and an unusual reply fails only its call, with a true error.
 
-use std::sync::{Arc, Mutex};
-
-use bytes::Bytes;
 use zkcells::recipes::Lock;
 use zkcells::{
-    ConnExt as _, ErrorKind, Mode, Multi, MultiReply, Read, ScopedConn, SessionOptions, Version,
-    ZkConn, ZkPath,
+    ConnExt as _, ErrorKind, Mode, Multi, MultiReply, Read, SessionOptions, Version, ZkPath,
 };
-use zkcells_test_server::Server;
 use zkcells_testkit::cells::options_without_merging;
-use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
-use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame};
+use zkcells_wire::OpCode;
 
-use crate::support::command::{Workdir, outcome};
 use crate::support::keeper::{Flag, Keeper};
+use crate::support::members::{FULL, JOINING, Members, NEWER, OLDER, READ_ONLY, Seen};
 use crate::support::table::Table;
-use crate::support::{LIMIT, soon, until};
-
-const OLDER: &str = "3.8.0";
-const NEWER: &str = "3.9.5";
-/// In place of a version: the member does not serve yet.
-const JOINING: &str = "";
-/// In place of a version: the member is at its connection limit during the probe.
-const FULL: &str = "full";
-/// In place of a version: the member is in read-only mode during the probe.
-const READ_ONLY: &str = "read-only";
-
-/// The bytes of a reply before its body.
-const REPLY_HEADER: usize = 16;
-
-/// Proxies for one test server, which pose as members of an ensemble.
-struct Members {
-    server: Server,
-    proxies: Vec<FaultProxy>,
-    seen: Arc<Mutex<Seen>>,
-}
-
-#[derive(Default)]
-struct Seen {
-    handshakes: usize,
-    requests: Vec<Request>,
-    /// The body that the next successful reply to this operation gets.
-    next_body: Option<(OpCode, &'static [u8])>,
-}
-
-impl Members {
-    async fn start(versions: &[&'static str]) -> Members {
-        let server = Server::memory().with_version([3, 9, 5]).bind("127.0.0.1:0").await.unwrap();
-        server.ensemble().connect().create("/a", "", Mode::Persistent).await.unwrap();
-        let upstream = server.address().to_string();
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let mut proxies = Vec::new();
-        for &version in versions {
-            let proxy = FaultProxy::start(&upstream).await.unwrap();
-            proxy.route(move |greeting| match greeting {
-                Greeting::FourLetterWord => Route::Reply(probe_reply(version)),
-                _ => Route::Forward,
-            });
-            let seen = seen.clone();
-            proxy.rewrite(move || rewriter(seen.clone()));
-            proxies.push(proxy);
-        }
-        Members { server, proxies, seen }
-    }
-
-    fn hosts(&self) -> String {
-        self.proxies.iter().map(FaultProxy::addr).collect::<Vec<_>>().join(",")
-    }
-
-    async fn connect(&self, options: SessionOptions) -> Arc<dyn zkcells::Conn> {
-        let conn =
-            ScopedConn::new(ZkConn::new(&self.hosts(), options).unwrap()).with_timeout(LIMIT);
-        conn.session("/").await.unwrap();
-        Arc::new(conn)
-    }
-
-    fn count(&self, op: OpCode) -> usize {
-        self.seen.lock().unwrap().requests.iter().filter(|request| request.op() == op).count()
-    }
-
-    /// Returns the operations of all transactions, except for checks.
-    fn writes_in_multis(&self) -> Vec<OpCode> {
-        let mut all = Vec::new();
-        for request in &self.seen.lock().unwrap().requests {
-            if let Request::Multi { ops } = request {
-                all.extend(ops.0.iter().map(|op| op.op()).filter(|op| *op != OpCode::Check));
-            }
-        }
-        all
-    }
-}
-
-fn probe_reply(version: &str) -> String {
-    match version {
-        JOINING => "This ZooKeeper instance is not currently serving requests\n".to_string(),
-        FULL => String::new(),
-        READ_ONLY => "Mode: read-only\n".to_string(),
-        _ => format!("Zookeeper version: {version}\nMode: follower\nNode count: 5\n"),
-    }
-}
-
-/// Records the requests of one connection in `seen`, and applies its `next_body`.
-fn rewriter(seen: Arc<Mutex<Seen>>) -> impl FnMut(Direction, Bytes) -> Option<Bytes> {
-    let mut dialogue = Dialogue::new();
-    move |direction, payload| {
-        let mut seen = seen.lock().unwrap();
-        if direction == Direction::ToServer {
-            match dialogue.client(payload.clone()) {
-                Ok(ClientFrame::Connect(_)) => seen.handshakes += 1,
-                Ok(ClientFrame::Request { request, .. }) => seen.requests.push(request),
-                Err(_) => {}
-            }
-        } else if let Ok(ServerFrame::Reply { result: Ok(reply), .. }) =
-            dialogue.server(payload.clone())
-            && let Some((_, body)) = seen.next_body.take_if(|(op, _)| *op == reply.op())
-        {
-            return Some(Bytes::from([&payload[..REPLY_HEADER], body].concat()));
-        }
-        Some(payload)
-    }
-}
+use crate::support::{soon, until};
 
 #[tokio::test]
 async fn the_library_sends_plain_creates_if_a_member_could_skip_others() {
@@ -152,33 +42,6 @@ async fn the_library_sends_plain_creates_if_a_member_could_skip_others() {
         }
         let sent = members.writes_in_multis();
         table.check(name, sent, vec![create, OpCode::SetData, create, OpCode::CreateContainer]);
-    }
-}
-
-#[tokio::test]
-async fn the_command_never_sends_create2_in_a_multi() {
-    let dir = Workdir::new("{}");
-    std::fs::write(dir.dir.join("steps"), "set /a 50\ncreate /receipt paid\n").unwrap();
-    let mut table = Table::default();
-    for words in [
-        "multi steps",
-        "create -p /a/b/c/d x",
-        "touch -p /a/b/c/d",
-        "queue put /a/jobs x",
-        "lock /a/b/c/d -- true",
-        "lock --permits 2 /a/b -- true",
-        "lock --once-per 1h /a/b -- true",
-        "elect /a/b -- true",
-    ] {
-        let members = Members::start(&[NEWER]).await;
-        let mut command = dir.zk(&["--server", &members.hosts()]);
-        command.args(words.split(' '));
-        let output = tokio::task::spawn_blocking(move || command.output()).await;
-        let (code, _, messages) = outcome(output.unwrap().unwrap());
-        let sent = members.writes_in_multis();
-        if code != Some(0) || sent.contains(&OpCode::Create2) {
-            table.fail(words, (code, sent, messages), "exit code 0, and no Create2");
-        }
     }
 }
 

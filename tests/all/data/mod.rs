@@ -5,3 +5,4 @@ mod backups;
 mod cuts;
 mod directories;
 pub(crate) mod snapshots;
+mod who;

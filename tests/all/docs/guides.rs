@@ -1,75 +1,12 @@
-//! The README and the guides in `etc/docs`: their examples work, and their links resolve.
-//!
-//! A `console` block is a transcript as a terminal shows it, with standard error among standard output. The blocks
-//! of one file run in order, on three empty in-memory servers named like the cells of `cells/up`. A block marked
-//! `json NAME` is saved as the file `NAME` for the commands after it. `BLESS=1` rewrites the expected output.
+//! The README and the guides in `etc/docs`: their links resolve, and the book is complete.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
-use serde_json::json;
-use zkcells_test_server::Server;
-
-use crate::support::transcript;
-use crate::support::transcript::Sandbox;
-
-/// What the alias `cargo demo` runs.
-const DEMO: &str = "zk --config etc/demo.json";
+use crate::support::guides::markdown_files;
 
 fn root() -> &'static Path {
     Path::new(env!("ZKCELLS_REPOSITORY"))
-}
-
-fn markdown_files() -> Vec<PathBuf> {
-    let entries = [".", "etc/docs"].iter().flat_map(|it| fs::read_dir(root().join(it)).unwrap());
-    let paths = entries.map(|entry| entry.unwrap().path());
-    paths.filter(|path| path.extension().is_some_and(|it| it == "md")).collect()
-}
-
-/// Returns `text` with the actual output below each command of its `console` blocks.
-fn with_actual_output(text: &str) -> String {
-    let sandbox = Sandbox::new("guides");
-    sandbox.copy("etc");
-    sandbox.copy("cells/trees");
-    sandbox.copy("tools/tests/data/zookeeper");
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let servers = [(); 3].map(|()| runtime.block_on(Server::memory().bind("127.0.0.1:0")).unwrap());
-    let [nyc, sjc, global] = servers.each_ref().map(|server| server.address().to_string());
-    let config = json!({"nyc": nyc, "sjc": sjc, "global": global});
-    fs::write(sandbox.path().join("cells.json"), config.to_string()).unwrap();
-    let prepare = |command: &mut Command| {
-        crate::cli::transcripts::prepare(command);
-        // The long timeout is for busy machines.
-        command.env("ZK_CLIENT_CONFIG", "cells.json").env("ZK_TIMEOUT", "60s");
-        command.env("ZK_JOURNAL", ".journal");
-    };
-
-    // Every second part is a fenced block, which starts with its language.
-    let mut parts: Vec<String> = text.split("```").map(String::from).collect();
-    for block in parts.iter_mut().skip(1).step_by(2) {
-        let (language, body) = block.split_once('\n').unwrap();
-        if let Some(name) = language.strip_prefix("json ") {
-            fs::write(sandbox.path().join(name), body).unwrap();
-        } else if language == "console" {
-            let mut actual = String::from("console\n");
-            for command in body.lines().filter_map(|line| line.strip_prefix("$ ")) {
-                let script = format!("exec 2>&1; {}", command.replace("cargo demo", DEMO));
-                let output = transcript::run(&script, sandbox.path(), &prepare);
-                actual += &format!("$ {command}\n{output}");
-            }
-            *block = actual;
-        }
-    }
-    parts.join("```")
-}
-
-#[test]
-fn console_examples_print_what_the_guides_show() {
-    for file in markdown_files() {
-        let text = fs::read_to_string(&file).unwrap();
-        transcript::compare(&file, &text, &with_actual_output(&text));
-    }
 }
 
 /// Returns the anchors that GitHub gives to the headings in `file`.

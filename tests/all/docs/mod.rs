@@ -3,4 +3,3 @@
 mod examples;
 mod guides;
 mod layers;
-mod moving_guide;

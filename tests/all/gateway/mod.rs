@@ -1,7 +1,14 @@
 //! The gateway and its ports.
 
+mod contract;
+mod existing_ensembles;
+mod history;
 mod library_client;
+mod old_ensembles;
 mod operations;
+mod other_libraries;
+mod read_only;
+mod requests;
 mod scenarios;
 mod tls;
 mod twin;

@@ -17,10 +17,9 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use zkcells::{CellName, Cells, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
 use zkcells_server::{Gateway, GatewayBuilder};
 
-use crate::conn::key_stores::{assert_verdict, refusal};
 use crate::support::command::zk;
 use crate::support::fleet::package;
-use crate::support::pki::{Pki, STORE_PASSWORD};
+use crate::support::pki::{Pki, STORE_PASSWORD, assert_verdict, refusal};
 use crate::support::secured::Secured;
 use crate::support::{soon, until};
 

@@ -105,20 +105,20 @@ mod real_time {
 
     #[tokio::test]
     async fn locks_exclude_clients_of_other_libraries() {
-        mixed("kazoo", Layout::Kazoo, "").await;
-        mixed("curator", Layout::Curator, "").await;
+        mixed("kazoo", &nyc(), Layout::Kazoo, "").await;
+        mixed("curator", &nyc(), Layout::Curator, "").await;
         // Spark and Flink elect their leaders with latches.
-        mixed_latches().await;
+        mixed_latches(&nyc()).await;
     }
 
     #[tokio::test]
     async fn default_names_exclude_kazoo_clients_with_extra_lock_patterns() {
-        mixed("kazoo", Layout::Vitess, "lock-").await;
+        mixed("kazoo", &nyc(), Layout::Vitess, "lock-").await;
     }
 
     #[tokio::test]
     async fn read_write_locks_exclude_clients_of_other_libraries() {
-        mixed_sides("kazoo", Layout::Kazoo).await;
-        mixed_sides("curator", Layout::Curator).await;
+        mixed_sides("kazoo", &nyc(), Layout::Kazoo).await;
+        mixed_sides("curator", &nyc(), Layout::Curator).await;
     }
 }

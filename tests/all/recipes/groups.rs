@@ -20,7 +20,6 @@ use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::backends::Backend;
 use crate::support::clients::{PATIENT, connect};
-use crate::support::command::Workdir;
 use crate::support::fleet::{Side, install, package};
 use crate::support::servers::{addrs, nyc};
 use crate::support::{soon, until};
@@ -273,28 +272,6 @@ async fn an_unreachable_cell_does_not_look_empty() {
     until_members(&mut live, &["web=nyc"]).await;
     conn.close().await.unwrap();
     while soon("the end", live.next()).await.is_some() {}
-}
-
-#[tokio::test]
-async fn zk_who_shows_the_members() {
-    let conn = connect(&nyc(), PATIENT).await;
-    let root = format!("/zk/nyc/{}", fresh_root());
-    let group = |name: &str| Group::new(conn.clone(), format!("{root}/{name}"));
-    let _master = group("a").join("master", "10.0.0.7:80").await.unwrap();
-    let _party = group("b").with_layout(Layout::Kazoo).join("web-8", "").await.unwrap();
-    let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));
-    let (code, output, _) = workdir.run(&["who", &root]);
-    let lines: Vec<&str> = output.lines().collect();
-    assert_eq!((code, lines.len()), (Some(0), 7), "{output}");
-    assert_eq!([lines[1], lines[5]], ["a group with 1 member"; 2]);
-    assert!(lines[2].starts_with("master ") && lines[2].ends_with(" 10.0.0.7:80"), "{output}");
-    assert!(lines[6].starts_with("web-8 "), "{output}");
-    let (_, output, _) = workdir.run(&["--json", "who", &root]);
-    assert!(output.contains(r#""id":"master""#) && output.contains(r#""id":"web-8""#), "{output}");
-    // A double barrier has a persistent node of this name.
-    let _ready = group("c").join("ready", "").await.unwrap();
-    let (_, output, _) = workdir.run(&["who", &format!("{root}/c")]);
-    assert!(output.starts_with("a group with 1 member"), "{output}");
 }
 
 /// Sends a command to a client of another library, and returns the members that it sees afterwards.

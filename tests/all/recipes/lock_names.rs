@@ -10,28 +10,15 @@ use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version,
     ZkPath, tree,
 };
-use zkcells_data::inspect::who;
 use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
 
-use crate::support::fleet::package;
 use crate::support::servers::nyc;
 use crate::support::soon;
 
 /// Creates the node of another library's contender in `/l`.
 async fn foreign(conn: &MemoryConn, stem: &str) -> ZkPath {
     tree::create_all(conn, format!("/l/{stem}"), "", Mode::EphemeralSequential).await.unwrap().0
-}
-
-#[test]
-fn zk_shares_a_lock_with_kazoo_2_11_only_in_its_layout() {
-    let script = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/kazoo_lock_names.py");
-    let output = std::process::Command::new("python3")
-        .args([script, &nyc(), &format!("/{}", fresh_root()), env!("CARGO_BIN_EXE_zk")])
-        .env("PYTHONPATH", package())
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[tokio::test]
@@ -150,20 +137,6 @@ async fn a_waiter_follows_an_older_unknown_contender_and_ignores_a_younger_one()
 }
 
 #[tokio::test]
-async fn who_shows_an_unknown_holder_or_leader() {
-    for own in ["lock-", "candidates/lock-"] {
-        let conn = MemoryConn::new();
-        let older = foreign(&conn, "n_").await;
-        foreign(&conn, own).await;
-        let found = who::find(&conn, &ZkPath::new("/l").unwrap()).await.unwrap();
-        let who::Finding::Queue(list) = found else { panic!("{found:?}") };
-        let holders: Vec<_> = list.contenders.iter().filter(|one| one.holds).collect();
-        assert!(holders.len() == 1 && holders[0].path == older, "{holders:?}");
-        assert!(list.warning.unwrap().contains(older.name()));
-    }
-}
-
-#[tokio::test]
 async fn a_lock_waits_for_a_holder_of_zk2topo() {
     for recipe in RECIPES {
         let conn = Arc::new(MemoryConn::new());
@@ -241,12 +214,11 @@ async fn a_lock_with_a_hidden_holder_does_not_look_free() {
     conn.create("/s/group-0000000000/node-", "", unreadable()).await.unwrap();
     let errors = [
         ShardLock::new(conn.clone(), "/s").contenders().await.err(),
-        who::find(&*conn, &ZkPath::new("/s").unwrap()).await.err(),
         Lock::new(conn.clone(), "/l").contenders().await.err(),
         RwLock::new(conn.clone(), "/l").contenders().await.err(),
         Election::new(conn, "/l").with_layout(Layout::Kazoo).leader().await.err(),
     ];
-    assert_eq!(errors.map(|err| err.map(|err| err.kind())), [Some(ErrorKind::NoAuth); 5]);
+    assert_eq!(errors.map(|err| err.map(|err| err.kind())), [Some(ErrorKind::NoAuth); 4]);
 }
 
 #[tokio::test(start_paused = true)]

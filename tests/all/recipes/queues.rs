@@ -10,7 +10,6 @@ use zkcells::{ConnExt as _, MemoryConn, Mode, Version, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use crate::support::clients::{PATIENT, connect};
-use crate::support::command::Workdir;
 use crate::support::fleet::{LIBRARIES, Side, install};
 use crate::support::intercept::count_requests;
 use crate::support::{soon, until};
@@ -307,32 +306,5 @@ mod real_time {
                 peers.both_count("text", CounterLayout::Text).await;
             }
         }
-    }
-
-    #[test]
-    fn an_item_that_kills_its_workers_is_set_aside() {
-        let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
-        let root = fresh_root();
-        let cell = format!(r#""addrs": "{servers}", "root": "/{root}", "session_timeout": "4s""#);
-        let zk = Workdir::new(&format!(r#"{{"nyc": {{{cell}}}}}"#));
-        assert_eq!(zk.run(&["touch", "/zk/nyc"]).0, Some(0));
-        assert_eq!(zk.run(&["queue", "put", "/zk/nyc/q", "poison"]).0, Some(0));
-        // The command's parent is the supervisor, whose parent is the worker.
-        let script =
-            "echo $(cat) $ZK_ATTEMPT; kill -KILL $(cut -d' ' -f4 /proc/$PPID/stat); sleep 1000";
-        let work = ["queue", "work", "--max-attempts=2", "/zk/nyc/q", "--", "sh", "-c", script];
-        for attempt in 1..=2 {
-            assert_eq!(zk.run(&work), (None, format!("poison {attempt}\n"), String::new()));
-        }
-        let mut worker = zk.zk(&work).spawn().unwrap();
-        let is_set_aside = || zk.run(&["queue", "ls", "/zk/nyc/q"]).1.starts_with("set-aside");
-        let was_set_aside = (0..300).any(|_| {
-            std::thread::sleep(Duration::from_millis(200));
-            is_set_aside()
-        });
-        let is_running = worker.try_wait().unwrap().is_none();
-        worker.kill().unwrap();
-        worker.wait().unwrap();
-        assert!(was_set_aside && is_running);
     }
 }

@@ -18,7 +18,6 @@ use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::clients::connect;
-use crate::support::command::Workdir;
 use crate::support::fleet::{Side, install, now};
 use crate::support::random::{random, rounds};
 use crate::support::servers::nyc;
@@ -510,37 +509,6 @@ async fn a_release_wakes_two_of_twenty_waiters() {
     assert!((2..=3).contains(&events), "{events}");
     assert!(waiters.iter().all(|waiter| !waiter.is_finished()));
     waiters.iter().for_each(JoinHandle::abort);
-}
-
-#[tokio::test]
-async fn zk_lock_takes_a_permit_and_zk_who_shows_the_contenders() {
-    let workdir = Workdir::new(&format!(r#"{{"nyc": {{"addrs": "{}", "root": "/"}}}}"#, nyc()));
-    let conn = connect(&nyc(), LONG).await;
-    for (layout, limit) in [(Native, "2"), (Curator, "unknown"), (Kazoo, "2")] {
-        let root = format!("/{}", fresh_root());
-        let semaphore = Semaphore::new(conn.clone(), format!("{root}/s"), 2).with_layout(layout);
-        let path = format!("/zk/nyc{root}/s");
-        let names = format!("--names={layout}");
-        let mut args = vec!["lock", "--permits=2", "--timeout=0s", &path, "--", "true"];
-        if layout != Native {
-            args.insert(1, &names);
-        }
-        let _first = semaphore.acquire().await.unwrap();
-        assert_eq!(workdir.run(&args).0, Some(0));
-        let _second = semaphore.acquire().await.unwrap();
-        let (code, _, message) = workdir.run(&args);
-        assert!(code == Some(5) && message.contains("no permit is free: 2 held"), "{message}");
-        let expected = format!("with the {layout} layout, limit {limit}: 2 held, 2 waiting\n");
-        let is_shown = || async {
-            let (_, shown, _) = workdir.run(&["who", &format!("/zk/nyc{root}")]);
-            // The path, the summary, and a line for each contender.
-            shown.contains(&expected) && shown.lines().count() == 6
-        };
-        tokio::select! {
-            _ = join_all([semaphore.acquire(), semaphore.acquire()]) => panic!("they did not wait"),
-            () = until(&expected, is_shown) => {}
-        }
-    }
 }
 
 /// Shares a semaphore with a limit of 2 with two clients of `library`.

@@ -1,8 +1,5 @@
-//! The test server and the HTTP API.
+//! The test server.
 
 mod faults;
-mod http_access;
-mod http_api;
-mod http_writes;
 mod test_server;
 mod twin;

@@ -9,8 +9,7 @@ use bytes::BytesMut;
 use fastrand::Rng;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells::{Cells, MemoryEnsemble, Stat};
-use zkcells_server::Gateway;
+use zkcells::{MemoryEnsemble, Stat};
 use zkcells_test_server::Server;
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::servers::Ensemble;
@@ -374,33 +373,10 @@ async fn quotas_are_counted_and_enforced_as_on_a_real_server() {
     }
 }
 
-/// Java's `new ACL(perms, new Id())` has such an entry.
 #[tokio::test]
 async fn an_acl_entry_with_a_null_id_is_invalid() {
     let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
-    let config = serde_json::json!({ "nyc": { "addrs": nyc(), "root": "/" } });
-    let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc");
-    let gateway = Gateway::builder(cells.build().unwrap()).with_root(zkcells::CellName::local());
-    let gateway = gateway.bind("127.0.0.1:0").await.unwrap();
-    for addr in [nyc(), server.address().to_string(), gateway.address().to_string()] {
-        let mut client = RawClient::connect(&addr).await;
-        let root = format!("/{}", fresh_root());
-        client.call(raw::create(&root)).await.unwrap();
-        for (scheme, id) in [("NULL", "NULL"), ("NULL", "anyone"), ("auth", "NULL")] {
-            let acl = raw::acl(scheme, id);
-            let invalid = Err(ErrorCode::INVALID_ACL);
-            let create = Request::Create {
-                path: format!("{root}/a"),
-                data: None,
-                acl: acl.clone(),
-                flags: 0,
-            };
-            let multi = Request::Multi { ops: MultiRequest(vec![create.clone()]) };
-            let failed = Ok(Response::Multi { results: MultiResult(vec![invalid.clone()]) });
-            let set_acl = Request::SetAcl { path: root.clone(), acl, version: -1 };
-            assert_eq!(client.call_with_nulls(create).await, invalid, "{addr} {scheme}:{id}");
-            assert_eq!(client.call_with_nulls(set_acl).await, invalid, "{addr} {scheme}:{id}");
-            assert_eq!(client.call_with_nulls(multi).await, failed, "{addr} {scheme}:{id}");
-        }
+    for addr in [nyc(), server.address().to_string()] {
+        raw::assert_null_ids_are_invalid(&addr).await;
     }
 }

@@ -129,3 +129,9 @@ impl Drop for FaultyCells {
         self.end_fault();
     }
 }
+
+/// The deadline of each call.
+pub const DEADLINE: Duration = Duration::from_secs(2);
+
+/// The deadline of a second attempt, if a healthy cell was late. The slow cell needs 5 s.
+pub const LONG_DEADLINE: Duration = Duration::from_millis(4500);

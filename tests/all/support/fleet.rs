@@ -14,8 +14,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{Election, Grant, Layout, Lock, RwLock};
-use zkcells::{CellName, Cells, ConnExt as _, Mode, ZkConn};
-use zkcells_server::Gateway;
+use zkcells::{ConnExt as _, Mode, ZkConn};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use super::clients::connect;
@@ -192,9 +191,8 @@ pub struct Fleet {
     pub longest_gap: usize,
 }
 
-/// Two clients of another library that contend, and two connections of this crate. One of each uses a gateway.
+/// Two clients of another library that contend, and two connections of this crate. One of each uses the second address.
 struct Contest {
-    _gateway: Gateway,
     conns: [Arc<ZkConn>; 2],
     path: String,
     counter: Counter,
@@ -202,22 +200,19 @@ struct Contest {
 }
 
 /// Lets two clients of `library` contend on a new path. `args` are the arguments of their commands.
-async fn meet(library: &str, args: [&str; 2]) -> Contest {
+///
+/// `second` is an address of the cell `nyc`, or of a gateway to it.
+async fn meet(library: &str, second: &str, args: [&str; 2]) -> Contest {
     let line = install(library);
     let servers = LocalCells::up().unwrap().addrs("nyc").unwrap();
-    let config = json!({ "nyc": { "addrs": servers, "root": "/" } });
-    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
-    let gateway = Gateway::builder(cells).with_root(CellName::new("nyc").unwrap());
-    let gateway = gateway.bind("127.0.0.1:0").await.unwrap();
-    let through = gateway.address().to_string();
-    let conns = [connect(&servers, LONG).await, connect(&through, LONG).await];
+    let conns = [connect(&servers, LONG).await, connect(second, LONG).await];
     let root = format!("/{}", fresh_root());
     conns[0].create(&root, "", Mode::Persistent).await.unwrap();
     let path = format!("{root}/it");
     // Clients of some other libraries do not create a missing directory again.
     conns[0].create(&path, "", Mode::Persistent).await.unwrap();
     let counter = Counter::new(path.trim_start_matches('/').replace('/', "-").as_str());
-    let mut sides = [Side::start(&line, &servers), Side::start(&line, &through)];
+    let mut sides = [Side::start(&line, &servers), Side::start(&line, second)];
     for (side, args) in sides.iter_mut().zip(args) {
         let file = counter.file().display();
         side.send(&format!("contend {path} {TIMES} {file} {args}")).await;
@@ -226,13 +221,13 @@ async fn meet(library: &str, args: [&str; 2]) -> Contest {
     for side in &mut sides {
         side.send("go").await;
     }
-    Contest { _gateway: gateway, conns, path, counter, sides }
+    Contest { conns, path, counter, sides }
 }
 
 /// Two clients of another library and two of this crate contend for a lock.
-pub async fn mixed(library: &str, names: Layout, patterns: &str) {
+pub async fn mixed(library: &str, second: &str, names: Layout, patterns: &str) {
     let args = format!("lock {patterns}");
-    let Contest { conns, path, counter, mut sides, _gateway } = meet(library, [&args, &args]).await;
+    let Contest { conns, path, counter, mut sides } = meet(library, second, [&args, &args]).await;
     let ours = conns.iter().zip(["first", "second"]).map(|(conn, client)| {
         let counter = &counter;
         let lock = Lock::new(conn.clone(), &*path).with_layout(names);
@@ -251,9 +246,9 @@ pub async fn mixed(library: &str, names: Layout, patterns: &str) {
 }
 
 /// Two latches of Curator, and a lock and an election of this crate, lead in turn.
-pub async fn mixed_latches() {
-    let Contest { conns, path, counter, mut sides, _gateway } =
-        meet("curator", ["latch", "latch"]).await;
+pub async fn mixed_latches(second: &str) {
+    let Contest { conns, path, counter, mut sides } =
+        meet("curator", second, ["latch", "latch"]).await;
     let names = Layout::CuratorLatch;
     let lock = Lock::new(conns[0].clone(), &*path).with_layout(names);
     let election = Election::new(conns[1].clone(), &*path).with_layout(names).with_info("ours");
@@ -274,9 +269,9 @@ pub async fn mixed_latches() {
 }
 
 /// A reader and a writer of another library, and of this crate, share a read-write lock.
-pub async fn mixed_sides(library: &str, names: Layout) {
-    let Contest { conns, path, counter, mut sides, _gateway } =
-        meet(library, ["read", "write"]).await;
+pub async fn mixed_sides(library: &str, second: &str, names: Layout) {
+    let Contest { conns, path, counter, mut sides } =
+        meet(library, second, ["read", "write"]).await;
     let lock = |n: usize| RwLock::new(conns[n].clone(), &*path).with_layout(names);
     let reads = lock(0);
     let writes = lock(1);

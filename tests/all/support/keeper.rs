@@ -9,11 +9,14 @@
 //! - Setting a node raises the `cversion` of its parent.
 
 use std::collections::HashMap;
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use zkcells::{Acl, ConnExt as _, MemoryConn, Mode, Perms, SessionOptions, Version, ZkConn};
+use zkcells::{
+    Acl, ConnExt as _, Error, ErrorKind, MemoryConn, Mode, Perms, SessionOptions, Version, ZkConn,
+};
 use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame};
@@ -177,4 +180,16 @@ impl State {
             _ => {}
         }
     }
+}
+
+/// The flags with which Keeper accepts the writes of this library.
+pub const WRITABLE: &[Flag] = &[Flag::MultiRead, Flag::CreateWithStats];
+
+/// Asserts that `result` names Keeper, and the feature that is `missing`.
+#[track_caller]
+pub fn assert_names<T: Debug>(result: Result<T, Error>, missing: &str) {
+    let err = result.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::Unsupported, "{err}");
+    let text = err.to_string();
+    assert!(text.contains("ClickHouse Keeper") && text.contains(missing), "{err}");
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use zkcells::Tls;
+use zkcells::{Conn as _, ErrorKind, SessionOptions, Tls, ZkConn};
 
 use super::secured::Authority;
 
@@ -65,5 +65,27 @@ impl Pki {
     /// Settings that trust the certificates in `name.pem`.
     pub fn trusting(&self, name: &str) -> Tls {
         Tls::default().with_ca(self.file(&format!("{name}.pem")))
+    }
+}
+
+/// Connects, and returns the reason of a refusal.
+pub async fn refusal(address: &str, tls: Tls) -> Option<String> {
+    match ZkConn::connect(address, SessionOptions::default().with_tls(tls)).await {
+        Ok(conn) => conn.close().await.map(|()| None).unwrap(),
+        Err(err) => {
+            assert_eq!(err.kind(), ErrorKind::AuthFailed, "{err}");
+            assert!(!format!("{err:?}").contains(STORE_PASSWORD));
+            Some(err.to_string())
+        }
+    }
+}
+
+/// Asserts that `found` contains `expected`, or that both are absent.
+#[track_caller]
+pub fn assert_verdict(case: &str, found: Option<String>, expected: Option<&str>) {
+    match (&found, expected) {
+        (None, None) => {}
+        (Some(found), Some(expected)) if found.contains(expected) => {}
+        _ => panic!("{case}: found {found:?}, expected {expected:?}"),
     }
 }

@@ -6,9 +6,10 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use zkcells_testkit::cells::fresh_root;
 use zkcells_wire::{
-    Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, Request, Response, ServerFrame,
-    WatchEvent, frame, xid,
+    Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, MultiRequest, MultiResult,
+    Request, Response, ServerFrame, WatchEvent, frame, xid,
 };
 
 use super::{LIMIT, soon};
@@ -260,4 +261,23 @@ pub fn set(path: &str, data: &str) -> Request {
 
 pub fn sync(path: &str) -> Request {
     Request::Sync { path: path.into() }
+}
+
+/// Asserts that the server at `addr` rejects ACL entries with a null id, such as Java's `new ACL(perms, new Id())`.
+pub async fn assert_null_ids_are_invalid(addr: &str) {
+    let mut client = RawClient::connect(addr).await;
+    let root = format!("/{}", fresh_root());
+    client.call(create(&root)).await.unwrap();
+    for (scheme, id) in [("NULL", "NULL"), ("NULL", "anyone"), ("auth", "NULL")] {
+        let acl = acl(scheme, id);
+        let invalid = Err(ErrorCode::INVALID_ACL);
+        let create =
+            Request::Create { path: format!("{root}/a"), data: None, acl: acl.clone(), flags: 0 };
+        let multi = Request::Multi { ops: MultiRequest(vec![create.clone()]) };
+        let failed = Ok(Response::Multi { results: MultiResult(vec![invalid.clone()]) });
+        let set_acl = Request::SetAcl { path: root.clone(), acl, version: -1 };
+        assert_eq!(client.call_with_nulls(create).await, invalid, "{addr} {scheme}:{id}");
+        assert_eq!(client.call_with_nulls(set_acl).await, invalid, "{addr} {scheme}:{id}");
+        assert_eq!(client.call_with_nulls(multi).await, failed, "{addr} {scheme}:{id}");
+    }
 }

@@ -12,6 +12,9 @@ use zkcells_testkit::servers::Ensemble;
 /// The password of the SASL user `alice`.
 pub const PASSWORD: &str = "wonderland";
 
+/// The passwords of two digest identities.
+pub const DIGESTS: [(&str, &str); 2] = [("bob", "rabbithole"), ("carol", "lookingglass")];
+
 pub struct Secured {
     pub ensemble: Ensemble,
     /// The port for TLS.
@@ -132,6 +135,23 @@ impl Secured {
 
     pub fn authority(&self) -> &Authority {
         &self.authority
+    }
+
+    /// The passwords of the users, and one line of the client's key.
+    pub fn secrets(&self) -> [String; 4] {
+        let key = std::fs::read_to_string(self.file("client.key")).unwrap();
+        [DIGESTS[0].1, DIGESTS[1].1, PASSWORD, key.lines().nth(1).unwrap()].map(String::from)
+    }
+
+    /// Returns the lines of `text` that have one of the [secrets](Self::secrets), also as a list of bytes.
+    pub fn lines_with_secrets<'a>(&self, text: &'a str) -> Vec<&'a str> {
+        let secrets = self.secrets();
+        let bytes = secrets.each_ref().map(|secret| format!("{:?}", secret.as_bytes()));
+        let has_secret = |line: &&str| {
+            secrets.iter().any(|secret| line.contains(secret))
+                || bytes.iter().any(|bytes| line.contains(bytes.trim_matches(['[', ']'])))
+        };
+        text.lines().filter(has_secret).collect()
     }
 
     /// Settings with which the server accepts a client.

@@ -5,7 +5,13 @@ use std::sync::Arc;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ServerConfig, crypto};
+use zkcells::{SessionOptions, Tls, ZkConn};
+use zkcells_test_server::Server;
+
+use super::secured::Authority;
 
 /// Returns the address of a TLS port for the server at `plain`. It is open until the runtime shuts down.
 pub async fn tls_front(plain: SocketAddr, config: ServerConfig) -> SocketAddr {
@@ -24,4 +30,37 @@ async fn serve(acceptor: TlsAcceptor, client: TcpStream, plain: SocketAddr) -> s
     let mut client = acceptor.accept(client).await?;
     let mut server = TcpStream::connect(plain).await?;
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+}
+
+/// An in-memory server behind TLS, and a client that has not connected yet.
+pub struct TlsSite {
+    pub server: Server,
+    pub authority: Authority,
+    pub address: SocketAddr,
+    pub conn: Arc<ZkConn>,
+}
+
+impl TlsSite {
+    pub async fn start() -> TlsSite {
+        let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
+        let authority = Authority::new();
+        authority.issue("server", &["127.0.0.1"], 2100);
+        let certificate = CertificateDer::from_pem_file(authority.file("server.pem")).unwrap();
+        let key = PrivateKeyDer::from_pem_file(authority.file("server.key")).unwrap();
+        #[expect(deprecated, reason = "the client uses this provider, too")]
+        let provider = Arc::new(crypto::ring::default_provider());
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key);
+        let address = tls_front(server.address(), config.unwrap()).await;
+        let tls = Tls::default().with_ca(authority.file("ca.pem"));
+        let conn = ZkConn::new(&address.to_string(), SessionOptions::default().with_tls(tls));
+        TlsSite { server, authority, address, conn: Arc::new(conn.unwrap()) }
+    }
+
+    pub fn rename(&self, from: &str, to: &str) {
+        std::fs::rename(self.authority.file(from), self.authority.file(to)).unwrap();
+    }
 }

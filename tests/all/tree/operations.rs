@@ -1,6 +1,5 @@
 //! Subtrees, changes and wildcards on real servers, with concurrent clients.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use zkcells::{
@@ -8,8 +7,6 @@ use zkcells::{
     Version, ZkPath, tree, wildcard,
 };
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, fresh_root};
-
-use crate::support::changes;
 
 /// Connects to the cells with new sessions. The cell `down` has no server.
 fn connect() -> MetaConn {
@@ -24,32 +21,16 @@ fn connect() -> MetaConn {
 }
 
 #[tokio::test]
-async fn a_subtree_can_be_created_listed_copied_and_removed() {
+async fn a_subtree_can_be_created_listed_and_removed() {
     let conn = connect();
     let root = fresh_root();
     let nodes = (0..5000).map(|n| (format!("/zk/nyc/{root}/{}/{n}", n % 10), format!("{n}")));
     let done = tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
     assert_eq!((done.created, done.existed.len()), (5000, 0));
     tree::create_all(&conn, format!("/zk/nyc/{root}/3/me"), "", Mode::Ephemeral).await.unwrap();
-
-    let from = format!("/zk/local/{root}");
-    let to = format!("/zk/sjc/{root}/new/place");
-    let done = changes::copy(&conn, &from, &to).await.unwrap();
-    // Also two ancestors, and the counter that the ephemeral node has raised.
-    assert_eq!((done.edits.len(), done.ephemerals), (5011 + 3, 1));
-    let done = changes::copy(&conn, &from, &to).await.unwrap();
-    assert_eq!((done.edits.len(), done.ephemerals), (0, 1));
-
-    let names = |paths: Vec<ZkPath>, top: &str| -> HashSet<String> {
-        paths.iter().map(|path| path.as_str()[top.len()..].to_string()).collect()
-    };
-    let mut copied = names(tree::walk(&conn, &to).await.unwrap(), &to);
-    copied.insert("/3/me".into());
-    assert_eq!(copied, names(tree::walk(&conn, &from).await.unwrap(), &from));
-    assert_eq!(conn.get(format!("{to}/7/4567")).await.unwrap().data, "4567");
-
-    assert_eq!(tree::remove_all(&conn, &from).await.unwrap(), 5012);
-    assert_eq!(tree::remove_all(&conn, format!("/zk/sjc/{root}")).await.unwrap(), 5013);
+    let top = format!("/zk/local/{root}");
+    assert_eq!(tree::walk(&conn, &top).await.unwrap().len(), 5011);
+    assert_eq!(tree::remove_all(&conn, &top).await.unwrap(), 5012);
 }
 
 #[tokio::test]

@@ -16,12 +16,10 @@ use zkcells::{
     Intercept, MemoryConn, MemoryEnsemble, MetaConn, Mode, Moment, Pending, Perms, Read, TreeEvent,
     Updates, Version, ZkPath, tree, wildcard,
 };
-use zkcells_server::dns::{Answer, Kind, Zone, ZoneOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::support::clients::{PATIENT, connect};
-use crate::support::command::Workdir;
 use crate::support::servers::nyc;
 use crate::support::table::Table;
 use crate::support::{LIMIT, broken, disconnect, soon};
@@ -162,70 +160,6 @@ async fn a_view_resumes_when_its_cell_is_configured_again() {
     conn.replace(cells(&["nyc", "sjc"]));
     sleep(LIMIT).await;
     view.ready().await.unwrap();
-}
-
-#[tokio::test]
-async fn dns_does_not_deny_a_name_that_it_may_not_read() {
-    let mut table = Table::default();
-    for (private, name, expected) in [
-        (None, "x.a.zk", Answer::NoRecords),
-        (Some("/web"), "b.zk", Answer::Unknown),
-        (Some("/web/a"), "x.a.zk", Answer::Unknown),
-        (Some("/web/a/x"), "a.zk", Answer::Unknown),
-        (Some("/web/a"), "b.zk", Answer::NoRecords),
-        (Some("/web/a"), "c.zk", Answer::NoName),
-    ] {
-        let conn = web(None).await;
-        // This node has the same name as `a/x`, whose longer path wins even if it is unreadable.
-        let rival = r#"{"entries": [{"ipv4": "10.0.0.9"}]}"#;
-        conn.create("/web/x.a", rival, Mode::Persistent).await.unwrap();
-        if let Some(path) = private {
-            conn.set_acl(path, unreadable(), Version::Any).await.unwrap();
-        }
-        let zone = Zone::new(conn, &cells(&["nyc"]), "zk", "/web", ZoneOptions::default()).unwrap();
-        soon("the zone", zone.ready()).await;
-        let answer = zone.answer(name, Kind::A);
-        table.check((private, name), answer, expected);
-    }
-}
-
-#[tokio::test]
-async fn an_unreadable_node_hides_dns_names_only_in_its_cell() {
-    for (cell, is_served) in [("nyc", false), ("sjc", true)] {
-        let nodes = r#"{"/zk/nyc/web/a/x": "", "/zk/sjc/web": ""}"#;
-        let conn = MemoryEnsemble::from_json(nodes).unwrap().connect();
-        let entries = r#"{"entries": [{"ipv4": "10.0.0.9"}]}"#;
-        conn.create(format!("/zk/{cell}/web/x.a"), entries, Mode::Persistent).await.unwrap();
-        conn.set_acl("/zk/nyc/web/a", unreadable(), Version::Any).await.unwrap();
-        let cells = cells(&["nyc", "sjc"]);
-        let zone = Zone::new(conn, &cells, "zk", "/zk/*/web", ZoneOptions::default()).unwrap();
-        soon("the zone", zone.ready()).await;
-        let answer = zone.answer("x.a.zk", Kind::A);
-        assert_eq!(matches!(answer, Answer::Records(_)), is_served, "{cell}: {answer:?}");
-    }
-}
-
-#[tokio::test]
-async fn zk_watch_does_not_run_its_command_on_an_incomplete_list() {
-    let conn = connect(&nyc(), PATIENT).await;
-    let workdir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, nyc()));
-    let mut table = Table::default();
-    for private in [None, Some(""), Some("/a")] {
-        let root = format!("/zk/nyc/{}", fresh_root());
-        tree::create_all(&conn, format!("{root}/a"), "", Mode::Persistent).await.unwrap();
-        if let Some(below) = private {
-            conn.set_acl(format!("{root}{below}"), unreadable(), Version::Any).await.unwrap();
-        }
-        let script = "echo RAN; kill -INT $PPID";
-        let (code, output, errors) =
-            workdir.run(&["watch", &format!("{root}/*"), "--", "sh", "-c", script]);
-        let is_refused = code == Some(1) && errors.contains("permission denied");
-        let found = (is_refused, output.contains("RAN"));
-        table.check((private, code, output, errors), found, (private.is_some(), private.is_none()));
-        if let Some(below) = private {
-            conn.set_acl(format!("{root}{below}"), Acl::open(), Version::Any).await.unwrap();
-        }
-    }
 }
 
 #[tokio::test]

@@ -6,25 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use zkcells::recipes::Queue;
-use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, ScopedConn, SessionOptions, ZkConn};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, ScopedConn, SessionOptions, ZkConn};
 use zkcells_test_server::Server;
-use zkcells_testkit::proxy::{FaultProxy, Greeting, Route};
 
-use super::{gateway, serve};
-use crate::support::LIMIT;
-
-/// Returns a load balancer that gives connections in turn to `server` and to a silent server.
-///
-/// Probes always reach `server`, and the next connection does not. That is the worst case of a round robin.
-async fn half_silent(server: &Server) -> FaultProxy {
-    let proxy = FaultProxy::start(&server.address().to_string()).await.unwrap();
-    let mut was_silent = false;
-    proxy.route(move |greeting| {
-        was_silent = !was_silent && greeting != Greeting::FourLetterWord;
-        if was_silent { Route::Ignore } else { Route::Forward }
-    });
-    proxy
-}
+use crate::support::old_ensembles::{half_silent, serve};
 
 #[tokio::test]
 async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
@@ -34,18 +19,6 @@ async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
     conn.children("/").await.unwrap();
     server.cut();
     conn.children("/").await.unwrap();
-}
-
-#[tokio::test]
-async fn a_gateway_gets_past_a_silent_server_behind_a_load_balancer() {
-    let (server, _) = serve(Server::memory()).await;
-    let balancer = half_silent(&server).await;
-    let (gateway, cell_port) = gateway(balancer.addr()).await;
-    let connect = |port: &str| {
-        ScopedConn::new(ZkConn::new(port, SessionOptions::default()).unwrap()).with_timeout(LIMIT)
-    };
-    connect(&cell_port).create("/a", "", Mode::Persistent).await.unwrap();
-    connect(&gateway.address().to_string()).get("/zk/nyc/a").await.unwrap();
 }
 
 async fn seconds<T>(call: impl Future<Output = T>) -> u64 {

@@ -11,8 +11,8 @@ use zkcells_testkit::cells::aged_ensemble;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_testkit::servers::Ensemble;
 
-use super::{gateway, serve};
 use crate::support::clients::{PATIENT, connect};
+use crate::support::old_ensembles::{serve, set_after_loss};
 use crate::support::{soon, until};
 
 /// Returns a connection with a local session, and one whose session was upgraded.
@@ -68,22 +68,10 @@ async fn only_a_write_whose_late_copy_would_fail_is_sent_again() {
 async fn a_write_is_not_repeated_if_its_session_may_be_upgraded() {
     let options = Server::memory().with_members(3).with_local_sessions(LocalSessions::Upgrading);
     let (server, _) = serve(options.with_tree(r#"{"/zk/nyc/a": ""}"#).unwrap()).await;
-    let set_after_loss = async |address: String, mode: Mode| {
-        let proxy = FaultProxy::start(&address).await.unwrap();
-        let conn = connect(&proxy.addr(), PATIENT).await;
-        conn.create("/zk/nyc/n-", "", mode).await.unwrap();
-        proxy.drop_request(OpKind::Set);
-        conn.set("/zk/nyc/a", "", Version::Any).await.map(drop).map_err(|err| err.kind())
-    };
     let member = server.address().to_string();
     assert_eq!(set_after_loss(member.clone(), Mode::PersistentSequential).await, Ok(()));
     assert_eq!(
         set_after_loss(member, Mode::EphemeralSequential).await,
-        Err(ErrorKind::OutcomeUnknown)
-    );
-    let (_gateway, cell_port) = gateway(server.connect_string()).await;
-    assert_eq!(
-        set_after_loss(cell_port, Mode::PersistentSequential).await,
         Err(ErrorKind::OutcomeUnknown)
     );
 }

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Lock, Queue, Released};
-use zkcells::{ConnExt as _, ErrorKind, Mode, ScopedConn, TreeEvent, Version, tree};
+use zkcells::{ConnExt as _, ErrorKind, Mode, ScopedConn, TreeEvent, Version};
 use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::OpCode;
 
-use super::{gateway, serve};
 use crate::support::clients::{PATIENT, connect};
-use crate::support::{LIMIT, soon, until};
+use crate::support::old_ensembles::{serve, use_recipes_and_trees};
+use crate::support::{soon, until};
 
 #[tokio::test]
 async fn pipelined_requests_see_a_throttled_write_before_them() {
@@ -60,32 +59,10 @@ async fn a_server_that_throttles_everything_is_not_flooded() {
 }
 
 #[tokio::test]
-async fn recipes_and_tree_operations_finish_directly_and_through_a_gateway() {
-    let (server, direct) = serve(Server::memory()).await;
-    let (gateway, cell_port) = gateway(server.connect_string()).await;
-    let relayed = connect(&cell_port, PATIENT).await;
-    let reader =
-        ScopedConn::new(connect(&gateway.address().to_string(), PATIENT).await).with_timeout(LIMIT);
+async fn recipes_and_tree_operations_finish() {
+    let (server, conn) = serve(Server::memory()).await;
     server.throttle(20);
-    for conn in [relayed, direct] {
-        let conn = ScopedConn::new(conn).with_timeout(LIMIT);
-        let nodes = (0..2000).map(|number| (format!("/app/tree/{number}"), ""));
-        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
-        reader.sync("/zk/nyc").await.unwrap();
-        let reads =
-            (0..2000).map(|number| reader.get(format!("/zk/nyc/app/tree/{number}")).start());
-        futures::future::try_join_all(reads).await.unwrap();
-        let lock = Lock::new(conn.clone(), "/app/lock");
-        let queue = Queue::new(conn.clone(), "/app/queue");
-        for _ in 0..10 {
-            let (guard, put) = tokio::join!(lock.acquire(), queue.put("item"));
-            put.unwrap();
-            queue.take().await.unwrap().ack().await.unwrap();
-            assert_eq!(guard.unwrap().release().await, Released::Released);
-        }
-        assert!(queue.list().await.unwrap().is_empty());
-        assert_eq!(tree::remove_all(&conn, "/app/tree").await.unwrap(), 2001);
-    }
+    use_recipes_and_trees(conn.clone(), conn, "").await;
 }
 
 #[tokio::test]

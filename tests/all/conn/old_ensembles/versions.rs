@@ -6,13 +6,10 @@ use zkcells::recipes::Counter;
 use zkcells::{
     Acl, Conn, ConnExt as _, ErrorKind, MemoryEnsemble, Multi, MultiReply, Version, tree,
 };
-use zkcells_test_server::Server;
 use zkcells_testkit::cells::next_age;
 use zkcells_testkit::servers::Ensemble;
 
-use super::serve;
 use crate::support::clients::{PATIENT, connect};
-use crate::support::command::Workdir;
 
 const MINUS_ONE: Version = Version::Exact(-1);
 
@@ -61,22 +58,4 @@ async fn writes_stay_conditional_at_negative_versions_in_memory() {
         conn.ensemble().set_data_version(path, -2).unwrap();
     }
     check_negative_versions(Arc::new(conn)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_command_sets_and_restores_nodes_with_negative_versions() {
-    let (server, conn) =
-        serve(Server::memory().with_tree(r#"{"/zk/nyc/app/a": "good"}"#).unwrap()).await;
-    let dir = Workdir::new(&format!(r#"{{"nyc": "{}"}}"#, server.address()));
-    let run = |args: &[&str]| {
-        let (code, _, errors) = dir.run(args);
-        assert_eq!(code, Some(0), "{errors}");
-    };
-    run(&["backup", "/zk/nyc/app", "-o", "saved"]);
-    for version in [i32::MIN, -2] {
-        server.ensemble().set_data_version("/zk/nyc/app/a", version).unwrap();
-        run(&["set", "--version", &version.to_string(), "/zk/nyc/app/a", "bad"]);
-        run(&["restore", "saved", "--yes"]);
-        assert_eq!(conn.get("/zk/nyc/app/a").await.unwrap().data, "good");
-    }
 }

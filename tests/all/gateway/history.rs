@@ -5,13 +5,25 @@ mod drill;
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
 
+use fastrand::Rng;
+use futures::FutureExt as _;
+use futures::future::join_all;
 use serde_json::json;
-use zkcells::{CellName, Cells, ScopedConn, SessionOptions};
+use tokio::time::{Instant, sleep};
+use zkcells::{CellName, Cells, Conn, ConnExt as _, Mode, ScopedConn, SessionOptions, ZkConn};
 use zkcells_server::Gateway;
+use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::history::Workload;
+use zkcells_testkit::servers::Ensemble;
 
-use super::*;
+use crate::support::arena::{Arena, ENOUGH, contend};
+use crate::support::clients::connect;
+use crate::support::random::{pace, random, rounds};
+use crate::support::recipes::{Recipe, all};
+use crate::support::shared::{ensemble, fault_of_server};
 
 /// One recipe of each kind: the servers are shared with other tests.
 fn some() -> impl Iterator<Item = Arc<dyn Recipe>> {

@@ -1,0 +1,36 @@
+//! What `zk who` finds among the contenders of other libraries.
+
+use zkcells::{
+    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, ZkPath,
+    tree,
+};
+use zkcells_data::inspect::who;
+
+#[tokio::test]
+async fn who_shows_an_unknown_holder_or_leader() {
+    for own in ["lock-", "candidates/lock-"] {
+        let conn = MemoryConn::new();
+        let create = async |stem: &str| {
+            let path = format!("/l/{stem}");
+            tree::create_all(&conn, path, "", Mode::EphemeralSequential).await.unwrap().0
+        };
+        let older = create("n_").await;
+        create(own).await;
+        let found = who::find(&conn, &ZkPath::new("/l").unwrap()).await.unwrap();
+        let who::Finding::Queue(list) = found else { panic!("{found:?}") };
+        let holders: Vec<_> = list.contenders.iter().filter(|one| one.holds).collect();
+        assert!(holders.len() == 1 && holders[0].path == older, "{holders:?}");
+        assert!(list.warning.unwrap().contains(older.name()));
+    }
+}
+
+#[tokio::test]
+async fn a_shard_lock_with_a_hidden_holder_does_not_look_free() {
+    let conn = MemoryEnsemble::new().with_version([3, 9, 5]).connect();
+    tree::create_all(&conn, "/s/group-0000000000", "\0\0\0\0", Mode::Persistent).await.unwrap();
+    let unreadable =
+        CreateOptions::from(Mode::EphemeralSequential).with_acl(vec![Acl::world(Perms::WRITE)]);
+    conn.create("/s/group-0000000000/node-", "", unreadable).await.unwrap();
+    let err = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoAuth);
+}

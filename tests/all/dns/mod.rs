@@ -1,0 +1,5 @@
+//! Service names over DNS.
+
+mod srv_addresses;
+mod unreadable;
+mod zones;

@@ -1,0 +1,4 @@
+//! The commands in the guides work.
+
+mod console;
+mod moving_guide;

@@ -1,0 +1,12 @@
+//! The README and the guides, as files.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Returns the Markdown files at the top of the repository and in `etc/docs`.
+pub fn markdown_files() -> Vec<PathBuf> {
+    let root = Path::new(env!("ZKCELLS_REPOSITORY"));
+    let entries = [".", "etc/docs"].iter().flat_map(|it| fs::read_dir(root.join(it)).unwrap());
+    let paths = entries.map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "md")).collect()
+}

@@ -1,0 +1,31 @@
+//! Test servers with the SASL user `alice`, whose password can be rotated.
+
+use serde_json::{Value, json};
+use zkcells::Secret;
+use zkcells_test_server::{Server, ServerBuilder};
+use zkcells_testkit::proxy::FaultProxy;
+
+use super::LIMIT;
+
+pub async fn proxy_to(server: &Server) -> FaultProxy {
+    FaultProxy::start(&server.address().to_string()).await.unwrap()
+}
+
+pub async fn bind(builder: ServerBuilder) -> Server {
+    builder.with_max_session_timeout(LIMIT).bind("127.0.0.1:0").await.unwrap()
+}
+
+pub async fn with_password(password: &str) -> Server {
+    bind(Server::memory().with_sasl_user(Secret::new(format!("alice:{password}")))).await
+}
+
+/// Makes `server` expect the password `new`. Servers on one ensemble share their settings.
+pub async fn rotate(server: &Server) -> Server {
+    bind(Server::builder(server.ensemble().clone()).with_sasl_user(Secret::new("alice:new"))).await
+}
+
+/// Returns a configuration in which `front` is the cell `nyc`, with the credentials in the file `secret`.
+pub fn config_with_secret(front: &FaultProxy, scheme: &str) -> Value {
+    let auth = json!([{"scheme": scheme, "file": "secret"}]);
+    json!({"nyc": {"addrs": front.addr(), "root": "/", "auth": auth}})
+}
