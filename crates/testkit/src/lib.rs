@@ -8,6 +8,8 @@ pub mod proxy;
 #[cfg(target_os = "linux")]
 pub mod servers;
 mod spy;
+#[cfg(target_os = "linux")]
+pub mod support;
 
 pub use self::polling::UntilStalled;
 pub use self::spy::Spy;

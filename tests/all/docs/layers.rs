@@ -289,7 +289,12 @@ fn system_specific(code: &str) -> Option<&str> {
 #[test]
 fn only_sys_knows_the_system() {
     // The testkit controls real servers on Linux only.
-    let allowed = ["tools/zk/src/sys", "crates/testkit/src/servers", "crates/testkit/src/lib.rs"];
+    let allowed = [
+        "tools/zk/src/sys",
+        "crates/testkit/src/servers",
+        "crates/testkit/src/support",
+        "crates/testkit/src/lib.rs",
+    ];
     for folder in FOLDERS {
         for module in Source::of(folder).0.values() {
             let file = Path::new(folder).join(&module.file);

@@ -6,10 +6,10 @@ use zkcells::fault::OpKind;
 use zkcells::recipes::{Lock, Queue, Released};
 use zkcells::{ConnExt as _, ErrorKind, Mode, ScopedConn, Version, ZkConn, tree};
 use zkcells_test_server::{Server, ServerBuilder};
-use zkcells_testkit::proxy::{FaultProxy, Greeting, Route};
 
 use super::LIMIT;
 use super::clients::{PATIENT, connect};
+use crate::proxy::{FaultProxy, Greeting, Route};
 
 /// Starts a test server, and connects to it.
 pub async fn serve(options: ServerBuilder) -> (Server, Arc<ZkConn>) {

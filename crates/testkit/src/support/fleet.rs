@@ -10,14 +10,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{Election, Grant, Layout, Lock, RwLock};
 use zkcells::{ConnExt as _, Mode, ZkConn};
-use zkcells_testkit::cells::{LocalCells, fresh_root};
 
 use super::clients::connect;
+use crate::cells::{LocalCells, fresh_root};
 
 /// The time limit for a message of a client of another library.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -76,9 +77,9 @@ impl Side {
 }
 
 /// The file with the counter, and the log of all turns.
-#[derive(Clone)]
 pub struct Counter {
     file: PathBuf,
+    _directory: TempDir,
 }
 
 /// Returns the time of `CLOCK_MONOTONIC` in nanoseconds, which other processes can read, too.
@@ -88,10 +89,11 @@ pub fn now() -> i64 {
 }
 
 impl Counter {
-    pub fn new(name: &str) -> Counter {
-        let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    pub fn new() -> Counter {
+        let directory = TempDir::new().unwrap();
+        let file = directory.path().join("counter");
         std::fs::write(&file, "0\n").unwrap();
-        Counter { file }
+        Counter { file, _directory: directory }
     }
 
     pub fn file(&self) -> &Path {
@@ -211,7 +213,7 @@ async fn meet(library: &str, second: &str, args: [&str; 2]) -> Contest {
     let path = format!("{root}/it");
     // Clients of some other libraries do not create a missing directory again.
     conns[0].create(&path, "", Mode::Persistent).await.unwrap();
-    let counter = Counter::new(path.trim_start_matches('/').replace('/', "-").as_str());
+    let counter = Counter::new();
     let mut sides = [Side::start(&line, &servers), Side::start(&line, second)];
     for (side, args) in sides.iter_mut().zip(args) {
         let file = counter.file().display();

@@ -11,10 +11,10 @@ use zkcells::{
     Acl, Conn as _, ConnExt as _, Error, ErrorKind, Mode, Perms, Read, ReadReply, Session,
     SessionOptions, Version, ZkConn, ZkPath, tree,
 };
-use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::{FaultProxy, ProxyCounts};
 
 use super::until;
+use crate::cells::fresh_root;
+use crate::proxy::{FaultProxy, ProxyCounts};
 
 /// The session timeout of clients that lose their session.
 pub const TIMEOUT: Duration = Duration::from_secs(6);

@@ -4,9 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use zkcells::{Cells, ConnExt as _, MetaConn, Mode, tree};
-use zkcells_testkit::cells::{LocalCells, fresh_root};
-use zkcells_testkit::proxy::{Direction, FaultProxy};
-use zkcells_testkit::servers::Ensemble;
+
+use crate::cells::{LocalCells, fresh_root};
+use crate::proxy::{Direction, FaultProxy};
+use crate::servers::Ensemble;
 
 /// The fault of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,13 +6,13 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use zkcells_testkit::cells::fresh_root;
 use zkcells_wire::{
     Acl, ClientFrame, ConnectRequest, Dialogue, ErrorCode, Hidden, MultiRequest, MultiResult,
     Request, Response, ServerFrame, WatchEvent, frame, xid,
 };
 
 use super::{LIMIT, soon};
+use crate::cells::fresh_root;
 
 /// The types of watch events.
 pub const CREATED: i32 = 1;

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use zkcells::{ConnExt as _, Mode, ScopedConn, SessionOptions, ZkConn};
 use zkcells_test_server::Server;
-use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, ServerFrame};
 
 use super::LIMIT;
+use crate::proxy::{Direction, FaultProxy, Greeting, Route};
 
 pub const OLDER: &str = "3.8.0";
 

@@ -18,8 +18,9 @@ use zkcells::{
     Acl, ConnExt as _, Error, ErrorKind, MemoryConn, Mode, Perms, SessionOptions, Version, ZkConn,
 };
 use zkcells_test_server::Server;
-use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ClientFrame, Dialogue, OpCode, Request, Response, ServerFrame};
+
+use crate::proxy::{Direction, FaultProxy};
 
 /// A feature flag, with its number in Keeper.
 #[derive(Clone, Copy, PartialEq)]

@@ -4,7 +4,8 @@ use std::net::{SocketAddr, TcpListener};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use zkcells_testkit::cells::LocalCells;
+
+use crate::cells::LocalCells;
 
 /// The servers of a cell, as a connect string.
 pub fn addrs(cell: &str) -> String {

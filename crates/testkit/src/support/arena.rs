@@ -9,9 +9,6 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use zkcells::{Conn, ConnExt as _, Mode, ZkConn};
-use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::proxy::{Direction, FaultProxy, OpKind, ProxyCounts};
-use zkcells_testkit::servers::Ensemble;
 
 use super::clients::{PATIENT, connect};
 use super::contest::{Contest, Style};
@@ -19,6 +16,9 @@ use super::grants::{Grants, Verdict};
 use super::recipes::Recipe;
 use super::shared::{FAULTS, fault_of_server};
 use super::until;
+use crate::cells::fresh_root;
+use crate::proxy::{Direction, FaultProxy, OpKind, ProxyCounts};
+use crate::servers::Ensemble;
 
 /// The session timeout of all clients.
 pub const TIMEOUT: Duration = Duration::from_secs(2);

@@ -21,10 +21,10 @@ use zkcells::recipes::{
     QueueLock, Released, ShardGuard, ShardLock, Token,
 };
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Loss, Mode, Moment, Pending, ZkPath, tree};
-use zkcells_testkit::proxy::LogEntry;
 
 use self::rw::TheWriter;
 use self::semaphore::TheSemaphore;
+use crate::proxy::LogEntry;
 
 /// A recipe whose guard is held by one client, or by some, while others wait.
 pub trait Recipe: Send + Sync + 'static {

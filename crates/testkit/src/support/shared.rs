@@ -8,8 +8,9 @@ use futures::future::select_all;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 use zkcells::{SessionOptions, ZkConn};
-use zkcells_testkit::cells::next_age;
-use zkcells_testkit::servers::Ensemble;
+
+use crate::cells::next_age;
+use crate::servers::Ensemble;
 
 /// Up to `N` values that take long to create.
 pub struct Pool<T, const N: usize>([Mutex<Option<T>>; N]);

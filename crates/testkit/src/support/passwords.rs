@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use zkcells::Secret;
 use zkcells_test_server::{Server, ServerBuilder};
-use zkcells_testkit::proxy::FaultProxy;
 
 use super::LIMIT;
+use crate::proxy::FaultProxy;
 
 pub async fn proxy_to(server: &Server) -> FaultProxy {
     FaultProxy::start(&server.address().to_string()).await.unwrap()

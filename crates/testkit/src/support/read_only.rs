@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use zkcells::{ConnExt as _, Mode, ScopedConn, SessionOptions, ZkConn};
-use zkcells_testkit::servers::Ensemble;
 
 use super::until;
+use crate::servers::Ensemble;
 
 pub const LOCAL_SESSIONS: &str = "localSessionsEnabled=true\nlocalSessionsUpgradingEnabled=true\n";
 

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use tokio::sync::OnceCell;
 use zkcells::{ErrorKind, SessionOptions, Tls, ZkConn};
-use zkcells_testkit::cells::fresh_root;
-use zkcells_testkit::servers::Ensemble;
+
+use crate::cells::fresh_root;
+use crate::servers::Ensemble;
 
 /// The password of the SASL user `alice`.
 pub const PASSWORD: &str = "wonderland";

@@ -1,9 +1,9 @@
 //! Makes reads wait together, so that a connection can merge them, and counts the requests that it sends.
 
 use zkcells::ZkConn;
-use zkcells_testkit::proxy::{Direction, FaultProxy, OpCode};
 
 use super::disconnect;
+use crate::proxy::{Direction, FaultProxy, OpCode};
 
 pub fn requests(proxy: &FaultProxy, op: OpCode) -> usize {
     let log = proxy.log();
