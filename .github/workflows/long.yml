@@ -21,7 +21,7 @@ jobs:
         run: |
           commands=$(jq -cn '$ARGS.positional' --args {tests,tools/tests}/long.d/* 'tests/long.d/lints advisories' \
             'tools/packaging/package && tools/packaging/check-packages' \
-            'tests/run cli::writes:: data::backups:: naming:: server::test_server:: cuts:: deadlines:: outcomes:: recipes::cancel:: recipes::faults:: recipes::fleet:: recipes::history:: recipes::queues:: reload:: semaphore:: view::consistency:: view::staleness:: watch_recovery::')
+            'tests/run cli::writes:: data::backups:: dns::zones:: test_server:: cuts:: deadlines:: outcomes:: recipes::cancel:: recipes::faults:: recipes::fleet:: history:: recipes::queues:: reload:: semaphore:: view::consistency:: view::staleness:: watch_recovery::')
           echo "commands=$commands" >>"$GITHUB_OUTPUT"
 
   long:

@@ -1,6 +1,6 @@
-//! Every test that uses the public interface: one binary, so that the library is linked once.
+//! The integration tests of the library: one binary, so that the library is linked once. They use no tool.
 //!
-//! `cargo test --test all NAME` runs the tests whose names contain `NAME`.
+//! `cargo test -p zkcells --features key-stores,dns-srv --test all NAME` runs the tests whose names contain `NAME`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue should fail here")]
 
 #[macro_use]
@@ -8,14 +8,8 @@ mod support;
 
 mod api;
 mod cells;
-mod change;
-mod cli;
 mod conn;
-mod data;
-mod dns;
 mod docs;
-mod gateway;
-mod guides;
 mod mirror;
 mod recipes;
 mod runtime;
@@ -23,5 +17,4 @@ mod server;
 mod testkit;
 mod tree;
 mod view;
-mod web;
 mod wire;

@@ -1,15 +1,15 @@
 # The build that tests/run and the long tests share.
 
-# Builds the tests. Sets `all` to the binary of tests/all, the array `units` to the unit tests of each crate, and `build`
-# to the directory with `zk` and `examples`. ZKCELLS_PROFILE names another profile.
+# Builds the tests. Sets `all` and `tools` to the binaries of tests/all and tools/tests/all, the array `units` to the unit
+# tests of each crate, and `build` to the directory with `zk` and `examples`. ZKCELLS_PROFILE names another profile.
 build_tests() {
     local built
     # A selection of packages or targets can change the features of dependencies, and cargo then builds everything again.
     built=$(cargo test --no-run --profile "${ZKCELLS_PROFILE:-test}" --message-format=json-render-diagnostics) || exit
     binary() { sed -n "s|.*\"executable\":\"\([^\"]*/deps/$1-[0-9a-f]*\)\".*|\1|p" <<<"$built"; }
-    all=$(binary all)
+    all=$(binary all) tools=$(binary tools)
     build=${all%/deps/*}
-    mapfile -t units < <(binary '[^/"]*' | grep -vxF "$all")
+    mapfile -t units < <(binary '[^/"]*' | grep -vxF -e "$all" -e "$tools")
 }
 
 # Sets `zk` to the absolute path of the command: ZKCELLS_BINARY, which needs no build, or what `build_tests` builds.

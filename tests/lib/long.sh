@@ -15,9 +15,13 @@ cells/up >/dev/null </dev/null
 
 # Runs the tests whose names contain one of the arguments. Prints their output: seeds and figures.
 drill() {
-    local output=$ZKCELLS_RUN/output status=0
+    local output=$ZKCELLS_RUN/output status=0 binary
     build_tests
-    "$all" --quiet --nocapture "$@" | tee "$output" || status=$?
+    : >"$output"
+    for binary in "$all" "$tools"; do
+        [[ $("$binary" --list "$@") == *": test"* ]] || continue
+        "$binary" --quiet --nocapture "$@" | tee -a "$output" || status=$?
+    done
     # A name that matches no test passes, too.
     if ((status == 0)) && ! grep -q '^test result: ok\. [1-9]' "$output"; then
         printf '%s: no test is called %s\n' "$0" "$*" >&2

@@ -7,8 +7,8 @@ logs=target/test-logs
 prepare_tests() {
     build_tests
     # Cargo does not look for tests there.
-    if compgen -G 'tests/*.rs'; then
-        echo "$0: put new tests into tests/all" >&2
+    if compgen -G 'tests/*.rs' || compgen -G 'tools/tests/*.rs'; then
+        echo "$0: put new tests into tests/all or tools/tests/all" >&2
         exit 1
     fi
     rm -rf $logs && mkdir $logs
@@ -27,20 +27,29 @@ part() {
 
 declare -A modules=()
 
-# Runs the tests $2… of `all`, $1 modules at a time. Each module has its own process: the sessions of a process share
-# one thread, on which a busy test would delay all others.
+# Prints the integration tests that the options $1… select. Each name starts with its binary: `all::` or `tools::`.
+list_tests() {
+    local binary
+    for binary in all tools; do
+        "${!binary}" --list "$@" | sed -n "s/\(.*\): test$/$binary::\1/p"
+    done
+}
+
+# Runs the tests $2… of `list_tests`, $1 modules at a time. Each module has its own process: the sessions of a process
+# share one thread, on which a busy test would delay all others.
 run_modules() {
-    local jobs=$1 name module names
+    local jobs=$1 name module names binary
     shift
     for name; do
-        # The folder, the module and its submodule, if any.
-        [[ ${name/::real_time::/::} =~ ^([^:]+(::[^:]+){0,2}):: ]]
-        modules[${BASH_REMATCH[1]}]+=" $name"
+        # The binary, the folder, the module and its submodule, if any.
+        [[ ${name/::real_time::/::} =~ ^([^:]+(::[^:]+){1,3}):: ]]
+        modules[${BASH_REMATCH[1]}]+=" ${name#*::}"
     done
     for module in $(printf '%s\n' "${!modules[@]}" | sort); do
         while (($(jobs -pr | wc -l) >= jobs)); do wait -n || true; done
         read -ra names <<<"${modules[$module]}"
-        part "$module" "$all" --test-threads 1 --exact "${names[@]}" &
+        binary=${module%%::*}
+        part "$module" "${!binary}" --test-threads 1 --exact "${names[@]}" &
     done
     wait
 }

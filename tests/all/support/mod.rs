@@ -1,4 +1,4 @@
-//! Helpers for several test modules.
+//! Helpers for several test modules. Those that the tools need, too, come from the testkit.
 #![allow(unreachable_pub, reason = "tests")]
 
 #[macro_use]
@@ -7,8 +7,6 @@ pub mod backends;
 pub mod matrix;
 
 pub mod cases;
-pub mod changes;
-pub mod command;
 pub mod dropped;
 pub mod flawed;
 pub mod intercept;
@@ -17,6 +15,5 @@ pub mod pauses;
 pub mod ranges;
 pub mod rig;
 pub mod stalls;
-pub mod transcript;
 
 pub use zkcells_testkit::support::*;

@@ -1,4 +1,4 @@
-// A Curator client for the drill in `tests/all/recipes/history/gateway/drill.rs`, which describes its output.
+// A Curator client for the drill in `tools/tests/all/gateway/history/drill.rs`, which describes its output.
 //
 //     CuratorDrill SERVERS SESSION_MS WATCHED [LOCK]
 //

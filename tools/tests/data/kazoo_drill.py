@@ -1,4 +1,4 @@
-"""A Kazoo client for the drill in `tests/all/recipes/history/gateway/drill.rs`, which describes its output.
+"""A Kazoo client for the drill in `tools/tests/all/gateway/history/drill.rs`, which describes its output.
 
     kazoo_drill.py SERVERS SESSION_MS WATCHED [LOCK]
 

@@ -1,4 +1,4 @@
-"""The pytest fixture and `zkcells.Server`, with Kazoo 2.11.0 as the client. Run by tests/all/server/test_server.rs."""
+"""The pytest fixture and `zkcells.Server`, with Kazoo 2.11.0 as the client. Run by tools/tests/all/cli/test_server.rs."""
 
 import socket
 import subprocess

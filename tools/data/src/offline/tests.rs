@@ -1,4 +1,4 @@
-//! Tests with files that are made by hand. `tests/all/data/directories.rs` reads real servers' files.
+//! Tests with files that are made by hand. `tools/tests/all/data/directories.rs` reads real servers' files.
 
 use std::io::Write as _;
 use std::time::Duration;

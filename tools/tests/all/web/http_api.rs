@@ -238,11 +238,11 @@ async fn each_example_of_the_description_gets_the_described_reply() {
 
 #[test]
 fn the_description_has_every_route() {
-    let document = include_str!("../../../tools/server/src/web/page/openapi.json");
+    let document = include_str!("../../../server/src/web/page/openapi.json");
     let document: Value = serde_json::from_str(document).unwrap();
     let source = concat!(
-        include_str!("../../../tools/server/src/web/mod.rs"),
-        include_str!("../../../tools/server/src/web/monitoring.rs")
+        include_str!("../../../server/src/web/mod.rs"),
+        include_str!("../../../server/src/web/monitoring.rs")
     );
     let route = Regex::new(r#"\.route\(\s*"(/[^"]+)""#).unwrap();
     let routes: BTreeSet<_> =

@@ -37,7 +37,7 @@ async fn zk_who_shows_the_members() {
 
 #[test]
 fn zk_shares_a_lock_with_kazoo_2_11_only_in_its_layout() {
-    let script = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/data/kazoo_lock_names.py");
+    let script = concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/kazoo_lock_names.py");
     let output = std::process::Command::new("python3")
         .args([script, &nyc(), &format!("/{}", fresh_root()), env!("CARGO_BIN_EXE_zk")])
         .env("PYTHONPATH", package())

@@ -14,7 +14,7 @@ use crate::support::command::{
 use crate::support::transcript::Sandbox;
 
 fn directory() -> PathBuf {
-    Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/transcripts")
+    Path::new(env!("ZKCELLS_REPOSITORY")).join("tools/tests/transcripts")
 }
 
 /// Returns a new directory with the demo cells.

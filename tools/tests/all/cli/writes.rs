@@ -25,7 +25,8 @@ fn cells(address: &str, root: &str) -> Workdir {
 }
 
 fn check(name: &str) {
-    let file = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/transcripts/writes").join(name);
+    let file =
+        Path::new(env!("ZKCELLS_REPOSITORY")).join("tools/tests/transcripts/writes").join(name);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let memory = runtime.block_on(Server::memory().bind("127.0.0.1:0")).unwrap();
     for address in [memory.address().to_string(), real()] {

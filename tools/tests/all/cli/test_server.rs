@@ -13,7 +13,7 @@ use crate::support::fleet::package;
 use crate::support::random::{random, rounds};
 use crate::support::servers::ask;
 
-#[path = "../../fuzz/play.rs"]
+#[path = "../../../../tests/fuzz/play.rs"]
 mod play;
 
 /// `zk test-server`, and the addresses that it has printed.

@@ -42,8 +42,9 @@ fn check(name: &str, samples: &str, nodes: &[(Option<usize>, &str, &str)]) {
         });
         let ids =
             conns.each_ref().map(|conn| runtime.block_on(conn.session("/").start()).unwrap().id());
-        let file =
-            Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/transcripts/searches").join(name);
+        let file = Path::new(env!("ZKCELLS_REPOSITORY"))
+            .join("tools/tests/transcripts/searches")
+            .join(name);
         let zk = Path::new(env!("CARGO_BIN_EXE_zk")).parent().unwrap();
         transcript::check(&file, Sandbox::new(&format!("search-{name}")).path(), |command| {
             command.env("PATH", format!("{}:{}", zk.display(), std::env::var("PATH").unwrap()));

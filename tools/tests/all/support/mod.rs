@@ -1,0 +1,8 @@
+//! Helpers for several test modules. Those that the library needs, too, come from the testkit.
+#![allow(unreachable_pub, reason = "tests")]
+
+pub mod changes;
+pub mod command;
+pub mod transcript;
+
+pub use zkcells_testkit::support::*;
