@@ -27,6 +27,9 @@ pub use crate::wildcard::resolve::expand;
 pub use crate::recipes::common::mixed_names_warning;
 pub use crate::recipes::node_kind::NodeKind;
 
+// Parts of `recipes::inspect`, for tools that search many paths and cannot afford all its requests for each.
+pub use crate::recipes::inspect::{RecipeKind, inspect_only};
+
 // The recipes write this text into their errors, and `zk` chooses its exit code by it.
 pub use crate::recipes::common::NO_RESPONSE;
 

@@ -25,8 +25,12 @@ pub enum RecipeState {
     Semaphore(SemaphoreState),
     /// A barrier of any kind.
     Barrier(BarrierState),
-    /// A shard lock, with its workers as [`ShardLock::contenders`](super::ShardLock::contenders) lists them.
-    ShardLock(Vec<ShardContender>),
+    /// A shard lock.
+    #[non_exhaustive]
+    ShardLock {
+        /// Its workers, as [`ShardLock::contenders`](super::ShardLock::contenders) lists them.
+        workers: Vec<ShardContender>,
+    },
 }
 
 /// The holders and waiters of a lock or an election.
@@ -39,9 +43,8 @@ pub struct LockState {
     pub rival: Option<SemaphoreState>,
 }
 
-/// What [`inspect_only`] looks for.
+/// What [`inspect_only`] looks for. These are layouts of nodes, so they differ from the variants of [`RecipeState`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum RecipeKind {
     /// A lock, or an election whose candidates are the children of the path, as in Curator's and Kazoo's layouts.
     Lock,
@@ -89,17 +92,7 @@ pub async fn inspect(conn: &dyn Conn, path: impl IntoPath) -> Result<Option<Reci
     inspect_only(conn, path, &[Lock, Election, Semaphore, Barrier, ShardLock]).await
 }
 
-/// Like [`inspect`], with the same errors and cancel safety, but sends only the requests that look for these `kinds`.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::recipes::{self, RecipeKind, RecipeState, Semaphore};
-/// let conn = zkcells::MemoryConn::new();
-/// let _permits = Semaphore::new(conn.clone(), "/uploads", 5).acquire_many(2).await?;
-/// let found = recipes::inspect_only(&conn, "/uploads", &[RecipeKind::Semaphore]).await?;
-/// assert!(matches!(found, Some(RecipeState::Semaphore(state)) if state.held() == 2));
-/// # Ok(()) }
-/// ```
+/// Like [`inspect`], but sends only the requests that look for these `kinds`.
 pub async fn inspect_only(
     conn: &dyn Conn,
     path: impl IntoPath,
@@ -136,7 +129,7 @@ pub async fn inspect_only(
         workers => workers.unwrap_or_default(),
     };
     if !workers.is_empty() {
-        return Ok(Some(RecipeState::ShardLock(workers)));
+        return Ok(Some(RecipeState::ShardLock { workers }));
     }
     let Some(candidates) = candidates? else { return Ok(None) };
     let contenders = with_unknown_leaders(conn, candidates).await;

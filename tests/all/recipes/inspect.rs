@@ -1,8 +1,9 @@
 //! `recipes::inspect` recognizes each recipe, and shows its holders and waiters.
 
+use zkcells::internal::{RecipeKind, inspect_only};
 use zkcells::recipes::{
     Barrier, BarrierState, CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, LockMode,
-    LockState, Queue, RecipeKind, RecipeState, RwLock, Semaphore, ShardLock, inspect, inspect_only,
+    LockState, Queue, RecipeState, RwLock, Semaphore, ShardLock, inspect,
 };
 use zkcells::{Acl, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, tree};
 use zkcells_testkit::{Spy, UntilStalled as _};
@@ -129,7 +130,9 @@ async fn a_shard_lock_has_the_range_of_each_worker() {
     let lock = ShardLock::new(conn.clone(), PATH).with_wait_time(std::time::Duration::ZERO);
     tree::ensure_path(&conn, "/app").await.unwrap();
     let shard = lock.acquire().await.unwrap();
-    let RecipeState::ShardLock(workers) = found(&conn).await else { panic!("no shard lock") };
+    let RecipeState::ShardLock { workers, .. } = found(&conn).await else {
+        panic!("no shard lock")
+    };
     let [worker] = &workers[..] else { panic!("{workers:?}") };
     assert_eq!(worker.range(), Some(shard.range()));
     assert_eq!(worker.token.as_ref(), Some(shard.token()));

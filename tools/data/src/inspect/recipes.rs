@@ -1,9 +1,7 @@
 //! Recognizes the nodes of recipes at a path whose purpose is not known.
 
-use zkcells::internal::{NodeKind, mixed_names_warning};
-use zkcells::recipes::{
-    self, Contender, Layout, LockMode, RecipeKind, RecipeState, SemaphoreState,
-};
+use zkcells::internal::{NodeKind, RecipeKind, inspect_only, mixed_names_warning};
+use zkcells::recipes::{Contender, Layout, LockMode, RecipeState, SemaphoreState};
 use zkcells::{Children, Conn, ConnExt as _, Result, ZkPath};
 
 /// Whether the name of `path` alone shows a contender of a lock or an election.
@@ -35,7 +33,7 @@ pub const RIVAL_SEMAPHORE: &str = "both a lock and a semaphore have contenders h
 ///
 /// The errors of reads, except `NoNode` and `NoAuth`.
 pub async fn rival_semaphore(conn: &dyn Conn, lock: &ZkPath) -> Result<Option<SemaphoreState>> {
-    match recipes::inspect_only(conn, lock, &[RecipeKind::Semaphore]).await? {
+    match inspect_only(conn, lock, &[RecipeKind::Semaphore]).await? {
         Some(RecipeState::Semaphore(found)) if !found.contenders.is_empty() => Ok(Some(found)),
         _ => Ok(None),
     }

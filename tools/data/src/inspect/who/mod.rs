@@ -9,9 +9,9 @@ mod subtree;
 mod work_queue;
 
 use crate::inspect::recipes::{RIVAL_SEMAPHORE, unseen_contenders};
+use zkcells::internal::{RecipeKind, inspect_only};
 use zkcells::recipes::{
-    self, BarrierState, Contender, Layout, LockState, RecipeKind, RecipeState, SemaphoreState,
-    ShardContender,
+    self, BarrierState, Contender, Layout, LockState, RecipeState, SemaphoreState, ShardContender,
 };
 use zkcells::{Conn, ConnExt as _, Error, ZkPath};
 
@@ -119,7 +119,7 @@ pub async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
 async fn find_in_search(conn: &dyn Conn, path: &ZkPath) -> Result<Finding, Error> {
     let kinds =
         [RecipeKind::Lock, RecipeKind::Semaphore, RecipeKind::Barrier, RecipeKind::ShardLock];
-    let found = recipes::inspect_only(conn, path, &kinds).await?;
+    let found = inspect_only(conn, path, &kinds).await?;
     into_finding(conn, path, found).await
 }
 
@@ -136,7 +136,7 @@ async fn into_finding(
         }
         Some(RecipeState::Semaphore(semaphore)) => Finding::Semaphore(semaphore),
         Some(RecipeState::Barrier(barrier)) => Finding::Barrier(barrier),
-        Some(RecipeState::ShardLock(workers)) => Finding::Shards(workers),
+        Some(RecipeState::ShardLock { workers, .. }) => Finding::Shards(workers),
         _ => {
             let children = conn.children(path).await?;
             match WorkQueue::find(conn, path, &children.names).await? {
