@@ -36,7 +36,7 @@ pub enum BarrierState {
         tolerates_failures: bool,
         /// Why it is broken, if it is.
         broken: Option<String>,
-        /// The parties that have arrived, in that order.
+        /// The parties that have arrived, in that order. It is empty if the barrier is broken.
         members: Vec<BarrierParty>,
     },
 }
@@ -51,7 +51,7 @@ pub struct BarrierParty {
     pub owner: Option<Owner>,
     /// The number of parties that it expects, if the node's data has it.
     pub parties: Option<usize>,
-    /// The stat of its node; `None` if the node is deleted.
+    /// The stat of its node; `None` if the node is deleted, or may not be read.
     pub stat: Option<Stat>,
     /// Whether it is a member of the open round of a double barrier.
     pub inside: bool,

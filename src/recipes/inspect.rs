@@ -60,8 +60,14 @@ pub enum RecipeKind {
 
 /// Returns the lock, election, semaphore, barrier or shard lock at `path`, with its holders and waiters.
 ///
-/// It recognizes every [`Layout`], and the elections of Flink, Spark and Tooz. It returns `None` for a missing path, for
-/// other recipes, such as queues and groups, and for a recipe without a trace of its clients, such as a free lock.
+/// It recognizes every [`Layout`] of a lock or a semaphore, and the elections of Flink, Spark and Tooz.
+///
+/// **`None` does not prove that the path is free.** It is the result for a missing path and for a free lock, but also for:
+///
+/// - other recipes, such as a `QueueLock`, a queue or a group
+/// - a lock whose contenders all have names of an unknown library, although they block `acquire`
+/// - a barrier that only clients of other libraries have closed or wait at
+/// - a semaphore whose path, permits or mutex may not be read
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -77,12 +83,13 @@ pub enum RecipeKind {
 /// ```
 ///
 /// It takes several round trips, usually fewer than ten, so **the result is not an atomic snapshot**. It may also be
-/// stale, like any read. Use it for monitoring: only a guard proves that its client holds.
+/// stale, like any read. Use it for monitoring: only a guard proves that its client holds. Unless `path` is a lock, it
+/// may read every child of `path`, so avoid large directories.
 ///
 /// # Errors
 ///
 /// `BadPath`, and the errors of reads except `NoNode`. That includes `NoAuth` if `path` may not be listed, or if the
-/// stat of a lock's holder may not be read.
+/// stat of a lock's holder may not be read. Unreadable members of a double barrier are left out.
 ///
 /// # Cancel safety
 ///
@@ -110,7 +117,7 @@ pub async fn inspect_only(
             if is_election { RecipeState::Election(state) } else { RecipeState::Lock(state) };
         return Ok(Some(found));
     }
-    // Concurrently, to save round trips. Each of them reads little.
+    // Concurrently, to save round trips.
     let (semaphore, barrier, workers, candidates) = tokio::join!(
         semaphore,
         read_if(kinds, RecipeKind::Barrier, find_barrier(conn, path)),

@@ -18,7 +18,7 @@ use crate::tree::read::read_batch;
 pub struct SemaphoreState {
     /// The library whose nodes it has.
     pub layout: Layout,
-    /// The stored limit. Curator stores none.
+    /// The stored limit. Curator stores none, and Kazoo may not.
     pub limit: Option<u32>,
     /// In the order of arrival.
     pub contenders: Vec<PermitContender>,
