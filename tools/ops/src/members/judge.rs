@@ -306,7 +306,8 @@ impl Judge<'_> {
                 Finding::new(Check::MixedVersions, groups.collect::<Vec<_>>().join("; "));
             if self.may_skip_creates() {
                 finding.evidence += &format!("; {SKIPPED_CREATES}");
-                finding.advice += "; see \"Mixed server versions\" in the guide to promises";
+                finding.advice +=
+                    "; see \"Mixed server versions\" in the guide \"Promises under faults\"";
             }
             findings.push(finding);
         }
