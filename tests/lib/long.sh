@@ -1,4 +1,4 @@
-# For the scripts in tests/long.d: their settings, their servers, `drill` and `use_zookeeper`.
+# For the scripts of tests/long: their settings, their servers, `drill` and `use_zookeeper`.
 
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
 source tests/lib/build.sh

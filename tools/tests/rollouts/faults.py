@@ -1,6 +1,6 @@
 """The rounds of tools/tests/long.d/rollouts.
 
-Each changes or deletes a subtree in two cells, or moves it, and rolls that back.
+Each round changes or deletes a subtree in two cells, or moves it, and rolls that back.
 
 A cell takes several transactions. In the end, a node must have its rival's data if the rival wrote it, and otherwise
 its first data. In between, each cell must be as the report says.
