@@ -31,6 +31,10 @@ use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, ZkPath, null
 /// Ephemeral nodes count as missing. Zxids and times are not compared. At the top of an ensemble, `/zookeeper` and
 /// `/zkcells` are left out, and so is `/keeper` on ClickHouse Keeper.
 ///
+/// By default, it also compares ACLs and sequence counters. Each created child raises its parent's counter, even an
+/// ephemeral one, so the directory of a lock can differ although its data is equal. [`Aspects::without_counters`] turns
+/// that off. Without the `ADMIN` permission, servers hide password hashes, so `digest` entries of the same user look equal.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::tree::{self, Aspects};
@@ -44,9 +48,9 @@ use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, ZkPath, null
 ///
 /// # Errors
 ///
-/// `NoAuth` names a subtree that was not compared, and the stream continues. Any other error ends it, such as `NoNode`
-/// if `source_path` is missing, or `Unsupported` for a sequence counter that ClickHouse Keeper does not show. A missing
-/// `target_path` is a difference.
+/// `NoAuth` names a subtree that was not compared, because it may not be read or the other ensemble reserves its name.
+/// The stream then continues. Any other error ends it, such as `NoNode` if `source_path` is missing, or `Unsupported` for
+/// a sequence counter that ClickHouse Keeper does not show. A missing `target_path` is a difference.
 ///
 /// # Cancel safety
 ///

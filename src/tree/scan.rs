@@ -61,13 +61,14 @@ const OPERATION: &str = "scan";
 pub struct Entry {
     /// The absolute path.
     pub path: ZkPath,
-    /// The data, which may be [null](crate::null).
+    /// The data, which may be [null](crate::null). It is empty if the scan has [left it out](ScanOptions::without_data).
     pub data: Bytes,
     /// The metadata.
     pub stat: Stat,
     /// The ACL that the node had when its data and children were read; empty if ACLs were not read.
     pub acl: Vec<Acl>,
-    /// The mode, if the maker of the entry knows it. A scan leaves it `None`, because servers do not show it.
+    /// The mode with which to create the node again, if it is known. A scan leaves it `None`, because servers do not
+    /// show it.
     pub mode: Option<Mode>,
 }
 
@@ -131,14 +132,15 @@ pub struct ScanOptions {
     pub max_depth: Option<usize>,
     /// Whether ACLs are read, which takes one request for each node. Default: no.
     pub acl: bool,
-    /// Whether entries may have empty data. Default: no.
+    /// Whether the data of nodes is left out. Default: no.
     ///
     /// The result can then include childless nodes that the session may not read: on servers before 3.8.4 and 3.9.2,
     /// or with ACLs and the `ADMIN` permission.
     pub only_stats: bool,
     /// The most nodes that are read at once, for a caller that limits its rate. Default and maximum: 8,000.
+    #[doc(hidden)] // The tools limit their rate with it. Rounds are not part of the API.
     pub max_round: Option<usize>,
-    /// Subtrees that are left out.
+    /// The absolute paths of subtrees that are left out.
     pub excluded: Vec<ZkPath>,
 }
 
@@ -164,9 +166,11 @@ impl ScanOptions {
         self
     }
 
-    /// Leaves out `path` and its descendants.
+    /// Leaves out `path` and its descendants. `path` is absolute, and not relative to the top of the scan.
+    ///
+    /// If it is that top node or one of its ancestors, the scan is empty.
     #[must_use]
-    pub fn excluding(mut self, path: ZkPath) -> Self {
+    pub fn with_excluded(mut self, path: ZkPath) -> Self {
         self.excluded.push(path);
         self
     }
@@ -181,12 +185,7 @@ impl ScanOptions {
 ///
 /// Each node comes before its children, and siblings are sorted. The stream keeps `conn`, so it borrows nothing.
 ///
-/// The result is not a snapshot. For each level of the tree, memory holds one list of children and
-/// at most 8,000 nodes. Their data is limited to 4 MiB: within one node with ACLs, and otherwise by
-/// the sizes of earlier nodes. If later ones are larger, no read is sent after 8 MiB have arrived.
-///
-/// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
-/// they read before their turn.
+/// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -204,9 +203,12 @@ impl ScanOptions {
 ///
 /// # Errors
 ///
-/// An error names a node that could not be read, and the stream continues after its subtree. If a cell is
-/// unreachable, the stream continues with the next cell. `NoNode` is only reported for `path`. A node whose ACL
-/// changes while it is read is read again; `Contended` if that happens on every try.
+/// An error names a node that could not be read, and the stream continues after its subtree. **After `Closed`, or an
+/// error that [`is_unavailable`](Error::is_unavailable), the rest of that cell is skipped**, not only the named node. On
+/// a connection without cells, the stream then ends.
+///
+/// `NoNode` is only reported for `path`. A node whose ACL changes while it is read is read again; `Contended` if that
+/// happens on every try.
 ///
 /// # Cancel safety
 ///
@@ -223,6 +225,13 @@ fn scan_owned(conn: Box<dyn Conn>, path: Result<ZkPath>, options: ScanOptions) -
 }
 
 /// Like [`scan()`], for several subtrees of a borrowed connection.
+///
+/// For each level of the tree, memory holds one list of children and at most 8,000 nodes, with about 4 MiB of data.
+/// With ACLs, that is exceeded by at most one node. Without them, it is an estimate from the sizes of earlier nodes. If
+/// later ones are larger, no read is sent after 8 MiB have arrived.
+///
+/// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
+/// they read before their turn.
 pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
     scan_cells(conn, roots, 0, options)
 }

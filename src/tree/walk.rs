@@ -52,7 +52,8 @@ pub fn walk(
 ///
 /// # Errors
 ///
-/// The errors of [`walk()`] for `path` itself, and the error of a batch of reads that fails as a whole.
+/// The errors of [`walk()`] for `path` itself, and the error of a batch of reads that fails as a whole. So an
+/// unreachable cell may fail the whole call.
 pub fn walk_partial(
     conn: &dyn Conn,
     path: impl IntoPath,

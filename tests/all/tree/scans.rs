@@ -38,7 +38,7 @@ async fn a_scan_leaves_out_deep_levels_and_excluded_subtrees() {
         entries(&conn, options).await.into_iter().map(|entry| entry.path).collect::<Vec<_>>()
     };
     assert_eq!(paths(ScanOptions::default().with_max_depth(1)).await, ["/app", "/app/a", "/app/b"]);
-    let without_a = ScanOptions::default().excluding(ZkPath::new("/app/a").unwrap());
+    let without_a = ScanOptions::default().with_excluded(ZkPath::new("/app/a").unwrap());
     assert_eq!(paths(without_a).await, ["/app", "/app/b", "/app/b/deep"]);
 }
 
@@ -77,6 +77,17 @@ async fn a_diff_returns_changed_missing_and_extra_nodes_but_no_ephemeral_ones() 
     assert!(missing.path == "/new/b" && missing.target.is_none());
     assert_eq!(missing.source.as_ref().unwrap().path, "/old/b");
     assert!(extra.path == "/new/c" && extra.source.is_none());
+}
+
+#[tokio::test]
+async fn an_ephemeral_node_in_the_source_shows_only_in_the_counter_of_its_parent() {
+    let source = ensemble(&[("/old/a", "")]).await;
+    let target = ensemble(&[("/new/a", "")]).await;
+    source.create("/old/member", "", Mode::Ephemeral).await.unwrap();
+    let found = differences(&source, &target, Aspects::default()).await;
+    let [parent] = &found[..] else { panic!("{found:?}") };
+    assert!(parent.path == "/new" && parent.counter_lag() == 1 && !parent.data_differs());
+    assert!(differences(&source, &target, Aspects::default().without_counters()).await.is_empty());
 }
 
 #[tokio::test]
