@@ -74,7 +74,8 @@ pub mod tree {
     pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
 
-    // Backups take the same consistent cut as mirrors. It is correct only if its caller follows a protocol.
+    // Backups take the same consistent cut as mirrors, and explain its failure in the same words. It is correct only if
+    // its caller follows a protocol.
     pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
 
     // The merge behind `diff`, which the tools also feed from files.

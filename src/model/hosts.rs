@@ -51,7 +51,8 @@ impl Hosts {
     }
 
     /// The start of a connect string whose servers are listed by SRV records.
-    pub(crate) const SRV_SCHEME: &str = "dns-srv://";
+    #[doc(hidden)] // `zk` finds and prints such addresses in its arguments, by the same rules.
+    pub const SRV_SCHEME: &str = "dns-srv://";
 
     /// Parses a connect string. The error is the reason, and contains no password.
     pub(crate) fn parse(text: &str) -> Result<Hosts, String> {

@@ -8,8 +8,6 @@ use std::convert::Infallible;
 use clap::{ArgMatches, Command};
 use zkcells::{Error, ErrorKind, Hosts};
 
-use crate::term::names::SRV_SCHEME;
-
 /// The ids of the PATH arguments of all subcommands.
 const PATH_IDS: [&str; 2] = ["path", "paths"];
 
@@ -41,7 +39,7 @@ pub(crate) fn path(text: &str) -> &str {
 }
 
 fn parts(text: &str) -> Option<(&str, &str)> {
-    let srv = text.strip_prefix(SRV_SCHEME);
+    let srv = text.strip_prefix(Hosts::SRV_SCHEME);
     let rest = srv.or(Hosts::after_scheme(text))?;
     let path = rest.find('/').map_or("", |slash| &rest[slash..]);
     // `dns-srv://` is part of the connect string.

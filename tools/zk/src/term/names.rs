@@ -8,9 +8,6 @@ use std::sync::OnceLock;
 use zkcells::{Cells, Error, ErrorKind, ZkPath, wildcard};
 use zkcells_data::decode::escaped;
 
-/// The start of a node address whose servers are listed by SRV records.
-pub(crate) const SRV_SCHEME: &str = "dns-srv://";
-
 /// The style of this process.
 static STYLE: OnceLock<NameStyle> = OnceLock::new();
 
@@ -90,7 +87,7 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
     };
     match &style().servers {
         Some(servers) if text.starts_with('/') => {
-            let scheme = if servers.starts_with(SRV_SCHEME) { "" } else { "zk://" };
+            let scheme = if servers.starts_with(zkcells::Hosts::SRV_SCHEME) { "" } else { "zk://" };
             format!("{scheme}{servers}{text}")
         }
         _ => text,
