@@ -47,7 +47,7 @@ impl MirrorOptions {
         self
     }
 
-    /// Fails with `NoAuth` instead of creating a copy that anyone could write, if the target's session has no credentials.
+    /// Stops the mirror with `NoAuth` if the target's session has no credentials, because anyone could then write the copy.
     ///
     /// Unlike the choice of nodes, this option is not recorded in the copy.
     ///

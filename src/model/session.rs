@@ -141,9 +141,10 @@ impl Session {
         self.0.generation
     }
 
-    /// Returns a number that grows whenever the session loses its connection or ends.
+    /// Returns a number that grows whenever the session loses its connection.
     ///
-    /// Compare two values to detect a disconnect that has already passed.
+    /// Compare two values to detect a disconnect that has already passed. [`state`](Self::state) shows whether the
+    /// session has ended.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

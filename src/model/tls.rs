@@ -90,7 +90,9 @@ impl From<Secret> for StorePassword {
 }
 
 impl Tls {
-    /// Returns these settings, with missing values taken from `other`. A certificate never gets the key of another.
+    /// Returns these settings, with missing values taken from `other`.
+    ///
+    /// The key of `other` is used only if these settings have no certificate.
     ///
     /// ```
     /// use zkcells::Tls;

@@ -173,6 +173,8 @@ impl CachedConn {
 
     /// Whether changes of `path` are watched now, on a session that is connected. It does not wait.
     ///
+    /// Like the first read, it starts the watch of that cell.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::{CacheOptions, CachedConn, MemoryConn, ZkPath};
