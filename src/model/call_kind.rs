@@ -3,6 +3,9 @@
 //! Callers and wrappers set the flags of a `Request`, and their declarations combine. [`CallKind::of`] derives the kind
 //! from them, and [`CallKind::rules`] is the table. The engine's `Job` adds the rules about paths and tasks.
 //!
+//! The table covers calls that were sent. In the queue, a release also waits for earlier unsent writes: see
+//! `engine::unsent`. `engine::outcome` decides from the nodes whether a lost create is resent.
+//!
 //! | class | meaning |
 //! |---|---|
 //! | `Read`, `Check`, `Write` | a call that is no write, such as a get or a sync; a multi of checks; any other write |
@@ -17,8 +20,8 @@
 //! | rule | meaning |
 //! |---|---|
 //! | `order` | which later writes the call must precede. They can make it fail instead of being resent |
-//! | `may_repeat` | it is resent even if it may have been applied. Other writes need the evidence of `engine::outcome` |
-//! | `task_waits` | its task's later writes wait for its result, if they would make a second attempt fail |
+//! | `may_repeat` | this write is resent even if it may have been applied. Other writes need the evidence of `engine::outcome`. Reads and checks change nothing, so only `order` limits their resending |
+//! | `task_waits` | its task's later writes that have a turn wait for its result. An idempotent one waits only if it would make a second attempt fail |
 //! | `waiting_releases` | these releases of any task wait for its result, because it would be resent after them. None waits for a declared release, and no detected release for another, or a session could send only one per round trip |
 
 use super::request::Request;
@@ -106,6 +109,8 @@ impl CallKind {
             (Write,            _)              => row(Turn,                false,     false,     &[]),
             (IdempotentWrite,  None)           => row(Turn,                true,      true,      &[Declared, Detected]),
             (IdempotentWrite,  Some(Detected)) => row(Turn,                true,      true,      &[Declared]),
+            // The next row does not occur, because a declared release is reorderable. `ZkConn` would ignore its
+            // `task_waits`, because it keeps track only of calls with `waiting_releases`.
             (IdempotentWrite,  Some(Declared)) => row(Turn,                true,      true,      &[]),
             (ReorderableWrite, None)           => row(Exempt,              false,     false,     &[Declared, Detected]),
             (ReorderableWrite, Some(Detected)) => row(Exempt,              false,     false,     &[Declared]),

@@ -177,7 +177,8 @@ async fn layout_conflict(conn: &Arc<dyn Conn>, path: &ZkPath) -> Error {
 
 /// Like [`guarded::run`], but skips the command if it was already started in this `period`.
 ///
-/// With a `skip_code`, a skip is silent, and has that exit code.
+/// With a `skip_code`, a skip is silent, and has that exit code. The lock must use a connection with reordering, so
+/// that a lost write of the record stops no later write.
 pub(crate) async fn run(
     context: &mut Context,
     path: &ZkPath,
