@@ -1,4 +1,4 @@
-//! What the gateway in `zkcells-server` shares with this server. **SemVer does not cover this module.**
+//! What the gateway in `zkcells-server` shares with this server.
 //!
 //! Both accept ZooKeeper's clients in the same way, and the gateway serves `memory:` cells with this server.
 

@@ -1,6 +1,7 @@
 //! An in-memory ZooKeeper server for tests. It speaks ZooKeeper's own protocol, so any client can use it.
 //!
-//! Add this crate to your `[dev-dependencies]`, and give each test its own [`Server`] on a free port:
+//! Add this crate and the same version of `zkcells` to your `[dev-dependencies]`. The server runs on Tokio. Give each
+//! test its own [`Server`] on a free port:
 //!
 //! ```
 //! use zkcells::{ConnExt, Mode, SessionOptions, ZkConn};
@@ -22,6 +23,8 @@
 //! ```
 //!
 //! [`ServerBuilder::with_tls`] needs the feature `tls`. `zk test-server` runs this server for other languages.
+//!
+//! The API of this crate may change in any release.
 
 mod allowed_hosts;
 mod connection;
@@ -42,7 +45,8 @@ use std::time::Duration;
 use tokio::net::ToSocketAddrs;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use zkcells::internal::LocalSessions;
+#[doc(inline)]
+pub use zkcells::internal::LocalSessions;
 use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, MemoryEnsemble, Secret, Tls};
 pub use zkcells_wire::OpCode;
@@ -126,6 +130,8 @@ impl Server {
     }
 
     /// Returns the options for a server with the nodes of `ensemble`, which this process can use at the same time.
+    ///
+    /// `with_tree`, `with_nodes` and [`reset`](Self::reset) delete these nodes.
     pub fn builder(ensemble: MemoryEnsemble) -> ServerBuilder {
         let settings = ServedSettings::default();
         let limits = Limits::default();
@@ -163,8 +169,9 @@ impl Server {
         &self.ensemble.served.ensemble
     }
 
-    /// Restores the initial tree. Sessions stay open, and their watches fire.
+    /// Replaces all nodes with the tree of `with_tree` or `with_nodes`; by default an empty tree.
     ///
+    /// Sessions stay open, and their watches fire.
     /// It also undoes [`advance`](Self::advance), unless a `MemoryConn` has a session.
     pub fn reset(&self) {
         // Cannot fail: the same tree was loaded before.
@@ -319,13 +326,14 @@ impl ServerBuilder {
         Ok(self)
     }
 
-    /// Starts with `nodes`, such as the result of a scan, with their stats, ACLs and modes. Parents come first.
+    /// Starts with `nodes`, such as the result of a [scan](zkcells::tree::scan), with their stats, ACLs and modes.
     ///
-    /// Ephemeral nodes are left out. Missing ancestors are open to all clients, and so are nodes without an ACL.
+    /// Ephemeral nodes are left out. Missing ancestors are open to all clients, and so are nodes without an ACL. A
+    /// scan reads ACLs only with `including_acls`.
     ///
     /// # Errors
     ///
-    /// That of the first node that cannot be created, with its path.
+    /// Fails at the first node that cannot be created. The error has its path.
     pub fn with_nodes(mut self, nodes: impl IntoIterator<Item = Entry>) -> Result<Self, Error> {
         self.tree = InitialTree::Saved(nodes.into_iter().collect());
         Served::of(&self.ensemble).reset(&self.tree)?;
@@ -338,7 +346,10 @@ impl ServerBuilder {
         self
     }
 
-    /// Makes the server look as if it had run for years, also after a reset. See [`MemoryEnsemble::with_age`].
+    /// Makes the server look as if it had run for years, also after a reset.
+    ///
+    /// Zxids are high and depend on `seed`, and session ids are negative. Other applications have nodes in `/hbase`,
+    /// `/kafka` and `/apps`. With an odd `seed`, the sequence numbers and versions of the existing nodes are about to overflow.
     pub fn with_age(mut self, seed: u64) -> Self {
         self.ensemble = self.ensemble.with_age(seed);
         self
@@ -464,7 +475,7 @@ impl ServerBuilder {
     /// # Errors
     ///
     /// `AddressInUse` or `Io` if an address cannot be used. `BadArguments` if a setting is invalid.
-    /// `Config` for an unusable certificate.
+    /// `Config` for an unusable certificate, or for TLS without the feature `tls`.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Server, Error> {
         let (tls, secure_ports) = self.tls.unzip();
         let secure_ports = secure_ports.unwrap_or_default();

@@ -22,7 +22,8 @@ pub enum ListenerTls {}
 impl ListenerTls {
     pub fn load(_: &Tls, _: Arc<ClientLog>) -> Result<Self, Error> {
         let err = Error::new("load", "TLS certificates", ErrorKind::Config);
-        Err(err.with_detail("this build has no TLS; enable the feature `tls` of zkcells"))
+        Err(err
+            .with_detail("this build has no TLS; enable the feature `tls` of zkcells-test-server"))
     }
 
     pub fn reload(&self) -> Result<(), Error> {

@@ -2,7 +2,7 @@
 
 use super::MemoryEnsemble;
 
-/// Whether an in-memory ensemble has local sessions. See [`MemoryEnsemble::with_local_sessions`].
+/// Whether an in-memory ensemble has local sessions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LocalSessions {

@@ -1,4 +1,4 @@
-//! The logs and metrics that the ZooKeeper ports and the HTTP API share. Nothing here imports from either.
+//! The logs and metrics of the ZooKeeper ports and the HTTP API. Nothing here imports from either.
 //!
 //! | module | question |
 //! |---|---|
