@@ -53,3 +53,13 @@ fn the_book_has_every_guide_and_no_link_leaves_it() {
         assert!(!fs::read_to_string(file).unwrap().contains("](../"), "{name}");
     }
 }
+
+#[test]
+fn the_promises_of_the_library_name_no_tool() {
+    let promises = fs::read_to_string(root().join("etc/docs/promises.md")).unwrap();
+    // A phrase can span two lines.
+    let promises = promises.split_whitespace().collect::<Vec<_>>().join(" ");
+    for phrase in ["`zk`", "`zk ", "`--", "gateway", "read port", "cell port", "web UI"] {
+        assert!(!promises.contains(phrase), "move {phrase:?} to etc/docs/tool-promises.md");
+    }
+}
