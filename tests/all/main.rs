@@ -11,6 +11,7 @@ mod cells;
 mod conn;
 mod docs;
 mod mirror;
+mod naming;
 mod recipes;
 mod runtime;
 mod server;

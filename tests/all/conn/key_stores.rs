@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use serde_json::json;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ALL_VERSIONS, ServerConfig, SupportedProtocolVersion, crypto};
-use zkcells::{Secret, StorePassword};
+use zkcells::{Cells, ConnExt as _, MetaConn, ScopedConn, Secret, StorePassword};
 use zkcells_test_server::Server;
 
+use crate::support::LIMIT;
 use crate::support::pki::{Pki, STORE_PASSWORD, assert_verdict, refusal};
 use crate::support::secured::Secured;
 use crate::support::tls_front::tls_front;
@@ -189,5 +191,23 @@ async fn stores_of_keytool_and_openssl_work_with_a_server_that_demands_a_certifi
         (opened("password"), Some("it is not a PEM, PKCS12 or JKS file")),
     ] {
         assert_verdict(&format!("{tls:?}"), refusal(&address, tls).await, expected);
+    }
+
+    let java = format!(
+        "zookeeper.client.secure=true\n\
+         zookeeper.ssl.keyStore.location=ec.p12\nzookeeper.ssl.keyStore.password={STORE_PASSWORD}\n\
+         zookeeper.ssl.trustStore.location=trust.jks\nzookeeper.ssl.trustStore.passwordPath=password\n"
+    );
+    std::fs::write(pki.file("java.properties"), java).unwrap();
+    let password = json!({ "file": "password" });
+    for tls in [
+        json!({ "cert": "rsa.jks", "password": password, "ca": "trust.jks", "ca_password": password }),
+        json!({ "properties": "java.properties" }),
+    ] {
+        let config = json!({ "nyc": { "addrs": address, "root": "/", "tls": tls } });
+        std::fs::write(pki.file("cells.json"), config.to_string()).unwrap();
+        let conn = MetaConn::new(Cells::load(pki.file("cells.json")).unwrap());
+        let listed = ScopedConn::new(conn).with_timeout(LIMIT).children("/zk/nyc").await;
+        assert!(listed.is_ok(), "{tls}: {listed:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Service discovery: entries in the tree, lookups and DNS.
+//! DNS zones: their answers, the DNS server and `zk pdns`.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -11,9 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use zkcells::naming::{Service, ServiceEntry, lookup, register};
-use zkcells::{
-    Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Version, ZkConn, naming,
-};
+use zkcells::{Cells, ConnExt as _, MetaConn, Mode, SessionOptions, Version, ZkConn, naming};
 use zkcells_server::dns::{Answer, Dns, Kind, RecordData, Zone, ZoneOptions};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
@@ -120,28 +118,17 @@ async fn members_belong_to_their_service() {
         panic!("one target");
     };
     assert_eq!(data(&zone, target, Kind::A), data(&zone, "jobs.zk.example", Kind::A));
-    let targets = lookup(&conn, "/zk/nyc/ns/jobs:_http").await.unwrap();
-    assert_eq!((&*targets[0].host, targets[0].port), ("10.1.0.1", 8080));
-    let err = lookup(&conn, "/zk/nyc/ns/jobs:_other").await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::NoNode, "{err}");
     guard.release().await;
     until("its end", || async { zone.answer(name, Kind::Srv) == Answer::NoName }).await;
 }
 
 #[tokio::test]
-async fn bad_entries_are_errors_and_hide_no_good_ones() {
+async fn bad_entries_hide_no_good_records() {
     let (conn, zone) = zone().await;
     let bad = r#"{"entries": [{"host": "x\nDATA"}, {"ipv4": "10.0.0.9"}]}"#;
     conn.create("/zk/nyc/ns/mixed", bad, Mode::Persistent).await.unwrap();
-    let err = naming::read(&conn, "/zk/nyc/ns/mixed").await.unwrap_err();
-    assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, "/zk/nyc/ns/mixed"));
     until("it", || async { zone.answer("mixed.zk.example", Kind::A) != Answer::NoName }).await;
     assert_eq!(data(&zone, "mixed.zk.example", Kind::Any).len(), 1);
-    let targets = lookup(&conn, "/zk/nyc/ns/mixed").await.unwrap();
-    assert_eq!((targets.len(), &*targets[0].host), (1, "10.0.0.9"));
-    let newline = Service::from([ServiceEntry::host("x\ny")]);
-    let err = naming::write(&conn, "/zk/nyc/ns/new", &newline, Version::Any).await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::BadData, "{err}");
 }
 
 #[tokio::test]
