@@ -1,6 +1,6 @@
 //! The integration tests of the library: one binary, so that the library is linked once. They use no tool.
 //!
-//! `cargo test -p zkcells --features key-stores,dns-srv --test all NAME` runs the tests whose names contain `NAME`.
+//! `cargo test -p zkcells --features key-stores,dns-srv -- NAME` runs the tests whose names contain `NAME`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue should fail here")]
 
 #[macro_use]

@@ -1,4 +1,4 @@
-//! Test tools: local cells, fault injection, and the contract suite for connections.
+//! Test tools: local cells, fault injection, the contract suite for connections, and shared helpers.
 
 pub mod cells;
 pub mod contract;

@@ -13,21 +13,21 @@ use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::OpCode;
 
 use crate::support::existing_ensembles::{
-    assert_names, cells, in_use, server_with, top_level, wrong_entries,
+    assert_error_explains, cells, server_in_use, server_with, top_level, wrong_entries,
 };
 
 #[tokio::test]
 async fn a_missing_root_is_named_and_makes_wildcards_partial() {
-    let server = in_use().await;
+    let server = server_in_use().await;
     for (entry, why) in wrong_entries(&server) {
         let conn = MetaConn::new(cells(json!({ "prod": entry, "new": "memory:" })));
         conn.create("/zk/new/a", "", Mode::Persistent).await.unwrap();
-        assert_names(conn.children("/zk/prod").await, why);
-        assert_names(conn.exists("/zk/local/a/b").await, why);
+        assert_error_explains(conn.children("/zk/prod").await, why);
+        assert_error_explains(conn.exists("/zk/local/a/b").await, why);
         for pattern in ["/zk/*/a", "/zk/*/*", "/zk/*/{a,b}"] {
             let found = wildcard::resolve(&conn, pattern).await.unwrap();
             assert_eq!(found.found, ["/zk/new/a"]);
-            assert_names(found.complete(), why);
+            assert_error_explains(found.complete(), why);
         }
     }
 }
@@ -35,16 +35,16 @@ async fn a_missing_root_is_named_and_makes_wildcards_partial() {
 #[tokio::test]
 async fn only_a_create_of_the_root_itself_starts_a_tree_beside_others() {
     for number in 0..3 {
-        let server = in_use().await;
+        let server = server_in_use().await;
         let (entry, why) = &wrong_entries(&server)[number];
         let conn = Arc::new(MetaConn::new(cells(json!({ "prod": entry }))));
-        assert_names(conn.create("/zk/prod/a", "", Mode::Persistent).await, why);
-        assert_names(
+        assert_error_explains(conn.create("/zk/prod/a", "", Mode::Persistent).await, why);
+        assert_error_explains(
             conn.multi(Multi::new().create("/zk/prod/a", "", Mode::Persistent)).await,
             why,
         );
-        assert_names(tree::ensure_path(&conn, "/zk/prod/a/b").await, why);
-        assert_names(Lock::new(conn.clone(), "/zk/prod/locks/a").acquire().await, why);
+        assert_error_explains(tree::ensure_path(&conn, "/zk/prod/a/b").await, why);
+        assert_error_explains(Lock::new(conn.clone(), "/zk/prod/locks/a").acquire().await, why);
         assert_eq!(top_level(&server).await, ["kafka", "zookeeper"]);
 
         let operator = MetaConn::new(conn.cells());
@@ -86,7 +86,7 @@ async fn an_unknown_local_cell_does_not_hide_the_global_cell() {
     let cells = cells(json!({ "nyc": "memory:", "nyc-global": "memory:" }));
     let conn = MetaConn::new(cells);
     let found = wildcard::resolve(&conn, "/zk/*/a").await.unwrap();
-    assert_names(found.complete(), "the local cell is prod");
+    assert_error_explains(found.complete(), "the local cell is prod");
 }
 
 #[test]
@@ -118,7 +118,7 @@ async fn a_large_write_that_breaks_the_connection_names_the_limits() {
     limits.frame = 20_000;
     let server = Server::memory().with_limits(limits).bind("127.0.0.1:0").await.unwrap();
     let conn = ZkConn::connect(&server.connect_string(), SessionOptions::default()).await.unwrap();
-    assert_names(
+    assert_error_explains(
         conn.create("/a", vec![0; 50_000], Mode::Persistent).await,
         "largeRequestMaxBytes",
     );
@@ -128,7 +128,7 @@ async fn a_large_write_that_breaks_the_connection_names_the_limits() {
 async fn an_empty_zk_beside_other_nodes_does_not_make_a_cell_new() {
     let server = server_with(json!({ "/kafka": "", "/zk": "" })).await;
     let cells = cells(json!({ "prod": server.connect_string() }));
-    assert_names(MetaConn::new(cells).children("/zk/prod").await, "have /kafka, but");
+    assert_error_explains(MetaConn::new(cells).children("/zk/prod").await, "have /kafka, but");
 }
 
 /// Returns the paths in each multi-read that `proxy` has seen.
@@ -140,7 +140,7 @@ fn multi_reads(proxy: &FaultProxy) -> Vec<Vec<String>> {
 
 #[tokio::test]
 async fn a_multi_read_asks_for_the_data_of_at_most_64_nodes() {
-    let server = in_use().await;
+    let server = server_in_use().await;
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
     for read in [Read::Get, Read::Exists] {

@@ -6,20 +6,29 @@ use zkcells::recipes::{Lock, ShardLock};
 use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{CacheOptions, CachedConn, Conn as _, ConnExt as _, Mode, Multi, Version, tree};
 
-use crate::support::keeper::{Flag, Keeper, WRITABLE, assert_names};
+use crate::support::keeper::{Flag, Keeper, WRITABLE, assert_names_missing_feature};
 use crate::support::{soon, until};
 
 #[tokio::test]
 async fn missing_operations_are_named_and_never_sent() {
     let keeper = Keeper::start(&[]).await;
     let conn = keeper.connect().await;
-    assert_names(conn.create("/a", "", Mode::Persistent).await, "create_with_stats");
-    assert_names(conn.multi(Multi::new().create("/a", "", Mode::Ephemeral)).await, "create2");
-    assert_names(conn.create("/a", "", Mode::Container).await, "container");
-    assert_names(conn.create("/a", "", Mode::Ttl(Duration::from_secs(1))).await, "create_ttl");
-    assert_names(conn.ephemerals("/").await, "getEphemerals");
+    assert_names_missing_feature(
+        conn.create("/a", "", Mode::Persistent).await,
+        "create_with_stats",
+    );
+    assert_names_missing_feature(
+        conn.multi(Multi::new().create("/a", "", Mode::Ephemeral)).await,
+        "create2",
+    );
+    assert_names_missing_feature(conn.create("/a", "", Mode::Container).await, "container");
+    assert_names_missing_feature(
+        conn.create("/a", "", Mode::Ttl(Duration::from_secs(1))).await,
+        "create_ttl",
+    );
+    assert_names_missing_feature(conn.ephemerals("/").await, "getEphemerals");
     let view = TreeView::new(conn, "/", ViewOptions::default()).unwrap();
-    assert_names(soon("the view", view.ready()).await, "persistent_watches");
+    assert_names_missing_feature(soon("the view", view.ready()).await, "persistent_watches");
     assert_eq!(keeper.refused(), []);
 }
 
@@ -81,5 +90,8 @@ async fn locks_need_neither_containers_nor_the_removal_of_watches() {
 async fn a_shard_lock_names_the_missing_counters() {
     let keeper = Keeper::start(WRITABLE).await;
     let lock = ShardLock::new(keeper.connect().await, "/shards");
-    assert_names(soon("the error", lock.acquire().into_future()).await, "sequence counters");
+    assert_names_missing_feature(
+        soon("the error", lock.acquire().into_future()).await,
+        "sequence counters",
+    );
 }

@@ -16,7 +16,8 @@ use zkcells::{
 use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy, Greeting, Route};
 
-use crate::support::passwords::{bind, config_with_secret, proxy_to, rotate, with_password};
+use crate::support::passwords::{bind, config_with_secret, rotate, server_with_password};
+use crate::support::servers::proxy_to;
 use crate::support::{LIMIT, soon, until};
 
 /// Returns a proxy that passes each connection on after `delay`.
@@ -137,8 +138,8 @@ async fn a_slow_handshake_is_awaited_on_one_connection() {
 
 #[tokio::test]
 async fn a_distant_member_serves_if_the_nearest_rejects_the_credentials() {
-    let rejecting = with_password("other").await;
-    let accepting = with_password("right").await;
+    let rejecting = server_with_password("other").await;
+    let accepting = server_with_password("right").await;
     let distant = slow_proxy_to(&accepting, Duration::from_millis(1500)).await;
     let hosts = format!("{},{}", rejecting.address(), distant.addr());
     alice(&hosts, "right").exists("/").await.unwrap();
@@ -149,7 +150,7 @@ async fn a_distant_member_serves_if_the_nearest_rejects_the_credentials() {
 
 #[tokio::test]
 async fn a_session_survives_reconnects_beside_a_rejecting_member() {
-    let accepting = with_password("right").await;
+    let accepting = server_with_password("right").await;
     let distant = slow_proxy_to(&accepting, Duration::from_millis(200)).await;
     let rejecting = rejecting_member(&accepting).await;
     let hosts = format!("{},{}", rejecting.addr(), distant.addr());
@@ -164,9 +165,9 @@ async fn a_session_survives_reconnects_beside_a_rejecting_member() {
 
 #[tokio::test]
 async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credentials() {
-    let rejecting = with_password("other").await;
+    let rejecting = server_with_password("other").await;
     let front = proxy_to(&rejecting).await;
-    let accepting = with_password("right").await;
+    let accepting = server_with_password("right").await;
     accepting.stop().await;
     let conn = alice(&format!("{},{}", front.addr(), accepting.address()), "right");
     let call = conn.exists("/").start();
@@ -178,7 +179,7 @@ async fn calls_wait_for_a_member_that_is_down_while_another_rejects_the_credenti
 
 #[tokio::test]
 async fn calls_survive_one_rejecting_server_behind_a_load_balancer() {
-    let accepting = with_password("right").await;
+    let accepting = server_with_password("right").await;
     let rejecting = rejecting_member(&accepting).await;
     let balancer = proxy_to(&accepting).await;
     let conn = alice(&balancer.addr(), "right");
@@ -196,8 +197,8 @@ async fn calls_survive_one_rejecting_server_behind_a_load_balancer() {
 
 #[tokio::test]
 async fn a_wrong_password_is_named_although_a_member_is_down() {
-    let one = with_password("right").await;
-    let other = with_password("right").await;
+    let one = server_with_password("right").await;
+    let other = server_with_password("right").await;
     let hosts = format!("{},127.0.0.1:1,{}", one.address(), other.address());
     assert_eq!(alice(&hosts, "wrong").exists("/").await.unwrap_err().kind(), ErrorKind::AuthFailed);
 }
@@ -216,7 +217,7 @@ fn with_file(front: &FaultProxy, scheme: &str, content: &str) -> (TempDir, Scope
 async fn a_password_file_is_read_again_after_a_rejection() {
     let jaas = "Client { DigestLoginModule required username=alice password=PASSWORD; };";
     for (scheme, template) in [("sasl", "alice:PASSWORD"), ("jaas", jaas)] {
-        let old = with_password("old").await;
+        let old = server_with_password("old").await;
         let front = proxy_to(&old).await;
         let (files, conn) = with_file(&front, scheme, &template.replace("PASSWORD", "old"));
         conn.exists("/zk/nyc").await.unwrap();

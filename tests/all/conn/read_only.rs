@@ -10,13 +10,15 @@ use zkcells::{
     Version, ZkConn, ZkPath,
 };
 
-use crate::support::read_only::{LOCAL_SESSIONS, allowed, ensemble, until_error, until_read_only};
+use crate::support::read_only::{
+    LOCAL_SESSIONS, read_only_allowed, read_only_ensemble, until_error, until_read_only,
+};
 use crate::support::{soon, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
-    let ensemble = ensemble(LOCAL_SESSIONS).await;
-    let short = allowed().with_session_timeout(Duration::from_secs(4));
+    let ensemble = read_only_ensemble(LOCAL_SESSIONS).await;
+    let short = read_only_allowed().with_session_timeout(Duration::from_secs(4));
     let earlier = ZkConn::connect(ensemble.addr(1), short).await.unwrap();
     let ordinary = earlier.session("/").await.unwrap();
     assert!(!ordinary.is_read_only());
@@ -25,7 +27,7 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
     until_read_only(&ensemble).await;
 
     until_error(&ensemble.addrs(), SessionOptions::default(), "allow_read_only").await;
-    let conn = Arc::new(ZkConn::connect(&ensemble.addrs(), allowed()).await.unwrap());
+    let conn = Arc::new(ZkConn::connect(&ensemble.addrs(), read_only_allowed()).await.unwrap());
     let session = conn.session("/").await.unwrap();
     assert!(session.is_read_only() && session.valid_until().is_past());
     for from in [LeaseFrom::LastWrite, LeaseFrom::Check, LeaseFrom::Nothing] {
@@ -64,9 +66,9 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
 
 #[tokio::test]
 async fn a_read_only_server_without_local_sessions_is_explained() {
-    let ensemble = ensemble("").await;
+    let ensemble = read_only_ensemble("").await;
     ensemble.kill(2);
     ensemble.kill(3);
     until_read_only(&ensemble).await;
-    until_error(ensemble.addr(1), allowed(), "localSessionsEnabled=true").await;
+    until_error(ensemble.addr(1), read_only_allowed(), "localSessionsEnabled=true").await;
 }

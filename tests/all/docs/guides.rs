@@ -1,4 +1,4 @@
-//! The README and the guides in `etc/docs`: their links resolve, and the book is complete.
+//! The README and the guides in `etc/docs`: their links resolve, and each page is where it belongs.
 
 use std::fs;
 use std::path::Path;

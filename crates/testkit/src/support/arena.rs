@@ -154,6 +154,7 @@ pub async fn inject_server_faults(ensemble: &Ensemble, rng: &mut Rng) {
     }
 }
 
+/// Prints the verdict, and how many faults of each kind the clients have met.
 pub fn report(recipe: &dyn Recipe, verdict: &Verdict, counts: &[ProxyCounts]) {
     println!("{}: {verdict}", recipe.name());
     let sum = |of: fn(&ProxyCounts) -> u64| counts.iter().map(of).sum::<u64>();

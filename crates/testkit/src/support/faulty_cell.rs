@@ -9,6 +9,11 @@ use crate::cells::{LocalCells, fresh_root};
 use crate::proxy::{Direction, FaultProxy};
 use crate::servers::Ensemble;
 
+/// The deadline of each call.
+pub const DEADLINE: Duration = Duration::from_secs(2);
+/// The deadline of a second attempt, if a healthy cell was late. The slow cell needs 5 s.
+pub const LONG_DEADLINE: Duration = Duration::from_millis(4500);
+
 /// The fault of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CellFault {
@@ -130,9 +135,3 @@ impl Drop for FaultyCells {
         self.end_fault();
     }
 }
-
-/// The deadline of each call.
-pub const DEADLINE: Duration = Duration::from_secs(2);
-
-/// The deadline of a second attempt, if a healthy cell was late. The slow cell needs 5 s.
-pub const LONG_DEADLINE: Duration = Duration::from_millis(4500);

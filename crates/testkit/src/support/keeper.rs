@@ -188,7 +188,7 @@ pub const WRITABLE: &[Flag] = &[Flag::MultiRead, Flag::CreateWithStats];
 
 /// Asserts that `result` names Keeper, and the feature that is `missing`.
 #[track_caller]
-pub fn assert_names<T: Debug>(result: Result<T, Error>, missing: &str) {
+pub fn assert_names_missing_feature<T: Debug>(result: Result<T, Error>, missing: &str) {
     let err = result.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Unsupported, "{err}");
     let text = err.to_string();

@@ -58,6 +58,7 @@ pub fn nth_write(lost: usize) -> (impl FnMut(&Request) -> bool + Send, Arc<Atomi
     (move |_: &Request| counted.fetch_add(1, Ordering::Relaxed) == lost, writes)
 }
 
+/// Creates `count` nodes with `data`, spread over three parents below `top`.
 pub async fn fill(conn: &dyn Conn, top: &str, count: usize, data: &str) {
     let nodes = (0..count).map(|n| (format!("{top}/{}/{n}", n % 3), data));
     tree::create_many(conn, nodes, Mode::Persistent).await.unwrap();

@@ -5,6 +5,7 @@ use zkcells::ZkConn;
 use super::disconnect;
 use crate::proxy::{Direction, FaultProxy, OpCode};
 
+/// Counts the requests with `op` that `proxy` has seen.
 pub fn requests(proxy: &FaultProxy, op: OpCode) -> usize {
     let log = proxy.log();
     log.iter()

@@ -7,15 +7,13 @@ use zkcells_test_server::{Server, ServerBuilder};
 use super::LIMIT;
 use crate::proxy::FaultProxy;
 
-pub async fn proxy_to(server: &Server) -> FaultProxy {
-    FaultProxy::start(&server.address().to_string()).await.unwrap()
-}
-
+/// Starts a test server that grants long sessions.
 pub async fn bind(builder: ServerBuilder) -> Server {
     builder.with_max_session_timeout(LIMIT).bind("127.0.0.1:0").await.unwrap()
 }
 
-pub async fn with_password(password: &str) -> Server {
+/// Starts a test server on which `alice` has `password`.
+pub async fn server_with_password(password: &str) -> Server {
     bind(Server::memory().with_sasl_user(Secret::new(format!("alice:{password}")))).await
 }
 

@@ -9,12 +9,13 @@ use crate::servers::Ensemble;
 
 pub const LOCAL_SESSIONS: &str = "localSessionsEnabled=true\nlocalSessionsUpgradingEnabled=true\n";
 
-pub fn allowed() -> SessionOptions {
+/// The options of a session that accepts a read-only server.
+pub fn read_only_allowed() -> SessionOptions {
     SessionOptions::default().with_read_only_allowed()
 }
 
 /// Starts three servers with the node `/a`.
-pub async fn ensemble(settings: &str) -> Ensemble {
+pub async fn read_only_ensemble(settings: &str) -> Ensemble {
     let ensemble = Ensemble::start_with(3, "-Dreadonlymode.enabled=true", settings).await.unwrap();
     until("a write", || async {
         let conn = ZkConn::new(ensemble.addr(1), SessionOptions::default()).unwrap();
@@ -24,6 +25,7 @@ pub async fn ensemble(settings: &str) -> Ensemble {
     ensemble
 }
 
+/// Waits until server 1 is in read-only mode.
 pub async fn until_read_only(ensemble: &Ensemble) {
     until("read-only mode", || async { ensemble.ask(1, "isro").await.as_deref() == Some("ro") })
         .await;

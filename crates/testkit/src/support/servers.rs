@@ -1,11 +1,13 @@
-//! The servers of the local cells.
+//! The servers of the local cells, and ways to reach any server.
 
 use std::net::{SocketAddr, TcpListener};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use zkcells_test_server::Server;
 
 use crate::cells::LocalCells;
+use crate::proxy::FaultProxy;
 
 /// The servers of a cell, as a connect string.
 pub fn addrs(cell: &str) -> String {
@@ -43,4 +45,9 @@ pub async fn serves_session(servers: &str, id: i64) -> bool {
         }
     }
     false
+}
+
+/// Starts a proxy in front of a test server.
+pub async fn proxy_to(server: &Server) -> FaultProxy {
+    FaultProxy::start(&server.address().to_string()).await.unwrap()
 }

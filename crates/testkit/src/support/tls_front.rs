@@ -60,6 +60,7 @@ impl TlsSite {
         TlsSite { server, authority, address, conn: Arc::new(conn.unwrap()) }
     }
 
+    /// Renames a file in the certificate authority's directory.
     pub fn rename(&self, from: &str, to: &str) {
         std::fs::rename(self.authority.file(from), self.authority.file(to)).unwrap();
     }

@@ -10,7 +10,7 @@ use zkcells_data::sources::{Subtree, diff};
 
 use crate::support::changes;
 use crate::support::command::{Outcome, Workdir};
-use crate::support::keeper::{Keeper, WRITABLE, assert_names};
+use crate::support::keeper::{Keeper, WRITABLE, assert_names_missing_feature};
 
 #[tokio::test]
 async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
@@ -27,11 +27,11 @@ async fn a_counter_that_sets_have_falsified_is_neither_compared_nor_copied() {
         conn.set("/a/b", "", Version::Any).await.unwrap();
     }
     let differences = diff(&here, &there, Aspects::default()).try_collect::<Vec<_>>();
-    assert_names(differences.await, "sequence counters");
+    assert_names_missing_feature(differences.await, "sequence counters");
     // Keeper's counter is now behind, but looks ahead.
     other.create("/a/c", "", Mode::Persistent).await.unwrap();
     other.delete("/a/c", Version::Any).await.unwrap();
-    assert_names(changes::sync(&there, &here, &options).await, "sequence counters");
+    assert_names_missing_feature(changes::sync(&there, &here, &options).await, "sequence counters");
     options.aspects.counters = false;
     changes::sync(&there, &here, &options).await.unwrap();
 }

@@ -6,11 +6,11 @@ use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::OpCode;
 
 use crate::support::command::{Workdir, outcome};
-use crate::support::existing_ensembles::{in_use, server_with};
+use crate::support::existing_ensembles::{server_in_use, server_with};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_cell_is_added_to_an_empty_file_and_needs_no_local_cell() {
-    let server = in_use().await;
+    let server = server_in_use().await;
     let work = Workdir::new("\n");
     let (code, _, stderr) = work.run(&["cells", "add", "prod", &server.connect_string()]);
     assert_eq!(code, Some(0), "{stderr}");

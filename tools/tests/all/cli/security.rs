@@ -12,10 +12,10 @@ use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::Route;
 
 use crate::support::command::{Workdir, done, outcome, zk};
-use crate::support::passwords::{config_with_secret, proxy_to, rotate, with_password};
+use crate::support::passwords::{config_with_secret, rotate, server_with_password};
 use crate::support::pki::{Pki, STORE_PASSWORD, assert_verdict};
 use crate::support::secured::{DIGESTS, PASSWORD, Secured};
-use crate::support::servers::nyc;
+use crate::support::servers::{nyc, proxy_to};
 use crate::support::tls_front::TlsSite;
 use crate::support::{soon, until};
 
@@ -199,7 +199,7 @@ fn whoami_shows_the_identities_of_each_cell() {
 
 #[tokio::test]
 async fn zk_watch_reports_a_rejection_that_follows_an_outage() {
-    let old = with_password("old").await;
+    let old = server_with_password("old").await;
     let front = proxy_to(&old).await;
     let files = Workdir::new(&config_with_secret(&front, "sasl").to_string());
     std::fs::write(files.dir.join("secret"), "alice:old").unwrap();

@@ -11,10 +11,10 @@ use zkcells::{
 use zkcells_server::Gateway;
 use zkcells_server::dns::{Answer, Dns, Kind, RecordData, Zone, ZoneOptions};
 use zkcells_test_server::Server;
-use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::command::{Workdir, done};
 use crate::support::secured::Secured;
+use crate::support::servers::proxy_to;
 use crate::support::{LIMIT, broken, until};
 
 const NAME: &str = "_client._tcp.zk.example";
@@ -62,10 +62,6 @@ impl Names {
 async fn server() -> Server {
     let options = Server::memory().with_tree(r#"{"/app/motd": "hello"}"#).unwrap();
     options.with_tick(LIMIT / 10).bind("127.0.0.1:0").await.unwrap()
-}
-
-async fn proxy_to(server: &Server) -> FaultProxy {
-    FaultProxy::start(&server.address().to_string()).await.unwrap()
 }
 
 #[tokio::test]

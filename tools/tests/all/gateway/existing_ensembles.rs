@@ -10,7 +10,7 @@ use zkcells_server::Gateway;
 use zkcells_test_server::Server;
 
 use crate::support::existing_ensembles::{
-    assert_names, cells, in_use, server_with, top_level, wrong_entries,
+    assert_error_explains, cells, server_in_use, server_with, top_level, wrong_entries,
 };
 use crate::support::servers::ask;
 use crate::support::until;
@@ -25,11 +25,11 @@ async fn the_check_names_an_unknown_local_cell() {
 #[tokio::test]
 async fn a_gateway_serves_a_cell_only_once_its_root_exists() {
     for number in 0..3 {
-        let server = in_use().await;
+        let server = server_in_use().await;
         let (entry, why) = &wrong_entries(&server)[number];
         let cells = cells(json!({ "prod": entry, "new": "memory:" }));
         let options = Gateway::builder(cells.clone());
-        assert_names(options.check().await.pop().map_or(Ok(()), Err), why);
+        assert_error_explains(options.check().await.pop().map_or(Ok(()), Err), why);
 
         let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
         let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
@@ -72,7 +72,7 @@ async fn an_empty_zk_beside_other_nodes_is_a_missing_root() {
     let server = server_with(json!({ "/kafka": "", "/zk": "" })).await;
     let cells = cells(json!({ "prod": server.connect_string() }));
     let options = Gateway::builder(cells);
-    assert_names(options.check().await.pop().map_or(Ok(()), Err), "not through a gateway");
+    assert_error_explains(options.check().await.pop().map_or(Ok(()), Err), "not through a gateway");
     let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
     let http = gateway.bind_http("127.0.0.1:0", String::new).await.unwrap().to_string();
     let request = "GET /v1/cells HTTP/1.0\r\nHost: localhost\r\n\r\n";

@@ -5,12 +5,14 @@ use zkcells::{CellName, Cells, ConnExt as _, SessionOptions, ZkConn};
 use zkcells_server::Gateway;
 
 use crate::support::command::{Workdir, done};
-use crate::support::read_only::{LOCAL_SESSIONS, allowed, ensemble, until_error, until_read_only};
+use crate::support::read_only::{
+    LOCAL_SESSIONS, read_only_allowed, read_only_ensemble, until_error, until_read_only,
+};
 use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_command_and_a_cell_port_use_a_read_only_server_only_if_that_is_allowed() {
-    let ensemble = ensemble(LOCAL_SESSIONS).await;
+    let ensemble = read_only_ensemble(LOCAL_SESSIONS).await;
     ensemble.kill(2);
     ensemble.kill(3);
     until_read_only(&ensemble).await;
@@ -35,7 +37,7 @@ async fn the_command_and_a_cell_port_use_a_read_only_server_only_if_that_is_allo
     let mut gateway = Gateway::builder(cells).bind("127.0.0.1:0").await.unwrap();
     let port = gateway.bind_cell(&CellName::new("nyc").unwrap(), "127.0.0.1:0").await.unwrap();
     until_error(&port.to_string(), SessionOptions::default(), "no server reached").await;
-    let relayed = ZkConn::new(&port.to_string(), allowed()).unwrap();
+    let relayed = ZkConn::new(&port.to_string(), read_only_allowed()).unwrap();
     until("a relayed read", || async { relayed.get("/a").await.is_ok() }).await;
     assert!(relayed.session("/").await.unwrap().is_read_only());
 }
