@@ -33,7 +33,7 @@ pub const LIBRARIES: [&str; 2] = ["kazoo", "curator"];
 
 /// Installs another library, and returns the command that starts a client of it.
 pub fn install(library: &str) -> String {
-    let install = concat!(env!("ZKCELLS_REPOSITORY"), "/tests/rivals/install");
+    let install = super::repository().join("tests/rivals/install");
     let output = Command::new(install).arg(library).stdin(Stdio::null()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()

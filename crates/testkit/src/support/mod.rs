@@ -40,6 +40,7 @@ pub mod users;
 use std::collections::HashSet;
 use std::future::Future;
 use std::io::Write as _;
+use std::path::Path;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
@@ -49,6 +50,11 @@ use crate::proxy::{Direction, FaultProxy, LogEntry, OpKind};
 
 /// The time limit for everything that tests do not delay. A busy machine needs some seconds.
 pub const LIMIT: Duration = Duration::from_secs(60);
+
+/// Returns the top directory of the checkout.
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}
 
 /// Fails the test if `future` takes longer than a minute.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
