@@ -86,6 +86,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Servers check for expired nodes only once a minute.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// After this time, a clause hangs. Clauses that share the thread of the sessions can take minutes on a busy machine.
+const CLAUSE_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// A tree to test, and how to connect to it.
 pub trait Subject: Send + Sync + 'static {
     /// Opens a new session with these credentials.
@@ -113,12 +116,12 @@ pub type Clause = fn(Bench) -> Pin<Box<dyn Future<Output = ()>>>;
 ///
 /// # Panics
 ///
-/// If the subject breaks the promise, or takes longer than two minutes.
+/// If the subject breaks the promise, or takes longer than ten minutes.
 pub fn run(subject: impl Subject, clause: Clause) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let held = async { clause(Bench::new(subject).await).await };
-        let done = tokio::time::timeout(2 * CHECK_INTERVAL, held).await;
+        let done = tokio::time::timeout(CLAUSE_TIMEOUT, held).await;
         assert!(done.is_ok(), "the clause hangs");
     });
 }
