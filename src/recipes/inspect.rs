@@ -67,7 +67,7 @@ pub enum RecipeKind {
 /// - other recipes, such as a `QueueLock`, a queue or a group
 /// - a lock whose contenders all have names of an unknown library, although they block `acquire`
 /// - a barrier that only clients of other libraries have closed or wait at
-/// - a semaphore whose path, permits or mutex may not be read
+/// - a semaphore with a permit or a mutex that may not be read
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -88,8 +88,9 @@ pub enum RecipeKind {
 ///
 /// # Errors
 ///
-/// `BadPath`, and the errors of reads except `NoNode`. That includes `NoAuth` if `path` may not be listed, or if the
-/// stat of a lock's holder may not be read. Unreadable members of a double barrier are left out.
+/// `BadPath`, and the errors of reads except `NoNode`. That includes `NoAuth` if `path` or a directory of candidates
+/// below it may not be listed, or if the stat of a lock's holder may not be read. Unreadable members of a double barrier
+/// are left out.
 ///
 /// # Cancel safety
 ///

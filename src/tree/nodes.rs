@@ -28,8 +28,8 @@ use crate::model::{IntoPath, Node, Result, ZkPath};
 /// # Errors
 ///
 /// An error takes the place of an unreadable subtree, and the stream continues after it. After `Closed`, or an error
-/// that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped. On a connection without
-/// cells, the stream then ends. `NoNode` is only reported for `path`.
+/// that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped. Outside `/zk`, all nodes
+/// count as one cell. `NoNode` is only reported for `path`.
 pub fn read(conn: impl Conn, path: impl IntoPath) -> Nodes {
     Nodes(scan(conn, path, ScanOptions::default()))
 }

@@ -66,6 +66,9 @@ pub struct Entry {
     /// The metadata.
     pub stat: Stat,
     /// The ACL that the node had when its data and children were read; empty if ACLs were not read.
+    ///
+    /// Without the `ADMIN` permission, servers hide password hashes. **Do not give such an ACL to another node**,
+    /// because it would lock those users out. [`Acl::is_hidden`] detects it.
     pub acl: Vec<Acl>,
     /// The mode with which to create the node again, if it is known. A scan leaves it `None`, because servers do not
     /// show it.
@@ -183,7 +186,8 @@ impl ScanOptions {
 
 /// Like [`read`](super::read()), but can also read ACLs, and leave out data, deep levels or subtrees.
 ///
-/// Each node comes before its children, and siblings are sorted. The stream keeps `conn`, so it borrows nothing.
+/// Each node comes before its children, and siblings are sorted. The stream keeps `conn`, so it borrows nothing. To
+/// scan all cells of a `MetaConn`, start at `/zk`.
 ///
 /// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded.
 ///
@@ -204,8 +208,8 @@ impl ScanOptions {
 /// # Errors
 ///
 /// An error names a node that could not be read, and the stream continues after its subtree. **After `Closed`, or an
-/// error that [`is_unavailable`](Error::is_unavailable), the rest of that cell is skipped**, not only the named node. On
-/// a connection without cells, the stream then ends.
+/// error that [`is_unavailable`](Error::is_unavailable), the rest of that cell is skipped**, not only the named node.
+/// Outside `/zk`, all nodes count as one cell.
 ///
 /// `NoNode` is only reported for `path`. A node whose ACL changes while it is read is read again; `Contended` if that
 /// happens on every try.
