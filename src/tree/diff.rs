@@ -35,8 +35,9 @@ use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, ZkPath, null
 /// ephemeral one, so the directory of a lock can differ although its data is equal. [`Aspects::without_counters`] turns
 /// that off. Without the `ADMIN` permission, servers hide password hashes, so `digest` entries of the same user look equal.
 ///
-/// [Null data](crate::null) differs from empty data only if both connections keep it, with
-/// [`SessionOptions::with_null_data`](crate::SessionOptions::with_null_data). If only one does, equal nodes can differ.
+/// [Null data](crate::null) differs from empty data. A `MemoryConn` keeps it, but a session with a server keeps it only
+/// with [`SessionOptions::with_null_data`](crate::SessionOptions::with_null_data). If neither connection keeps it, that
+/// difference is missed. If only one does, two nodes with null data are reported as different.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -329,8 +329,8 @@ impl ServerBuilder {
     /// Starts with `nodes`, such as the result of a [scan](zkcells::tree::scan), with their stats, ACLs and modes.
     ///
     /// Ephemeral nodes are left out. Missing ancestors are open to all clients, and so are nodes without an ACL. A
-    /// scan reads ACLs only with `including_acls`, and needs the `ADMIN` permission to see their password hashes.
-    /// Without those, `digest` users are locked out.
+    /// scan reads ACLs only with `including_acls`. If it lacks the `ADMIN` permission, their password hashes are
+    /// hidden, so `digest` users are locked out.
     ///
     /// # Errors
     ///

@@ -86,7 +86,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Servers check for expired nodes only once a minute.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// After this time, a clause hangs. Clauses that share the thread of the sessions can take minutes on a busy machine.
+/// The time limit of a clause. All sessions share one thread, so a clause can take minutes on a busy machine.
 const CLAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A tree to test, and how to connect to it.

@@ -29,7 +29,7 @@ pub fn wrong_entries(server: &Server) -> [(Value, &'static str); 3] {
     ]
 }
 
-/// Asserts that `result` is an error that contains `why`, and is not a plain `NoNode`.
+/// Asserts that `result` is an error whose text contains `why`, and whose kind is not `NoNode`.
 #[track_caller]
 pub fn assert_error_explains<T>(result: Result<T, Error>, why: &str) {
     let Err(err) = result else { panic!("no error with: {why}") };
