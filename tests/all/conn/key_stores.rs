@@ -193,10 +193,14 @@ async fn stores_of_keytool_and_openssl_work_with_a_server_that_demands_a_certifi
         assert_verdict(&format!("{tls:?}"), refusal(&address, tls).await, expected);
     }
 
+    // As in Java, relative paths in this file would start at the working directory.
     let java = format!(
         "zookeeper.client.secure=true\n\
-         zookeeper.ssl.keyStore.location=ec.p12\nzookeeper.ssl.keyStore.password={STORE_PASSWORD}\n\
-         zookeeper.ssl.trustStore.location=trust.jks\nzookeeper.ssl.trustStore.passwordPath=password\n"
+         zookeeper.ssl.keyStore.location={}\nzookeeper.ssl.keyStore.password={STORE_PASSWORD}\n\
+         zookeeper.ssl.trustStore.location={}\nzookeeper.ssl.trustStore.passwordPath={}\n",
+        pki.file("ec.p12").display(),
+        pki.file("trust.jks").display(),
+        pki.file("password").display(),
     );
     std::fs::write(pki.file("java.properties"), java).unwrap();
     let password = json!({ "file": "password" });
