@@ -1,4 +1,4 @@
-//! DNS zones: their answers, the DNS server and `zk pdns`.
+//! DNS zones: their responses, the DNS server and `zk pdns`.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
