@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tracing::{Level, warn};
 
 use crate::conn::change::retry_change;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
@@ -331,14 +332,15 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ) -> Result<Stat> {
         let path = self.path(op)?;
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
+        let conn = ScopedConn::for_recipe(self.conn.clone());
         // After a stale read, a write could be skipped as unchanged, or refused as a conflict.
-        self.conn.sync(path).await.map_err(|err| err.with_op(op))?;
+        conn.sync(path).await.map_err(|err| err.with_op(op))?;
         // The first `NoNode` takes this, so the ancestors are created at most once.
         let mut parent = path.parent().filter(|parent| !parent.is_root());
         loop {
             // If `compute` fails, `retry_change` gets `None` and writes nothing. The error is returned unchanged.
             let mut failure = None;
-            let change = retry_change(&*self.conn, path, options.clone(), |node| {
+            let change = retry_change(&conn, path, options.clone(), |node| {
                 Ok(compute(node).map_err(|err| failure = Some(err)).ok())
             });
             let err = match change.await {
@@ -351,7 +353,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             let Some(dir) = parent.take().filter(|_| err.kind() == ErrorKind::NoNode) else {
                 return Err(err);
             };
-            let made = directory::make(&*self.conn, &dir, "", &self.acl, Mode::Persistent).await;
+            let made = directory::make(&conn, &dir, "", &self.acl, Mode::Persistent).await;
             made.map_err(|err| err.with_op(op))?;
         }
     }
