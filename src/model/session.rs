@@ -274,6 +274,12 @@ impl Session {
         contact.request_sent.or(contact.broken).unwrap_or_else(Moment::now)
     }
 
+    /// When the last request was sent that has had a reply; `None` if the connection does not report replies.
+    #[cfg(feature = "cache")]
+    pub(crate) fn last_reply(&self) -> Option<Moment> {
+        self.0.contact.lock().request_sent
+    }
+
     /// Waits until the session is not connected.
     pub(crate) async fn disconnected(&self) {
         let mut state = self.0.state.clone();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::options::CacheOptions;
+use super::order::Callers;
 use super::ticket::Ticket;
 use crate::model::{
     Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
@@ -17,12 +18,18 @@ const ENTRY_OVERHEAD: usize = 200;
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-pub(super) fn empty_entries(options: &CacheOptions) -> Entries {
+pub(super) fn empty_entries(options: &CacheOptions, callers: Callers) -> Entries {
+    // A read can fall back to a valid entry of any age.
+    let lifetime = if callers.have_fallback(options) {
+        MAX_TTL
+    } else {
+        options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL)
+    };
     Entries::builder()
         .max_capacity(options.max_bytes)
         .weigher(|key, entry| entry.size(key))
         .eviction_policy(moka::policy::EvictionPolicy::lru())
-        .time_to_live(options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL))
+        .time_to_live(lifetime)
         .build()
 }
 
@@ -57,6 +64,14 @@ impl ReadKind {
             Read::Get(_) => ReadKind::Node,
             Read::Exists(_) => ReadKind::Stat,
             Read::Children(_) => ReadKind::Children,
+        }
+    }
+
+    pub(super) fn read(self, path: ZkPath) -> Read {
+        match self {
+            ReadKind::Node => Read::Get(path),
+            ReadKind::Stat => Read::Exists(path),
+            ReadKind::Children => Read::Children(path),
         }
     }
 

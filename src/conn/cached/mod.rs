@@ -12,6 +12,7 @@
 //! is what one watch covers: a cell, or a whole ensemble.
 
 mod entry;
+mod fallback;
 mod options;
 mod order;
 mod preload;
@@ -27,20 +28,22 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, WeakShared};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::Listener;
 
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
+use self::fallback::Served;
 use self::order::Callers;
 use self::subtree::{Subtrees, WatchedSubtree};
 use self::ticket::{Connectivity, Ticket};
-use super::{Call, Conn, ConnExt as _, Pending};
+use super::{Call, Conn, Pending};
 use crate::model::{
     Error, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, Stat,
     ZkPath,
 };
-use crate::runtime::background::check_not_forked;
+use crate::runtime::background::{BACKGROUND, check_not_forked};
 
 /// A connection that serves reads from memory. Everything else goes to the connection that it wraps.
 ///
@@ -63,7 +66,7 @@ use crate::runtime::background::check_not_forked;
 /// # Ok(()) }
 /// ```
 ///
-/// A read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): until the reply to that call
+/// While its cell replies, a read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): until the reply to that call
 /// has been awaited, all reads of its cell go to the servers. After a `sync`, each node of the cell is read
 /// again. A [`read_many`](crate::ConnExt::read_many) is served from memory for all of its nodes in a cell, or
 /// for none of them. Concurrent misses of a node share one request if they are
@@ -73,14 +76,18 @@ use crate::runtime::background::check_not_forked;
 ///
 /// - ZooKeeper reports no changes of ACLs, and since 3.8.4 and 3.9.2 no changes of nodes that the session may
 ///   not read. So a listing can lack such a child, or still have it, for up to
-///   [`CacheOptions::with_acl_bound`] or until a `sync`.
+///   [`CacheOptions::with_acl_bound`] or until a `sync`. A read that falls back has no such bound.
 /// - A read from memory can overtake an earlier read that is still in flight. Await the first read, or use
 ///   `read_many`, if their order matters.
 /// - If the future of a write is dropped, reads of other nodes no longer wait for that write.
 ///
 /// Servers before 3.6 have no recursive watches. Then all reads go to the servers.
 ///
-/// [`CacheOptions::with_max_stale`] gives the stale reads of Vitess's `zkocc`.
+/// The cache watches each cell that it is used for as a whole, so it receives an event for every change in that cell,
+/// even if it holds only one node. In a busy cell, wrap a [`MountedConn`](crate::MountedConn) of the subtree
+/// that you read.
+///
+/// [`CacheOptions::with_max_stale`] keeps reads working in outages, as Vitess's `zkocc` does.
 ///
 /// # Faults
 ///
@@ -92,13 +99,21 @@ use crate::runtime::background::check_not_forked;
 /// - The cache keeps working while the caller's runtime is idle, blocked or gone.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
-pub struct CachedConn(Arc<CacheState>);
+pub struct CachedConn {
+    state: Arc<CacheState>,
+    /// Dropping the last clone ends the background tasks, which would otherwise keep each other's `state` alive.
+    _owner: watch::Sender<()>,
+}
 
 /// The state of a `CachedConn`: the wrapped connection, the entries, and the watches that invalidate them.
 struct CacheState {
     conn: Arc<dyn Conn>,
     options: CacheOptions,
     callers: Callers,
+    /// Whether reads may [fall back](fallback) to entries of any age.
+    has_fallback: bool,
+    /// Closed when the last `CachedConn` is dropped.
+    owner: watch::Receiver<()>,
     subtrees: Subtrees,
     /// Reads in flight. Later reads with the same key may share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
@@ -125,7 +140,7 @@ pub struct CachedReply {
     pub is_cached: bool,
     /// How long ago a server sent it. It is still current while the cell is reachable.
     pub age: Duration,
-    /// Whether a server of the cell is reachable. If not, the node may have changed.
+    /// Whether the cell replies. If not, the read has fallen back to memory, and the node may have changed.
     pub is_reachable: bool,
 }
 
@@ -150,11 +165,14 @@ impl CachedConn {
         callers: Callers,
         listener: Listener,
     ) -> CachedConn {
-        let subtrees = Subtrees::new(conn.clone(), listener, options.clone(), callers);
         let fills = Mutex::default();
-        let cache = Arc::new(CacheState { conn, options, callers, subtrees, fills });
-        preload::start(&cache);
-        CachedConn(cache)
+        let has_fallback = callers.have_fallback(&options);
+        let subtrees = Subtrees::new(conn.clone(), listener, options.clone(), callers);
+        let (sender, owner) = watch::channel(());
+        let state = CacheState { conn, options, callers, has_fallback, owner, subtrees, fills };
+        let state = Arc::new(state);
+        preload::start(&state);
+        CachedConn { state, _owner: sender }
     }
 
     /// Waits until the cell of `path` is watched, so that its reads can be cached.
@@ -168,10 +186,10 @@ impl CachedConn {
     ///
     /// Dropping the future changes nothing.
     pub async fn watched(&self, path: impl AsRef<str>) {
-        self.0.subtrees.watched(path.as_ref()).await;
+        self.state.subtrees.watched(path.as_ref()).await;
     }
 
-    /// Whether changes of `path` are watched now, on a session that is connected. It does not wait.
+    /// Whether changes of `path` are watched now, on a session that is connected and replies. It does not wait.
     ///
     /// Like the first read, it starts the watch of that cell.
     ///
@@ -184,14 +202,14 @@ impl CachedConn {
     /// # Ok(()) }
     /// ```
     pub fn is_watched(&self, path: &ZkPath) -> bool {
-        let ticket = self.0.subtrees.ticket(path);
+        let ticket = self.state.subtrees.ticket(path);
         ticket.is_some_and(|ticket| ticket.connectivity() == Connectivity::Connected)
     }
 
     /// Returns the size of the entries of a cache with a listener, as [`CacheOptions::with_max_bytes`] counts it.
     #[doc(hidden)] // For the web UI, which shares the inside of the cache.
     pub fn cached_bytes(&self) -> u64 {
-        let Some(entries) = self.0.subtrees.shared_entries() else { return 0 };
+        let Some(entries) = self.state.subtrees.shared_entries() else { return 0 };
         // `moka` updates its total lazily.
         entries.run_pending_tasks();
         entries.weighted_size()
@@ -206,34 +224,16 @@ impl CachedConn {
         Call::new(move |deadline| {
             let request =
                 Request::new(read.op(), read.path().clone()).with_chosen_deadline(deadline);
-            self.0.read(request, ReadKind::of(&read), Reuse::All).into_reply(read)
+            cached_reply(self.state.read(request, ReadKind::of(&read)), read)
         })
     }
 
     /// Reads as [`read_many`](crate::ConnExt::read_many) does, and reports where each reply comes from.
     pub fn read_together(&self, reads: Vec<Read>) -> Call<'_, Vec<Result<CachedReply>>> {
-        Call::new(move |deadline| self.start_reads(reads, deadline))
-    }
-
-    fn start_reads(
-        &self,
-        reads: Vec<Read>,
-        deadline: Option<Moment>,
-    ) -> Pending<Vec<Result<CachedReply>>> {
-        let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
-        let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone())
-            .with_chosen_deadline(deadline);
-        let hits = self.0.find_many(&request, &reads, self.0.options.acl_bound);
-        let freshness: Vec<_> = hits
-            .iter()
-            .map(|hit| hit.as_ref().map_or(ReplyFreshness::FROM_SERVER, Hit::freshness))
-            .collect();
-        self.0.fetch_missing(&request, reads, hits).and_then(move |reply| {
-            let Reply::Many(replies) = reply else {
-                return Err(Error::unexpected_reply(request.op.name(), &request.path));
-            };
-            let replies = replies.into_iter().zip(freshness);
-            Ok(replies.map(|(reply, freshness)| Ok(freshness.attach_to(reply?))).collect())
+        Call::new(move |deadline| {
+            let Some(first) = reads.first() else { return Pending::ready(Ok(Vec::new())) };
+            let request = Request::new(Op::ReadMany(Vec::new()), first.path().clone());
+            self.state.read_many(&request.with_chosen_deadline(deadline), reads)
         })
     }
 
@@ -247,16 +247,23 @@ impl CachedConn {
     ///
     /// # Errors
     ///
-    /// The errors of `read` and `sync`. Without a quorum, it fails.
+    /// The errors of `read` and `sync`. Without a quorum, it fails, even with [`CacheOptions::with_max_stale`].
     pub fn fresh(&self, read: Read) -> Call<'_, CachedReply> {
         Call::new(move |deadline| {
-            let synced = self.0.conn.sync(read.path()).start_by(deadline);
-            let cache = self.0.clone();
+            let request = move |op, read: &Read| {
+                Request::new(op, read.path().clone()).with_chosen_deadline(deadline)
+            };
+            let synced = self.state.send(request(Op::Sync, &read));
+            let cache = self.state.clone();
             Pending::new(async move {
                 synced.await?;
-                let request =
-                    Request::new(read.op(), read.path().clone()).with_chosen_deadline(deadline);
-                cache.read(request, ReadKind::of(&read), Reuse::Data).into_reply(read).await
+                let request = request(read.op(), &read);
+                let kind = ReadKind::of(&read);
+                let reply = match cache.lookup(&request, kind, Reuse::Data) {
+                    Ok(hit) => Pending::ready(hit.into_reply()),
+                    Err(reuse) => cache.fetch(request, kind, reuse).and_then(from_servers),
+                };
+                cached_reply(reply, read).await
             })
         })
     }
@@ -281,6 +288,21 @@ struct Hit {
 }
 
 impl Hit {
+    /// Returns the reply to `request` from `entry`, if that is valid and has it.
+    fn of(entry: &CacheEntry, kind: ReadKind, request: &Request) -> Option<Hit> {
+        if !entry.ticket.is_current() {
+            return None;
+        }
+        let reply = entry.value.reply(kind, request)?;
+        let age = entry.sent.elapsed();
+        Some(Hit { reply, ticket: entry.ticket.clone(), age, is_reachable: true })
+    }
+
+    fn into_reply(self) -> Result<(Reply, ReplyFreshness)> {
+        let freshness = self.freshness();
+        Ok((self.reply?, freshness))
+    }
+
     fn freshness(&self) -> ReplyFreshness {
         ReplyFreshness { is_cached: true, age: self.age, is_reachable: self.is_reachable }
     }
@@ -303,20 +325,28 @@ impl ReplyFreshness {
     }
 }
 
-/// Where the reply to a read comes from.
-enum ReplySource {
-    Memory(Hit),
-    Servers(Pending<Reply>),
+fn from_servers(reply: Reply) -> Result<(Reply, ReplyFreshness)> {
+    Ok((reply, ReplyFreshness::FROM_SERVER))
 }
 
-impl ReplySource {
-    fn into_reply(self, read: Read) -> Pending<CachedReply> {
-        let (freshness, reply) = match self {
-            ReplySource::Memory(hit) => (hit.freshness(), Pending::ready(hit.reply)),
-            ReplySource::Servers(reply) => (ReplyFreshness::FROM_SERVER, reply),
-        };
-        reply.and_then(move |reply| Ok(freshness.attach_to(read.reply(reply)?)))
-    }
+fn cached_reply(reply: Pending<(Reply, ReplyFreshness)>, read: Read) -> Pending<CachedReply> {
+    reply.and_then(move |(reply, freshness)| Ok(freshness.attach_to(read.reply(reply)?)))
+}
+
+/// The reply to [`CachedConn::read_together`].
+type CachedReplies = Vec<Result<CachedReply>>;
+
+/// Converts the reply to a `read_many` of `path`, whose results have this `freshness` in their order.
+fn cached_replies(
+    path: &ZkPath,
+    reply: Reply,
+    freshness: impl IntoIterator<Item = ReplyFreshness>,
+) -> Result<CachedReplies> {
+    let Reply::Many(replies) = reply else {
+        return Err(Error::unexpected_reply("read_many", path));
+    };
+    let replies = replies.into_iter().zip(freshness);
+    Ok(replies.map(|(reply, freshness)| Ok(freshness.attach_to(reply?))).collect())
 }
 
 impl CacheState {
@@ -332,73 +362,87 @@ impl CacheState {
             Op::Exists(LeaveWatch::No) => Some(ReadKind::Stat),
             Op::Children(LeaveWatch::No) => Some(ReadKind::Children),
             Op::ReadMany(reads) if !request.is_atomic => {
-                return self.read_many(&request, reads.clone(), self.options.acl_bound);
+                return self.read_many(&request, reads.clone()).and_then(|replies| {
+                    let replies = replies.into_iter().map(|cached| Ok(cached?.reply));
+                    Ok(Reply::Many(replies.collect()))
+                });
             }
             Op::Sync => return self.sync(request),
             _ => None,
         };
         let Some(kind) = cacheable_kind else {
-            return if request.op.is_write() {
-                self.write(request)
-            } else {
-                self.conn.call(request)
-            };
+            return if request.op.is_write() { self.write(request) } else { self.send(request) };
         };
-        match self.read(request, kind, Reuse::All) {
-            ReplySource::Memory(hit) => Pending::ready(hit.reply),
-            ReplySource::Servers(reply) => reply,
-        }
+        self.read(request, kind).and_then(|(reply, _)| Ok(reply))
     }
 
     fn write(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         self.subtrees.invalidate_written(&request);
-        let set_acl = matches!(request.op, Op::SetAcl { .. }).then(|| request.clone());
+        let needs_guard = self.has_fallback || matches!(request.op, Op::SetAcl { .. });
+        let guard =
+            needs_guard.then(|| WriteGuard { cache: self.clone(), request: Some(request.clone()) });
         let reply = match self.callers {
             Callers::One => {
-                order::track(self.subtrees.with_aliases(&request.path), self.conn.call(request))
+                let subtrees = self.subtrees.with_aliases(&request.path);
+                order::track(subtrees, request, |request| self.send(request))
             }
-            Callers::Independent => self.conn.call(request.reorderable()),
+            Callers::Independent => self.send(request.reorderable()),
         };
-        let Some(set_acl) = set_acl else { return reply };
-        // A read of another task can overtake the write, and a new ACL has no event that would invalidate its entry.
-        let cache = self.clone();
+        let Some(guard) = guard else { return reply };
         reply.and_then(move |reply| {
-            cache.subtrees.invalidate_written(&set_acl);
+            guard.succeeded();
             Ok(reply)
         })
     }
 
     /// Syncs, and then invalidates the entries of the cell, because they may lack changes without an event.
-    fn sync(&self, request: Request) -> Pending<Reply> {
+    fn sync(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         let subtrees = self.subtrees.with_aliases(&request.path);
         let outdated = subtrees.clone();
         let outdate = move |reply| {
             outdated.iter().for_each(|subtree| subtree.synced());
             Ok(reply)
         };
-        let synced = self.conn.call(request).and_then(outdate);
+        let sync = |request| self.send(request).and_then(outdate);
         match self.callers {
-            Callers::One => order::track(subtrees, synced),
-            Callers::Independent => synced,
+            Callers::One => order::track(subtrees, request, sync),
+            Callers::Independent => sync(request),
         }
     }
 
-    fn read(self: &Arc<Self>, request: Request, kind: ReadKind, reuse: Reuse) -> ReplySource {
-        let Some(subtree) = self.subtrees.of(request.path.as_str()) else {
-            return ReplySource::Servers(self.conn.call(request));
+    /// Serves `request` from a fresh entry, or else from the servers, or else by a fallback.
+    fn read(
+        self: &Arc<Self>,
+        request: Request,
+        kind: ReadKind,
+    ) -> Pending<(Reply, ReplyFreshness)> {
+        let reuse = match self.lookup(&request, kind, Reuse::All) {
+            Ok(hit) => return Pending::ready(hit.into_reply()),
+            Err(reuse) => reuse,
         };
-        // A read must not overtake a pending write or sync.
-        let reuse = if subtree.in_flight.is_empty() { reuse } else { Reuse::Nothing };
-        let find = || self.find(&subtree, &request, kind, self.options.acl_bound);
-        let hit = match reuse {
-            Reuse::All => find(),
-            Reuse::Data => find().filter(|hit| matches!(hit.reply, Ok(Reply::Node(..)))),
-            Reuse::Nothing => None,
-        };
-        match hit {
-            Some(hit) => ReplySource::Memory(hit),
-            None => ReplySource::Servers(self.fetch(request, kind, reuse)),
+        if !self.may_fall_back(&request) {
+            return self.fetch(request, kind, reuse).and_then(from_servers);
         }
+        let read = kind.read(request.path.clone());
+        let fetch = move |cache: &Arc<Self>, request| cache.fetch(request, kind, reuse);
+        let served = self.fetch_or_fall_back(request, std::slice::from_ref(&read), Box::new(fetch));
+        served.and_then(move |served| match served {
+            Served::Servers(reply) => from_servers(reply),
+            Served::Memory(mut hits) => {
+                let unexpected = || Error::unexpected_reply(read.name(), read.path());
+                hits.pop().ok_or_else(unexpected)?.into_reply()
+            }
+        })
+    }
+
+    /// Returns the fresh entry for `request` that `reuse` allows, or else what its fetch may still reuse.
+    fn lookup(&self, request: &Request, kind: ReadKind, reuse: Reuse) -> Result<Hit, Reuse> {
+        // A read must not overtake a pending write or sync.
+        let subtree = self.subtrees.of(request.path.as_str()).filter(|it| it.in_flight.is_empty());
+        let Some(subtree) = subtree else { return Err(Reuse::Nothing) };
+        let hit = self.find(&subtree, request, kind, self.options.acl_bound);
+        hit.filter(|hit| reuse == Reuse::All || matches!(hit.reply, Ok(Reply::Node(..))))
+            .ok_or(reuse)
     }
 
     /// Returns the reply to `request` if it is cached and not older than `max_age`.
@@ -413,30 +457,29 @@ impl CacheState {
         check_not_forked().ok()?;
         kind.sources().iter().find_map(|source| {
             let entry = subtree.entries.get(&Key { path: request.path.clone(), kind: *source })?;
-            let age = entry.sent.elapsed();
+            let hit = Hit::of(&entry, kind, request)?;
+            let age = hit.age;
             let is_reachable = match entry.ticket.connectivity() {
                 Connectivity::Connected if age <= max_age && !entry.ticket.predates_sync() => true,
-                // During an outage, use only entries that were fresh when it began: the ACL of an older entry
-                // may have changed.
+                // Independent callers get only entries that were fresh when the outage began: the ACL of an older
+                // entry may have changed. For one caller, `fallback` decides.
                 Connectivity::Outage(outage)
-                    if outage < self.options.max_stale && age.saturating_sub(outage) <= max_age =>
+                    if self.callers == Callers::Independent
+                        && outage < self.options.max_stale
+                        && age.saturating_sub(outage) <= max_age =>
                 {
                     false
                 }
                 _ => return None,
             };
-            if !entry.ticket.is_current() {
-                return None;
-            }
-            let reply = entry.value.reply(kind, request)?;
-            Some(Hit { reply, ticket: entry.ticket.clone(), age, is_reachable })
+            Some(Hit { is_reachable, ..hit })
         })
     }
 
     /// Reads from the servers, and stores the reply. With `Reuse::All`, it may join such a read in flight.
     fn fetch(self: &Arc<Self>, request: Request, kind: ReadKind, reuse: Reuse) -> Pending<Reply> {
         let Some(ticket) = self.subtrees.ticket(&request.path) else {
-            return self.conn.call(request);
+            return self.send(request);
         };
         let key = Key { path: request.path.clone(), kind };
         // A shared read can be sent or repeated after the later writes of this task, and would then show them.
@@ -457,7 +500,7 @@ impl CacheState {
             let deadline = request.deadline();
             let stored = ticket.clone();
             let sent = Moment::now();
-            let read = self.conn.call(request.clone());
+            let read = self.send(request.clone());
             // The guard locks `fills` when it is dropped. It is created after the call, so that a panic in the call
             // cannot deadlock.
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
@@ -470,7 +513,7 @@ impl CacheState {
             response
         });
         drop(fills);
-        let conn = self.conn.clone();
+        let cache = self.clone();
         Pending::new(async move {
             match response.await {
                 Ok(value) => {
@@ -479,7 +522,7 @@ impl CacheState {
                     value.reply(kind, &request).unwrap_or_else(unexpected)
                 }
                 // The shared read may have had an earlier deadline, so try again.
-                Err(_) if is_joined => conn.call(request).await,
+                Err(_) if is_joined => cache.send(request).await,
                 Err(err) => Err(err),
             }
         })
@@ -515,15 +558,84 @@ impl CacheState {
         hits
     }
 
-    /// Serves `reads` from memory in the cells in which all are cached. Fetches the rest with one request.
-    fn read_many(
+    /// Serves `reads` from memory in the cells in which all are fresh, and the rest from the servers or by a fallback.
+    fn read_many(self: &Arc<Self>, request: &Request, reads: Vec<Read>) -> Pending<CachedReplies> {
+        let hits = self.find_many(request, &reads, self.options.acl_bound);
+        if !self.may_fall_back(request) || hits.iter().all(Option::is_some) {
+            return self.serve(request, reads, hits);
+        }
+        // Each cell gets its own request, because one reply for all would wait for the slowest.
+        let cells = self.subtrees.split_by_cell(reads.into_iter().zip(hits));
+        let is_one_cell = cells.len() == 1;
+        let parts = cells.into_iter().map(|part| {
+            let reply = self.read_cell(request, part.reads.clone(), part.values);
+            reply.map(|result| (part.indices, part.reads, result))
+        });
+        let parts = futures::future::join_all(parts);
+        Pending::new(async move {
+            let mut all = Vec::new();
+            for (indices, reads, result) in parts.await {
+                let replies = match result {
+                    Ok(replies) => replies,
+                    Err(err) if is_one_cell => return Err(err),
+                    Err(err) => {
+                        let of = |read: &Read| err.clone().with_op(read.name()).at(read.path());
+                        reads.iter().map(|read| Err(of(read))).collect()
+                    }
+                };
+                all.extend(indices.into_iter().zip(replies));
+            }
+            all.sort_by_key(|(index, _)| *index);
+            Ok(all.into_iter().map(|(_, reply)| reply).collect())
+        })
+    }
+
+    /// Serves the `reads` of one cell from their fresh `hits`, or else from the servers, or else by a fallback.
+    fn read_cell(
         self: &Arc<Self>,
         request: &Request,
         reads: Vec<Read>,
-        max_age: Duration,
-    ) -> Pending<Reply> {
-        let hits = self.find_many(request, &reads, max_age);
-        self.fetch_missing(request, reads, hits)
+        hits: Vec<Option<Hit>>,
+    ) -> Pending<CachedReplies> {
+        if hits.iter().all(Option::is_some) {
+            return self.serve(request, reads, hits);
+        }
+        // `fetch_missing` replaces the operation.
+        let request = request.subrequest(Op::ReadMany(Vec::new()), request.path.clone());
+        let missing = reads.clone();
+        let fetch = move |cache: &Arc<Self>, request: Request| {
+            cache.fetch_missing(&request, missing.clone(), missing.iter().map(|_| None).collect())
+        };
+        let path = request.path.clone();
+        let served = self.fetch_or_fall_back(request, &reads, Box::new(fetch));
+        served.and_then(move |served| match served {
+            Served::Servers(reply) => {
+                cached_replies(&path, reply, std::iter::repeat(ReplyFreshness::FROM_SERVER))
+            }
+            Served::Memory(hits) => {
+                let replies = hits.into_iter().zip(reads).map(|(hit, read)| {
+                    let (reply, freshness) = hit.into_reply()?;
+                    Ok(freshness.attach_to(read.reply(reply)?))
+                });
+                Ok(replies.collect())
+            }
+        })
+    }
+
+    /// Like `fetch_missing`, and reports where each reply comes from.
+    fn serve(
+        self: &Arc<Self>,
+        request: &Request,
+        reads: Vec<Read>,
+        hits: Vec<Option<Hit>>,
+    ) -> Pending<CachedReplies> {
+        let freshness: Vec<_> = hits
+            .iter()
+            .map(|hit| hit.as_ref().map_or(ReplyFreshness::FROM_SERVER, Hit::freshness))
+            .collect();
+        let path = request.path.clone();
+        let reply = self.fetch_missing(request, reads, hits);
+        reply.and_then(move |reply| cached_replies(&path, reply, freshness))
     }
 
     /// Serves `reads` from `hits`. Fetches the misses with one request, and stores the replies.
@@ -549,7 +661,7 @@ impl CacheState {
             return Pending::ready(Ok(Reply::Many(replies)));
         }
         let reads = missing.iter().map(|(.., read)| read.clone()).collect();
-        let pending = self.conn.call(request.subrequest(Op::ReadMany(reads), request.path.clone()));
+        let pending = self.send(request.subrequest(Op::ReadMany(reads), request.path.clone()));
         let cache = self.clone();
         let sent = Moment::now();
         pending.and_then(move |response| {
@@ -571,11 +683,48 @@ impl CacheState {
         })
     }
 
+    /// Runs `task` in the background until the last `CachedConn` is dropped.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut owner = self.owner.clone();
+        // Without a thread, no cell is watched and nothing is cached, so the task would have nothing to do.
+        let _ = BACKGROUND.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = owner.changed() => {}
+                () = task => {}
+            }
+        });
+    }
+
     /// Caches `value` for `path`, unless a change has invalidated `ticket`.
     fn store(&self, path: &ZkPath, value: CachedValue, ticket: Ticket, sent: Moment) {
         if let Some(subtree) = self.subtrees.of(path.as_str()).filter(|_| ticket.is_current()) {
             let key = Key { path: path.clone(), kind: value.kind() };
             subtree.entries.insert(key, Arc::new(CacheEntry { value, ticket, sent }));
+        }
+    }
+}
+
+/// Invalidates the nodes of a write once more when it is dropped.
+///
+/// A read of another task can overtake the write, and cache the old state. No event invalidates that entry if the write
+/// sets an ACL, or if the cell has stopped replying.
+struct WriteGuard {
+    cache: Arc<CacheState>,
+    /// `None` once an event has done that.
+    request: Option<Request>,
+}
+
+impl WriteGuard {
+    fn succeeded(mut self) {
+        self.request.take_if(|request| !matches!(request.op, Op::SetAcl { .. }));
+    }
+}
+
+impl Drop for WriteGuard {
+    fn drop(&mut self) {
+        if let Some(request) = &self.request {
+            self.cache.subtrees.invalidate_written(request);
         }
     }
 }
@@ -606,23 +755,23 @@ impl Drop for FillGuard {
 
 impl Conn for CachedConn {
     fn call(&self, request: Request) -> Pending<Reply> {
-        self.0.call(request)
+        self.state.call(request)
     }
 
     fn close(&self) -> Pending<()> {
-        self.0.conn.close()
+        self.state.conn.close()
     }
 }
 
 impl fmt::Display for CachedConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cached({})", self.0.conn)
+        write!(f, "cached({})", self.state.conn)
     }
 }
 
 impl fmt::Debug for CachedConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CachedConn").field("conn", &self.0.conn).finish_non_exhaustive()
+        f.debug_struct("CachedConn").field("conn", &self.state.conn).finish_non_exhaustive()
     }
 }
 

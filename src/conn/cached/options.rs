@@ -54,22 +54,50 @@ impl CacheOptions {
     /// Sets the size limit for the entries **of each cell**: paths, data, and 200 bytes per entry. By default 64 MiB.
     ///
     /// A burst of new entries can exceed it for a short time. Each cell in use also needs 256 KiB to track changes,
-    /// and frees its expired entries only when it is read.
+    /// and frees its expired entries only when it is read. With `with_max_stale`, entries stay until they are evicted.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;
         self
     }
 
-    /// Sets how long a cell may be unreachable before its entries are no longer used. By default zero: then
-    /// reads wait for the servers, as without a cache.
+    /// Lets reads fall back to memory while their cell is down, silent or slow, for this long after its last reply.
     ///
-    /// An outage counts from the last reply, even if it is detected later. If the servers go silent, reads of expired
-    /// entries wait for them until then.
+    /// By default zero: then reads wait for the servers, as without a cache. Choose more than the session timeout,
+    /// because the last reply of an idle session can be a quarter of that old.
     ///
-    /// Only entries that were not older than [`with_acl_bound`](Self::with_acl_bound) when the outage began are used.
-    /// [`with_preload`](Self::with_preload) keeps its entries within that age. While a write or `sync` waits for the cell,
-    /// later reads wait behind it.
+    /// A read falls back if its cell has not replied for about 1 s, or at its [deadline](crate::Call::within). A timeout
+    /// of Tokio drops the read instead, so use a deadline. The request continues, and refreshes the entry. Until the
+    /// cell replies again, later reads fall back at once. [`CachedReply`](crate::CachedReply) shows a fallback. A
+    /// `read_many` falls back for all its nodes in a cell, or for none.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use std::time::Duration;
+    /// use zkcells::{CacheOptions, CachedConn, ConnExt, MemoryConn, Mode, Read, ZkPath};
+    /// let memory = MemoryConn::new();
+    /// memory.create("/motd", "hello", Mode::Persistent).await?;
+    /// let options = CacheOptions::default().with_max_stale(Duration::from_secs(3600));
+    /// let conn = CachedConn::new(memory.clone(), options);
+    /// conn.watched("/motd").await;
+    /// conn.get("/motd").await?;
+    /// memory.lose_connection();
+    /// assert_eq!(conn.get("/motd").await?.data, "hello");
+    /// assert!(!conn.read(Read::Get(ZkPath::new("/motd")?)).await?.is_reachable);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Any valid entry will do, whatever its age. An entry ends when its node changes or is written through the cache,
+    /// even by a write that fails. Creating or deleting a child counts as such a write. An entry also ends when a read of
+    /// its node fails with `NoAuth`, at a reconnect, with the session, and by eviction.
+    ///
+    /// These reads wait for the servers:
+    ///
+    /// - A read without an entry. So [preload](Self::with_preload) the nodes that you need in an outage. A `read_many`
+    ///   caches a listing only if it follows a `Get` of the same node.
+    /// - `fresh`, reads that leave a watch, and the reads of `retry_change`, locks, elections, groups, queues and barriers.
+    /// - A read whose own task has a write or `sync` pending in that cell. The writes of recipes, `retry_change` and bulk
+    ///   calls do not count, so an election can run beside your reads.
     #[must_use]
     pub fn with_max_stale(mut self, time: Duration) -> Self {
         self.max_stale = time;

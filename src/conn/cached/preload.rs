@@ -1,6 +1,6 @@
 //! Background tasks that load the subtrees of `CacheOptions::with_preload` into a `CachedConn` and refresh them.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
@@ -9,7 +9,7 @@ use super::entry::ReadKind;
 use super::{CacheState, Reuse};
 use crate::conn::Pending;
 use crate::model::{LeaveWatch, Op, Read, ReadReply, Reply, Request, ZkPath};
-use crate::runtime::background::{BACKGROUND, sleep};
+use crate::runtime::background::sleep;
 
 /// The limit for nodes that one `read_many` reads.
 const MAX_NODES_PER_REQUEST: usize = 1000;
@@ -23,19 +23,16 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// exists.
 pub(super) fn start(cache: &Arc<CacheState>) {
     for path in &cache.options.preload {
-        // Without a thread, nodes are read at their first use.
-        let _ = BACKGROUND.spawn(keep_loaded(Arc::downgrade(cache), path.clone()));
+        cache.spawn(keep_loaded(cache.clone(), path.clone()));
     }
 }
 
 /// Loads the subtree `path`, and again before its entries expire or after a gap.
-async fn keep_loaded(cache: Weak<CacheState>, path: ZkPath) {
+async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
     loop {
-        let Some(live) = cache.upgrade() else { return };
-        let missed = live.subtrees.missed(path.as_str());
-        let interval = (live.options.acl_bound / 2).max(MIN_INTERVAL);
-        live.preload(path.clone()).await;
-        drop(live);
+        let missed = cache.subtrees.missed(path.as_str());
+        let interval = (cache.options.acl_bound / 2).max(MIN_INTERVAL);
+        cache.preload(path.clone()).await;
         tokio::select! {
             // The pause avoids a busy loop, because each failed attempt to watch an unknown cell counts as a gap.
             () = missed => sleep(MIN_INTERVAL).await,
@@ -53,10 +50,11 @@ impl CacheState {
             let mut parents = Vec::new();
             for paths in level.chunks(MAX_NODES_PER_REQUEST) {
                 let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
-                // The operation is a placeholder, which `read_many` replaces.
+                // The operation is a placeholder, which `fetch_missing` replaces.
                 let request = Request::new(Op::Session, paths[0].clone()).in_scan();
+                let hits = self.find_many(&request, &reads, max_age);
                 // After an error, the next round reads them.
-                let Ok(Reply::Many(found)) = self.read_many(&request, reads, max_age).await else {
+                let Ok(Reply::Many(found)) = self.fetch_missing(&request, reads, hits).await else {
                     return;
                 };
                 parents.extend(paths.iter().zip(found).filter_map(|(path, reply)| match reply {

@@ -22,8 +22,8 @@ use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::panics::contain;
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, MultiOp, Op, Request, Result, Session, TreeEvent,
-    TreeWatch, ZkPath,
+    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Read, Request, Result, Session,
+    TreeEvent, TreeWatch, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 use crate::runtime::backoff::Backoff;
@@ -58,6 +58,7 @@ struct SubtreeTable {
     conn: Arc<dyn Conn>,
     listener: Listener,
     options: CacheOptions,
+    callers: Callers,
     /// The entries of all cells, if they share one size limit, as in a gateway.
     shared_entries: Option<Entries>,
     /// The subtrees, by the path of their root, such as `/zk/nyc` or `/`.
@@ -99,6 +100,14 @@ enum Affected {
     NodeAndParent,
 }
 
+/// The part of a `read_many` that may be in one cell.
+pub(super) struct CellReads<T> {
+    /// The position of each read in the whole request.
+    pub(super) indices: Vec<usize>,
+    pub(super) reads: Vec<Read>,
+    pub(super) values: Vec<T>,
+}
+
 impl Subtrees {
     pub(super) fn new(
         conn: Arc<dyn Conn>,
@@ -106,9 +115,16 @@ impl Subtrees {
         options: CacheOptions,
         callers: Callers,
     ) -> Subtrees {
-        let shared_entries = (callers == Callers::Independent).then(|| empty_entries(&options));
-        let table =
-            SubtreeTable { conn, listener, options, shared_entries, known: RwLock::default() };
+        let shared_entries =
+            (callers == Callers::Independent).then(|| empty_entries(&options, callers));
+        let table = SubtreeTable {
+            conn,
+            listener,
+            options,
+            callers,
+            shared_entries,
+            known: RwLock::default(),
+        };
         Subtrees { table: Arc::new(table), open: watch::Sender::new(()) }
     }
 
@@ -142,15 +158,12 @@ impl Subtrees {
         known.values().filter(|other| own.may_be(other)).cloned().collect()
     }
 
-    /// Waits until changes of `path` may have been missed, or the cache is dropped.
+    /// Waits until changes of `path` may have been missed.
     pub(super) fn missed(&self, path: &str) -> impl Future<Output = ()> + Send + use<> {
         let mut status = self.of(path).map(|subtree| subtree.status.subscribe());
-        let mut open = self.open.subscribe();
         async move {
-            tokio::select! {
-                _ = or_pending(status.as_mut().map(watch::Receiver::changed)) => {}
-                _ = open.changed() => {}
-            }
+            // If the sender is gone, so is the watch.
+            let _ = or_pending(status.as_mut().map(watch::Receiver::changed)).await;
         }
     }
 
@@ -172,6 +185,7 @@ impl Subtrees {
                 for op in ops {
                     match op {
                         MultiOp::Set { .. } => invalidate(op.path(), Affected::Node),
+                        MultiOp::Check { .. } => {}
                         _ => invalidate(op.path(), Affected::NodeAndParent),
                     }
                 }
@@ -180,16 +194,77 @@ impl Subtrees {
         }
     }
 
+    /// Invalidates the entries of `path` under all its names, because a server has denied access to it.
+    pub(super) fn invalidate_denied(&self, path: &ZkPath) {
+        let Some(own) = self.started(path) else { return };
+        for subtree in self.with_aliases(path) {
+            subtree.invalidate(own.relative(path.as_str()), Affected::Node);
+        }
+    }
+
+    /// Notes that a read of `path` has had no reply `since` its call. Returns the periods that did not know that.
+    pub(super) fn mark_silent(&self, path: &ZkPath, since: Moment) -> Vec<Arc<Period>> {
+        let mut marked = Vec::new();
+        for period in self.with_aliases(path).iter().filter_map(|subtree| subtree.period()) {
+            if period.mark_silent(since) {
+                marked.push(period);
+            }
+        }
+        marked
+    }
+
+    /// Notes that the cell of `path` has replied.
+    pub(super) fn replied(&self, path: &ZkPath) {
+        let Some(own) = self.started(path) else { return };
+        let known = self.table.known.read();
+        for period in known.values().filter(|it| own.may_be(it)).filter_map(|it| it.period()) {
+            period.replied();
+        }
+    }
+
+    /// Splits `reads`, each with a value, so that all reads that may be in one cell stay together and in order.
+    pub(super) fn split_by_cell<T>(
+        &self,
+        reads: impl Iterator<Item = (Read, T)>,
+    ) -> Vec<CellReads<T>> {
+        let reads: Vec<_> =
+            reads.map(|(read, value)| (self.of(read.path().as_str()), read, value)).collect();
+        let mut subtrees = reads.iter().filter_map(|(subtree, ..)| subtree.as_ref());
+        let local = subtrees.find(|subtree| subtree.is_local).cloned();
+        let mut cells: BTreeMap<Option<Box<str>>, CellReads<T>> = BTreeMap::new();
+        // Each subtree is decided once, because its watch may start or end meanwhile.
+        let mut keys: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
+        for (index, (subtree, read, value)) in reads.into_iter().enumerate() {
+            let key = subtree.map(|own| {
+                let alias = || local.as_ref().filter(|local| local.may_be(&own)).unwrap_or(&own);
+                keys.entry(own.prefix.clone()).or_insert_with(|| alias().prefix.clone()).clone()
+            });
+            let empty = || CellReads { indices: Vec::new(), reads: Vec::new(), values: Vec::new() };
+            let cell = cells.entry(key).or_insert_with(empty);
+            cell.indices.push(index);
+            cell.reads.push(read);
+            cell.values.push(value);
+        }
+        cells.into_values().collect()
+    }
+
+    /// The subtree of `path`, if its watch has been started.
+    fn started(&self, path: &ZkPath) -> Option<Arc<WatchedSubtree>> {
+        let known = self.table.known.read();
+        let top = known.get("/")?;
+        if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
+            return Some(top.clone());
+        }
+        known.get(cell_root(path.as_str())?).cloned()
+    }
+
     /// The subtree of `path`. Its watch starts with the first call.
     pub(super) fn of(&self, path: &str) -> Option<Arc<WatchedSubtree>> {
         let top = self.subtree("/");
         if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
             return Some(top);
         }
-        // The root of a cell is `/zk/<cell>`: everything before the third slash.
-        let end = path.match_indices('/').nth(2).map_or(path.len(), |(end, _)| end);
-        let cell = &path[..end];
-        (cell.matches('/').count() == 2).then(|| self.subtree(cell))
+        Some(self.subtree(cell_root(path)?))
     }
 
     fn subtree(&self, root: &str) -> Arc<WatchedSubtree> {
@@ -214,7 +289,8 @@ impl Subtrees {
             status: watch::Sender::new(WatchStatus::Unwatched),
             is_local: cell.is_ok_and(|cell| cell.is_local()),
             in_flight: InFlightCount::default(),
-            entries: shared.unwrap_or_else(|| empty_entries(&self.table.options)),
+            entries: shared
+                .unwrap_or_else(|| empty_entries(&self.table.options, self.table.callers)),
             stamps: OnceLock::new(),
         });
         known.insert(root.into(), subtree.clone());
@@ -227,6 +303,13 @@ impl Subtrees {
         }
         subtree
     }
+}
+
+/// Returns `/zk/<cell>` for a path in a cell: everything before the third slash.
+fn cell_root(path: &str) -> Option<&str> {
+    let end = path.match_indices('/').nth(2).map_or(path.len(), |(end, _)| end);
+    let cell = &path[..end];
+    (cell.matches('/').count() == 2).then_some(cell)
 }
 
 /// Invalidates the entries of one subtree from each watch, and keeps its status up to date.
@@ -247,7 +330,10 @@ impl WatchConsumer for Invalidator<'_> {
     async fn interrupted(&mut self, err: Option<Error>) -> Rewatch {
         let is_first_attempt = std::mem::take(&mut self.is_first_attempt);
         self.subtree.set_status(WatchStatus::Unwatched);
-        // `moka` frees expired entries only when it is used, which a removed cell no longer is.
+        if self.table.shared_entries.is_none() {
+            self.subtree.entries.invalidate_all();
+        }
+        // `moka` frees entries only when it is used, which a removed cell no longer is.
         self.subtree.entries.run_pending_tasks();
         let final_status = match err.as_ref().map(Error::kind) {
             // A connection that routes by cell has no cell for `/`.
@@ -382,7 +468,6 @@ mod tests {
     use super::*;
     use crate::cells::Cells;
     use crate::conn::meta::MetaConn;
-    use crate::model::Moment;
     use crate::runtime::background::sleep;
 
     #[tokio::test]

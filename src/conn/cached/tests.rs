@@ -5,7 +5,7 @@ use crate::Intercept;
 use crate::cells::Cells;
 use crate::conn::meta::MetaConn;
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{MemoryConn, MemoryEnsemble};
+use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};
 use crate::model::{Acl, Mode, Perms, Version};
 
 /// A cache, and the number of reads that reach its connection.
@@ -171,7 +171,9 @@ async fn a_subtree_can_be_read_in_advance() {
         CachedConn::new(ensemble.connect(), CacheOptions::default().with_preload("/a").unwrap());
     let has = |path, kind, op| {
         let request = Request::new(op, ZkPath::new(path).unwrap());
-        conn.0.find(&conn.0.subtrees.of(path).unwrap(), &request, kind, Duration::MAX).is_some()
+        conn.state
+            .find(&conn.state.subtrees.of(path).unwrap(), &request, kind, Duration::MAX)
+            .is_some()
     };
     for path in ["/a", "/a/b", "/a/b/c"] {
         while !has(path, ReadKind::Node, Op::Get(LeaveWatch::No))
@@ -189,11 +191,11 @@ async fn a_preload_reads_a_list_again_before_it_expires() {
     other.create("/a/b", "", Mode::Persistent).await.unwrap();
     let path = ZkPath::new("/a").unwrap();
     let list = CachedValue::Children(other.children("/a").await.unwrap());
-    let sent = Moment::now().minus(conn.0.options.acl_bound / 2);
-    conn.0.store(&path, list, conn.0.subtrees.ticket(&path).unwrap(), sent);
-    conn.0.preload(path.clone()).await;
+    let sent = Moment::now().minus(conn.state.options.acl_bound / 2);
+    conn.state.store(&path, list, conn.state.subtrees.ticket(&path).unwrap(), sent);
+    conn.state.preload(path.clone()).await;
     assert!(
-        conn.0
+        conn.state
             .subtrees
             .of("/")
             .unwrap()

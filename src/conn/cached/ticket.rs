@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::RwLock;
+
 use super::stamps::{PathStamp, Stamps};
-use crate::model::{Session, SessionState};
+use crate::model::{Moment, Session, SessionState};
 
 /// An interval in which the watch of a subtree missed no change.
 #[derive(Debug)]
@@ -15,11 +17,19 @@ pub(super) struct Period {
     is_over: AtomicBool,
     /// The number of finished syncs.
     syncs: AtomicU64,
+    /// When the read was called that has found the cell silent; `None` once the cell has replied again.
+    silent_since: RwLock<Option<Moment>>,
 }
 
 impl Period {
     pub(super) fn new(session: Session, stamps: Arc<Stamps>) -> Period {
-        Period { session, stamps, is_over: AtomicBool::new(false), syncs: AtomicU64::new(0) }
+        Period {
+            session,
+            stamps,
+            is_over: AtomicBool::new(false),
+            syncs: AtomicU64::new(0),
+            silent_since: RwLock::default(),
+        }
     }
 
     /// Returns the ticket for a read of `path`, which is relative to the subtree.
@@ -31,6 +41,24 @@ impl Period {
     /// Notes that a sync has finished.
     pub(super) fn synced(&self) {
         self.syncs.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Notes that a read has had no reply `since` its call. Returns `false` if the cell was silent already.
+    pub(super) fn mark_silent(&self, since: Moment) -> bool {
+        let mut silent_since = self.silent_since.write();
+        let is_news = silent_since.is_none();
+        silent_since.get_or_insert(since);
+        is_news
+    }
+
+    /// Whether the silence that was marked with `since` still lasts, and so does this period.
+    pub(super) fn is_silent_since(&self, since: Moment) -> bool {
+        *self.silent_since.read() == Some(since) && !self.is_over.load(Ordering::SeqCst)
+    }
+
+    /// Notes that the cell has replied.
+    pub(super) fn replied(&self) {
+        *self.silent_since.write() = None;
     }
 
     /// Invalidates all tickets of this period.
@@ -61,11 +89,24 @@ impl Ticket {
 
     pub(super) fn connectivity(&self) -> Connectivity {
         let session = &self.period.session;
-        match session.state() {
-            SessionState::Connected => Connectivity::Connected,
-            SessionState::Disconnected => Connectivity::Outage(session.last_contact().elapsed()),
+        let silent_since = *self.period.silent_since.read();
+        match (session.state(), silent_since) {
+            (SessionState::Connected, None) => Connectivity::Connected,
+            (SessionState::Connected | SessionState::Disconnected, since) => {
+                Connectivity::Outage(self.silence(since.unwrap_or_else(Moment::now)))
+            }
             _ => Connectivity::SessionEnded,
         }
+    }
+
+    /// Whether the session has reported a reply to a request that was sent in the last `time`.
+    pub(super) fn has_replied_within(&self, time: Duration) -> bool {
+        self.period.session.last_reply().is_some_and(|sent| sent.elapsed() < time)
+    }
+
+    /// Returns the time since the last reply, if a read has been waiting `since` then. Not all sessions report replies.
+    pub(super) fn silence(&self, since: Moment) -> Duration {
+        self.period.session.last_contact().min(since).elapsed()
     }
 }
 
@@ -73,7 +114,7 @@ impl Ticket {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connectivity {
     Connected,
-    /// Disconnected, with the time since the last reply.
+    /// Disconnected or silent, with the time since the last reply.
     Outage(Duration),
     /// No entry may be used, because other reads may have seen a newer state.
     SessionEnded,

@@ -10,6 +10,7 @@ mod create_outcomes;
 mod deadlines;
 mod dialling;
 mod failover;
+mod fallback_reads;
 mod fresh_reads;
 mod isolation;
 #[cfg(feature = "key-stores")]
