@@ -57,7 +57,7 @@
 //! | create, read or delete a subtree | [`tree::create_all`], [`tree::read()`], [`tree::remove_all`] |
 //! | read a subtree with its stats and ACLs, or compare two subtrees | [`tree::scan()`], [`tree::diff()`] |
 //! | change a node that others change, too | [`ConnExt::retry_change`] |
-//! | find nodes in all cells | [`wildcard::resolve`] |
+//! | find nodes in all cells, or read their data | [`wildcard::resolve`], [`wildcard::read`] |
 //! | keep such nodes in memory | [`view::watch`] |
 //! | keep a read-only copy of a subtree in another cell | [`mirror::Mirror`] |
 //! | take a lock | [`recipes::Lock`] |

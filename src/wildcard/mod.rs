@@ -11,8 +11,9 @@
 //! | `\*`, `[*]` | the character `*` |
 //! | `{a,b*}` | a name that matches `a` or `b*` |
 //!
-//! Wildcards do not match a `/`. `**` and `[!a]` are errors. [`resolve`] returns the matching nodes. In `/zk/*/app`,
-//! the star stands for all known cells. [`escape`] returns the pattern that matches only a given path.
+//! Wildcards do not match a `/`. `**` and `[!a]` are errors. [`resolve`] returns the matching paths, and [`read`]
+//! adds their data. In `/zk/*/app`, the star stands for all known cells. [`escape`] returns the pattern that matches
+//! only a given path.
 //!
 //! A range such as `{1..3}` is an error, too: write `{1,2,3}`, or `\{1..3}` for a name with these characters. In braces
 //! with a comma, dots are ordinary characters, as in a shell.
@@ -37,4 +38,4 @@ mod syntax;
 
 pub use escape::escape;
 pub use pattern::{IntoPattern, Pattern};
-pub use resolve::{resolve, resolve_all};
+pub use resolve::{read, resolve, resolve_all};

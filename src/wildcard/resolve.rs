@@ -1,4 +1,4 @@
-//! Expands wildcard patterns into node paths by listing the tree level by level, with one `CellSearch` per cell.
+//! Finds the nodes that match wildcard patterns by listing the tree level by level, with one `CellSearch` per cell.
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -9,20 +9,31 @@ use futures::stream::{self, StreamExt};
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::Conn;
 use crate::model::{
-    Error, ErrorKind, Failed, Partial, Read, ReadReply, Request, Result, Scheduling, ZkPath,
+    Error, ErrorKind, Failed, Node, Partial, Read, ReadReply, Request, Result, Scheduling, ZkPath,
 };
 use crate::tree::read::send_batch;
 
 /// The result of a search, even if no cell has replied.
 #[derive(Debug, Default)]
 pub struct Resolved {
-    /// The matching paths.
+    /// The matching paths, if the goal is `Paths`.
     pub found: Vec<ZkPath>,
+    /// The matching nodes, if the goal is `Nodes`.
+    nodes: Vec<(ZkPath, Node)>,
     /// The parts that could not be searched.
     pub failed: Vec<Failed>,
     /// How many cells were searched without an error, even if they had no match.
     pub searched: usize,
     has_reply: bool,
+}
+
+/// What a search returns for each match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Goal {
+    /// Its path.
+    Paths,
+    /// Its path, data and stat.
+    Nodes,
 }
 
 /// How many searches run at the same time, unless there are more cells. Each cell always has one, because a cell
@@ -48,7 +59,8 @@ const CELL_LEVEL: usize = 2;
 /// a connection. But a search of one named cell, such as `/zk/nyc/*`, waits for its deadline like any other call. So does
 /// a search of a cell that is silent, has no quorum, or is down behind a gateway.
 ///
-/// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell.
+/// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell. [`read`] also
+/// returns their data.
 ///
 /// Each component with a wildcard costs one or two round trips per cell for each 1,000 nodes that it lists.
 ///
@@ -97,21 +109,71 @@ pub fn resolve_all<P: IntoPattern>(
     let patterns: Result<Vec<Pattern>> =
         patterns.into_iter().map(IntoPattern::into_pattern).collect();
     async move {
-        let patterns = patterns?;
-        let has_several_cells =
-            patterns.chunk_by(|a, b| a.named_cells() == b.named_cells()).count() > 1;
-        let fails_fast = |pattern: &Pattern| {
-            pattern.spans_cells() || (has_several_cells && pattern.matches_name(0, "zk"))
-        };
-        let searches = patterns
-            .iter()
-            .map(|it| CellSearch { fails_fast: fails_fast(it), ..CellSearch::new(conn, it) });
-        let searches: Vec<_> = searches.collect();
-        let Resolved { found, failed, has_reply, .. } = search(searches).await;
-        match failed.first() {
-            Some(first) if !has_reply => Err(first.error.clone()),
-            _ => Ok(Partial { found, failed }),
-        }
+        let Resolved { found, failed, .. } = search_patterns(conn, &patterns?, Goal::Paths).await?;
+        Ok(Partial { found, failed })
+    }
+}
+
+/// Reads the nodes that match `pattern`, and returns their paths with their data and stats, sorted by name.
+///
+/// It searches like [`resolve`], so an unreachable cell is listed in [`Partial::failed`], and the result has the nodes
+/// of all other cells. A node that the session may not read is listed there, too. A node that is deleted before its
+/// data is read is left out.
+///
+/// The nodes are read in batches, and the result is not a snapshot. The replies in flight are bounded in bytes, but the
+/// result holds the data of all matches. To keep the nodes up to date, use [`view::watch`](crate::view::watch()).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{MemoryConn, Mode, tree, wildcard};
+/// let conn = MemoryConn::new();
+/// tree::create_all(&conn, "/zk/nyc/hosts/db", "db1:3306", Mode::Persistent).await?;
+/// tree::create_all(&conn, "/zk/lax/hosts/db", "db2:3306", Mode::Persistent).await?;
+/// let hosts = wildcard::read(&conn, "/zk/*/hosts/*").await?;
+/// for failed in &hosts.failed {
+///     eprintln!("{} is unknown: {}", failed.prefix, failed.error);
+/// }
+/// for (path, node) in &hosts.found {
+///     println!("{path} has {:?} in version {}", node.data, node.stat.version);
+/// }
+/// assert_eq!(hosts.found[0].0, "/zk/lax/hosts/db");
+/// assert_eq!(hosts.found[0].1.data, "db2:3306");
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// The errors of [`resolve`]: `BadPattern`, or the error of the first cell if no cell has replied.
+///
+/// # Cancel safety
+///
+/// It writes nothing and sets no watch, so the future can be dropped at any time.
+pub fn read(
+    conn: &dyn Conn,
+    pattern: impl IntoPattern,
+) -> impl Future<Output = Result<Partial<(ZkPath, Node)>>> + Send {
+    let pattern = pattern.into_pattern();
+    async move {
+        let patterns = [pattern?];
+        let Resolved { nodes, failed, .. } = search_patterns(conn, &patterns, Goal::Nodes).await?;
+        Ok(Partial { found: nodes, failed })
+    }
+}
+
+/// Searches for all `patterns`. Fails if cells were asked and none has replied.
+async fn search_patterns(conn: &dyn Conn, patterns: &[Pattern], goal: Goal) -> Result<Resolved> {
+    let has_several_cells =
+        patterns.chunk_by(|a, b| a.named_cells() == b.named_cells()).count() > 1;
+    let mut searches = Vec::new();
+    for pattern in patterns {
+        let fails_fast =
+            pattern.spans_cells() || (has_several_cells && pattern.matches_name(0, "zk"));
+        searches.push(CellSearch { fails_fast, ..CellSearch::new(conn, pattern) });
+    }
+    let resolved = search(searches, goal).await;
+    match resolved.failed.first() {
+        Some(first) if !resolved.has_reply => Err(first.error.clone()),
+        _ => Ok(resolved),
     }
 }
 
@@ -120,12 +182,12 @@ pub fn resolve_all<P: IntoPattern>(
 pub async fn expand(conn: &dyn Conn, pattern: &Pattern) -> Resolved {
     match pattern.literal_path() {
         Some(path) => Resolved { found: vec![path], ..Resolved::default() },
-        None => search(vec![CellSearch::new(conn, pattern)]).await,
+        None => search(vec![CellSearch::new(conn, pattern)], Goal::Paths).await,
     }
 }
 
 /// Splits `tops`, which has one search from the root for each pattern, by cell, and searches all cells concurrently.
-async fn search(tops: Vec<CellSearch<'_>>) -> Resolved {
+async fn search(tops: Vec<CellSearch<'_>>, goal: Goal) -> Resolved {
     // Futures are collected first, here and below. Otherwise the compiler cannot prove that the
     // stream is `Send`.
     let tops: Vec<_> = tops.into_iter().map(CellSearch::split).collect();
@@ -141,7 +203,7 @@ async fn search(tops: Vec<CellSearch<'_>>) -> Resolved {
         }
     }
     let limit = (MAX_CONCURRENT_SEARCHES / searches.len().max(1)).max(1);
-    let cells: Vec<_> = searches.into_values().map(|cell| search_cell(cell, limit)).collect();
+    let cells: Vec<_> = searches.into_values().map(|cell| search_cell(cell, limit, goal)).collect();
     for (part, resolved) in join_all(cells).await.into_iter().flatten() {
         // Invariant: the loop above has pushed this part.
         parts[part] = resolved;
@@ -153,10 +215,11 @@ async fn search(tops: Vec<CellSearch<'_>>) -> Resolved {
 async fn search_cell(
     searches: Vec<(usize, CellSearch<'_>)>,
     limit: usize,
+    goal: Goal,
 ) -> Vec<(usize, Resolved)> {
     let running = searches.into_iter().map(|(part, mut search)| async move {
         search.descend(usize::MAX).await;
-        (part, search.finish().await)
+        (part, search.finish(goal).await)
     });
     let running: Vec<_> = running.collect();
     let mut running = stream::iter(running).buffer_unordered(limit);
@@ -177,6 +240,7 @@ fn merge(parts: Vec<Resolved>) -> Resolved {
     let mut known = HashSet::new();
     for part in parts {
         all.found.extend(part.found);
+        all.nodes.extend(part.nodes);
         all.searched += part.searched;
         all.has_reply |= part.has_reply;
         // An unreachable cell fails for each pattern.
@@ -299,27 +363,42 @@ impl<'a> CellSearch<'a> {
         }
     }
 
-    /// Removes paths that do not exist, and returns the result.
-    async fn finish(mut self) -> Resolved {
-        if !self.known_to_exist {
+    /// Reads what `goal` needs from the paths that match, and returns the result. Missing nodes are left out.
+    async fn finish(mut self, goal: Goal) -> Resolved {
+        let mut nodes = Vec::new();
+        if goal == Goal::Nodes || !self.known_to_exist {
+            let read: fn(ZkPath) -> Read = match goal {
+                Goal::Paths => Read::Exists,
+                Goal::Nodes => Read::Get,
+            };
             let candidates = std::mem::take(&mut self.found);
             for paths in candidates.chunks(MAX_READS_PER_CALL) {
                 if self.is_conn_failed {
                     break;
                 }
-                let replies = self.read(paths, Read::Exists).await;
+                let replies = self.read(paths, read).await;
                 for (path, reply) in paths.iter().zip(replies) {
-                    match reply {
-                        Ok(ReadReply::Exists(Some(_))) => self.found.push(path.clone()),
-                        Ok(ReadReply::Exists(None)) => {}
-                        Ok(_) => self.fail(path, Error::unexpected_reply("exists", path)),
-                        Err(err) => self.fail(path, err),
+                    match (goal, reply) {
+                        (Goal::Paths, Ok(ReadReply::Exists(Some(_)))) => {
+                            self.found.push(path.clone());
+                        }
+                        (Goal::Paths, Ok(ReadReply::Exists(None))) => {}
+                        (Goal::Nodes, Ok(ReadReply::Node(node))) => {
+                            nodes.push((path.clone(), node));
+                        }
+                        (Goal::Nodes, Err(err)) if err.kind() == ErrorKind::NoNode => {}
+                        (_, Ok(_)) => {
+                            let operation = read(path.clone()).name();
+                            self.fail(path, Error::unexpected_reply(operation, path));
+                        }
+                        (_, Err(err)) => self.fail(path, err),
                     }
                 }
             }
         }
         let searched = usize::from(self.failed.is_empty() && is_cell(&self.prefix));
-        Resolved { found: self.found, failed: self.failed, searched, has_reply: self.has_reply }
+        let CellSearch { found, failed, has_reply, .. } = self;
+        Resolved { found, nodes, failed, searched, has_reply }
     }
 
     /// Reads `paths` in one call. If the whole call fails, the result is that one error.
@@ -361,9 +440,11 @@ fn is_cell(path: &ZkPath) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use zkcells_testkit::UntilStalled as _;
+
     use super::*;
     use crate::conn::{ConnExt as _, MemoryConn};
-    use crate::model::{Mode, Op};
+    use crate::model::{Mode, Op, Version};
     use crate::spy::{Spy, refuse};
     use crate::tree;
 
@@ -474,6 +555,46 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_data_of_a_thousand_matches_takes_one_listing_and_one_batch() {
+        let conn = MemoryConn::new();
+        let nodes = (0..1000).map(|n| (format!("/tablets/{n:03}/action"), "stop"));
+        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        let spy = Spy::meddling(conn, |request, _| {
+            if matches!(request.op, Op::ReadMany(_)) {
+                assert_ne!(request.scheduling, Scheduling::Single, "only bulk reads are bounded");
+            }
+            None
+        });
+        let nodes = read(&spy, "/tablets/*/action").await.unwrap().complete().unwrap();
+        assert_eq!((nodes.len(), spy.count("exists")), (1000, 0));
+        assert_eq!(spy.take(), ["children /tablets", "read_many(1000) /tablets/000/action"]);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_is_deleted_after_the_listing_is_not_read() {
+        let conn = tree_of(&["/d/1", "/d/2"]).await;
+        let spy = Spy::meddling(conn, |request, other| {
+            if matches!(request.op, Op::ReadMany(_)) {
+                other.delete("/d/1", Version::Any).until_stalled().unwrap().unwrap();
+            }
+            None
+        });
+        let nodes = read(&spy, "/d/*").await.unwrap().complete().unwrap();
+        assert_eq!(nodes.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>(), ["/d/2"]);
+    }
+
+    #[tokio::test]
+    async fn a_cell_that_fails_after_the_listing_is_reported_once() {
+        let conn = tree_of(&["/zk/a/1", "/zk/a/2", "/zk/b/1"]).await;
+        let spy = Spy::meddling(conn, |request, _| {
+            if request.path == "/zk/a/1" { refuse(request, ErrorKind::Timeout) } else { None }
+        });
+        let Partial { found, failed } = read(&spy, "/zk/*/*").await.unwrap();
+        assert_eq!(found.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>(), ["/zk/b/1"]);
+        assert_eq!(failed.iter().map(|it| it.prefix.as_str()).collect::<Vec<_>>(), ["/zk/a"]);
+    }
+
+    #[tokio::test]
     async fn a_request_has_at_most_a_thousand_reads() {
         let conn = MemoryConn::new();
         let nodes = (0..2500).map(|n| (format!("/d/{n:04}/x"), ""));
@@ -545,7 +666,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_denies_access_affects_only_its_descendants() {
         let conn = tree_of(&["/zk/a/open/1", "/zk/a/secret/2", "/zk/a/tail/3"]).await;
-        use crate::model::{Acl, Perms, Version};
+        use crate::model::{Acl, Perms};
         conn.set_acl("/zk/a/secret", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
         let found = resolve(&conn, "/zk/a/*/*").await.unwrap();
         assert_eq!(found.found, ["/zk/a/open/1", "/zk/a/tail/3"]);
@@ -613,6 +734,7 @@ mod tests {
         is_send(resolve(&conn, "/zk/*"));
         let shared: std::sync::Arc<dyn Conn> = std::sync::Arc::new(conn);
         is_send(resolve(&shared, "/zk/*"));
+        is_send(read(&shared, "/zk/*"));
         is_send(resolve_all(&*shared, vec!["/zk/*".to_string()]));
     }
 

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use zkcells::view::{self, ViewOptions};
-use zkcells::wildcard::{Pattern, resolve};
-use zkcells::{Cells, ConnExt as _, ErrorKind, MemoryConn, MetaConn, Mode, ScopedConn};
+use zkcells::wildcard::{Pattern, read, resolve};
+use zkcells::{
+    Acl, Cells, ConnExt as _, ErrorKind, MemoryConn, MetaConn, Mode, Perms, ScopedConn, Version,
+    ZkPath,
+};
 
 use crate::support::{LIMIT, soon, until};
 
@@ -36,6 +39,39 @@ async fn a_search_fails_only_if_no_cell_replies() {
         assert_eq!(resolve(&conn, pattern).await.unwrap().failed.len(), 1);
     }
     assert!(resolve(&conn, "/zk/x*/motd").await.unwrap().complete().unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_returns_the_nodes_of_the_cells_that_reply() {
+    let down = MemoryConn::new();
+    down.lose_connection();
+    let conn = nyc_and("memory:").await.with_conn("sjc", down).unwrap();
+    conn.set("/zk/nyc/motd", "bye", Version::Any).await.unwrap();
+    let expected =
+        [(ZkPath::new("/zk/nyc/motd").unwrap(), conn.get("/zk/nyc/motd").await.unwrap())];
+    for pattern in ["/zk/*/motd", "/zk/*/m*", "/zk/{nyc,sjc}/{motd,missing}"] {
+        let nodes = read(&conn, pattern).await.unwrap();
+        assert_eq!(nodes.found, expected, "{pattern}");
+        let failed: Vec<_> = nodes.failed.iter().map(|it| it.prefix.as_str()).collect();
+        assert_eq!(failed, ["/zk/sjc"], "{pattern}");
+    }
+    assert_eq!(read(&conn, "/zk/nyc/motd").await.unwrap().complete().unwrap(), expected);
+    assert!(read(&conn, "/zk/nyc/missing").await.unwrap().complete().unwrap().is_empty());
+    assert_eq!(read(&conn, "/zk/s*/motd").await.unwrap_err().kind(), ErrorKind::NotSent);
+    assert_eq!(read(&conn, "/zk/[").await.unwrap_err().kind(), ErrorKind::BadPattern);
+}
+
+#[tokio::test]
+async fn a_read_lists_an_unreadable_node_and_returns_the_others() {
+    let conn = nyc_and("memory:").await;
+    conn.create("/zk/nyc/key", "secret", Mode::Persistent).await.unwrap();
+    conn.set_acl("/zk/nyc/key", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+    let nodes = read(&conn, "/zk/nyc/*").await.unwrap();
+    let found: Vec<_> = nodes.found.iter().map(|(path, _)| path.as_str()).collect();
+    assert_eq!(found, ["/zk/nyc/motd"]);
+    let failed: Vec<_> =
+        nodes.failed.iter().map(|it| (it.prefix.as_str(), it.error.kind())).collect();
+    assert_eq!(failed, [("/zk/nyc/key", ErrorKind::NoAuth)]);
 }
 
 #[tokio::test]
