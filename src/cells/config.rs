@@ -44,6 +44,10 @@ pub struct CellConfig {
     pub(crate) give_up_after: Option<Duration>,
     /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
     pub(crate) gateway_port: Option<u16>,
+    /// Why a secret of `auth` could not be read. [`Cells::cell`] never returns such a cell, so nothing connects to it.
+    pub(crate) unreadable_auth: Option<String>,
+    /// The same for a secret of `tls`.
+    pub(crate) unreadable_tls: Option<String>,
     /// The in-memory ensembles of this configuration.
     pub(crate) embedded: Embedded,
 }
@@ -69,8 +73,15 @@ impl CellConfig {
             max_read_bytes: None,
             give_up_after: None,
             gateway_port: None,
+            unreadable_auth: None,
+            unreadable_tls: None,
             embedded: Embedded::default(),
         }
+    }
+
+    /// Returns why a secret of this cell could not be read; `None` if all were read.
+    pub(super) fn unreadable_secret(&self) -> Option<&str> {
+        self.unreadable_auth.as_deref().or(self.unreadable_tls.as_deref())
     }
 
     /// Whether a connection for `self` also serves `other`.

@@ -13,7 +13,7 @@ use super::address::{self, Address};
 use super::environment::Environment;
 use super::json::ConfigValue;
 use super::local::LOCAL_CELL_VARIABLE;
-use super::{CellConfig, Cells, secret};
+use super::{CellConfig, Cells, properties, secret};
 
 /// The settings in a configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +44,15 @@ pub(super) struct FileContext<'a> {
     /// The directory of relative file names.
     pub(super) directory: &'a Path,
     pub(super) environment: &'a Environment,
+}
+
+/// A valid setting with a secret, which may not be readable in this process.
+///
+/// An invalid setting refuses the whole file. An unreadable secret only makes its cell unusable.
+enum Loaded<T> {
+    Read(T),
+    /// The reason is one line.
+    Unreadable(String),
 }
 
 impl FileEntries {
@@ -171,9 +180,11 @@ fn lost_setting(
     new_key: &str,
     new: &CellConfig,
 ) -> Option<&'static str> {
-    if old.tls.is_some() && new.tls.is_none() {
+    let has_tls = |cell: &CellConfig| cell.tls.is_some() || cell.unreadable_tls.is_some();
+    let has_auth = |cell: &CellConfig| !cell.auth.is_empty() || cell.unreadable_auth.is_some();
+    if has_tls(old) && !has_tls(new) {
         Some("tls")
-    } else if !old.auth.is_empty() && new.auth.is_empty() {
+    } else if has_auth(old) && !has_auth(new) {
         Some("auth")
     } else if old.acl.is_some() && new.acl.is_none() {
         Some("acl")
@@ -269,8 +280,13 @@ fn read_cell(
                     ));
                 };
                 for (index, item) in items.into_iter().enumerate() {
-                    let one = read_auth(item, context);
-                    cell.auth.push(one.map_err(|why| format!("auth[{index}]: {why}"))?);
+                    let place = |why: String| format!("auth[{index}]: {why}");
+                    match read_auth(item, context).map_err(place)? {
+                        Loaded::Read(auth) => cell.auth.push(auth),
+                        Loaded::Unreadable(why) => {
+                            cell.unreadable_auth.get_or_insert(place(why));
+                        }
+                    }
                 }
             }
             "allow_read_only" => cell.allow_read_only = read_bool(&key, &value)?,
@@ -290,7 +306,10 @@ fn read_cell(
                 cell.gateway_port = Some(port.filter(|port| *port != 0).ok_or(why)?);
             }
             "acl" => cell.acl = Some(read_acl(value)?),
-            "tls" => cell.tls = read_tls(value, context)?,
+            "tls" => match read_tls(value, context)? {
+                Loaded::Read(tls) => cell.tls = tls,
+                Loaded::Unreadable(why) => cell.unreadable_tls = Some(why),
+            },
             other => {
                 return Err(format!("unknown key \"{}\"; {EXPECTED_FIELDS}", display_key(other)));
             }
@@ -330,47 +349,66 @@ fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
     items.into_iter().map(parse).collect()
 }
 
-fn read_tls(value: ConfigValue, context: &FileContext<'_>) -> Result<Option<Tls>, String> {
+fn read_tls(value: ConfigValue, context: &FileContext<'_>) -> Result<Loaded<Option<Tls>>, String> {
     let fields = match value {
-        ConfigValue::Bool(on) => return Ok(on.then(Tls::default)),
+        ConfigValue::Bool(on) => return Ok(Loaded::Read(on.then(Tls::default))),
         ConfigValue::Object(fields) => fields,
         other => return Err(format!("tls: found {}; {EXPECTED_TLS}", other.describe())),
     };
     let mut tls = Tls::default();
     let mut from_java = Tls::default();
+    // The remaining fields are still checked after an unreadable secret.
+    let mut unreadable = None;
     for (name, value) in fields {
         let shown = display_key(&name);
         let text = |value| read_string(&format!("tls: {shown}"), value, "a string");
         let file = |value| text(value).map(|text| context.directory.join(text));
-        let password =
-            |value| read_password(value, context).map_err(|why| format!("tls: {shown}: {why}"));
         match name.as_str() {
             "ca" => tls.ca = Some(file(value)?),
             "cert" => tls.cert = Some(file(value)?),
             "key" => tls.key = Some(file(value)?),
-            "password" => tls.password = Some(password(value)?),
-            "ca_password" => tls.ca_password = Some(password(value)?),
+            "password" | "ca_password" => {
+                let place = |why: String| format!("tls: {shown}: {why}");
+                match read_password(value, context).map_err(place)? {
+                    Loaded::Read(password) if name == "password" => tls.password = Some(password),
+                    Loaded::Read(password) => tls.ca_password = Some(password),
+                    Loaded::Unreadable(why) => unreadable = Some(place(why)),
+                }
+            }
             "server_name" => tls.server_name = Some(text(value)?),
+            // Such a file has the passwords of the stores, so it counts as a secret.
             "properties" => {
                 let file = file(value)?;
-                let read = super::properties::read(&file);
-                from_java = read.map_err(|why| format!("tls: {}: {why}", file.display()))?;
+                let place = |why: String| format!("tls: {}: {why}", file.display());
+                match properties::read(&file) {
+                    Ok(text) => from_java = properties::settings(&text).map_err(place)?,
+                    Err(why) => unreadable = Some(place(why)),
+                }
             }
             _ => return Err(format!("tls: unknown key \"{shown}\"; {EXPECTED_TLS}")),
         }
     }
-    Ok(Some(tls.or(from_java)))
+    Ok(match unreadable {
+        Some(why) => Loaded::Unreadable(why),
+        None => Loaded::Read(Some(tls.or(from_java))),
+    })
 }
 
 /// Parses the source of a password. The value may be the password itself, so no message shows it.
-fn read_password(value: ConfigValue, context: &FileContext<'_>) -> Result<StorePassword, String> {
+fn read_password(
+    value: ConfigValue,
+    context: &FileContext<'_>,
+) -> Result<Loaded<StorePassword>, String> {
     let fields = if let ConfigValue::Object(fields) = &value { &fields[..] } else { &[] };
     match fields {
         [(source, ConfigValue::Text(file))] if source == "file" => {
-            Ok(StorePassword::File(context.directory.join(file)))
+            Ok(Loaded::Read(StorePassword::File(context.directory.join(file))))
         }
         [(source, ConfigValue::Text(variable))] if source == "env" => {
-            secret::from_variable(variable, context.environment).map(StorePassword::Text)
+            Ok(match secret::from_variable(variable, context.environment) {
+                Ok(secret) => Loaded::Read(StorePassword::Text(secret)),
+                Err(why) => Loaded::Unreadable(why),
+            })
         }
         _ => Err("expected {\"file\": \"path\"} or {\"env\": \"VARIABLE\"}".into()),
     }
@@ -422,12 +460,12 @@ fn bad_max_request(found: impl fmt::Display) -> String {
     )
 }
 
-fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, String> {
+fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Loaded<Auth>, String> {
     let ConfigValue::Object(fields) = item else {
         // The value may be the secret, so the message has only its type.
         return Err(format!("found {}; {EXPECTED_AUTH}", item.kind()));
     };
-    let mut scheme = None;
+    let mut scheme: Option<String> = None;
     let mut file = None;
     let mut env = None;
     let mut principal = None;
@@ -447,6 +485,7 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
         };
         *slot = Some(text);
     }
+    let scheme = scheme.filter(|scheme| !scheme.is_empty());
     let scheme = scheme.ok_or_else(|| format!("scheme is missing; {EXPECTED_AUTH}"))?;
     if scheme == Auth::KERBEROS {
         if file.is_some() || env.is_some() {
@@ -455,20 +494,26 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Auth, Strin
                     .into(),
             );
         }
-        return principal.map_or(Ok(Auth::kerberos()), |name| {
-            Auth::with_secret(Auth::KERBEROS, Secret::new(name))
-        });
+        return Ok(Loaded::Read(match principal {
+            Some(name) => Auth::with_secret(Auth::KERBEROS, Secret::new(name))?,
+            None => Auth::kerberos(),
+        }));
     }
     if principal.is_some() {
         return Err(format!("server_principal is for the scheme kerberos; {EXPECTED_AUTH}"));
     }
-    let secret = match (file, env) {
-        (Some(file), None) => return Auth::read(&scheme, &context.directory.join(file)),
-        (None, Some(variable)) => secret::from_variable(&variable, context.environment)?,
+    let file = file.map(|name| context.directory.join(name));
+    let secret = match (&file, env) {
+        (Some(file), None) => Secret::from_file(file),
+        (None, Some(variable)) => secret::from_variable(&variable, context.environment),
         (Some(_), Some(_)) => {
             return Err(format!("file and env are mutually exclusive; {EXPECTED_AUTH}"));
         }
         (None, None) => return Err(format!("file or env is missing; {EXPECTED_AUTH}")),
     };
-    Auth::configured(&scheme, secret)
+    match (secret, file) {
+        (Ok(secret), Some(file)) => Auth::stored_in(&scheme, secret, &file).map(Loaded::Read),
+        (Ok(secret), None) => Auth::configured(&scheme, secret).map(Loaded::Read),
+        (Err(why), _) => Ok(Loaded::Unreadable(why)),
+    }
 }

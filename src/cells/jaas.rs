@@ -62,8 +62,13 @@ impl Auth {
     }
 
     /// Reads the secret of `scheme` from `file`, and remembers that file. The error is one line.
-    pub(super) fn read(scheme: &str, file: &Path) -> Result<Auth, String> {
-        let auth = Auth::configured(scheme, Secret::from_file(file)?)?;
+    fn read(scheme: &str, file: &Path) -> Result<Auth, String> {
+        Auth::stored_in(scheme, Secret::from_file(file)?, file)
+    }
+
+    /// Like [`configured`](Self::configured), for a `secret` that can be read again from `file`.
+    pub(super) fn stored_in(scheme: &str, secret: Secret, file: &Path) -> Result<Auth, String> {
+        let auth = Auth::configured(scheme, secret)?;
         // The process may change its working directory.
         let path = std::path::absolute(file).unwrap_or_else(|_| file.into());
         Ok(Auth { file: Some(AuthFile { scheme: scheme.into(), path }), ..auth })

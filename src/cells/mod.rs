@@ -57,6 +57,15 @@
 //! File names are relative to the directory of the configuration file. Secrets are read with the configuration.
 //! One trailing newline of a secret is removed, and secrets are printed as `***`. Unknown or duplicate keys,
 //! wrong types and files above 1 MiB are errors.
+//!
+//! # Unreadable secrets
+//!
+//! A process may lack the secret of a cell that it never uses. So if a `file` or `env` of `auth`, an `env` of `tls`,
+//! or a `properties` file cannot be read, only that cell is unusable. The same applies to an empty secret, and to a
+//! `file` of `auth` that other users may write. A secret with the wrong format is an error of the whole configuration.
+//!
+//! The cell stays [known](Cells::known), but is never dialled. Its calls fail with `Config`, and wildcards list it as
+//! failed, until a reload can read the secret. A reload that would make a usable cell unusable in this way is refused.
 
 mod address;
 mod builder;
@@ -201,7 +210,8 @@ impl Cells {
     ///
     /// # Errors
     ///
-    /// `Config` if a file cannot be read, is invalid, or no longer exists.
+    /// `Config` if a file cannot be read, is invalid, or no longer exists. Also if a cell that is usable in this
+    /// snapshot would have an [unreadable secret](crate::cells#unreadable-secrets).
     pub fn reload(&self) -> Result<Cells> {
         let next = self.0.settings.clone().build_with(self.0.embedded.clone())?;
         // A default file is optional, but it may be missing only for a moment while it is replaced. Accepting that
@@ -213,7 +223,22 @@ impl Cells {
                 return Err(config_error(&file.to_string_lossy(), why));
             }
         }
+        self.check_replacement(&next)?;
         Ok(next)
+    }
+
+    /// Fails if a cell that is usable now has an unreadable secret in `next`. Its connection would be closed, and its
+    /// locks lost, although the secret may be missing only for a moment.
+    pub(crate) fn check_replacement(&self, next: &Cells) -> Result<()> {
+        for name in self.0.cells.keys().chain([&CellName::local()]) {
+            if let Err(err) = next.cell(name)
+                && err.kind() == ErrorKind::Config
+                && self.cell(name).is_ok()
+            {
+                return Err(err);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the path of a cell, `/zk/<cell>`.
@@ -226,9 +251,21 @@ impl Cells {
         self.0.files.last().map(PathBuf::as_path)
     }
 
-    /// Whether a file was changed, created or deleted since this snapshot began to read it. Blocks.
+    /// Whether a file was changed, created or deleted since this snapshot began to read it, or an unreadable secret has
+    /// changed. Blocks.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.0.stamps.iter().any(|(file, stamp)| Stamp::of(file) != *stamp)
+        if self.0.stamps.iter().any(|(file, stamp)| Stamp::of(file) != *stamp) {
+            return true;
+        }
+        // Only another attempt shows whether a secret has become readable, because that also depends on permissions.
+        let unreadable = self.unreadable_secrets();
+        !unreadable.is_empty()
+            && !self.reload().is_ok_and(|next| next.unreadable_secrets() == unreadable)
+    }
+
+    /// Returns the reason for each cell that has an unreadable secret.
+    fn unreadable_secrets(&self) -> Vec<&str> {
+        self.0.cells.values().filter_map(CellConfig::unreadable_secret).collect()
     }
 
     pub(crate) fn is_clone_of(&self, other: &Cells) -> bool {
@@ -248,7 +285,7 @@ impl Cells {
     /// Returns the cells that can be used in paths, in ascending order.
     ///
     /// `global` is included if it has an address for the local cell. Cells that have only a read server
-    /// are not included.
+    /// are not included, but cells with an [unreadable secret](crate::cells#unreadable-secrets) are.
     #[doc(alias = "ZkKnownCells")]
     pub fn known(&self) -> Vec<CellName> {
         self.0.cells.keys().cloned().collect()
@@ -270,7 +307,8 @@ impl Cells {
     /// Returns the error for a local cell that was set, rather than guessed, and is not in the configuration.
     #[doc(hidden)] // For the tools. It reads private settings.
     pub fn wrong_local_cell(&self) -> Option<Error> {
-        self.cell(&CellName::local()).err().filter(|_| !self.0.local.is_guessed)
+        let err = self.cell(&CellName::local()).err()?;
+        (err.kind() == ErrorKind::UnknownCell && !self.0.local.is_guessed).then_some(err)
     }
 
     /// Returns the cell in `path`. `local` is not resolved.
@@ -304,11 +342,18 @@ impl Cells {
     ///
     /// # Errors
     ///
-    /// `UnknownCell` if there is no such cell. The message lists the known ones.
+    /// `UnknownCell` if there is no such cell. The message lists the known ones. `Config` if a secret of the cell could
+    /// not be read.
     #[doc(hidden)] // `CellConfig` is internal.
     pub fn cell(&self, cell: &CellName) -> Result<CellConfig> {
         let name = self.resolve(cell)?;
-        self.0.cells.get(&name).cloned().ok_or_else(|| self.unknown_cell_error(cell, &name))
+        let config = self.0.cells.get(&name).ok_or_else(|| self.unknown_cell_error(cell, &name))?;
+        // Every connection is made from the result of this function, so none is made without its secret.
+        if let Some(why) = config.unreadable_secret() {
+            let err = Error::new("cell", cell.as_str(), ErrorKind::Config);
+            return Err(err.with_detail(format!("a secret of {name} is unreadable: {why}")));
+        }
+        Ok(config.clone())
     }
 
     /// Returns the cells that have a `gateway_port`, and these ports, sorted by cell.
@@ -330,7 +375,8 @@ impl Cells {
     ///
     /// # Errors
     ///
-    /// The errors of [`cell_of`](Self::cell_of), and `UnknownCell` if the cell is not configured.
+    /// The errors of [`cell_of`](Self::cell_of), and `UnknownCell` if the cell is not configured. `Config` if it has an
+    /// [unreadable secret](crate::cells#unreadable-secrets).
     #[doc(alias = "ZkPathToZkAddr")]
     pub fn address_of(&self, path: &ZkPath) -> Result<Address> {
         let cell = Self::cell_of(path)?;

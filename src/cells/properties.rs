@@ -30,19 +30,20 @@ impl Tls {
     pub fn from_properties(file: impl AsRef<Path>) -> Result<Tls> {
         let file = file.as_ref();
         let err = || Error::new("config", file.display().to_string(), ErrorKind::Config);
-        read(file).map_err(|why| err().with_detail(why))
+        read(file).and_then(|text| settings(&text)).map_err(|why| err().with_detail(why))
     }
 }
 
-/// As [`Tls::from_properties`]. The error is one line that quotes no value.
-pub(super) fn read(file: &Path) -> Result<Tls, String> {
+/// Returns the text of a properties file. The error is one line.
+pub(super) fn read(file: &Path) -> Result<String, String> {
     let bytes = read_bounded(file).map_err(|err| format!("the file cannot be read: {err}"))?;
     // Java reads Latin-1.
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    settings(&bytes.iter().copied().map(char::from).collect::<String>())
+    Ok(bytes.iter().copied().map(char::from).collect())
 }
 
-fn settings(text: &str) -> Result<Tls, String> {
+/// Returns the TLS settings in the `text` of a properties file. The error is one line that quotes no value.
+pub(super) fn settings(text: &str) -> Result<Tls, String> {
     let mut found = None;
     // In sorted order, `passwordPath` replaces `password`, as in Java.
     for (key, value) in parse(text) {

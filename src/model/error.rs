@@ -66,7 +66,7 @@ pub enum ErrorKind {
     /// An argument is not valid for this operation.
     #[error("bad argument")]
     BadArguments,
-    /// The configuration is not valid.
+    /// The configuration is not valid, or a secret of the cell cannot be read.
     #[error("bad configuration")]
     Config,
     /// A `multi` over more than one cell.

@@ -6,7 +6,7 @@ use super::*;
 
 /// Returns the error for the configuration `text`, after `config (text): bad configuration: `.
 fn message(text: &str) -> String {
-    let environment = Environment::fake("nyc-1", &[("EMPTY", ""), ("PLAIN", "geheim")]);
+    let environment = Environment::fake("nyc-1", &[("PLAIN", "geheim")]);
     let built = Cells::builder().config_json(text).environment(environment).build();
     let err = built.expect_err(text);
     assert_eq!(err.kind(), ErrorKind::Config);
@@ -92,7 +92,6 @@ fn bad_values_are_errors() {
     let servers = "expected the servers of one ensemble: [\"host:port\", \"host:port\"]";
     let whole = format!("is a whole ensemble, but a list has single servers; {servers}");
     let maxbuffer = "expected the jute.maxbuffer of the servers in bytes, such as 4194304";
-    let missing = "No such file or directory (os error 2)";
     let object = |rest: &str| format!("{{\"addrs\": \"a:1\", {rest}}}");
     let auths = |item: &str| object(&format!("\"auth\": [{item}]"));
     for (value, why) in [
@@ -183,20 +182,8 @@ fn bad_values_are_errors() {
             format!("auth[0]: env is not a string; {auth}"),
         ),
         (
-            auths("{\"scheme\": \"digest\", \"env\": \"UNSET\"}"),
-            "auth[0]: the variable \"UNSET\" is not set".into(),
-        ),
-        (
-            auths("{\"scheme\": \"digest\", \"env\": \"EMPTY\"}"),
-            "auth[0]: the variable \"EMPTY\" is empty".into(),
-        ),
-        (
             auths("{\"scheme\": \"digest\", \"env\": \"PLAIN\"}"),
             "auth[0]: the secret of digest has no colon; expected user:password".into(),
-        ),
-        (
-            auths("{\"scheme\": \"digest\", \"file\": \"/nonexistent/s\"}"),
-            format!("auth[0]: the file /nonexistent/s cannot be read: {missing}"),
         ),
         (
             object("\"root\": \"/a\", \"root\": \"/b\""),
@@ -215,6 +202,30 @@ fn bad_values_are_errors() {
         message(r#"{"nyc:_zkocc": "a"}"#),
         "key \"nyc:_zkocc\": \"a\" has no port in \"a\"; expected \"host:port,host:port\""
     );
+}
+
+#[test]
+fn an_unreadable_secret_is_an_error_only_when_its_cell_is_used() {
+    for (source, why) in [
+        (r#""env": "UNSET""#, "the variable \"UNSET\" is not set"),
+        (r#""env": "EMPTY""#, "the variable \"EMPTY\" is empty"),
+        (
+            r#""file": "/nonexistent/s""#,
+            "the file /nonexistent/s cannot be read: No such file or directory (os error 2)",
+        ),
+    ] {
+        let text =
+            format!(r#"{{"nyc": {{"addrs": "a", "auth": [{{"scheme": "digest", {source}}}]}}}}"#);
+        let environment = Environment::fake("nyc-1", &[("EMPTY", "")]);
+        let builder = Cells::builder().config_json(text).local_cell("nyc");
+        let cells = builder.environment(environment).build().unwrap();
+        assert_eq!(names(&cells.known()), ["nyc"]);
+        assert!(cells.wrong_local_cell().is_none());
+        assert_eq!(
+            cells.cell(&cell("local")).unwrap_err().to_string(),
+            format!("cell local: bad configuration: a secret of nyc is unreadable: auth[0]: {why}")
+        );
+    }
 }
 
 #[test]

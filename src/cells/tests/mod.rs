@@ -283,8 +283,13 @@ fn default_files(dir: &Dir) -> (CellsBuilder, PathBuf, PathBuf) {
 fn the_users_file_cannot_drop_the_security_of_a_cell() {
     let dir = Dir::new();
     let (builder, system, own) = default_files(&dir);
-    for setting in [r#""tls": true"#, r#""auth": [{"scheme": "kerberos"}]"#, r#""acl": "creator""#]
-    {
+    for setting in [
+        r#""tls": true"#,
+        r#""tls": {"password": {"env": "UNSET"}}"#,
+        r#""auth": [{"scheme": "kerberos"}]"#,
+        r#""auth": [{"scheme": "digest", "env": "UNSET"}]"#,
+        r#""acl": "creator""#,
+    ] {
         let secured = |key: &str| format!(r#"{{"{key}": {{"addrs": "a", {setting}}}}}"#);
         for (old_key, key) in [("nyc", "nyc"), ("nyc-global", "nyc-global")] {
             std::fs::write(&system, secured(old_key)).unwrap();

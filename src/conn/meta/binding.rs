@@ -182,7 +182,7 @@ mod tests {
                 }
                 let conn = Intercept::new(tree.clone()).on(move |request| {
                     if request.op.is_write() {
-                        pool.replace(cells_in(local));
+                        pool.replace(cells_in(local)).unwrap();
                     }
                     None
                 });

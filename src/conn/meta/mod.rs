@@ -106,7 +106,8 @@ impl MetaConn {
     ///
     /// # Errors
     ///
-    /// `UnknownCell`; `BadArguments` if the cell has a connection already; `Closed`.
+    /// `UnknownCell`; `Config` if the cell has an [unreadable secret](crate::cells#unreadable-secrets); `BadArguments`
+    /// if it has a connection already; `Closed`.
     pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self> {
         self.0.cache.supply(cell, Arc::new(conn))?;
         Ok(self)

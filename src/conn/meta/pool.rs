@@ -183,7 +183,8 @@ impl ConnCache {
     ///
     /// # Errors
     ///
-    /// `UnknownCell`, `Closed` after [`close`](Self::close), and the errors of creating a connection.
+    /// `UnknownCell`, `Config` if the cell has an [unreadable secret](crate::cells#unreadable-secrets), `Closed` after
+    /// [`close`](Self::close), and the errors of creating a connection.
     #[doc(alias = "ConnForPath")]
     pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>> {
         let state = &mut *self.0.state.lock();
@@ -198,8 +199,16 @@ impl ConnCache {
     /// Connections to unchanged cells continue. If only the address of a cell has changed, its
     /// connection moves there and keeps its session, if possible. Other connections are closed
     /// once their pending requests have completed; their sessions end.
-    pub fn replace(&self, cells: Cells) {
-        Self::apply(&mut self.0.state.lock(), cells);
+    ///
+    /// # Errors
+    ///
+    /// `Config` if a cell that is usable now has an [unreadable secret](crate::cells#unreadable-secrets) in `cells`.
+    /// The old configuration stays.
+    pub fn replace(&self, cells: Cells) -> Result<()> {
+        let state = &mut *self.0.state.lock();
+        state.cells.check_replacement(&cells)?;
+        Self::apply(state, cells);
+        Ok(())
     }
 
     /// Applies the result of a reload of `before`. Returns `false` instead if `before` has been replaced.

@@ -39,8 +39,8 @@ impl MetaConn {
     ///
     /// # Errors
     ///
-    /// `Config`. The old configuration stays, and [`reload_error`](Self::reload_error) returns the
-    /// error until a reload succeeds.
+    /// The errors of [`Cells::reload`]. The old configuration stays, and [`reload_error`](Self::reload_error) returns
+    /// the error until a reload succeeds.
     pub fn reload(&self) -> Result<()> {
         // A slow read must not undo what another thread has applied meanwhile.
         let (read, last_error) = loop {
@@ -65,9 +65,15 @@ impl MetaConn {
     }
 
     /// Applies another configuration, as [`reload`](Self::reload) does.
-    pub fn replace(&self, cells: Cells) {
-        self.0.cache.replace(cells.clone());
+    ///
+    /// # Errors
+    ///
+    /// `Config` if a cell that is usable now has an [unreadable secret](crate::cells#unreadable-secrets) in `cells`.
+    /// The old configuration stays.
+    pub fn replace(&self, cells: Cells) -> Result<()> {
+        self.0.cache.replace(cells.clone())?;
         log_reload(&cells);
+        Ok(())
     }
 
     /// The error of the last reload; `None` if it succeeded.
@@ -81,7 +87,8 @@ impl MetaConn {
     /// is never read half-written. An invalid file changes nothing; it is logged once, and
     /// [`reload_error`](Self::reload_error) returns the error. A failed reload is retried every `period`.
     ///
-    /// Changes from before this call count, too, and so does a default file that is created later.
+    /// Changes from before this call count, too, and so does a default file that is created later. While a cell has an
+    /// [unreadable secret](crate::cells#unreadable-secrets), that is tried again every `period`.
     ///
     /// # Errors
     ///

@@ -16,7 +16,7 @@ use crate::support::table::Table;
 use crate::support::{soon, until};
 
 /// Replaces `file` atomically by a private file.
-fn write(file: &Path, text: &str) {
+pub(super) fn write(file: &Path, text: &str) {
     let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap()).unwrap();
     new.write_all(text.as_bytes()).unwrap();
     new.persist(file).unwrap();
@@ -111,7 +111,7 @@ fn a_subprocess_is_refused_if_it_would_lose_settings() {
 async fn an_early_change_is_loaded_and_a_failed_reload_is_retried() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cells.json");
-    write(&file, r#"{"nyc": "memory:"}"#);
+    write(&file, r#"{"nyc": "memory:", "sjc": "memory:"}"#);
     let conn = MetaConn::new(Cells::load(&file).unwrap());
     let (_, changed) = conn.children_watch("/zk").await.unwrap();
     write(
@@ -150,7 +150,7 @@ async fn a_reload_ends_only_the_sessions_that_it_must() {
         let conn = MetaConn::new(cells("a", "old", "nyc"));
         tree::create_all(&conn, node, "", Mode::Ephemeral).await.unwrap();
         let _watched = conn.watch_tree("/zk/local").await.unwrap();
-        conn.replace(next);
+        conn.replace(next).unwrap();
         table.check(row, conn.exists("/zk/nyc/me").await.unwrap().is_some(), stays);
     }
 }
@@ -180,7 +180,7 @@ async fn a_reload_fires_exactly_the_watches_whose_paths_lead_elsewhere() {
                 ("children", conn.children_watch(path).await.unwrap().1.map(drop).boxed()),
                 ("tree", subtree.next().map(drop).boxed()),
             ];
-            pool.replace(next.clone().build().unwrap());
+            pool.replace(next.clone().build().unwrap()).unwrap();
             for (kind, watch) in watches {
                 table.check((row, kind, is_supplied), watch.now_or_never().is_some(), fires);
             }
@@ -202,7 +202,7 @@ async fn views_and_caches_follow_a_reload_of_their_pool() {
     cache.watched("/zk/local/a").await;
     assert_eq!(cache.get("/zk/local/a").await.unwrap().data, "old");
 
-    pool.replace(two_cells("ams").cell("ams", "memory:").build().unwrap());
+    pool.replace(two_cells("ams").cell("ams", "memory:").build().unwrap()).unwrap();
     tree::create_all(&conn, "/zk/ams/a", "new", Mode::Persistent).await.unwrap();
     let is_new = |node: Option<zkcells::Node>| node.is_some_and(|node| node.data == "new");
     until("the wildcard view", || async { is_new(all.get("/zk/ams/a")) }).await;

@@ -4,3 +4,4 @@ mod configuration;
 mod existing_ensembles;
 pub(crate) mod reload;
 mod roots;
+mod secrets;

@@ -499,7 +499,7 @@ async fn a_supplied_connection_replaces_the_address_and_outlives_reloads() {
     let nyc = Arc::new(zkcells::MemoryConn::new());
     let conn = MetaConn::new(cells("127.0.0.1:1")).with_conn("local", nyc.clone()).unwrap();
     tree::create_all(&conn, "/zk/nyc/me", "", Mode::Ephemeral).await.unwrap();
-    conn.replace(cells("memory:"));
+    conn.replace(cells("memory:")).unwrap();
     conn.get("/zk/local/me").await.unwrap();
     conn.close().await.unwrap();
     assert_eq!(nyc.get("/").await.unwrap_err().kind(), ErrorKind::Closed);

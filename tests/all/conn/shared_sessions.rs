@@ -78,7 +78,7 @@ async fn a_removed_cell_does_not_affect_the_others() {
     let removed = Owned::new(&conn, "b").await;
     assert_eq!(kept.session.id(), removed.session.id());
 
-    conn.replace(cells([("a", format!("{nyc}/{top}/a"))]));
+    conn.replace(cells([("a", format!("{nyc}/{top}/a"))])).unwrap();
     assert_eq!(soon("the end", removed.session.lost()).await, SessionState::Closed);
     assert_eq!(soon("the loss", removed.lease.lost()).await, Loss::SessionEnded);
     assert_eq!(soon("the watch", removed.watch).await.kind, EventKind::SessionEnded);
@@ -86,7 +86,7 @@ async fn a_removed_cell_does_not_affect_the_others() {
     while soon("the tree watch", subtree.next()).await != Some(TreeEvent::SessionEnded) {}
     assert_eq!(conn.get(&removed.path).await.unwrap_err().kind(), ErrorKind::UnknownCell);
 
-    conn.replace(both());
+    conn.replace(both()).unwrap();
     soon("the end of its ephemeral node", async {
         while conn.exists(&removed.path).await.unwrap().is_some() {}
     })
@@ -138,7 +138,7 @@ async fn a_session_moves_only_with_all_its_cells() {
     let a = Owned::new(&conn, "a").await;
     let b = Owned::new(&conn, "b").await;
 
-    conn.replace(at(&second, &second));
+    conn.replace(at(&second, &second)).unwrap();
     assert_eq!(conn.session("/zk/b").await.unwrap().id(), b.session.id());
     conn.set(&a.path, "", Version::Any).await.unwrap();
     first.down();
@@ -147,7 +147,7 @@ async fn a_session_moves_only_with_all_its_cells() {
 
     // Only `b` gets a new session.
     let third = FaultProxy::start(&nyc).await.unwrap();
-    conn.replace(at(&second, &third));
+    conn.replace(at(&second, &third)).unwrap();
     assert_eq!(soon("the loss", b.lease.lost()).await, Loss::SessionEnded);
     assert_ne!(conn.session("/zk/b").await.unwrap().id(), a.session.id());
     assert_eq!(conn.session("/zk/a").await.unwrap().id(), a.session.id());

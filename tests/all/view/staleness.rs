@@ -144,7 +144,7 @@ async fn a_pattern_covers_each_cell_that_it_names() {
 
     let view = view::watch(conn.clone(), "/zk/{ams,nyc}/a", ViewOptions::default()).unwrap();
     assert_eq!(view.ready().await.unwrap().len(), 1);
-    conn.replace(cells(&["ams", "nyc"]));
+    conn.replace(cells(&["ams", "nyc"])).unwrap();
     sleep(LIMIT).await;
     assert!(view.ready().await.unwrap().is_empty());
 }
@@ -154,10 +154,10 @@ async fn a_view_resumes_when_its_cell_is_configured_again() {
     let conn = MetaConn::new(cells(&["nyc", "sjc"]));
     let view = TreeView::new(conn.clone(), "/zk/sjc", ViewOptions::default()).unwrap();
     view.ready().await.unwrap();
-    conn.replace(cells(&["nyc"]));
+    conn.replace(cells(&["nyc"])).unwrap();
     sleep(LIMIT).await;
     assert_eq!(view.ready().await.unwrap_err().kind(), ErrorKind::UnknownCell);
-    conn.replace(cells(&["nyc", "sjc"]));
+    conn.replace(cells(&["nyc", "sjc"])).unwrap();
     sleep(LIMIT).await;
     view.ready().await.unwrap();
 }

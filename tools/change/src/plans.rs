@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use similar::{DiffTag, TextDiff};
-use zkcells::{Acl, Cells, MultiOp, Result, ZkPath};
+use zkcells::{Acl, Cells, ErrorKind, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
@@ -115,8 +115,12 @@ impl Masking {
         if !acl.is_empty() {
             return self.secrets.under(acl);
         }
-        let cell = Cells::cell_of(path).and_then(|name| self.cells.cell(&name));
-        cell.ok().and_then(|cell| cell.acl).map_or(self.secrets, |acl| self.secrets.under(&acl))
+        match Cells::cell_of(path).and_then(|name| self.cells.cell(&name)) {
+            Ok(cell) => cell.acl.map_or(self.secrets, |acl| self.secrets.under(&acl)),
+            // A cell with an unreadable secret does not show its default ACL, which may be private.
+            Err(err) if err.kind() == ErrorKind::Config => self.secrets.under(&[]),
+            Err(_) => self.secrets,
+        }
     }
 }
 

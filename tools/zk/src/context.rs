@@ -279,7 +279,17 @@ impl Context {
     /// Returns the error for `global` if only other sites have its address.
     pub(super) fn unusable_global(&self) -> Option<Error> {
         let global = CellName::global();
-        self.cells.cell(&global).err().filter(|_| self.cells.listed().contains(&global))
+        let err = self.cells.cell(&global).err()?;
+        let is_listed = self.cells.listed().contains(&global);
+        (is_listed && err.kind() == ErrorKind::UnknownCell).then_some(err)
+    }
+
+    /// Returns the name of the configured `cell`, with `local` resolved, even if its secret is unreadable.
+    pub(super) fn configured_name(&self, cell: &CellName) -> Result<CellName, Error> {
+        match self.cells.cell(cell) {
+            Err(err) if err.kind() == ErrorKind::Config => self.cells.resolve(cell),
+            config => Ok(config?.name),
+        }
     }
 
     /// Whether `err` is about a cell that `/zk` lists, but whose nodes the configuration does not lead to.

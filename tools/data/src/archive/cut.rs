@@ -189,7 +189,7 @@ pub fn makes_partial(err: &Error) -> bool {
 
 /// Whether `err` shows that the configuration does not lead to the nodes of its cell. Other cells may work.
 pub fn is_misconfigured_cell(err: &Error) -> bool {
-    matches!(err.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell)
+    matches!(err.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell | ErrorKind::Config)
 }
 
 impl<'a> Cut<'a> {

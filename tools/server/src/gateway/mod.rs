@@ -193,7 +193,12 @@ impl Gateway {
         cell: &CellName,
         address: impl ToSocketAddrs,
     ) -> Result<SocketAddr, Error> {
-        let cell = self.core.cells().cell(cell)?.name;
+        let cells = self.core.cells();
+        let cell = match cells.cell(cell) {
+            // Its secret is unreadable. The port refuses clients until a reload can read it.
+            Err(err) if err.kind() == ErrorKind::Config => cells.resolve(cell)?,
+            config => config?.name,
+        };
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.ports
             .get_mut()
@@ -273,9 +278,9 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `Config`, also if a cell would get another root or an open port another cell; `AddressInUse` or `Io` for a
-    /// new port. What the invalid file configures stays as it was; the other files take effect. Further
-    /// errors are logged.
+    /// `Config`, also if a cell would get another root or an open port another cell, or if the secret of a served cell
+    /// has become unreadable; `AddressInUse` or `Io` for a new port. What the invalid file configures stays as it was;
+    /// the other files take effect. Further errors are logged.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
         let login = self.site.login.reload();

@@ -295,7 +295,7 @@ impl GatewayBuilder {
     /// | kind | reason |
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. |
-    /// | `Config` | A file of the HTTP login is invalid, or two cells have the same `gateway_port`. |
+    /// | `Config` | A file of the HTTP login is invalid, two cells have the same `gateway_port`, or a cell's secret is unreadable. |
     /// | `Config` | The cell admits only clients with a certificate, but the gateway requires none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Io` | The audit log cannot be opened. |

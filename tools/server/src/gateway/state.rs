@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use zkcells::{CellName, Cells, Error, Moment};
+use zkcells::{CellName, Cells, Error, ErrorKind, Moment};
 use zkcells_os::process;
 use zkcells_test_server::internal::four_letter_words::Health;
 use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
@@ -152,10 +152,18 @@ impl Core {
         let mut current = self.cells.lock();
         let mut started = Vec::new();
         let mut kept = Vec::new();
+        let mut usable = Vec::new();
+        for name in cells.known() {
+            match cells.cell(&name) {
+                Ok(config) => usable.push(config),
+                // Its secret is unreadable. A reload refuses that for a cell that is running.
+                Err(err) => self.settings.warnings.emit(format!("{err}; the cell is not served")),
+            }
+        }
         // The web UI alone needs no links.
         let known = if self.options.has_zookeeper_ports { cells.known() } else { Vec::new() };
-        for name in &known {
-            let config = cells.cell(name)?;
+        for config in usable.into_iter().filter(|config| known.contains(&config.name)) {
+            let name = config.name.clone();
             if current.running.get(name.as_str()).is_some_and(|cell| cell.can_adopt(&config)) {
                 kept.push(config);
             } else {
@@ -207,7 +215,7 @@ impl Core {
     /// Logs that a client uses a cell that this gateway does not know. The client only sees that it is unavailable.
     pub(super) fn warn_of_unknown_cell(&self, client: SocketAddr, cell: &CellName) {
         match self.cells().cell(cell) {
-            Err(err) if matches!(cell.as_str(), "local" | "global") => {
+            Err(err) if err.kind() == ErrorKind::Config || cell.is_local() || cell.is_global() => {
                 self.settings.warnings.emit(format!("a client uses {err}"));
             }
             _ => self.log.refused(

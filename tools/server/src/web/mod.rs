@@ -205,7 +205,7 @@ fn describe(err: &Error) -> String {
         ErrorKind::UnknownCell if err.path().split('/').nth(2) == Some("local") => {
             err.clone().with_detail("this gateway does not know its local cell").to_string()
         }
-        ErrorKind::UnknownCell | ErrorKind::NoCellRoot | ErrorKind::NoAuth => {
+        ErrorKind::UnknownCell | ErrorKind::NoCellRoot | ErrorKind::NoAuth | ErrorKind::Config => {
             Error::new(err.op(), err.path(), err.kind()).to_string()
         }
         _ => err.to_string(),

@@ -134,7 +134,8 @@ impl HttpSources {
 
     pub(super) fn replace_cells(&self, cells: &Cells) {
         for UsedSource { source, .. } in self.0.lock().values() {
-            source.uncached.replace(cells.clone());
+            // Cannot fail: the reload of the gateway has made the same check.
+            let _ = source.uncached.replace(cells.clone());
         }
     }
 

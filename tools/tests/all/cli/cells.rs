@@ -155,6 +155,30 @@ fn rejected_credentials_count_as_an_unavailable_cell() {
 }
 
 #[test]
+fn a_cell_with_an_unreadable_secret_is_reported_and_the_others_work() {
+    let zk = Workdir::new(
+        r#"{"nyc": "memory:", "sjc": {"addrs": "memory:", "auth": [{"scheme": "digest", "file": "none"}]}}"#,
+    );
+    assert_eq!(zk.run(&["ls", "/zk/nyc"]), done(""));
+    let mut table = Table::default();
+    for (line, expected) in [
+        ("cells", 3),
+        ("cells --no-connect", 3),
+        ("status", 3),
+        ("status nyc sjc", 3),
+        ("doctor", 1),
+        ("doctor *", 1),
+        ("whoami nyc sjc", 3),
+        ("stat /zk/*", 3),
+    ] {
+        let (code, output, errors) = zk.run(&line.split(' ').collect::<Vec<_>>());
+        let is_reported = format!("{output}{errors}").contains("a secret of sjc is unreadable");
+        let found = (code, is_reported, output.contains("nyc"));
+        table.check((line, &output, &errors), found, (Some(expected), true, true));
+    }
+}
+
+#[test]
 fn a_missing_chroot_is_reported_and_created_with_the_cells_own_node_only() {
     let root = fresh_root();
     let zk = Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}/{root}/a/b"}}"#));

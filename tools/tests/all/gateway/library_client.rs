@@ -508,7 +508,8 @@ async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload()
             )
             .build()
             .unwrap(),
-    );
+    )
+    .unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "2");
 }
 

@@ -305,6 +305,34 @@ async fn a_harmless_reload_disconnects_nobody_and_takes_effect() {
 }
 
 #[tokio::test]
+async fn a_cell_is_served_only_once_its_secret_was_read() {
+    let (server, _proxy, _direct) = cell().await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("cells.json");
+    let nyc = whole(&server.address().to_string());
+    let mut sjc = nyc.clone();
+    sjc["auth"] = json!([{ "scheme": "digest", "file": "secret" }]);
+    std::fs::write(&file, json!({ "nyc": nyc, "sjc": sjc }).to_string()).unwrap();
+    let options = Gateway::builder(Cells::load(&file).unwrap()).with_tick(LIMIT / 10);
+    let mut running = Running::start(options).await;
+    let name = CellName::new("sjc").unwrap();
+    let port = running.gateway.bind_cell(&name, "127.0.0.1:0").await.unwrap().to_string();
+    RawClient::connect(&running.read_port).await.call(get("/zk/nyc/a")).await.unwrap();
+    running.gateway.reload().unwrap();
+    assert_ne!(ask(&port, "isro").await, "rw");
+
+    let mut secret = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
+    std::io::Write::write_all(&mut secret, b"app:one").unwrap();
+    secret.persist(dir.path().join("secret")).unwrap();
+    running.gateway.reload().unwrap();
+    until("the cell", || async { ask(&port, "isro").await == "rw" }).await;
+
+    std::fs::remove_file(dir.path().join("secret")).unwrap();
+    running.gateway.reload().unwrap_err();
+    RawClient::connect(&port).await.call(get("/a")).await.unwrap();
+}
+
+#[tokio::test]
 async fn no_link_stays_on_a_server_that_reloads_have_removed() {
     let mut table = Table::default();
     for is_same_ensemble in [true, false] {

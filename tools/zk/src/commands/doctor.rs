@@ -15,7 +15,7 @@ use zkcells_server::Gateway;
 use crate::context::Context;
 use crate::exit::{FAILED, PARTIAL, Stop};
 use crate::input::args::PathArgs;
-use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of};
+use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of, unusable_report};
 use crate::input::target;
 use crate::term::describe::{counted, printable};
 use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
@@ -122,7 +122,8 @@ impl DoctorArgs {
 pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), Stop> {
     let options = args.options(context);
     let places = places(context, if args.damage.is_some() { &[] } else { &args.places }).await?;
-    // Each result is a report and a survey, which has the raw replies of the servers. Files have no survey.
+    // Each result is a report and a survey, which has the raw replies of the servers. Files and unusable
+    // cells have no survey.
     let mut results = match &args.offline_name {
         Some(name) => {
             let damage = args.damage.as_ref().map(with_causes).unwrap_or_default();
@@ -136,7 +137,7 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
             let limit = context.cells.cell(&CellName::local())?.max_request.unwrap_or(MAX_REQUEST);
             vec![(check_files(files, &roots, limit, &options).await, None)]
         }
-        None => check_cells(context, places, &options).await?,
+        None => check_cells(context, places, &options).await,
     };
     let mut requested = args.requested();
     if requested.contains(&Check::Gateway) && args.offline_name.is_none() {
@@ -229,7 +230,7 @@ async fn places(
         context.count_success();
         let cell =
             if cell_depth() == 0 { CellName::local() } else { Cells::cell_of(&target.path)? };
-        let cell = context.cells.cell(&cell)?.name;
+        let cell = context.configured_name(&cell)?;
         let top = if cell_depth() == 0 { ZkPath::root() } else { Cells::path_of(&cell) };
         let path =
             target.path.components().skip(cell_depth()).fold(top, |path, name| path.child(name));
@@ -259,15 +260,18 @@ async fn check_cells(
     context: &Context,
     places: BTreeMap<CellName, Option<Vec<ZkPath>>>,
     options: &CheckOptions,
-) -> Result<Vec<(Report, Option<Survey>)>, Error> {
+) -> Vec<(Report, Option<Survey>)> {
     let mut targets: Vec<Target> = Vec::new();
+    let mut unusable = Vec::new();
     for (cell, subtrees) in places {
-        let target = target_of(context, &cell)?;
-        targets.push(subtrees.into_iter().fold(target, Target::with_subtrees));
+        match target_of(context, &cell) {
+            Ok(target) => targets.push(subtrees.into_iter().fold(target, Target::with_subtrees)),
+            Err(err) => unusable.push((unusable_report(&cell, err, options), None)),
+        }
     }
     let progress = Progress::new("nodes read");
     let results = doctor(&targets, options, &|nodes| progress.add(nodes)).await;
-    Ok(results.into_iter().map(|(report, survey)| (report, Some(survey))).collect())
+    results.into_iter().map(|(report, survey)| (report, Some(survey))).chain(unusable).collect()
 }
 
 /// Adds the problems of a gateway to the report of each cell.

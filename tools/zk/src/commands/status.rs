@@ -7,7 +7,7 @@ use zkcells_ops::{CheckOptions, MemberStatus, Report, Target, Verdict, check_rea
 
 use crate::context::Context;
 use crate::exit::{FAILED, PARTIAL, Stop};
-use crate::input::ensembles::{ProbeArgs, cells_named, target_of};
+use crate::input::ensembles::{ProbeArgs, cells_named, target_of, unusable_report};
 use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
 use crate::term::output::{Output, print_message, table};
 
@@ -56,15 +56,23 @@ pub(crate) struct StatusArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: StatusArgs) -> Result<(), Stop> {
-    let mut targets = Vec::new();
-    for cell in cells_named(context, &args.cells)? {
-        targets.push(target_of(context, &cell)?);
-    }
     let options = args.probe.options(context);
+    let mut targets = Vec::new();
+    let mut unusable = Vec::new();
+    for cell in cells_named(context, &args.cells)? {
+        match target_of(context, &cell) {
+            Ok(target) => targets.push(target),
+            Err(err) if args.member_of.is_empty() => {
+                unusable.push(unusable_report(&cell, err, &options));
+            }
+            Err(err) => return Err(err.into()),
+        }
+    }
     if !args.member_of.is_empty() {
         return probe_member(context, &targets, &args.member_of, &options).await;
     }
-    let reports = status(&targets, &options).await;
+    let mut reports = status(&targets, &options).await;
+    reports.extend(unusable);
     let left_out = context.unusable_global().filter(|_| args.cells.is_empty());
     if let Some(err) = &left_out {
         context.print(err.clone());

@@ -30,7 +30,7 @@ pub(super) async fn run(context: &mut Context, args: WhoamiArgs) -> Result<(), S
     let mut cells = Vec::new();
     for name in &args.cells {
         let name = CellName::new(name.strip_prefix("/zk/").unwrap_or(name))?;
-        cells.push(context.cells.cell(&name)?.name);
+        cells.push(context.configured_name(&name)?);
     }
     if cells.is_empty() {
         cells = context.cells.listed();

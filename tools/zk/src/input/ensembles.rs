@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use zkcells::{CellName, Cells, Error, ErrorKind};
-use zkcells_ops::{Check, CheckOptions, Target};
+use zkcells_ops::{Check, CheckOptions, Finding, Report, Target};
 
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::term::output::with_causes;
 
 /// How servers are asked.
 #[derive(Debug, clap::Args)]
@@ -74,7 +75,7 @@ pub(crate) fn cells_named(context: &Context, names: &[String]) -> Result<Vec<Cel
         }
         let mut found = Vec::new();
         for name in matches {
-            found.push(context.cells.cell(&CellName::new(&name)?)?.name);
+            found.push(context.configured_name(&CellName::new(&name)?)?);
         }
         if found.is_empty() {
             return Err(Error::new("", text.as_str(), ErrorKind::UnknownCell)
@@ -96,4 +97,12 @@ pub(crate) fn target_of(context: &Context, cell: &CellName) -> Result<Target, Er
     zkcells_os::process::raise_max_open_files();
     let target = Target::new(&context.cells.cell(cell)?);
     Ok(if context.is_single_ensemble { target.without_prefix() } else { target })
+}
+
+/// Returns the report about a configured `cell` for which [`target_of`] has failed, because its secret is unreadable.
+pub(crate) fn unusable_report(cell: &CellName, err: Error, options: &CheckOptions) -> Report {
+    let mut report = Report::new(cell.as_str());
+    report.summary = "its servers were not checked".into();
+    report.add(Finding::new(Check::Configuration, with_causes(&err)), options);
+    report
 }

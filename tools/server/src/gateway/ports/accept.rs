@@ -193,7 +193,7 @@ pub(crate) async fn serve_session(
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }
             None => {
-                core.refuse(address, format!("the cell {cell} was removed from the configuration; add it again, or restart the gateway"))
+                core.refuse(address, format!("the cell {cell} was removed from the configuration, or its secret is unreadable; correct that and reload, or restart the gateway"))
             }
         },
     }

@@ -81,7 +81,9 @@ impl OpenPorts {
             }
         }
         for name in cells.known() {
-            let root = root_of(&cells.cell(&name)?);
+            // A cell with an unreadable secret is not served. The reload that reads the secret checks its root.
+            let Ok(config) = cells.cell(&name) else { continue };
+            let root = root_of(&config);
             let new = if root.is_empty() { "/".to_string() } else { root };
             if let Some(old) = roots.get(&name).filter(|old| **old != new) {
                 return Err(refusal(&name, format!("its root would change from {old} to {new}")));

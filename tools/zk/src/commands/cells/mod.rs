@@ -121,8 +121,17 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
     } else if let Some(err) = cells.wrong_local_cell() {
         print_error(&err);
     }
-    let known: Vec<CellConfig> =
-        cells.known().iter().filter_map(|name| cells.cell(name).ok()).collect();
+    let mut known: Vec<CellConfig> = Vec::new();
+    for name in cells.known() {
+        match cells.cell(&name) {
+            Ok(cell) => known.push(cell),
+            // Its secret is unreadable.
+            Err(err) => {
+                print_error(&err);
+                context.count_unavailable();
+            }
+        }
+    }
     let mut states: Vec<Option<Result<Probe, Error>>> = if args.no_connect {
         known.iter().map(|_| None).collect()
     } else {

@@ -234,7 +234,8 @@ pub(super) async fn run(
             _ = hangups.recv() => {
                 reload(&gateway);
                 if dns.is_some() {
-                    dns_tree.replace(gateway.cells());
+                    // Cannot fail: the reload of the gateway has made the same check.
+                    let _ = dns_tree.replace(gateway.cells());
                 }
             }
             () = stop.recv() => break,

@@ -172,7 +172,12 @@ fn print_servers(out: &mut Output, args: &TopArgs, sample: Traffic) -> Result<()
 }
 
 async fn show_gateway(context: &mut Context, url: &str, args: &TopArgs) -> Result<(), Stop> {
-    let tls = context.cells.cell(&CellName::local()).ok().and_then(|cell| cell.tls);
+    let tls = match context.cells.cell(&CellName::local()) {
+        Ok(cell) => cell.tls,
+        // Its secret is unreadable, so its TLS settings are unknown.
+        Err(err) if err.kind() == ErrorKind::Config => return Err(err.into()),
+        Err(_) => None,
+    };
     let failed = |host: &str, why| Error::new("top", host, ErrorKind::Io).with_detail(why);
     let gateway = GatewayClient::new(url, args, tls)
         .map_err(|why| Error::new("top", "", ErrorKind::BadArguments).with_detail(why))?;
