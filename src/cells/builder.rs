@@ -1,6 +1,6 @@
 //! Builds a configuration from settings, a file and the environment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{ErrorKind as IoKind, Read as _};
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use crate::conn::options::SessionOptions;
 use crate::model::{CellName, Error, ErrorKind, Result};
 
 use super::address::Address;
+use super::config::OtherCell;
 use super::embedded::Embedded;
 use super::environment::Environment;
 use super::file::{FileContext, FileEntries, check_global_keys, check_max_request, check_timeout};
@@ -185,6 +186,7 @@ impl CellsBuilder {
             }
             cells.insert(name.clone(), self.apply_to(name, entry, &embedded));
         }
+        note_same_addresses(&mut cells);
         let read_servers = by_cell(entries.read_servers, &local);
         Ok(Cells(Arc::new(CellTable {
             cells,
@@ -398,6 +400,25 @@ fn by_cell<T>(mut keys: BTreeMap<String, T>, local: &Local) -> BTreeMap<CellName
     let others =
         keys.into_iter().filter_map(|(key, value)| Some((CellName::new(key).ok()?, value)));
     others.chain(global).collect()
+}
+
+/// Gives each cell the name of the first other cell with the same servers and chroot.
+fn note_same_addresses(cells: &mut BTreeMap<CellName, CellConfig>) {
+    let mut by_address: BTreeMap<_, Vec<&mut CellConfig>> = BTreeMap::new();
+    for cell in cells.values_mut() {
+        // Each cell in memory has its own ensemble.
+        let Address::Zk(hosts) = &cell.address else { continue };
+        let servers: BTreeSet<String> = hosts.hosts().iter().cloned().collect();
+        let chroot = hosts.chroot().as_str().to_owned();
+        by_address.entry((servers, chroot)).or_default().push(cell);
+    }
+    for group in by_address.into_values() {
+        let names: Vec<CellName> = group.iter().map(|cell| cell.name.clone()).collect();
+        for cell in group {
+            let other = names.iter().find(|name| **name != cell.name);
+            cell.same_address = OtherCell(other.cloned());
+        }
+    }
 }
 
 fn set_global_address(entries: &mut FileEntries, addrs: &str, local: &Local) -> Result<(), String> {

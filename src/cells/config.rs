@@ -48,9 +48,24 @@ pub struct CellConfig {
     pub(crate) unreadable_auth: Option<String>,
     /// The same for a secret of `tls`.
     pub(crate) unreadable_tls: Option<String>,
+    /// Another cell with the same servers and chroot, which explains a missing root.
+    pub(crate) same_address: OtherCell,
     /// The in-memory ensembles of this configuration.
     pub(crate) embedded: Embedded,
 }
+
+/// The name of another cell, for messages.
+#[derive(Clone, Debug)]
+pub(crate) struct OtherCell(pub(crate) Option<CellName>);
+
+/// All values are equal, so that adding or removing another cell closes no connection.
+impl PartialEq for OtherCell {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for OtherCell {}
 
 impl CellConfig {
     /// The cell `name` with default settings.
@@ -75,6 +90,7 @@ impl CellConfig {
             gateway_port: None,
             unreadable_auth: None,
             unreadable_tls: None,
+            same_address: OtherCell(None),
             embedded: Embedded::default(),
         }
     }

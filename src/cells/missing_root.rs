@@ -85,6 +85,13 @@ impl CellConfig {
         let others = top.other_nodes(None)?;
         let mount = self.mount();
         let root = mount.to();
+        if let Some(other) = &self.same_address.0 {
+            return Some(format!(
+                "the cell {other} has the same address; if both cells belong on these servers, create {} directly, \
+                 not through a gateway; otherwise check the configuration, because the servers have no {root}",
+                mount.from()
+            ));
+        }
         if !mount.is_identity() {
             return Some(format!(
                 "its servers have {others}, but no {root}; check \"root\" in the configuration, {create}"

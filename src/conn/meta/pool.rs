@@ -298,6 +298,10 @@ impl Slot {
         may_move: impl Fn(&CellConfig, &CellConfig) -> bool,
     ) -> bool {
         if self.cell.has_settings_of(&cell) {
+            // The check of the root names that cell in its errors.
+            if self.cell.same_address.0 != cell.same_address.0 {
+                self.routed = None;
+            }
             self.cell = cell;
             return true;
         }

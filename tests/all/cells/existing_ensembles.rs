@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use zkcells::recipes::Lock;
 use zkcells::{
     ConnExt as _, ErrorKind, Hosts, MetaConn, Mode, Multi, Read, SessionOptions, ZkConn, ZkPath,
@@ -51,6 +51,35 @@ async fn only_a_create_of_the_root_itself_starts_a_tree_beside_others() {
         operator.create("/zk/prod", "", Mode::Persistent).await.unwrap();
         assert_eq!(conn.exists("/zk/prod/a").await.unwrap(), None);
     }
+}
+
+#[tokio::test]
+async fn a_missing_root_names_the_cell_that_has_the_same_address() {
+    let server = server_with(json!({})).await;
+    let addrs = server.connect_string();
+    let alone = cells(json!({ "global": addrs, "elsewhere": format!("{addrs}/other") }));
+    let both = |global: Value| cells(json!({ "prod": addrs, "global": global }));
+    let conn = MetaConn::new(both(json!(addrs)));
+    tree::create_all(&conn, "/zk/prod/a", "", Mode::Persistent).await.unwrap();
+
+    let advice = "the cell prod has the same address; if both cells belong on these servers, create /zk/global";
+    for global in [json!(addrs), json!({ "addrs": addrs, "root": "/shared" })] {
+        let conn = MetaConn::new(both(global));
+        let err = tree::ensure_path(&conn, "/zk/global/a").await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::NoCellRoot);
+        assert!(err.to_string().contains(advice), "{err}");
+    }
+
+    // The advice follows the configuration, but another cell ends no session.
+    let reloaded = MetaConn::new(alone);
+    let session = reloaded.session("/zk/global").await.unwrap();
+    assert_error_explains(reloaded.get("/zk/global/a").await, "no /zk/global; check the address");
+    reloaded.replace(both(json!(addrs))).unwrap();
+    assert_error_explains(reloaded.get("/zk/global/a").await, advice);
+    assert_eq!(reloaded.session("/zk/global").await.unwrap().id(), session.id());
+
+    conn.create("/zk/global", "", Mode::Persistent).await.unwrap();
+    tree::ensure_path(&conn, "/zk/global/a").await.unwrap();
 }
 
 #[tokio::test]
