@@ -193,8 +193,10 @@ impl SessionOptions {
     /// Allows reads from a server in read-only mode while no quorum is reachable.
     ///
     /// Such a server may have stale data, even older than earlier reads of this connection. Writes, `sync` and
-    /// leases fail there with `ReadOnly`. The [read-only session](crate::Session::is_read_only) expires when a
-    /// writable server is reachable again, and the next call opens an ordinary session.
+    /// leases fail there with `ReadOnly`. So do [`retry_change`](crate::ConnExt::retry_change) and
+    /// [`ensure_path`](crate::tree::ensure_path), even if the stale data suggests that no write is needed.
+    /// The [read-only session](crate::Session::is_read_only) expires when a writable server is reachable again, and the
+    /// next call opens an ordinary session.
     ///
     /// An ordinary session cannot move to a read-only server. It is given up after it has been disconnected for its
     /// whole timeout. Has no effect in memory.

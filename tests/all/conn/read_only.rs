@@ -6,8 +6,8 @@ use std::time::Duration;
 use zkcells::conn::plumbing::{LeaseFrom, Op, Request};
 use zkcells::recipes::Lock;
 use zkcells::{
-    CacheOptions, CachedConn, Conn as _, ConnExt as _, ErrorKind, SessionOptions, SessionState,
-    Version, ZkConn, ZkPath,
+    CacheOptions, CachedConn, Conn as _, ConnExt as _, ErrorKind, Mode, SessionOptions,
+    SessionState, Version, ZkConn, ZkPath, tree,
 };
 
 use crate::support::read_only::{
@@ -36,6 +36,11 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
     }
     assert_eq!(conn.sync("/").await.unwrap_err().kind(), ErrorKind::ReadOnly);
     assert_eq!(conn.set("/a", "", Version::Any).await.unwrap_err().kind(), ErrorKind::ReadOnly);
+    // These would succeed without a write, on the evidence of a read that may be stale.
+    let unchanged = conn.retry_change("/a", Mode::Persistent, |_| Ok(Some("old"))).await;
+    let ensured = tree::ensure_path(&*conn, "/a").await;
+    let kinds = [unchanged.map(drop), ensured].map(|result| result.map_err(|err| err.kind()));
+    assert_eq!(kinds, [Err(ErrorKind::ReadOnly); 2]);
     let lock = Lock::new(conn.clone(), "/lock");
     assert_eq!(lock.acquire().await.unwrap_err().kind(), ErrorKind::ReadOnly);
     let cached = CachedConn::new(ZkConn::clone(&conn), CacheOptions::default());

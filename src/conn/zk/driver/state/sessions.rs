@@ -110,8 +110,10 @@ impl Sessions {
     pub(crate) fn check(&self, request: &Request) -> Result<()> {
         request.check_session(self.id())?;
         let Some(LiveSession { session, keeper, .. }) = &self.live else { return Ok(()) };
-        let needs_quorum =
-            request.op.is_write() || matches!(request.op, Op::Sync | Op::Lease { .. });
+        // A pinned read decides a write. From stale data, its caller could conclude that no write is needed.
+        let needs_quorum = request.op.is_write()
+            || request.pin.is_some()
+            || matches!(request.op, Op::Sync | Op::Lease { .. });
         if needs_quorum && session.is_read_only() {
             let why = "the server has no quorum, and is in read-only mode; start more servers of this ensemble";
             return Err(request.error(ErrorKind::ReadOnly).with_detail(why));
@@ -134,7 +136,7 @@ impl Sessions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ZkPath;
+    use crate::model::{BindingPin, ZkPath};
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -158,6 +160,8 @@ mod tests {
         let check = |op| sessions.check(&Request::new(op, ZkPath::root()));
         assert!(check(Op::Acl).is_ok());
         assert_eq!(check(Op::Sync).unwrap_err().kind(), ErrorKind::ReadOnly);
+        let pinned = Request::new(Op::Acl, ZkPath::root()).pinned(&BindingPin::default());
+        assert_eq!(sessions.check(&pinned).unwrap_err().kind(), ErrorKind::ReadOnly);
     }
 
     #[test]
