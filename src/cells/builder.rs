@@ -205,6 +205,7 @@ impl CellsBuilder {
     fn apply_to(&self, name: CellName, mut entry: CellConfig, embedded: &Embedded) -> CellConfig {
         if !self.uses_cell_credentials {
             entry.auth.clear();
+            entry.unreadable_auth = None;
             entry.tls = entry.tls.map(|tls| crate::model::Tls {
                 cert: None,
                 key: None,

@@ -280,6 +280,20 @@ fn default_files(dir: &Dir) -> (CellsBuilder, PathBuf, PathBuf) {
 }
 
 #[test]
+fn credentials_that_are_left_out_need_not_be_readable() {
+    let text = r#"{"nyc": {"addrs": "a", "auth": [{"scheme": "digest", "env": "UNSET"}]},
+                   "sjc": {"addrs": "b", "tls": {"ca_password": {"env": "UNSET"}}}}"#;
+    let builder = Cells::builder().config_json(text);
+    let cells = builder.environment(Environment::fake("nyc-1", &[])).build().unwrap();
+    assert_eq!(cells.cell(&cell("nyc")).unwrap_err().kind(), ErrorKind::Config);
+
+    let without = cells.without_cell_credentials().unwrap();
+    assert!(without.cell(&cell("nyc")).unwrap().auth.is_empty());
+    // Without its TLS settings, this cell would be dialled in plain text.
+    assert_eq!(without.cell(&cell("sjc")).unwrap_err().kind(), ErrorKind::Config);
+}
+
+#[test]
 fn the_users_file_cannot_drop_the_security_of_a_cell() {
     let dir = Dir::new();
     let (builder, system, own) = default_files(&dir);
