@@ -12,7 +12,7 @@ use super::AppState;
 use super::admission::HttpUser;
 use super::extract::Params;
 use super::fleet::{MonitoredCell, RootProbe};
-use super::monitor::CellState;
+use super::monitor::{CellState, EnsembleHealth};
 use super::site::Site;
 
 /// How long a request waits for the first poll of all cells.
@@ -46,10 +46,37 @@ fn summary(site: &Site, cell: &MonitoredCell) -> Value {
     })
 }
 
+/// Returns the [`summary`] of each cell whose secret is unreadable. Such a cell has no monitor.
+fn unusable_summaries(site: &Site) -> Vec<Value> {
+    let cells = site.cells();
+    let mut summaries = Vec::new();
+    for name in cells.known() {
+        if cells.cell(&name).is_err() {
+            summaries.push(json!({
+                "name": name.as_str(),
+                "local": cells.local().is_ok_and(|local| local == name),
+                "global": name.is_global(),
+                "state": CellState::Down,
+                // The reason names the gateway's files and variables, so only its log has it.
+                "error": "the gateway cannot read the cell's secret",
+                "revision": 0,
+            }));
+        }
+    }
+    summaries
+}
+
+/// Returns `cells` sorted by name, and whether writes are allowed.
+fn reply_with(site: &Site, user: &HttpUser, mut cells: Vec<Value>) -> Value {
+    cells.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
+    json!({ "cells": cells, "writable": user.may_write(site), "journal": site.has_journal() })
+}
+
 /// Returns the cells without their servers, and whether writes are allowed.
 pub(super) fn status(site: &Site, user: &HttpUser) -> Value {
-    let cells: Vec<_> = site.monitored_cells().iter().map(|cell| summary(site, cell)).collect();
-    json!({ "cells": cells, "writable": user.may_write(site), "journal": site.has_journal() })
+    let mut cells: Vec<_> = site.monitored_cells().iter().map(|cell| summary(site, cell)).collect();
+    cells.extend(unusable_summaries(site));
+    reply_with(site, user, cells)
 }
 
 /// The query parameters of `GET /v1/cells`.
@@ -98,9 +125,13 @@ pub(super) async fn overview(
     };
     // Cells that take longer are listed as `checking`.
     let _ = tokio::time::timeout(FIRST_POLL, checked).await;
-    let cells: Vec<_> =
+    let mut cells: Vec<_> =
         site.monitored_cells().iter().map(|cell| details(&site, cell, &query)).collect();
-    Json(
-        json!({ "cells": cells, "writable": user.may_write(&site), "journal": site.has_journal() }),
-    )
+    for mut cell in unusable_summaries(&site) {
+        cell["address"] = "".into();
+        cell["ensemble"] = json!(EnsembleHealth::default());
+        cell["ensemble"]["report"] = Value::Null;
+        cells.push(cell);
+    }
+    Json(reply_with(&site, &user, cells))
 }

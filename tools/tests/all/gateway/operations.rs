@@ -333,6 +333,25 @@ async fn a_cell_is_served_only_once_its_secret_was_read() {
 }
 
 #[tokio::test]
+async fn a_cell_without_its_secret_is_down_in_the_metrics_and_the_overview() {
+    let auth = json!([{ "scheme": "digest", "file": "/nonexistent/password" }]);
+    let config = json!({ "ams": { "addrs": "memory:", "auth": auth }, "nyc": "memory:" });
+    let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+    let running = Running::start(Gateway::builder(cells).with_tick(LIMIT / 10)).await;
+    assert_eq!(running.metric(r#"zkcells_gateway_cell_up{cell="ams"}"#).await, 0);
+    let nyc_is_up = r#"zkcells_gateway_cell_up{cell="nyc"}"#;
+    until("the usable cell", || async { running.metric(nyc_is_up).await == 1 }).await;
+
+    let reply = fetch(&running.http, "/v1/cells").await;
+    assert!(!reply.contains("nonexistent"), "{reply}");
+    let (_, body) = reply.split_once("\r\n\r\n").unwrap();
+    let overview: Value = serde_json::from_str(body).unwrap();
+    assert_eq!(overview["cells"][0]["name"], "ams");
+    assert_eq!(overview["cells"][0]["state"], "down");
+    assert_eq!(overview["cells"][1]["name"], "nyc");
+}
+
+#[tokio::test]
 async fn no_link_stays_on_a_server_that_reloads_have_removed() {
     let mut table = Table::default();
     for is_same_ensemble in [true, false] {

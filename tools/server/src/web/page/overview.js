@@ -86,7 +86,7 @@ const card = (cell) => make("section", { className: `card ${colour(verdictOf(cel
   make("h2", {}, cell.name, badge(verdictOf(cell), colour(verdictOf(cell))), cell.local && badge("local", ""),
     link(address(`${TOP}/${cell.name}`), "Browse nodes"), link(address(TOP), "Close")),
   cell.error && warning(cell.error),
-  ensemble(cell.ensemble).flat());
+  cell.address !== "" && ensemble(cell.ensemble).flat());
 
 const cellRow = (cell) => {
   const { report } = cell.ensemble;
