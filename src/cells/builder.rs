@@ -138,7 +138,7 @@ impl CellsBuilder {
     /// `Config` if the configuration is missing or invalid. The message has one line, with the key,
     /// what was expected, and the file, unless keys from several sources may conflict.
     ///
-    /// A secret that cannot be read is no error here: it [fails only its cell](crate::cells#unreadable-secrets).
+    /// A secret that cannot be read is not an error here: it [fails only its cell](crate::cells#unreadable-secrets).
     pub fn build(self) -> Result<Cells> {
         self.build_with(Embedded::default())
     }

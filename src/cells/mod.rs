@@ -122,7 +122,7 @@ pub struct Cells(Arc<CellTable>);
 
 #[derive(Debug)]
 struct CellTable {
-    /// The usable cells, with all overrides applied. These three maps have `global` as this site reaches it.
+    /// The known cells, with all overrides applied. These three maps have `global` as this site reaches it.
     cells: BTreeMap<CellName, CellConfig>,
     read_servers: BTreeMap<CellName, String>,
     gateway_ports: BTreeMap<CellName, u16>,

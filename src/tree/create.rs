@@ -154,7 +154,8 @@ async fn create_with_ancestors<F: Future<Output = Result<Reply>>>(
 
 /// Creates `path` and its ancestors if they are missing. New nodes are empty and persistent.
 ///
-/// If `path` exists, this takes one read, which no cache serves. After a lost request or reply, it starts again.
+/// If `path` exists, this takes one read, which no cache or read-only session serves. After a lost request or reply, it
+/// starts again.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -50,7 +50,7 @@ impl CellList {
         })
     }
 
-    /// Fires the watches on the children if other names are listed or usable `after` a reload than `before`.
+    /// Fires the watches on the children if other names are listed or known `after` a reload than `before`.
     pub(super) fn reloaded(&mut self, before: &Cells, after: &Cells) {
         let names = |cells: &Cells| (cells.listed(), cells.known(), cells.local().ok());
         if names(before) != names(after) {

@@ -87,8 +87,8 @@ impl MetaConn {
     /// is never read half-written. An invalid file changes nothing; it is logged once, and
     /// [`reload_error`](Self::reload_error) returns the error. A failed reload is retried every `period`.
     ///
-    /// Changes from before this call count, too, and so does a default file that is created later. While a cell has an
-    /// [unreadable secret](crate::cells#unreadable-secrets), that is tried again every `period`.
+    /// Changes from before this call count, too, and so does a default file that is created later. An
+    /// [unreadable secret](crate::cells#unreadable-secrets) is retried every `period`, so its cell recovers by itself.
     ///
     /// # Errors
     ///
