@@ -174,6 +174,10 @@ impl Mirror {
     /// the connection's default ACL. To copy [null data](crate::null), both connections must keep it; comparisons
     /// take it for empty data. Neither connection may be a cache.
     ///
+    /// **Give `target` its own session and credentials.** Every identity of that session may write the copy, and the
+    /// mirror later reverts such writes. Close `target` before the process exits, or a standby must wait until that
+    /// session expires.
+    ///
     /// # Errors
     ///
     /// `BadPath`; `BadArguments` if `to` is the root of an ensemble or a cell; `Io` if the thread cannot be started.

@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use self::confirm::TreeCopy;
 use super::{Conn, Pending};
 use crate::cells::Cells;
-use crate::mirror::Mirror;
 use crate::mirror::nodes::MirrorPaths;
 use crate::model::{
     Error, ErrorKind, IntoPath, MultiOp, MultiReply, Op, Reply, Request, Result, WriteOrder, ZkPath,
@@ -26,22 +25,24 @@ use crate::runtime::background::BACKGROUND;
 /// when each copy has that state or a later one. Other paths pass through, even if they are another name for the
 /// subtree, as with `/zk/local`.
 ///
+/// It starts no mirror. Run `zk sync --follow`, or a [`Mirror`](crate::mirror::Mirror) with its own session and
+/// credentials, so that the application cannot write the copy.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::{ConnExt, GlobalConn, MemoryEnsemble, Mode};
+/// use zkcells::mirror::Mirror;
+/// use zkcells::{Auth, Conn, ConnExt, GlobalConn, MemoryEnsemble, Mode, SessionOptions};
 /// let global = MemoryEnsemble::from_json(r#"{"/config": ""}"#)?;
-/// let sites = [MemoryEnsemble::new(), MemoryEnsemble::new()];
-/// let copies = sites.iter().map(|site| (site.connect(), "/config"));
-/// let conn = GlobalConn::new(global.connect(), "/config", copies)?;
-/// let mirrors = conn.start_mirrors()?; // unless they run elsewhere
-/// for mirror in &mirrors {
-///     mirror.ready().await?;
-/// }
+/// let site = MemoryEnsemble::new();
+/// // The mirror usually runs in another process.
+/// let target = site.connect_with(SessionOptions::default().with_auth(Auth::digest("mirror", "secret")));
+/// let mirror = Mirror::start(global.connect(), "/config", target, "/config")?;
+/// mirror.ready().await?;
 ///
+/// let conn = GlobalConn::new(global.connect(), "/config", [(site.connect(), "/config")])?;
 /// conn.create("/config/motd", "hello", Mode::Persistent).await?;
-/// for site in &sites {
-///     assert_eq!(site.connect().get("/config/motd").await?.data, "hello");
-/// }
+/// assert_eq!(site.connect().get("/config/motd").await?.data, "hello");
+/// conn.close().await?;
 /// # Ok(()) }
 /// ```
 ///
@@ -125,20 +126,6 @@ impl GlobalConn {
     pub fn with_compared_reads(mut self) -> Self {
         self.compares_reads = true;
         self
-    }
-
-    /// Starts a mirror for each copy, on this connection's sessions. They run until they are dropped.
-    ///
-    /// Await [`Mirror::ready`] before the first write. For other options, use [`Mirror::start_with`] instead.
-    ///
-    /// # Errors
-    ///
-    /// `Io` if their thread cannot be started.
-    pub fn start_mirrors(&self) -> Result<Vec<Mirror>> {
-        let start = |copy: &TreeCopy| {
-            Mirror::start(self.source.clone(), &self.top, copy.conn.clone(), &copy.paths.copy)
-        };
-        self.copies.iter().map(start).collect()
     }
 
     /// Sends `request` to the source, and consults the copies if it concerns them.

@@ -77,16 +77,18 @@ impl Global {
         Global { source: Ensemble::Real("nyc"), target: Ensemble::Real("sjc"), ..Global::memory() }
     }
 
-    fn with_copies(&self, source: Arc<dyn Conn>, options: &SessionOptions) -> Result<GlobalConn> {
-        let copies = ["a", "b"]
-            .map(|name| (self.target.connect(options.clone()), format!("{}/{name}", self.top)));
-        GlobalConn::new(source, &self.top, copies)
+    fn copies(&self, options: &SessionOptions) -> [(Arc<dyn Conn>, ZkPath); 2] {
+        ["a", "b"].map(|name| (self.target.connect(options.clone()), self.top.child(name)))
     }
 
-    async fn start_mirrors(&self) -> Result<Vec<Mirror>> {
+    /// Creates the source's top node, and returns the mirrors once they have copied it.
+    async fn follow(&self) -> Result<Vec<Mirror>> {
         let source = self.source.connect_as_superuser();
         source.create(&self.top, "", Mode::Persistent).await?;
-        let mirrors = self.with_copies(source, &credentials("mirror"))?.start_mirrors()?;
+        let mut mirrors = Vec::new();
+        for (target, copy) in self.copies(&credentials("mirror")) {
+            mirrors.push(Mirror::start(source.clone(), &self.top, target, copy)?);
+        }
         for mirror in &mirrors {
             mirror.ready().await?;
         }
@@ -99,8 +101,9 @@ impl Subject for Global {
         let global = self.clone();
         let options = auth.into_iter().fold(SessionOptions::default(), SessionOptions::with_auth);
         Pending::new(async move {
-            global.mirrors.get_or_try_init(|| global.start_mirrors()).await?;
-            let mut conn = global.with_copies(global.source.connect(options.clone()), &options)?;
+            global.mirrors.get_or_try_init(|| global.follow()).await?;
+            let source = global.source.connect(options.clone());
+            let mut conn = GlobalConn::new(source, &global.top, global.copies(&options))?;
             if global.compares_reads {
                 conn = conn.with_compared_reads();
             }

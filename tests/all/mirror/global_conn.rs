@@ -86,7 +86,8 @@ async fn an_unreachable_copy_is_named_and_delays_no_other() {
     let far = Arc::new(MemoryConn::new());
     let copies = [(far.clone(), "/far"), (sites.target_conn(), COPY)];
     let conn = GlobalConn::new(sites.source_conn(), SOURCE, copies).unwrap();
-    let _mirrors = conn.start_mirrors().unwrap();
+    let _far_mirror = Mirror::start(sites.source_conn(), SOURCE, far.clone(), "/far").unwrap();
+    let _mirror = sites.mirror().await;
     conn.set("/config/a", "2", Version::Any).await.unwrap();
     far.lose_connection();
     let write = conn.set("/config/a", "3", Version::Any).start();
@@ -215,7 +216,8 @@ async fn the_source_and_the_copy_can_be_cells_of_one_connection() {
     ensure_path(&meta, "/zk/global/config").await.unwrap();
     let copies = [(meta.clone(), "/zk/nyc/config")];
     let conn = GlobalConn::new(meta.clone(), "/zk/global/config", copies).unwrap();
-    let _mirrors = conn.start_mirrors().unwrap();
+    let _mirror =
+        Mirror::start(meta.clone(), "/zk/global/config", meta.clone(), "/zk/nyc/config").unwrap();
     conn.create("/zk/global/config/a", "1", Mode::Persistent).await.unwrap();
     assert_eq!(meta.get("/zk/local/config/a").await.unwrap().data, "1");
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use zkcells::mirror::Mirror;
 use zkcells::recipes::{
     Barrier, DoubleBarrier, Election, Lock, NewItem, Owner, Queue, Semaphore, ShardLock,
 };
@@ -105,7 +106,7 @@ async fn background_work_runs_before_the_clock_jumps() {
     let site = MemoryEnsemble::new();
     let conn = GlobalConn::new(source.connect(), "/app", [(site.connect(), "/app")]).unwrap();
     sleep(HOUR).await;
-    let _mirrors = conn.start_mirrors().unwrap();
+    let _mirror = Mirror::start(source.connect(), "/app", site.connect(), "/app").unwrap();
     timeout(5 * SECOND, conn.create("/app/motd", "hi", Mode::Persistent).start())
         .await
         .unwrap()
