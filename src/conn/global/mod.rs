@@ -25,6 +25,9 @@ use crate::runtime::background::BACKGROUND;
 /// when each copy has that state or a later one. Other paths pass through, even if they are another name for the
 /// subtree, as with `/zk/local`.
 ///
+/// **Reads of the subtree fail while the source is down**, because they never fall back to a copy. A site reads its copy
+/// by that copy's own path, such as `/zk/local/config` on a [`MetaConn`](crate::MetaConn). `examples/motd.rs` does that.
+///
 /// It starts no mirror. Run `zk sync --follow`, or a [`Mirror`](crate::mirror::Mirror) with its own session and
 /// credentials, so that the application cannot write the copy.
 ///

@@ -223,6 +223,22 @@ async fn the_source_and_the_copy_can_be_cells_of_one_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_the_path_of_a_copy_is_readable_while_the_source_is_down() {
+    let source = MemoryConn::new();
+    ensure_path(&source, "/zk/global/config").await.unwrap();
+    let cells = Cells::builder().cell("global", "memory:").cell("nyc", "memory:").local_cell("nyc");
+    let meta = MetaConn::new(cells.build().unwrap()).with_conn("global", source.clone()).unwrap();
+    let _mirror =
+        Mirror::start(meta.clone(), "/zk/global/config", meta.clone(), "/zk/nyc/config").unwrap();
+    let copies = [(meta.clone(), "/zk/nyc/config")];
+    let conn = GlobalConn::new(meta, "/zk/global/config", copies).unwrap();
+    conn.create("/zk/global/config/a", "1", Mode::Persistent).await.unwrap();
+    source.lose_connection();
+    assert!(conn.get("/zk/global/config/a").await.unwrap_err().is_unavailable());
+    assert_eq!(conn.get("/zk/local/config/a").await.unwrap().data, "1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn bulk_writes_finish_before_they_report_a_missing_copy() {
     let sites = Sites::new();
     let conn = connect(&sites);
