@@ -22,6 +22,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::cells::Cells;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::mirror::nodes::{MirrorPaths, Record, SourceId};
@@ -48,6 +49,8 @@ pub(super) struct TreeCopy {
     pub(super) top: ZkPath,
     pub(super) conn: Arc<dyn Conn>,
     pub(super) paths: MirrorPaths,
+    /// Whether its path has a cell, and differs from the paths of the source and the other copies.
+    is_identified_by_path: bool,
     queue: Arc<Mutex<WriteQueue>>,
 }
 
@@ -108,18 +111,26 @@ impl WriteQueue {
 }
 
 impl TreeCopy {
+    /// Returns the copy at `paths` on `conn`. `all_copies` has the path of each copy of `top`, including this one.
     pub(super) fn new(
         source: Arc<dyn Conn>,
         top: ZkPath,
         conn: Arc<dyn Conn>,
         paths: MirrorPaths,
+        all_copies: &[ZkPath],
     ) -> Self {
-        TreeCopy { source, top, conn, paths, queue: Arc::default() }
+        let uses = all_copies.iter().chain([&top]).filter(|path| **path == paths.copy).count();
+        let is_identified_by_path = uses == 1 && Cells::cell_of(&paths.copy).is_ok();
+        TreeCopy { source, top, conn, paths, is_identified_by_path, queue: Arc::default() }
     }
 
-    /// Names this copy in a message.
+    /// Names this copy in a message. Its connection is named only if needed, because a `MetaConn` lists all its servers.
     pub(super) fn name(&self) -> String {
-        format!("{} on {}", self.paths.copy, self.conn)
+        if self.is_identified_by_path {
+            self.paths.copy.to_string()
+        } else {
+            format!("{} on {}", self.paths.copy, self.conn)
+        }
     }
 
     /// Waits until the copy has the current state of the source's `paths`. The error names the copy and the reason.

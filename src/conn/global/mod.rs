@@ -104,11 +104,14 @@ impl GlobalConn {
     ) -> Result<Self> {
         let source: Arc<dyn Conn> = Arc::new(source);
         let top = top.into_path()?;
-        let copies = copies.into_iter().map(|(conn, path)| {
-            Ok(TreeCopy::new(source.clone(), top.clone(), Arc::new(conn), MirrorPaths::new(path)?))
+        let copies = copies.into_iter().map(|(conn, path)| Ok((conn, MirrorPaths::new(path)?)));
+        let copies: Vec<_> = copies.collect::<Result<_>>()?;
+        let all_copies: Vec<_> = copies.iter().map(|(_, paths)| paths.copy.clone()).collect();
+        let copies = copies.into_iter().map(|(conn, paths)| {
+            TreeCopy::new(source.clone(), top.clone(), Arc::new(conn), paths, &all_copies)
         });
         Ok(GlobalConn {
-            copies: copies.collect::<Result<_>>()?,
+            copies: copies.collect(),
             source,
             top,
             compares_reads: false,

@@ -239,6 +239,38 @@ async fn only_the_path_of_a_copy_is_readable_while_the_source_is_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn errors_name_a_copy_in_a_cell_without_the_servers_of_all_cells() {
+    let cells = Cells::builder().cell("global", "memory:").cell("nyc", "memory:");
+    let meta = MetaConn::new(cells.cell("sjc", "memory:").build().unwrap());
+    let top = "/zk/global/config";
+    ensure_path(&meta, top).await.unwrap();
+    let copies = ["/zk/nyc/config", "/zk/sjc/config"].map(|path| (meta.clone(), path));
+    let conn = GlobalConn::new(meta.clone(), top, copies).unwrap().with_compared_reads();
+    let unconfirmed = conn.set(top, "2", Version::Any).await.unwrap_err();
+    assert_eq!(
+        unconfirmed.detail().unwrap(),
+        "/zk/nyc/config: no mirror holds its lock; /zk/sjc/config: no mirror holds its lock"
+    );
+    let diverged = conn.get(top).await.unwrap_err();
+    assert_eq!(diverged.detail().unwrap(), "/zk/nyc/config: no mirror holds its lock");
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_name_the_connection_of_a_copy_whose_path_is_ambiguous() {
+    let top = "/zk/global/config";
+    for paths in [&[top][..], &["/zk/local/config"; 2], &[COPY]] {
+        let source = MemoryConn::new();
+        ensure_path(&source, top).await.unwrap();
+        let copies = Vec::from_iter(paths.iter().map(|path| (MemoryConn::new(), *path)));
+        let conn = GlobalConn::new(source, top, copies.clone()).unwrap();
+        let err = conn.set(top, "2", Version::Any).await.unwrap_err();
+        for (target, path) in copies {
+            assert_error(&err, ErrorKind::NotReplicated, &format!("{path} on {target}: "));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn bulk_writes_finish_before_they_report_a_missing_copy() {
     let sites = Sites::new();
     let conn = connect(&sites);
