@@ -4,7 +4,7 @@ use tokio::time::sleep;
 use zkcells::mirror::{Mirror, State};
 use zkcells::{
     Acl, Auth, ConnExt as _, ErrorKind, Intercept, MemoryEnsemble, Mode, MountedConn, Multi, Perms,
-    SessionOptions, Version,
+    SessionOptions, Version, tree,
 };
 
 use super::{
@@ -29,6 +29,20 @@ async fn an_existing_target_is_refused_even_with_a_later_directory() {
         let err = refusal(sites.source_conn(), SOURCE, sites.target_conn(), COPY).await;
         assert_error(&err, ErrorKind::BadArguments, "no mirror has created it");
         assert_eq!(sites.copy(), before);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_refusal_of_a_target_that_a_reader_has_created_advises_its_deletion() {
+    // Readers create the directory that they list, and its ancestors.
+    for directory in [COPY, "/copy/web"] {
+        let sites = Sites::new();
+        tree::ensure_path(&sites.stranger(), directory).await.unwrap();
+        let err = refusal(sites.source_conn(), SOURCE, sites.target_conn(), COPY).await;
+        assert_error(&err, ErrorKind::BadArguments, "delete it, and restart the mirror");
+        tree::remove_all(&sites.stranger(), COPY).await.unwrap();
+        let _mirror = sites.mirror().await;
+        sites.assert_equal();
     }
 }
 
@@ -285,7 +299,7 @@ async fn a_mistyped_cell_is_refused_for_good_and_closes_nothing() {
     drop(sites.mirror().await);
     sleep(ROUND).await;
     let typo = "/zk/staging/config";
-    zkcells::tree::ensure_path(&sites.source, typo).await.unwrap();
+    tree::ensure_path(&sites.source, typo).await.unwrap();
     for acl in [Acl::open(), vec![user("bob", Perms::ALL)]] {
         sites.set_acl(typo, acl);
         let err = refusal(sites.source_conn(), typo, sites.target_conn(), COPY).await;
