@@ -1,8 +1,10 @@
 // Registers services with Curator 5.4.0 at a mirror's source, and lists them with a ServiceCache on its protected copy.
-// kazoo_mirror.py passes the connect strings of both.
+//
+//     CuratorRegistry SOURCE_SERVERS COPY_SERVERS
+//
+// kazoo_mirror.py sends it the commands of `execute`. It prints one line of JSON after each.
 
-import java.util.Set;
-import java.util.stream.Collectors;
+import java.util.Scanner;
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.retry.RetryOneTime;
@@ -10,8 +12,13 @@ import org.apache.curator.x.discovery.ServiceCache;
 import org.apache.curator.x.discovery.ServiceDiscovery;
 import org.apache.curator.x.discovery.ServiceDiscoveryBuilder;
 import org.apache.curator.x.discovery.ServiceInstance;
+import org.apache.zookeeper.KeeperException;
 
 public class CuratorRegistry {
+    static ServiceDiscovery<Void> source;
+    static ServiceDiscovery<Void> copy;
+    static ServiceCache<Void> cache;
+
     static ServiceDiscovery<Void> connect(String servers) throws Exception {
         CuratorFramework client = CuratorFrameworkFactory.newClient(servers, new RetryOneTime(1000));
         client.start();
@@ -20,31 +27,47 @@ public class CuratorRegistry {
         return discovery;
     }
 
-    static ServiceInstance<Void> instance(int port) throws Exception {
-        return ServiceInstance.<Void>builder().name("web").id("web" + port).address("127.0.0.1").port(port).build();
+    static ServiceInstance<Void> instance(String port) throws Exception {
+        return ServiceInstance.<Void>builder().name("web").id("web" + port).address("127.0.0.1").port(Integer.parseInt(port)).build();
     }
 
-    static void expect(ServiceCache<Void> cache, Set<Integer> ports) throws Exception {
-        for (int tries = 0; tries < 600; tries++) {
-            if (cache.getInstances().stream().map(ServiceInstance::getPort).collect(Collectors.toSet()).equals(ports)) {
-                return;
-            }
-            Thread.sleep(100);
+    /** Replaces the cache by a new one. Returns false, and keeps the old one, if the new one gets NoAuth. */
+    static boolean startCache() throws Exception {
+        ServiceCache<Void> next = copy.serviceCacheBuilder().name("web").build();
+        try {
+            next.start();
+        } catch (KeeperException.NoAuthException denied) {
+            return false;
         }
-        throw new AssertionError("the copy has " + cache.getInstances() + " instead of the ports " + ports);
+        cache = next;
+        return true;
+    }
+
+    static Object execute(String[] words) throws Exception {
+        switch (words[0]) {
+            case "register":
+                source.registerService(instance(words[1]));
+                return true;
+            case "unregister":
+                source.unregisterService(instance(words[1]));
+                return true;
+            case "start-cache":
+                return startCache();
+            case "ports":
+                return cache.getInstances().stream().map(ServiceInstance::getPort).sorted().toList();
+            case "names":
+                return copy.queryForNames().stream().sorted().map(name -> '"' + name + '"').toList();
+            default:
+                throw new IllegalArgumentException(words[0]);
+        }
     }
 
     public static void main(String[] args) throws Exception {
-        ServiceDiscovery<Void> source = connect(args[0]);
-        source.registerService(instance(1));
-        ServiceCache<Void> cache = connect(args[1]).serviceCacheBuilder().name("web").build();
-        cache.start();
-        expect(cache, Set.of(1));
-        source.registerService(instance(2));
-        expect(cache, Set.of(1, 2));
-        source.unregisterService(instance(1));
-        expect(cache, Set.of(2));
-        System.out.println("Curator's ServiceCache on the copy has seen services join and leave");
+        source = connect(args[0]);
+        copy = connect(args[1]);
+        for (Scanner input = new Scanner(System.in); input.hasNextLine();) {
+            System.out.println(execute(input.nextLine().split(" ")));
+        }
         System.exit(0);
     }
 }

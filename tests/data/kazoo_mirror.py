@@ -1,8 +1,10 @@
 """Kazoo 2.11.0 and Curator write to the source of `zk sync --follow`, and read the copy. See tests/long.d/mirrors."""
 
+import contextlib
 import json
 import os
 import queue
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -15,6 +17,7 @@ TIMEOUT = 60
 MOVES = 2000 if os.environ.get("ZKCELLS_LONG") else 300
 SOURCE = f"/source-{os.getpid()}"
 COPY = f"/copy-{os.getpid()}"
+GUIDE = Path(__file__).parents[2] / "etc/docs/global-data.md"
 
 
 def connect(cell):
@@ -32,9 +35,16 @@ def until(values, expected):
     return seen
 
 
-def until_copied(site):
+def poll(what, condition):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"{what} did not come"
+        time.sleep(0.1)
+
+
+def until_state_has(field, site, copy):
     states = queue.Queue()
-    site.DataWatch(f"{COPY}.mirror/state", lambda data, stat: states.put(bool(data and json.loads(data)["as_of_ms"])))
+    site.DataWatch(f"{copy}.mirror/state", lambda data, stat: states.put(bool(data and json.loads(data)[field])))
     until(states, True)
 
 
@@ -90,11 +100,115 @@ def check_party(site):
     print("Kazoo's Party on the copy has seen a member join, and its session end")
 
 
-def check_service_cache(addresses):
+@contextlib.contextmanager
+def curator(addresses):
+    """Yields a function that sends a command to CuratorRegistry.java, and returns its reply."""
     names = ("curator-x-discovery", "curator-recipes", "jackson-core", "jackson-databind", "jackson-annotations", "slf4j-nop")
     jars = ":".join(f"/usr/share/java/{name}.jar" for name in names)
     servers = [address.removeprefix("zk://") for address in addresses]
-    subprocess.run(["java", "-cp", jars, Path(__file__).with_name("CuratorRegistry.java"), *servers], check=True, timeout=5 * TIMEOUT)
+    program = ["java", "-XX:TieredStopAtLevel=1", "-cp", jars, Path(__file__).with_name("CuratorRegistry.java"), *servers]
+    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as java:
+
+        def ask(command):
+            print(command, file=java.stdin, flush=True)
+            return json.loads(java.stdout.readline())
+
+        try:
+            yield ask
+        finally:
+            java.kill()
+
+
+def until_ports(ask, ports):
+    poll(f"the ports {ports}", lambda: ask("ports") == ports)
+
+
+def check_service_cache(addresses):
+    with curator(addresses) as ask:
+        ask("register 1")
+        assert ask("start-cache")
+        until_ports(ask, [1])
+        ask("register 2")
+        until_ports(ask, [1, 2])
+        ask("unregister 1")
+        until_ports(ask, [2])
+    print("Curator's ServiceCache on the copy has seen services join and leave")
+
+
+def registry_commands():
+    """Returns the guide's two commands for a service registry, without the word `zk`."""
+    section = GUIDE.read_text().split("## Mirror a service registry")[1]
+    block = section.split("```")[1].removeprefix("sh\n")
+    return [shlex.split(line)[1:] for line in block.splitlines()]
+
+
+def until_containers_are_deleted(zk, source, root):
+    """Waits until the server has deleted a container that became empty after all others."""
+    canary = f"{root}/canary"
+    subprocess.run([*zk, "create", "--container", "/zk/global/canary"], check=True, stdout=subprocess.DEVNULL)
+    source.delete(source.create(f"{canary}/child"))
+    poll("the deletion of a container", lambda: not source.exists(canary))
+
+
+@contextlib.contextmanager
+def emptied_registry(root, touch, follow):
+    """Runs the commands `touch` and `follow` on a registry that Curator has created, and then stops its only service.
+
+    Yields the function of `curator`, and the command `zk` for these cells. The registry and its copy are in `root`.
+    """
+    source, source_address = connect("nyc")
+    site, site_address = connect("sjc")
+    source.create(root)
+    site.create(root)
+    addresses = [source_address + root, site_address + root]
+    cells = {cell: {"addrs": address.removeprefix("zk://"), "root": "/"} for cell, address in zip(["global", "site"], addresses)}
+    with tempfile.TemporaryDirectory() as directory, curator(addresses) as ask:
+        Path(directory, "cells.json").write_text(json.dumps(cells))
+        Path(directory, "mirror.secret").write_text("mirror:secret")
+        zk = [sys.argv[1], "--config", Path(directory, "cells.json")]
+        ask("register 1")
+        subprocess.run(zk + touch, check=True)
+        with subprocess.Popen(zk + follow, cwd=directory) as mirror:
+            try:
+                until_state_has("as_of_ms", site, f"{root}/services")
+                assert ask("start-cache")
+                until_ports(ask, [1])
+                ask("unregister 1")
+                poll("the deletion of the directory", lambda: not source.exists(f"{root}/services/web"))
+                until_containers_are_deleted(zk, source, root)
+                yield ask, zk
+            finally:
+                mirror.terminate()
+    source.stop()
+    site.stop()
+
+
+def check_existing_registry(source, site):
+    touch, follow = registry_commands()
+    root = f"/registry-{os.getpid()}"
+    with emptied_registry(root, touch, follow) as (ask, zk):
+        assert source.exists(f"{root}/services"), "the top node was deleted with its last service"
+        poll("the deletion in the copy", lambda: ask("names") == ["keep"])
+        assert not ask("start-cache"), "a new reader has started without its directory"
+        ask("register 2")
+        until_ports(ask, [2])
+        print("the mirror of an existing registry has outlived its last service")
+
+        ask("unregister 2")
+        poll("the deletion in the copy", lambda: ask("names") == ["keep"])
+        subprocess.run(zk + touch, check=True)
+        ask("register 3")
+        until_ports(ask, [3])
+        ask("unregister 3")
+        until_ports(ask, [])
+        until_containers_are_deleted(zk, source, root)
+        assert source.exists(f"{root}/services/web") and ask("start-cache")
+        print("a directory that was created while its service was stopped has stayed")
+
+    root = f"/control-{os.getpid()}"
+    with emptied_registry(root, [word for word in touch if not word.endswith("/keep")], follow):
+        until_state_has("stopped", site, f"{root}/services")
+        print("control: without a persistent child, the mirror has stopped")
 
 
 def main():
@@ -111,7 +225,7 @@ def main():
     follow = [sys.argv[1], "sync", "--follow", "--ephemerals", f"--target-auth=digest:{secret.name}", *addresses]
     with secret, subprocess.Popen(follow) as mirror:
         try:
-            until_copied(site)
+            until_state_has("as_of_ms", site, COPY)
             check_sets(source, site)
             check_moves(source, site)
             check_party(site)
@@ -119,6 +233,7 @@ def main():
             assert mirror.poll() is None, "the mirror has exited"
         finally:
             mirror.terminate()
+    check_existing_registry(source, site)
     source.stop()
     site.stop()
 

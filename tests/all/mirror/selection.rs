@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use zkcells::mirror::{Mirror, MirrorOptions};
-use zkcells::{Conn, ConnExt as _, ErrorKind, GlobalConn, Mode, Perms, Result, Version};
+use zkcells::mirror::{Mirror, MirrorOptions, State};
+use zkcells::{Conn, ConnExt as _, ErrorKind, GlobalConn, Mode, Perms, Result, Version, tree};
 
 use super::{COMPARISON, COPY, ROUND, SOURCE, STATE, Sites, assert_error, user};
 use crate::support::soon;
@@ -38,6 +38,43 @@ async fn registrations_follow_their_originals_and_stay_during_a_cut() {
     source.accept();
     sleep(COMPARISON).await;
     sites.assert_equal();
+}
+
+/// Mirrors a registry of containers that also has the persistent nodes `kept`, while its only service restarts.
+async fn restart_the_only_service(kept: &[&str]) -> (Sites, Mirror) {
+    let sites = Sites::new();
+    tree::remove_all(&sites.source, SOURCE).await.unwrap();
+    let register = async || {
+        let service = sites.source_conn();
+        for path in [SOURCE, "/config/web"] {
+            if service.exists(path).await.unwrap().is_none() {
+                service.create(path, "", Mode::Container).await.unwrap();
+            }
+        }
+        service.create("/config/web/1", "", Mode::Ephemeral).await.unwrap();
+        service
+    };
+    let service = register().await;
+    for path in kept {
+        sites.put(path, "");
+    }
+    let mirror = start(&sites, sites.source_conn(), ephemerals()).await.unwrap();
+    service.expire();
+    sleep(2 * COMPARISON).await;
+    let _service = register().await;
+    sleep(COMPARISON).await;
+    (sites, mirror)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_persistent_child_keeps_a_container_and_its_mirror_alive() {
+    let (sites, mirror) = restart_the_only_service(&["/config/keep"]).await;
+    assert!(matches!(mirror.state(), State::Following), "{mirror:?}");
+    assert!(sites.copy().contains_key("/web/1"));
+
+    let (_, control) = restart_the_only_service(&[]).await;
+    let State::Stopped(err) = control.state() else { panic!("{control:?}") };
+    assert_error(&err, ErrorKind::WrongEnsemble, "not the node that was copied");
 }
 
 #[tokio::test(start_paused = true)]
