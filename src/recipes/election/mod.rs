@@ -240,8 +240,12 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Items can be errors of [`leader`](Self::leader). The stream continues after them. It can take most of a minute to
-    /// report a wrong layout or an outage, so in a partition **its last leader can be stale**.
+    /// An item is `ConnectionLoss` as soon as the connection knows of an outage or a session expiry. Items can also be
+    /// errors of [`leader`](Self::leader). The stream continues after an error, and its next leader can be the same as
+    /// before.
+    ///
+    /// Silent servers are noticed only after two fifths of the session timeout, so in a partition **the last leader can
+    /// be stale**. It can take most of a minute to report a wrong layout.
     pub fn observe(&self) -> Updates<Result<Option<Leader>>> {
         match self.observer() {
             Ok(observer) => Updates::new(stream::unfold(observer, |mut observer| async {

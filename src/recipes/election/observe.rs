@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
-use crate::model::{Result, ZkPath, if_exists};
+use crate::conn::ConnExt as _;
+use crate::model::{Error, ErrorKind, Result, Session, ZkPath, if_exists};
 use crate::recipes::common::{
-    Contender, ContenderQueue, Hint, Json, LONG_PAUSE, LockMode, Token, contenders, watched_read,
+    Contender, ContenderQueue, Hint, Json, LONG_PAUSE, LockMode, RETRY_PAUSE, Token, contenders,
+    watched_read,
 };
-use crate::runtime::background::sleep;
+use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
 
 /// How long an observer waits for a watch before it reads again.
@@ -20,36 +22,64 @@ pub(super) struct Observer {
     /// The node `leader`; `None` in the layouts of other systems.
     leader: Option<ZkPath>,
     candidates: ZkPath,
-    /// The result that `next` returned last; `None` before the first one.
+    /// The leader that `next` returned last; `None` before the first one, and after an error.
     last: Option<Option<Leader>>,
-    /// Whether the last read failed, so that the next one pauses first.
-    failed: bool,
+    /// The session of the last read. It is kept between calls, because an outage can begin then, too.
+    session: Option<Session>,
+    /// The pause before the next read, after an error.
+    pause: Option<Duration>,
 }
 
 impl Observer {
     pub(super) fn new(queue: ContenderQueue, leader: Option<ZkPath>, candidates: ZkPath) -> Self {
-        Observer { queue, leader, candidates, last: None, failed: false }
+        Observer { queue, leader, candidates, last: None, session: None, pause: None }
     }
 
-    /// Returns the current leader on the first call, and afterwards waits for the next change.
+    /// Returns the current leader on the first call and after an error. Otherwise waits for the next change.
+    ///
+    /// Fails with `ConnectionLoss` as soon as the session loses its connection.
     pub(super) async fn next(&mut self) -> Result<Option<Leader>> {
-        if std::mem::take(&mut self.failed) {
-            sleep(LONG_PAUSE).await;
+        if let Some(pause) = self.pause.take() {
+            sleep(pause).await;
         }
+        let found = self.next_change().await;
+        self.last = found.as_ref().ok().cloned();
+        if let Err(err) = &found {
+            self.session = None;
+            // A disconnect needs no long pause, because the next read waits for the reconnect.
+            let is_disconnect = err.kind() == ErrorKind::ConnectionLoss;
+            self.pause = Some(if is_disconnect { RETRY_PAUSE } else { LONG_PAUSE });
+        }
+        found.map_err(|err| err.with_op("observe"))
+    }
+
+    /// Waits until the leader differs from `last`.
+    async fn next_change(&mut self) -> Result<Option<Leader>> {
         loop {
+            // After a reload, the path can be in another cell.
+            let session = self.while_connected(self.queue.conn.session(&self.candidates)).await??;
+            self.session = Some(session);
             let mut hints = Vec::new();
-            let found = self.read_leader(&mut hints).await;
-            self.failed = found.is_err();
-            let leader = found?;
+            let leader = self.while_connected(self.read_leader(&mut hints)).await??;
             if self.last.as_ref() != Some(&leader) {
-                self.last = Some(leader.clone());
                 return Ok(leader);
             }
             tokio::select! {
-                () = watched_read::any_due(hints) => {}
+                due = self.while_connected(watched_read::any_due(hints)) => due?,
                 // A lost watch delays an observer by this time at most.
                 () = sleep(backoff::about(RECHECK_INTERVAL)) => {}
             }
+        }
+    }
+
+    /// Awaits `work`, unless `session` is disconnected or has ended.
+    async fn while_connected<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = or_pending(self.session.as_ref().map(Session::disconnected)) => {
+                Err(Error::new("observe", &self.candidates, ErrorKind::ConnectionLoss))
+            }
+            done = work => Ok(done),
         }
     }
 

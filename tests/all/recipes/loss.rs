@@ -408,6 +408,25 @@ async fn a_queue_lock_that_gives_up_in_an_outage_deletes_its_persistent_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_observer_reports_an_outage_at_once_and_then_repeats_its_leader() {
+    for is_polled in [false, true] {
+        let conn = MemoryConn::new();
+        let guard = Election::new(conn.ensemble().connect(), "/e").campaign().await.unwrap();
+        let mut leaders = Election::new(conn.clone(), "/e").observe();
+        leaders.next().await.unwrap().unwrap();
+        if is_polled {
+            timeout(Duration::from_secs(1), leaders.next()).await.unwrap_err();
+        }
+        conn.lose_connection();
+        let outage = timeout(Duration::from_millis(1), leaders.next()).await;
+        assert_eq!(outage.unwrap().unwrap().unwrap_err().kind(), ErrorKind::ConnectionLoss);
+        conn.accept();
+        let seen = soon("the leader", leaders.next()).await;
+        assert_eq!(&seen.unwrap().unwrap().unwrap().token, guard.token());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_observer_drops_a_leader_that_a_restore_has_removed() {
     let conn = Arc::new(MemoryConn::new());
     let backup = conn.ensemble().snapshot();
@@ -421,6 +440,8 @@ async fn an_observer_drops_a_leader_that_a_restore_has_removed() {
     conn.ensemble().restore(&backup);
     let new = election.campaign().await.unwrap();
     assert!(new.token() < old.token());
+    // The restore has ended the session.
+    assert_eq!(leaders.next().await.unwrap().unwrap_err().kind(), ErrorKind::ConnectionLoss);
     let seen = soon("the new leader", leaders.next()).await;
     assert_eq!(&seen.unwrap().unwrap().unwrap().token, new.token());
 }
