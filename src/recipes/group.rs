@@ -227,7 +227,10 @@ impl Group {
         self
     }
 
-    /// Joins as `id` with `data`, and joins again after each session expiry. Use [`Wait`] to set a timeout.
+    /// Joins as `id` with `data`, and joins again after each session expiry.
+    ///
+    /// If the cell is down, it fails after one request's deadline, so that a wrong address is noticed. With
+    /// [`Wait::within`], it waits for the cell until that timeout instead.
     ///
     /// If another session has `id`, it may be this process before a restart. So `join` waits for up to one and
     /// a half session timeouts for that member to disappear. It never changes the other member's node.

@@ -24,7 +24,7 @@ use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
     ZkPath,
 };
-use crate::recipes::common::{Latest, Wait, directory, json};
+use crate::recipes::common::{Latest, Wait, directory, json, retry_after_expiry};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::helpers::Helpers;
 use crate::runtime::reports;
@@ -128,20 +128,30 @@ impl<T: DeserializeOwned> TypedNode<T> {
         Ok(Versioned { value: self.decode("get", &data)?, stat })
     }
 
-    /// Reads the value, and keeps it up to date in the background. Use [`Wait`] to set a timeout.
+    /// Reads the value, and keeps it up to date in the background.
+    ///
+    /// If the cell is down, it fails after one request's deadline, so that a wrong address is noticed. With
+    /// [`Wait::within`], it waits for the cell until that timeout instead.
     ///
     /// It needs a recursive watch, which servers before 3.6 do not have.
     ///
     /// # Errors
     ///
-    /// The errors of [`get`](Self::get), because there is no good value yet, and of [`TreeView::ready`].
+    /// The errors of [`get`](Self::get), because there is no good value yet, and of [`TreeView::ready`]. It does not
+    /// wait for a missing node to be created.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
     pub fn follow<'a>(&self) -> Wait<'a, LiveValue<T>>
     where
         T: Send + Sync + 'static,
     {
         let this = self.clone();
         Wait::new("follow", &self.path, async move |limit| {
-            let Versioned { value, stat } = this.get().await?;
+            let read = || this.read_from_servers(&limit.path);
+            let Node { data, stat } = retry_after_expiry(&limit, read).await?;
+            let value = this.decode("follow", &data)?;
             let options = ViewOptions::default().with_depth(0);
             let view = TreeView::new(this.conn.clone(), &limit.path, options)?;
             view.ready().await?;
@@ -150,6 +160,12 @@ impl<T: DeserializeOwned> TypedNode<T> {
             view::task::spawn(this.clone().run(limit.path.clone(), view, sender));
             Ok(LiveValue { path: limit.path, latest: Latest::new(latest) })
         })
+    }
+
+    /// Reads the node in a specific session, which bypasses a cache. A stale read would hide that the cell is down.
+    async fn read_from_servers(&self, path: &ZkPath) -> Result<Node> {
+        let session = self.conn.session(path).await?;
+        ScopedConn::new(self.conn.clone()).with_session(&session).get(path).await
     }
 
     /// Publishes `view`, and then drops the last value on a helper thread, because its `Drop` is user code.

@@ -187,7 +187,10 @@ impl PidNode {
         self
     }
 
-    /// Creates the node and its missing ancestors, and keeps it. Use [`Wait`] to set a timeout.
+    /// Creates the node and its missing ancestors, and keeps it.
+    ///
+    /// If the cell is down, it fails after one request's deadline, so that a wrong address is noticed. With
+    /// [`Wait::within`], it waits for the cell until that timeout instead.
     ///
     /// # Errors
     ///

@@ -108,6 +108,28 @@ async fn a_live_value_reports_an_outage_catches_up_and_ends_with_its_connection(
     assert_eq!((*live.get(), live.error().unwrap().kind()), (2, ErrorKind::Closed));
 }
 
+#[tokio::test(start_paused = true)]
+async fn follow_waits_for_a_cell_only_with_a_time_limit_even_if_a_cache_has_the_node() {
+    const MINUTE: Duration = Duration::from_secs(60);
+    let conn = MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap().connect();
+    let cache = CachedConn::new(conn.clone(), CacheOptions::default().with_max_stale(60 * MINUTE));
+    cache.watched("/value").await;
+    let node = TypedNode::<u32>::new(cache, "/value");
+    node.get().await.unwrap();
+    conn.lose_connection();
+    assert_eq!(node.get().await.unwrap().value, 1);
+    for follow in [node.follow(), node.follow().within(Duration::ZERO)] {
+        assert_eq!(soon("the error", follow).await.unwrap_err().kind(), ErrorKind::NotSent);
+    }
+    assert_eq!(node.follow().within(MINUTE).await.unwrap_err().kind(), ErrorKind::Timeout);
+    let recovery = async {
+        tokio::time::sleep(MINUTE).await;
+        conn.accept();
+    };
+    let (live, ()) = tokio::join!(node.follow().within(2 * MINUTE), recovery);
+    assert_eq!(*live.unwrap().get(), 1);
+}
+
 #[tokio::test]
 async fn dropping_a_live_value_ends_its_tasks() {
     let conn = Arc::new(MemoryEnsemble::from_json(r#"{"/value": "1"}"#).unwrap().connect());
