@@ -209,17 +209,22 @@ async fn follow_cells(
     sender: watch::Sender<CellViews>,
 ) {
     let options = options.with_pattern(pattern.clone());
+    let start = pattern.extend_to_wildcard(ZkPath::root());
+    // This view starts before the check, so that a dead ensemble costs one deadline for both.
+    let single = TreeView::at(conn.clone(), start.clone(), options.clone());
+    if !is_above_cells(&*conn, &start).await {
+        return sender.send_modify(|cells| {
+            cells.views = Some(BTreeMap::from([(start, single)]));
+            cells.is_final = true;
+        });
+    }
+    drop(single);
+    let conn: Arc<dyn Conn> = Arc::new(ScopedConn::new(conn).failing_fast());
     let error = loop {
+        // `reloaded` is the watch on the list of cells, which fires when the configuration changes.
         let (roots, reloaded) = match roots(&*conn, &pattern).await {
             Ok(listing) => listing,
-            Err(err) => break Some(err),
-        };
-        // `reloaded` is the watch on the list of cells, which fires when the configuration changes.
-        let spans_cells = reloaded.is_some();
-        let conn = if spans_cells {
-            Arc::new(ScopedConn::new(conn.clone()).failing_fast())
-        } else {
-            conn.clone()
+            Err(err) => break err,
         };
         sender.send_modify(|cells| {
             let mut old = cells.views.take().unwrap_or_default();
@@ -232,11 +237,10 @@ async fn follow_cells(
             };
             cells.views = Some(roots.into_iter().map(view).collect());
         });
-        let Some(reloaded) = reloaded else { break None };
         drop(reloaded.await);
     };
     sender.send_modify(|cells| {
-        cells.error = error;
+        cells.error = Some(error);
         cells.is_final = true;
     });
 }
@@ -304,15 +308,15 @@ impl MergedChanges {
     }
 }
 
-/// Returns one subtree for each matching cell and a watch on the list of cells, or else a single subtree.
-async fn roots(conn: &dyn Conn, pattern: &Pattern) -> Result<(Vec<ZkPath>, Option<Watch>)> {
-    let start = pattern.extend_to_wildcard(ZkPath::root());
+/// Whether the subtree at `start` is in no single cell, as `/zk` on a `MetaConn`.
+async fn is_above_cells(conn: &dyn Conn, start: &ZkPath) -> bool {
     // Only a connection to several cells, with paths below `/zk`, returns `UnknownCell` for `/`.
-    let is_above_cells = start.components().count() < 2
-        && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell);
-    if !is_above_cells {
-        return Ok((vec![start], None));
-    }
+    start.components().count() < 2
+        && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell)
+}
+
+/// Returns one subtree for each matching cell, and a watch on the list of cells.
+async fn roots(conn: &dyn Conn, pattern: &Pattern) -> Result<(Vec<ZkPath>, Watch)> {
     let top = ZkPath::root().child("zk");
     if !pattern.matches_below(&top) {
         let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
@@ -321,5 +325,5 @@ async fn roots(conn: &dyn Conn, pattern: &Pattern) -> Result<(Vec<ZkPath>, Optio
     let (cells, watch) = conn.children_watch(&top).await?;
     let names = pattern.cells(cells.names);
     let roots = names.iter().map(|name| pattern.extend_to_wildcard(top.child(name))).collect();
-    Ok((roots, Some(watch)))
+    Ok((roots, watch))
 }

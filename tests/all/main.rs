@@ -12,6 +12,7 @@ mod conn;
 mod docs;
 mod mirror;
 mod naming;
+mod outages;
 mod recipes;
 mod runtime;
 mod server;
