@@ -192,5 +192,9 @@ mod readme {}
 mod recipes_guide {}
 
 #[cfg(doctest)]
+#[doc = include_str!("../etc/docs/outages.md")]
+mod outages_guide {}
+
+#[cfg(doctest)]
 #[doc = include_str!("../etc/docs/tutorial.md")]
 mod tutorial {}

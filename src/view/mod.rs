@@ -53,6 +53,8 @@
 //!
 //! - While its cell is unreachable, or a certificate is unreadable or rejected, a view reports `Down` and keeps trying.
 //!   Other cells are not affected.
+//! - Silent servers are noticed only after two fifths of the session timeout. Until then, only the view's
+//!   [`age`](TreeView::age) shows the outage.
 //! - A view that has found nodes that it may not read reports `Partial` instead of `Live`. It tries them again every
 //!   10 s.
 //! - After a session expiry, all nodes are read again in the new session.
