@@ -1,0 +1,177 @@
+//! The router of the library guide, run as a user would run it.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::time::{Duration, Instant};
+
+use serde_json::{Map, json};
+use tempfile::TempDir;
+use zkcells::{Cells, ConnExt as _, MetaConn, Mode, Version, tree};
+use zkcells_testkit::cells::fresh_root;
+
+use super::examples::example;
+use crate::support::servers::addrs;
+
+// For the tests in it.
+#[path = "../../../examples/router/main.rs"]
+#[expect(dead_code, reason = "its main function runs in another process")]
+mod program;
+
+/// The time limit for each step.
+const PATIENCE: Duration = Duration::from_secs(120);
+const SETTINGS: &str = "/zk/global/app/settings";
+
+/// Returns the path of a file of the example.
+fn example_file(name: &str) -> PathBuf {
+    Path::new(env!("ZKCELLS_REPOSITORY")).join("examples/router").join(name)
+}
+
+/// A running router with the name `router-1`. Dropping it kills the process.
+struct Router {
+    child: Child,
+    lines: Receiver<String>,
+}
+
+impl Router {
+    fn start(config: &Path, local_cell: &str) -> Router {
+        let mut command = example("router");
+        command.env("ZK_CLIENT_CONFIG", config).env("ZK_CLIENT_LOCAL_CELL", local_cell);
+        let child = command.arg("router-1").stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+        let mut child = child.expect("build it before: cargo build --examples");
+        let (sender, lines) = mpsc::channel();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        std::thread::spawn(move || {
+            // The test may have ended.
+            output.lines().map_while(Result::ok).for_each(|line| drop(sender.send(line)));
+        });
+        Router { child, lines }
+    }
+
+    /// Skips the output up to a line that contains `text`.
+    fn until(&self, text: &str) {
+        let deadline = Instant::now() + PATIENCE;
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        while !self.lines.recv_timeout(remaining()).expect(text).contains(text) {}
+    }
+
+    /// Sends `signal`, and checks that the router exits without an error.
+    fn stop(mut self, signal: &str) {
+        let kill = Command::new("kill").args(["-s", signal, &self.child.id().to_string()]).status();
+        assert!(kill.unwrap().success());
+        assert!(self.child.wait().unwrap().success());
+    }
+}
+
+impl Drop for Router {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The cells `nyc`, `sjc` and `global` on real servers, each with a new root.
+struct Deployment {
+    config: PathBuf,
+    conn: MetaConn,
+    _dir: TempDir,
+}
+
+impl Deployment {
+    const CELLS: [&str; 3] = ["nyc", "sjc", "global"];
+
+    /// Creates the cells, with the backends `nyc-1` and `nyc-2`. `servers` are in the order of `CELLS`.
+    async fn new(servers: [String; 3]) -> Deployment {
+        let mut cells = Map::new();
+        for (cell, addrs) in Self::CELLS.into_iter().zip(servers) {
+            cells
+                .insert(cell.into(), json!({"addrs": addrs, "root": format!("/{}", fresh_root())}));
+        }
+        let dir = TempDir::new().unwrap();
+        let config = dir.path().join("zk_client.json");
+        fs::write(&config, json!(cells).to_string()).unwrap();
+        let conn = MetaConn::new(Cells::load(&config).unwrap());
+        for cell in Self::CELLS {
+            conn.create(format!("/zk/{cell}"), "", Mode::Persistent).await.unwrap();
+        }
+        let deployment = Deployment { config, conn, _dir: dir };
+        deployment.add_backend("nyc", "nyc-1").await;
+        deployment.add_backend("nyc", "nyc-2").await;
+        deployment
+    }
+
+    /// Creates `path` with `data`, and its parents.
+    async fn create(&self, path: &str, data: &str) {
+        tree::create_all(&self.conn, path, data, Mode::Persistent).await.unwrap();
+    }
+
+    /// Adds a backend with the address `<name>:80`.
+    async fn add_backend(&self, cell: &str, name: &str) {
+        self.create(&format!("/zk/{cell}/app/backends/{name}"), &format!("{name}:80")).await;
+    }
+
+    async fn has_router_in(&self, cell: &str) -> bool {
+        let path = format!("/zk/{cell}/app/routers/router-1");
+        self.conn.exists(path).await.unwrap().is_some()
+    }
+}
+
+#[test]
+fn the_code_blocks_of_the_guide_are_the_example() {
+    let guide = include_str!(concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/library.md"));
+    let blocks = |language: &str| {
+        let blocks = guide.split("```").filter_map(|block| block.strip_prefix(language));
+        blocks.collect::<Vec<_>>().join("\n")
+    };
+    let read = |name| fs::read_to_string(example_file(name)).unwrap();
+    assert_eq!(blocks("rust\n"), read("main.rs").split_once("\n\n").unwrap().1);
+    for name in ["zk_client.json", "sjc.json"] {
+        assert_eq!(blocks(&format!("json {name}\n")), read(name));
+    }
+}
+
+#[test]
+fn the_router_starts_without_the_global_cell_and_stops_at_a_signal() {
+    for signal in ["TERM", "INT"] {
+        let router = Router::start(&example_file("zk_client.json"), "nyc");
+        router.until("registered as /zk/local/app/routers/router-1");
+        // The first lookup can precede the handler for Ctrl-C.
+        for _ in 0..2 {
+            router.until(r#"routing to Some("10.2.0.1:80")"#);
+        }
+        router.stop(signal);
+    }
+}
+
+#[test]
+fn the_router_refuses_a_local_cell_that_is_not_configured() {
+    let mut router = Router::start(&example_file("zk_client.json"), "ams");
+    assert!(router.lines.iter().all(|line| !line.starts_with("routing")));
+    assert_eq!(router.child.wait().unwrap().code(), Some(1));
+}
+
+#[tokio::test]
+async fn the_router_uses_the_default_settings_until_valid_ones_arrive() {
+    let deployment = Deployment::new(Deployment::CELLS.map(addrs)).await;
+    deployment.create(SETTINGS, "not JSON").await;
+    let router = Router::start(&deployment.config, "nyc");
+    router.until("nyc-1:80");
+    deployment.conn.set(SETTINGS, r#"{"drained": ["nyc-1"]}"#, Version::Any).await.unwrap();
+    router.until("nyc-2:80");
+    deployment.conn.set(SETTINGS, r#"{"drained": []}"#, Version::Any).await.unwrap();
+    router.until("nyc-1:80");
+}
+
+#[tokio::test]
+async fn the_router_registers_again_after_a_crash() {
+    let deployment = Deployment::new(Deployment::CELLS.map(addrs)).await;
+    let crashed = Router::start(&deployment.config, "nyc");
+    crashed.until("registered as");
+    drop(crashed);
+    let restarted = Router::start(&deployment.config, "nyc");
+    restarted.until("registered as");
+    assert!(deployment.has_router_in("nyc").await);
+}
