@@ -175,3 +175,123 @@ async fn the_router_registers_again_after_a_crash() {
     restarted.until("registered as");
     assert!(deployment.has_router_in("nyc").await);
 }
+
+mod real_time {
+    use std::future::pending;
+    use std::ops::ControlFlow;
+
+    use futures::future::{join_all, select_all};
+    use tokio::sync::watch;
+    use tokio::time::sleep;
+    use zkcells::recipes::{Election, Leadership};
+    use zkcells::{CacheOptions, CachedConn};
+    use zkcells_testkit::servers::Ensemble;
+
+    use super::*;
+
+    /// Longer than the session timeout of 30 s, so that the outage is detected and all leases are lost.
+    const OUTAGE: Duration = Duration::from_secs(40);
+
+    impl Router {
+        /// Returns the lookups that the router has printed since the last call.
+        fn lookups(&self) -> Vec<String> {
+            self.lines.try_iter().filter(|line| line.starts_with("routing to")).collect()
+        }
+    }
+
+    fn preloaded(cell: &str) -> String {
+        format!("/zk/{cell}/app/config/motd")
+    }
+
+    /// Runs an election in `cell` forever, and adds each leadership to `leaderships`.
+    async fn lead(cache: &CachedConn, cell: &str, leaderships: &watch::Sender<Vec<Leadership>>) {
+        let election = Election::new(cache.clone(), format!("/zk/{cell}/app/election"));
+        let run = election.run(pending(), |leadership| {
+            leaderships.send_modify(|all| all.push(leadership));
+            pending::<Result<ControlFlow<()>, _>>()
+        });
+        run.await.unwrap();
+    }
+
+    /// Reads the preloaded node of `cell` ten times a second, for as long as the outage lasts.
+    async fn read_during_outage(cache: &CachedConn, cell: &str) {
+        let start = Instant::now();
+        while start.elapsed() < OUTAGE {
+            let sent = Instant::now();
+            let read = cache.get(preloaded(cell)).await;
+            let node = read.unwrap_or_else(|err| panic!("after {:?}: {err}", start.elapsed()));
+            assert_eq!(node.data, cell);
+            assert!(sent.elapsed() < Duration::from_secs(3), "{cell}: {:?}", sent.elapsed());
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn no_lookup_or_cached_read_fails_while_one_cell_is_killed_and_one_is_frozen() {
+        let servers = tokio::try_join!(Ensemble::start(1), Ensemble::start(1), Ensemble::start(1));
+        let (nyc, sjc, global) = servers.unwrap();
+        let deployment = Deployment::new([nyc.addrs(), sjc.addrs(), global.addrs()]).await;
+        deployment.create(SETTINGS, r#"{"drained": ["nyc-1"]}"#).await;
+
+        // One router will lose its own cell, and the other the cell to which it falls back. Both lose their settings.
+        let routers = ["nyc", "sjc"].map(|cell| Router::start(&deployment.config, cell));
+        for router in &routers {
+            router.until("registered as");
+            router.until("nyc-2:80");
+        }
+
+        let mut options = CacheOptions::default().with_max_stale(Duration::from_secs(3600));
+        for cell in Deployment::CELLS {
+            deployment.create(&preloaded(cell), cell).await;
+            options = options.with_preload(format!("/zk/{cell}/app/config")).unwrap();
+        }
+        let acl_bound = options.acl_bound();
+        let cache = CachedConn::new(MetaConn::new(deployment.conn.cells()), options);
+        let (sender, mut leaderships) = watch::channel(Vec::new());
+        let elections = Deployment::CELLS.map(|cell| Box::pin(lead(&cache, cell, &sender)));
+        let outage = async {
+            drop(leaderships.wait_for(|all| all.len() == 3).await.unwrap());
+            // No event reports the end of a preload, and a read would load the node itself.
+            sleep(acl_bound).await;
+            nyc.kill(1);
+            global.stop(1);
+            join_all(Deployment::CELLS.map(|cell| read_during_outage(&cache, cell))).await;
+
+            // The controls: the outage has cost both leaderships, and reads fail without the cache.
+            assert_eq!(leaderships.borrow().iter().filter(|it| it.is_valid()).count(), 1);
+            for cell in ["nyc", "global"] {
+                let read = deployment.conn.get(preloaded(cell)).within(Duration::from_secs(1));
+                assert!(read.await.unwrap_err().is_transient());
+            }
+        };
+        // The elections run in the task that reads, so their pending writes are that task's.
+        tokio::select! {
+            _ = select_all(elections) => panic!("an election has ended"),
+            () = outage => {}
+        }
+
+        // Each router looks up a backend once a second.
+        for router in &routers {
+            let lookups = router.lookups();
+            assert!(lookups.len() as u64 >= OUTAGE.as_secs(), "{lookups:?}");
+            assert!(lookups.iter().all(|line| line.contains("nyc-2:80")), "{lookups:?}");
+        }
+
+        // The healthy cell is still followed, and a clean stop does not depend on the other cells.
+        let [in_nyc, in_sjc] = routers;
+        deployment.add_backend("sjc", "sjc-1").await;
+        in_sjc.until("sjc-1:80");
+        assert!(deployment.has_router_in("sjc").await);
+        let stopping = Instant::now();
+        in_sjc.stop("TERM");
+        assert!(stopping.elapsed() < Duration::from_secs(5), "{:?}", stopping.elapsed());
+        assert!(!deployment.has_router_in("sjc").await);
+
+        // The settings are followed again when their cell recovers.
+        global.cont(1);
+        let conn = MetaConn::new(deployment.conn.cells());
+        conn.set(SETTINGS, r#"{"drained": ["nyc-1", "nyc-2"]}"#, Version::Any).await.unwrap();
+        in_nyc.until("sjc-1:80");
+        in_nyc.stop("TERM");
+    }
+}
