@@ -227,8 +227,8 @@ impl Trees {
                 "no mirror has created it together with {dir}; if it is a restored copy, delete both"
             ),
             (_, Some(_), None) => {
-                "it exists, and no mirror has created it; if it has only empty directories, which readers such as \
-                 Kazoo's Party create, delete it, and restart the mirror; otherwise choose a new path".into()
+                "it exists, and no mirror has created it; if a reader such as Kazoo's Party has created it, and \
+                 nothing else uses it, delete it, and restart the mirror; otherwise choose a new path".into()
             }
             (Some(_), None, _) => format!("it is missing, but {dir} exists; delete that, too"),
         };
