@@ -11,17 +11,16 @@ async fn main() -> Result<()> {
     let copy = ZkPath::new("/zk/nyc/config")?;
     let options = SessionOptions::default().with_auth(Auth::from_file("digest", "mirror.secret")?);
     let target = ZkConn::new(&cells.address_of(&copy)?.to_string(), options)?;
-    let source = MetaConn::new(cells);
+    let conn = MetaConn::new(cells).with_conn("nyc", target)?;
 
-    let mirror = Mirror::start(source.clone(), "/zk/global/config", target.clone(), copy)?;
+    let mirror = Mirror::start(conn.clone(), "/zk/global/config", conn.clone(), copy)?;
     let result = tokio::select! {
         stopped = print_states(&mirror) => stopped,
         _ = tokio::signal::ctrl_c() => Ok(()),
     };
     drop(mirror);
     // Without this, the lock can stay until the session expires.
-    target.close().await?;
-    source.close().await?;
+    conn.close().await?;
     result
 }
 

@@ -17,6 +17,8 @@ use crate::support::{repository, until, within};
 
 const SOURCE: &str = "/zk/global/config";
 const COPIES: [&str; 2] = ["/zk/nyc/config", "/zk/sjc/config"];
+/// The `root` of `nyc`, so that a program that ignores it fails. The other cells have the default.
+const NYC_ROOT: &str = "/app";
 
 /// Returns the code blocks of the guide in `language`.
 fn blocks(language: &str) -> Vec<String> {
@@ -44,11 +46,12 @@ impl Sites {
     async fn new() -> Sites {
         let chroot = fresh_root();
         let mut config = json!({});
-        for cell in ["global", "nyc", "sjc"] {
+        for (cell, root) in [("global", "/zk/global"), ("nyc", NYC_ROOT), ("sjc", "/zk/sjc")] {
             let servers = ZkConn::new(&addrs(cell), SessionOptions::default()).unwrap();
-            tree::ensure_path(&servers, format!("/{chroot}/zk/{cell}")).await.unwrap();
+            tree::ensure_path(&servers, format!("/{chroot}{root}")).await.unwrap();
             config[cell] = json!({"addrs": format!("{}/{chroot}", addrs(cell))});
         }
+        config["nyc"]["root"] = json!(NYC_ROOT);
         let options = SessionOptions::default().with_auth(Auth::digest("app", "secret"));
         let cells = Cells::builder().config_json(config.to_string()).session_options(options);
         let conn = MetaConn::new(cells.build().unwrap());
