@@ -11,9 +11,9 @@ use zkcells::{
 };
 use zkcells_testkit::cells::fresh_root;
 
-use crate::support::command::{Outcome, Workdir, done, outcome, signal};
+use crate::support::command::{Outcome, Workdir, done, outcome};
 use crate::support::servers::addrs;
-use crate::support::{repository, until, within};
+use crate::support::{repository, until};
 
 const SOURCE: &str = "/zk/global/config";
 const COPIES: [&str; 2] = ["/zk/nyc/config", "/zk/sjc/config"];
@@ -87,6 +87,13 @@ impl Sites {
         self.start(self.command(Path::new("bash")).args(["-ec", &script]), &COPIES).await
     }
 
+    /// Runs the program `mirror`, which makes the copy in `nyc`.
+    async fn follow_in_rust(&self) -> MirrorProcess {
+        tree::ensure_path(&self.conn, SOURCE).await.unwrap();
+        fs::write(self.work.dir.join("mirror.secret"), "mirror:secret").unwrap();
+        self.start(&mut self.command(&example("mirror")), &[COPIES[0]]).await
+    }
+
     /// Returns the command for the program `motd` in the site `local`.
     fn motd(&self, local: &str) -> Command {
         let mut command = self.command(&example("motd"));
@@ -147,7 +154,7 @@ async fn each_site_reads_each_message_from_its_read_only_copy() {
 }
 
 #[tokio::test]
-async fn a_write_names_the_site_that_is_down_and_reaches_it_later() {
+async fn a_write_names_the_site_that_it_cannot_reach_and_is_still_copied() {
     let sites = Sites::new().await;
     let _mirrors = sites.follow().await;
     let (code, output, errors) = sites.run_without("sjc", sites.motd("nyc").arg("hello"));
@@ -157,17 +164,26 @@ async fn a_write_names_the_site_that_is_down_and_reaches_it_later() {
 }
 
 #[tokio::test]
-async fn the_mirror_in_rust_protects_its_copy_and_releases_its_lock() {
+async fn the_mirror_in_rust_protects_its_copy() {
     let sites = Sites::new().await;
-    let copy = COPIES[0];
-    tree::ensure_path(&sites.conn, SOURCE).await.unwrap();
-    fs::write(sites.work.dir.join("mirror.secret"), "mirror:secret").unwrap();
-    let mut mirror = sites.start(&mut sites.command(&example("mirror")), &[copy]).await;
-    sites.assert_read_only(copy).await;
+    let _mirror = sites.follow_in_rust().await;
+    sites.assert_read_only(COPIES[0]).await;
+}
 
-    signal(mirror.0.id(), "-INT");
-    until("the exit", || std::future::ready(mirror.0.try_wait().unwrap().is_some())).await;
-    assert!(mirror.0.wait().unwrap().success());
-    let is_unlocked = || async { !Status::read(&sites.conn, copy).await.unwrap().has_mirror };
-    within(SessionOptions::TIMEOUT / 2, "the release", until("the release", is_unlocked)).await;
+mod real_time {
+    use super::*;
+    use crate::support::command::signal;
+    use crate::support::within;
+
+    #[tokio::test]
+    async fn the_mirror_in_rust_releases_its_lock_after_ctrl_c() {
+        let sites = Sites::new().await;
+        let mut mirror = sites.follow_in_rust().await;
+        signal(mirror.0.id(), "-INT");
+        until("the exit", || std::future::ready(mirror.0.try_wait().unwrap().is_some())).await;
+        assert!(mirror.0.wait().unwrap().success());
+        let is_unlocked =
+            || async { !Status::read(&sites.conn, COPIES[0]).await.unwrap().has_mirror };
+        within(SessionOptions::TIMEOUT / 2, "the release", until("the release", is_unlocked)).await;
+    }
 }
