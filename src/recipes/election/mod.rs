@@ -240,9 +240,12 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// An item is `ConnectionLoss` as soon as the connection knows of an outage or a session expiry. Items can also be
-    /// errors of [`leader`](Self::leader). The stream continues after an error, and its next leader can be the same as
-    /// before.
+    /// An item is `ConnectionLoss` as soon as the connection detects an outage or a session expiry. Even a restart of one
+    /// server causes that, so a service should log the error and continue. Items can also be errors of
+    /// [`leader`](Self::leader).
+    ///
+    /// The stream continues after an error, and its next leader can be the same as before. It does not end when the
+    /// connection is closed, so stop reading at `Closed`.
     ///
     /// Silent servers are noticed only after two fifths of the session timeout, so in a partition **the last leader can
     /// be stale**. It can take most of a minute to report a wrong layout.
