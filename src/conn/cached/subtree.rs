@@ -236,7 +236,7 @@ impl Subtrees {
         let mut keys: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
         for (index, (subtree, read, value)) in reads.into_iter().enumerate() {
             let key = subtree.map(|own| {
-                let alias = || local.as_ref().filter(|local| local.may_be(&own)).unwrap_or(&own);
+                let alias = || local.as_ref().filter(|local| local.may_name(&own)).unwrap_or(&own);
                 keys.entry(own.prefix.clone()).or_insert_with(|| alias().prefix.clone()).clone()
             });
             let empty = || CellReads { indices: Vec::new(), reads: Vec::new(), values: Vec::new() };
@@ -420,6 +420,18 @@ impl WatchedSubtree {
         // Only a session shows which cell is the local one.
         let periods = self.period().zip(other.period());
         periods.is_none_or(|(own, other)| own.session.cell() == other.session.cell())
+    }
+
+    /// Whether this subtree, `/zk/local`, may name the cell of `other`, judging by its name if that is not watched.
+    ///
+    /// With `may_be`, a cell that has never been up would keep the local cell's reads from falling back.
+    fn may_name(&self, other: &WatchedSubtree) -> bool {
+        match (self.period(), other.period()) {
+            (Some(own), None) => {
+                other.is_local || other.prefix.strip_prefix("/zk/") == Some(own.session.cell())
+            }
+            _ => self.may_be(other),
+        }
     }
 
     /// Invalidates the entries that a change of the relative `path` affects.

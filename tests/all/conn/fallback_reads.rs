@@ -462,6 +462,7 @@ async fn read_many_falls_back_for_all_nodes_of_a_cell_or_for_none() {
         ("nyc/a sjc/a nyc/unread", "failed servers failed"),
         ("nyc/a local/unread sjc/a", "failed failed servers"),
         ("nyc/a unknown/a", "memory failed"),
+        ("local/a unknown/a", "memory failed"),
     ];
     for outage in [Outage::Refused, Outage::Silent] {
         for (paths, expected) in rows {
