@@ -149,6 +149,10 @@ impl Fallback {
         self.lookups.iter().any(|it| it.ticket.connectivity() != Connectivity::Connected)
     }
 
+    fn has_recent_reply(&self) -> bool {
+        self.lookups.iter().any(|it| it.ticket.has_replied_within(REPLY_WAIT))
+    }
+
     /// Waits for `reply`, and looks into memory after each `REPLY_WAIT`, because a write may hold the read back.
     async fn wait(&self, mut reply: Pending<Reply>) -> Waited {
         // Reads that were started together and are awaited one by one must not wait a second each.
@@ -160,8 +164,9 @@ impl Fallback {
                 () = sleep(wait) => {}
             }
             // A large read, or a read behind a scan, takes long although its cell keeps replying.
-            let is_busy = self.lookups.iter().any(|it| it.ticket.has_replied_within(REPLY_WAIT));
-            if !is_busy && let Some(hits) = self.find() {
+            if !self.has_recent_reply()
+                && let Some(hits) = self.find()
+            {
                 return Waited::FellBack(hits, reply);
             }
             wait = REPLY_WAIT;
@@ -207,10 +212,12 @@ impl Fallback {
 
     /// Marks the cell as silent, and lets `reply` refresh the entries.
     fn continue_in_background(self, reply: Pending<Reply>) {
+        // One caller's short deadline must not make a healthy cell look silent to the others.
+        let is_silent = !self.has_recent_reply();
         let Fallback { cache, request, fetch, lookups, called } = self;
         let Some(first) = lookups.first() else { return };
         let path = first.read.path().clone();
-        let marked = cache.subtrees.mark_silent(&path, called);
+        let marked = if is_silent { cache.subtrees.mark_silent(&path, called) } else { Vec::new() };
         let owner = cache.clone();
         owner.spawn(async move {
             // The caller's deadline may be shorter than a round trip.

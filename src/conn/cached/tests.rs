@@ -347,3 +347,35 @@ async fn a_fresh_read_shows_a_child_that_the_session_may_not_read() {
     assert_eq!(conn.fresh(get("/a/secret")).await.unwrap_err().kind(), crate::ErrorKind::NoAuth);
     assert!(conn.fresh(get("/a")).await.unwrap().is_cached);
 }
+
+/// A `MemoryConn` does not report its replies, so the test gives the cache a session that does.
+#[tokio::test(start_paused = true)]
+async fn a_cell_that_keeps_replying_to_other_requests_is_not_silent() {
+    let memory = MemoryConn::new();
+    let (sender, session) = crate::Session::channel("nyc", 1, HOUR, 1, Moment::now());
+    let inner = Intercept::new(Arc::new(memory.clone())).on(move |request| {
+        let reply = || Pending::ready(Ok(Reply::Session(session.clone())));
+        matches!(request.op, Op::Session).then(reply)
+    });
+    let conn = CachedConn::new(inner, CacheOptions::default().with_max_stale(HOUR));
+    conn.watched("/").await;
+    conn.get("/").await.unwrap();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    memory.delay(Duration::from_secs(3));
+    let replying = async {
+        loop {
+            sender.replied(Moment::now());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let reading = async {
+        let hurried = conn.read(get("/")).within(Duration::from_millis(200)).await.unwrap();
+        assert!(hurried.is_cached && !hurried.is_reachable);
+        assert!(!conn.read(get("/")).await.unwrap().is_cached);
+    };
+    tokio::select! {
+        biased;
+        () = replying => {}
+        () = reading => {}
+    }
+}
