@@ -209,7 +209,8 @@ impl TreeCopy {
 
     /// Returns once the copy's servers have refused connections, or it has had no mirror, for `GIVE_UP_AFTER`.
     async fn until_unavailable(&self) -> Outcome {
-        let conn = ScopedConn::new(self.conn.clone()).failing_fast();
+        // As the read of a recipe, a probe never falls back to a cache.
+        let conn = ScopedConn::for_recipe(self.conn.clone()).failing_fast();
         loop {
             sleep(PROBE_INTERVAL).await;
             let start = Moment::now();
