@@ -47,6 +47,7 @@ impl Router {
 const SETTINGS: &str = "/zk/global/app/settings";
 
 #[derive(Default, serde::Deserialize)]
+#[serde(default)]
 struct Settings {
     /// The names of the backends that get no requests.
     drained: HashSet<String>,

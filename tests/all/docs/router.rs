@@ -148,9 +148,11 @@ fn the_router_starts_without_the_global_cell_and_stops_at_a_signal() {
 
 #[test]
 fn the_router_refuses_a_local_cell_that_is_not_configured() {
-    let mut router = Router::start(&example_file("zk_client.json"), "ams");
-    assert!(router.lines.iter().all(|line| !line.starts_with("routing")));
-    assert_eq!(router.child.wait().unwrap().code(), Some(1));
+    let mut command = example("router");
+    command.env("ZK_CLIENT_CONFIG", example_file("zk_client.json"));
+    let output = command.env("ZK_CLIENT_LOCAL_CELL", "ams").arg("router-1").output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("ams"), "{output:?}");
 }
 
 #[tokio::test]
@@ -161,19 +163,8 @@ async fn the_router_uses_the_default_settings_until_valid_ones_arrive() {
     router.until("nyc-1:80");
     deployment.conn.set(SETTINGS, r#"{"drained": ["nyc-1"]}"#, Version::Any).await.unwrap();
     router.until("nyc-2:80");
-    deployment.conn.set(SETTINGS, r#"{"drained": []}"#, Version::Any).await.unwrap();
+    deployment.conn.set(SETTINGS, "{}", Version::Any).await.unwrap();
     router.until("nyc-1:80");
-}
-
-#[tokio::test]
-async fn the_router_registers_again_after_a_crash() {
-    let deployment = Deployment::new(Deployment::CELLS.map(addrs)).await;
-    let crashed = Router::start(&deployment.config, "nyc");
-    crashed.until("registered as");
-    drop(crashed);
-    let restarted = Router::start(&deployment.config, "nyc");
-    restarted.until("registered as");
-    assert!(deployment.has_router_in("nyc").await);
 }
 
 mod real_time {
@@ -191,6 +182,18 @@ mod real_time {
 
     /// Longer than the session timeout of 30 s, so that the outage is detected and all leases are lost.
     const OUTAGE: Duration = Duration::from_secs(40);
+
+    /// `hold` gives up if the servers expire the old session late.
+    #[tokio::test]
+    async fn the_router_registers_again_after_a_crash() {
+        let deployment = Deployment::new(Deployment::CELLS.map(addrs)).await;
+        let crashed = Router::start(&deployment.config, "nyc");
+        crashed.until("registered as");
+        drop(crashed);
+        let restarted = Router::start(&deployment.config, "nyc");
+        restarted.until("registered as");
+        assert!(deployment.has_router_in("nyc").await);
+    }
 
     impl Router {
         /// Returns the lookups that the router has printed since the last call.
