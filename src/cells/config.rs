@@ -1,10 +1,13 @@
 //! `CellConfig`: the settings of one cell, from which its connection is made.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::embedded::Embedded;
 use super::{Address, Cells};
-use crate::model::{Acl, Auth, CellName, Rebase, Tls, ZkPath};
+use crate::model::{
+    Acl, Auth, CellName, Error, ErrorKind, Rebase, Result, StorePassword, Tls, ZkPath,
+};
 
 /// The configuration of one cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,6 +101,34 @@ impl CellConfig {
     /// Returns why a secret of this cell could not be read; `None` if all were read.
     pub(super) fn unreadable_secret(&self) -> Option<&str> {
         self.unreadable_auth.as_deref().or(self.unreadable_tls.as_deref())
+    }
+
+    /// Fails if a file of `tls` that `old` does not use cannot be opened. Connections read these files only when they dial.
+    pub(super) fn check_new_tls_files(&self, old: &CellConfig) -> Result<()> {
+        let old_files = old.tls_files();
+        for file in self.tls_files().into_iter().filter(|file| !old_files.contains(file)) {
+            if let Err(err) = std::fs::File::open(file) {
+                let why = format!("tls: the file {} cannot be read: {err}", file.display());
+                return Err(
+                    Error::new("cell", self.name.as_str(), ErrorKind::Config).with_detail(why)
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn tls_files(&self) -> Vec<&PathBuf> {
+        let Some(tls) = &self.tls else { return Vec::new() };
+        let passwords = [&tls.password, &tls.ca_password].map(|password| match password {
+            Some(StorePassword::File(file)) => Some(file),
+            _ => None,
+        });
+        [&tls.ca, &tls.cert, &tls.key]
+            .map(Option::as_ref)
+            .into_iter()
+            .chain(passwords)
+            .flatten()
+            .collect()
     }
 
     /// Whether a connection for `self` also serves `other`.

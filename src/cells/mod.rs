@@ -66,6 +66,7 @@
 //!
 //! The cell stays [known](Cells::known), but is never dialled. Its calls fail with `Config`, and wildcards list it as
 //! failed, until a reload can read the secret. A reload that would make a usable cell unusable in this way is refused.
+//! So is a reload that gives it a certificate, a key or a password file that cannot be opened.
 
 mod address;
 mod builder;
@@ -231,11 +232,12 @@ impl Cells {
     /// locks lost, although the secret may be missing only for a moment.
     pub(crate) fn check_replacement(&self, next: &Cells) -> Result<()> {
         for name in self.0.cells.keys().chain([&CellName::local()]) {
-            if let Err(err) = next.cell(name)
-                && err.kind() == ErrorKind::Config
-                && self.cell(name).is_ok()
-            {
-                return Err(err);
+            let Ok(old) = self.cell(name) else { continue };
+            match next.cell(name) {
+                Ok(new) => new.check_new_tls_files(&old)?,
+                Err(err) if err.kind() == ErrorKind::Config => return Err(err),
+                // A cell may be removed.
+                Err(_) => {}
             }
         }
         Ok(())

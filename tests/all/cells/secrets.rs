@@ -110,7 +110,14 @@ async fn a_reload_never_replaces_a_working_cell_with_a_broken_one() {
 
     let in_broken_cell = conn.cells().settings().local_cell("sjc").build().unwrap();
     assert_error_explains(conn.replace(in_broken_cell), "missing cannot be read");
-    for (key, value, why) in unreadable_settings(dir.path()) {
+    // These files are read only for a dial.
+    let tls_files = [
+        json!({ "ca": "missing" }),
+        json!({ "cert": "good", "key": "missing" }),
+        json!({ "cert": "good", "password": { "file": "missing" } }),
+    ];
+    let tls_files = tls_files.map(|tls| ("tls", tls, "missing cannot be read"));
+    for (key, value, why) in unreadable_settings(dir.path()).into_iter().chain(tls_files) {
         let broken = json!({ "nyc": { "addrs": "memory:", (key): value } });
         let broken = load(dir.path(), broken).unwrap();
         assert_error_explains(conn.cells().reload(), why);
