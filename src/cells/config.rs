@@ -103,10 +103,9 @@ impl CellConfig {
         self.unreadable_auth.as_deref().or(self.unreadable_tls.as_deref())
     }
 
-    /// Fails if a file of `tls` that `old` does not use cannot be opened. Connections read these files only when they dial.
-    pub(super) fn check_new_tls_files(&self, old: &CellConfig) -> Result<()> {
-        let old_files = old.tls_files();
-        for file in self.tls_files().into_iter().filter(|file| !old_files.contains(file)) {
+    /// Fails if a file of `tls` cannot be opened. Connections read these files only when they dial.
+    pub(super) fn check_tls_files(&self) -> Result<()> {
+        for file in self.tls_files() {
             if let Err(err) = std::fs::File::open(file) {
                 let why = format!("tls: the file {} cannot be read: {err}", file.display());
                 return Err(

@@ -66,7 +66,8 @@
 //!
 //! The cell stays [known](Cells::known), but is never dialled. Its calls fail with `Config`, and wildcards list it as
 //! failed, until a reload can read the secret. A reload that would make a usable cell unusable in this way is refused.
-//! So is a reload that gives it a certificate, a key or a password file that cannot be opened.
+//! So is a reload that gives it a certificate, a key or a password file that cannot be opened, unless that is
+//! true of its current files, too.
 
 mod address;
 mod builder;
@@ -212,7 +213,7 @@ impl Cells {
     /// # Errors
     ///
     /// `Config` if a file cannot be read, is invalid, or no longer exists. Also if a cell that is usable in this
-    /// snapshot would have an [unreadable secret](crate::cells#unreadable-secrets).
+    /// snapshot would have an [unreadable secret or TLS file](crate::cells#unreadable-secrets).
     pub fn reload(&self) -> Result<Cells> {
         let next = self.0.settings.clone().build_with(self.0.embedded.clone())?;
         // A default file is optional, but it may be missing only for a moment while it is replaced. Accepting that
@@ -234,10 +235,11 @@ impl Cells {
         for name in self.0.cells.keys().chain([&CellName::local()]) {
             let Ok(old) = self.cell(name) else { continue };
             match next.cell(name) {
-                Ok(new) => new.check_new_tls_files(&old)?,
+                // A host may never have had the certificate of a cell that it does not use.
+                Ok(new) if old.check_tls_files().is_ok() => new.check_tls_files()?,
                 Err(err) if err.kind() == ErrorKind::Config => return Err(err),
-                // A cell may be removed.
-                Err(_) => {}
+                // The cell was removed, or could not dial before either.
+                _ => {}
             }
         }
         Ok(())

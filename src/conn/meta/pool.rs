@@ -202,12 +202,12 @@ impl ConnCache {
     ///
     /// # Errors
     ///
-    /// `Config` if a cell that is usable now has an [unreadable secret](crate::cells#unreadable-secrets) in `cells`.
-    /// The old configuration stays.
+    /// `Config` if a cell that is usable now has an [unreadable secret or TLS file](crate::cells#unreadable-secrets) in
+    /// `cells`. The old configuration stays.
     pub fn replace(&self, cells: Cells) -> Result<()> {
-        let state = &mut *self.0.state.lock();
-        state.cells.check_replacement(&cells)?;
-        Self::apply(state, cells);
+        // The check opens files, so it must not hold the lock that every request takes.
+        self.cells().check_replacement(&cells)?;
+        Self::apply(&mut self.0.state.lock(), cells);
         Ok(())
     }
 

@@ -68,8 +68,8 @@ impl MetaConn {
     ///
     /// # Errors
     ///
-    /// `Config` if a cell that is usable now has an [unreadable secret](crate::cells#unreadable-secrets) in `cells`.
-    /// The old configuration stays.
+    /// `Config` if a cell that is usable now has an [unreadable secret or TLS file](crate::cells#unreadable-secrets) in
+    /// `cells`. The old configuration stays.
     pub fn replace(&self, cells: Cells) -> Result<()> {
         self.0.cache.replace(cells.clone())?;
         log_reload(&cells);

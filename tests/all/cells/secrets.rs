@@ -133,6 +133,13 @@ async fn a_reload_never_replaces_a_working_cell_with_a_broken_one() {
     conn.reload().unwrap();
     assert_eq!(conn.children("/zk").await.unwrap().names, ["ams", "nyc", "sjc"]);
     assert!(conn.exists("/zk/nyc/me").await.unwrap().is_some());
+
+    // Neither does a cell whose certificate this host has never had.
+    for ca in ["missing", "renamed"] {
+        let lax = json!({ "addrs": "lax:2281", "tls": { "ca": ca } });
+        load(dir.path(), json!({ "nyc": secured("good"), "lax": lax })).unwrap();
+        conn.reload().unwrap();
+    }
 }
 
 #[tokio::test]
