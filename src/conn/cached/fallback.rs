@@ -5,8 +5,8 @@
 //! | replies | is sent. Without a reply after [`REPLY_WAIT`] or by its deadline, it falls back, and the cell is silent |
 //! | is silent or disconnected | falls back at once, without a request |
 //!
-//! A cell is silent until the next reply to any request. It is probed in the background until then, so that a recovery
-//! is noticed although later reads send nothing.
+//! A cell does not become silent if its session has had another reply within `REPLY_WAIT`. It stays silent until the
+//! next reply to any request, and is probed in the background meanwhile, because later reads send nothing.
 //!
 //! A valid entry is never older than a reply that any caller has seen, because events precede later replies. So a
 //! fallback need only stay behind the writes and syncs of its own task; see [`order`](super::order).
@@ -210,7 +210,7 @@ impl Fallback {
         hits.min_by_key(|hit| hit.age)
     }
 
-    /// Marks the cell as silent, and lets `reply` refresh the entries.
+    /// Marks the cell as silent unless it has just replied, and lets `reply` refresh the entries.
     fn continue_in_background(self, reply: Pending<Reply>) {
         // One caller's short deadline must not make a healthy cell look silent to the others.
         let is_silent = !self.has_recent_reply();

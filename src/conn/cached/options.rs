@@ -91,8 +91,8 @@ impl CacheOptions {
     /// even by a write that fails. Creating or deleting a child counts as such a write. An entry also ends when a read of
     /// its node fails with `NoAuth`, at a reconnect, with the session, and by eviction.
     ///
-    /// Calls that only read, such as wildcards, `tree::read`, `naming::lookup` and `TypedNode::get`, fall back, too. Their
-    /// results do not show it, so a wildcard does not list such a cell as failed.
+    /// Calls that only read, such as wildcards, `tree::read`, `naming::lookup` and `TypedNode::get`, fall back, too, if their
+    /// subtree is preloaded. Their results do not show it, so a wildcard does not list such a cell as failed.
     ///
     /// These reads wait for the servers:
     ///

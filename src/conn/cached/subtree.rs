@@ -215,7 +215,8 @@ impl Subtrees {
 
     /// Notes that the cell of `path` has replied.
     pub(super) fn replied(&self, path: &ZkPath) {
-        let Some(own) = self.started(path) else { return };
+        // Any cell without a watch may be the local one, even an unknown cell, whose errors need no server.
+        let Some(own) = self.started(path).filter(|own| own.period().is_some()) else { return };
         let known = self.table.known.read();
         for period in known.values().filter(|it| own.may_be(it)).filter_map(|it| it.period()) {
             period.replied();

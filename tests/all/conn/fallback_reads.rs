@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
+use futures::{FutureExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep};
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::recipes::{Election, TypedNode};
 use zkcells::{
     Acl, CacheOptions, CachedConn, CachedReply, Cells, Conn, ConnExt as _, ErrorKind, Intercept,
     MemoryConn, MemoryEnsemble, MetaConn, Mode, MountedConn, Multi, Perms, Read, ReadReply, Result,
-    ScopedConn, Version, ZkPath, tree,
+    ScopedConn, Version, ZkPath, tree, wildcard,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -241,6 +241,22 @@ async fn a_deep_preloaded_subtree_is_complete_whenever_the_outage_begins() {
         for path in &paths {
             assert!(is_fallback(&cache.read(get(path)).await), "{path} after {seconds} s");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wildcards_and_scans_of_a_preloaded_subtree_fall_back() {
+    for outage in Outage::ALL {
+        let nodes = r#"{"/svc/db/1": "a", "/svc/web/1": "b"}"#;
+        let link = MemoryEnsemble::from_json(nodes).unwrap().connect();
+        let cache = CachedConn::new(link.clone(), stale_for(HOUR).with_preload("/svc").unwrap());
+        sleep(MINUTE).await;
+        outage.begin(&link);
+        sleep(SECOND * 6).await;
+        let nodes = wildcard::read(&cache, "/svc/*/*").await.unwrap().complete().unwrap();
+        assert_eq!(nodes.len(), 2, "{outage:?}");
+        let nodes: Vec<_> = tree::read(cache, "/svc").try_collect().await.unwrap();
+        assert_eq!(nodes.len(), 5, "{outage:?}");
     }
 }
 
@@ -488,6 +504,7 @@ async fn a_silent_cell_is_known_by_all_its_names_and_affects_no_other() {
     Outage::Silent.begin(&nyc);
     assert!(is_fallback(&cache.read(get("/zk/nyc/a")).await));
     assert!(cache.read(get("/zk/sjc/a")).await.unwrap().is_reachable);
+    cache.get("/zk/unknown/a").await.unwrap_err();
     assert!(is_fallback(&cache.read(get("/zk/local/a")).now_or_never().unwrap()));
     let _waiting = cache.set("/zk/local/unread", "2", Version::Any).within(HOUR).start();
     assert!(cache.get("/zk/nyc/a").await.is_err());
