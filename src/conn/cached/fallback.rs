@@ -14,7 +14,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::entry::{Key, ReadKind};
+use futures::future::join_all;
+
+use super::entry::{CachedValue, Key, ReadKind};
 use super::subtree::WatchedSubtree;
 use super::ticket::{Connectivity, Ticket};
 use super::{CacheState, Hit};
@@ -77,9 +79,45 @@ impl CacheState {
             Some(Lookup { read: read.clone(), subtree, ticket })
         };
         let Some(lookups) = reads.iter().map(lookup).collect::<Option<Vec<_>>>() else {
-            return fetch(self, request).and_then(|reply| Ok(Served::Servers(reply)));
+            return self.fetch_unwatched(request, reads.to_vec(), fetch);
         };
         Fallback { cache: self.clone(), request, fetch, lookups, called: Moment::now() }.start()
+    }
+
+    /// Fetches `request`, and again in the background once its `reads` can be cached.
+    ///
+    /// The first reads of a cell precede its watch. A service that reads its settings once would have no entry for them.
+    fn fetch_unwatched(
+        self: &Arc<Self>,
+        request: Request,
+        reads: Vec<Read>,
+        fetch: Fetch,
+    ) -> Pending<Served> {
+        let cache = self.clone();
+        fetch(self, request.clone()).map_result(move |result| {
+            if result.as_ref().err().is_none_or(|err| err.kind() == ErrorKind::NoNode) {
+                cache.spawn(cache.clone().fetch_when_watched(request, reads, fetch));
+            }
+            result.map(Served::Servers)
+        })
+    }
+
+    async fn fetch_when_watched(self: Arc<Self>, request: Request, reads: Vec<Read>, fetch: Fetch) {
+        let watched = reads.iter().map(|read| self.subtrees.watched(read.path().as_str()));
+        tokio::select! {
+            _ = join_all(watched) => {}
+            () = sleep(DEFAULT_TIMEOUT) => {}
+        }
+        if reads.iter().any(|read| self.subtrees.ticket(read.path()).is_some()) {
+            self.fetch_again(request, &fetch).await;
+        }
+    }
+
+    /// Repeats `request` for the entries that it leaves, with a new deadline and outside the order of its caller's task.
+    async fn fetch_again(self: &Arc<Self>, request: Request, fetch: &Fetch) {
+        let request = Request { caller: Caller::current(), ..request };
+        // No caller waits for the reply.
+        let _ = fetch(self, request.with_timeout(DEFAULT_TIMEOUT)).await;
     }
 
     /// Sends `request` to the inner connection. With stale reads, its reply also shows whether entries may fall back.
@@ -122,6 +160,32 @@ fn has_replied(result: &Result<Reply>) -> bool {
         }
         Ok(_) => true,
         Err(err) => !is_missing_reply(err),
+    }
+}
+
+/// Returns the reply for a missing node, if the nearest valid listing above it lacks the node or its ancestor.
+///
+/// A preload leaves no entries for missing nodes, and one node without an entry would fail a whole `read_many`.
+fn find_missing(subtree: &WatchedSubtree, kind: ReadKind, request: &Request) -> Option<Hit> {
+    let mut child = request.path.clone();
+    loop {
+        let parent = child.parent()?;
+        let listing = ReadKind::Children.sources().iter().find_map(|source| {
+            let entry = subtree.entries.get(&Key { path: parent.clone(), kind: *source })?;
+            Hit::of(&entry, ReadKind::Children, request)
+        });
+        let Some(listing) = listing else {
+            child = parent;
+            continue;
+        };
+        // The only error of an entry is `NoNode`.
+        if let Ok(Reply::Children(children, _)) = &listing.reply
+            && children.names.iter().any(|name| name == child.name())
+        {
+            return None;
+        }
+        let reply = CachedValue::Absent.reply(kind, request)?;
+        return Some(Hit { reply, is_reachable: false, ..listing });
     }
 }
 
@@ -207,7 +271,7 @@ impl Fallback {
             Some(Hit { is_reachable: false, ..Hit::of(&entry, kind, &request)? })
         });
         // Valid entries can differ in what has no event, such as the version of the ACL.
-        hits.min_by_key(|hit| hit.age)
+        hits.min_by_key(|hit| hit.age).or_else(|| find_missing(subtree, kind, &request))
     }
 
     /// Marks the cell as silent unless it has just replied, and lets `reply` refresh the entries.
@@ -222,10 +286,7 @@ impl Fallback {
         owner.spawn(async move {
             // The caller's deadline may be shorter than a round trip.
             if !has_replied(&reply.await) {
-                // The second attempt has no place in the order of the caller's task.
-                let repeated = Request { caller: Caller::current(), ..request };
-                // Only the entry that it leaves matters.
-                let _ = fetch(&cache, repeated.with_timeout(DEFAULT_TIMEOUT)).await;
+                cache.fetch_again(request, &fetch).await;
             }
             let mut backoff = PROBE_BACKOFF;
             while marked.iter().any(|period| period.is_silent_since(called)) {

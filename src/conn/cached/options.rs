@@ -89,18 +89,22 @@ impl CacheOptions {
     ///
     /// Any valid entry will do, whatever its age. An entry ends when its node changes or is written through the cache,
     /// even by a write that fails. Creating or deleting a child counts as such a write. An entry also ends when a read of
-    /// its node fails with `NoAuth`, at a reconnect, with the session, and by eviction.
+    /// its node fails with `NoAuth`, at a reconnect, with the session, and by eviction. A valid listing also
+    /// shows which nodes are missing.
     ///
     /// Calls that only read, such as wildcards, `tree::read`, `naming::lookup` and `TypedNode::get`, fall back, too, if their
     /// subtree is preloaded. Their results do not show it, so a wildcard does not list such a cell as failed.
     ///
     /// These reads wait for the servers:
     ///
-    /// - A read without an entry. So [preload](Self::with_preload) the nodes that you need in an outage. A `read_many`
-    ///   caches a listing only if it follows a `Get` of the same node.
+    /// - A read without an entry. So [preload](Self::with_preload) the nodes that you need in an outage, by the
+    ///   name of the cell that your reads use. A `read_many` caches a listing only if it follows a `Get` of the same node.
     /// - `fresh`, reads that leave a watch, and the reads of `retry_change`, locks, elections, groups, queues and barriers.
     /// - A read whose own task has a write or `sync` pending in that cell. The writes of recipes, `retry_change` and bulk
     ///   calls do not count, so an election can run beside your reads.
+    ///   But `TypedNode::set` and a guard's `multi` do.
+    ///
+    /// Keep recipes outside the subtrees that you scan, because their attempts to write end the entries of their nodes.
     #[must_use]
     pub fn with_max_stale(mut self, time: Duration) -> Self {
         self.max_stale = time;

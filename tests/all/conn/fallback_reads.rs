@@ -260,6 +260,43 @@ async fn wildcards_and_scans_of_a_preloaded_subtree_fall_back() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_first_reads_of_a_new_cache_are_served_in_an_outage() {
+    let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+    let nyc =
+        MemoryEnsemble::from_json(r#"{"/zk/nyc/a": "1", "/zk/nyc/b": "1"}"#).unwrap().connect();
+    let conn = MetaConn::new(cells).with_conn("nyc", nyc.clone()).unwrap();
+    let cache = CachedConn::new(conn, stale_for(HOUR));
+    let (one, missing, many) = tokio::join!(
+        cache.get("/zk/nyc/a"),
+        cache.get_opt("/zk/nyc/missing"),
+        cache.read_many([get("/zk/nyc/b")]),
+    );
+    assert!(one.is_ok() && missing.is_ok() && many.is_ok());
+    sleep(SECOND).await;
+    nyc.lose_connection();
+    assert!(is_fallback(&cache.read(get("/zk/nyc/a")).await));
+    assert!(is_fallback(&cache.read(get("/zk/nyc/b")).await));
+    assert_eq!(cache.get_opt("/zk/nyc/missing").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_a_valid_listing_lacks_is_missing() {
+    let nodes = r#"{"/t/1/action": "stop", "/t/2/other": "", "/t/3": ""}"#;
+    let link = MemoryEnsemble::from_json(nodes).unwrap().connect();
+    let cache = CachedConn::new(link.clone(), stale_for(HOUR).with_preload("/t").unwrap());
+    sleep(MINUTE).await;
+    link.lose_connection();
+    let actions = wildcard::read(&cache, "/t/*/action").await.unwrap().complete().unwrap();
+    assert_eq!(actions.len(), 1);
+    assert_eq!(cache.exists("/t/4/a/b").await.unwrap(), None);
+
+    // Neither of these nodes is known to be missing.
+    assert!(cache.exists("/elsewhere").await.unwrap_err().is_unavailable());
+    cache.create("/t/3/action", "", Mode::Persistent).await.unwrap_err();
+    assert!(cache.exists("/t/3/action").await.unwrap_err().is_unavailable());
+}
+
 type Step = for<'a> fn(&'a Rig) -> LocalBoxFuture<'a, ()>;
 
 /// Each step concerns `/a`. The control is the first row.
