@@ -191,7 +191,7 @@ mod readme {}
 #[doc = include_str!("../etc/docs/recipes.md")]
 mod recipes_guide {}
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "cache"))]
 #[doc = include_str!("../etc/docs/outages.md")]
 mod outages_guide {}
 
