@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 
 use super::entry::{CachedValue, Key, ReadKind};
@@ -30,6 +31,8 @@ use crate::runtime::backoff::Backoff;
 
 /// How long a read waits for its reply before it falls back.
 const REPLY_WAIT: Duration = Duration::from_secs(1);
+/// How many reads may wait for the watch of their cell, to be repeated then.
+pub(super) const MAX_UNWATCHED_READS: usize = 1000;
 /// Pauses between the probes of a silent cell.
 const PROBE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
@@ -95,8 +98,11 @@ impl CacheState {
     ) -> Pending<Served> {
         let cache = self.clone();
         fetch(self, request.clone()).map_result(move |result| {
-            if result.as_ref().err().is_none_or(|err| err.kind() == ErrorKind::NoNode) {
-                cache.spawn(cache.clone().fetch_when_watched(request, reads, fetch));
+            if has_cacheable_reply(&result)
+                && let Ok(permit) = cache.unwatched_reads.clone().try_acquire_owned()
+            {
+                let repeat = cache.clone().fetch_when_watched(request, reads, fetch);
+                cache.spawn(repeat.map(|()| drop(permit)));
             }
             result.map(Served::Servers)
         })
@@ -115,7 +121,7 @@ impl CacheState {
 
     /// Repeats `request` for the entries that it leaves, with a new deadline and outside the order of its caller's task.
     async fn fetch_again(self: &Arc<Self>, request: Request, fetch: &Fetch) {
-        let request = Request { caller: Caller::current(), ..request };
+        let request = Request { caller: Caller::current(), allowance: None, ..request };
         // No caller waits for the reply.
         let _ = fetch(self, request.with_timeout(DEFAULT_TIMEOUT)).await;
     }
@@ -152,6 +158,15 @@ fn is_missing_reply(err: &Error) -> bool {
     err.is_unavailable() || err.has_no_reply()
 }
 
+/// Whether a read has found any of its nodes, or found one missing.
+fn has_cacheable_reply(result: &Result<Reply>) -> bool {
+    let is_cacheable = |err: Option<&Error>| err.is_none_or(|err| err.kind() == ErrorKind::NoNode);
+    match result {
+        Ok(Reply::Many(replies)) => replies.iter().any(|reply| is_cacheable(reply.as_ref().err())),
+        result => is_cacheable(result.as_ref().err()),
+    }
+}
+
 /// Whether the cell has replied for all nodes of a read.
 fn has_replied(result: &Result<Reply>) -> bool {
     match result {
@@ -180,7 +195,7 @@ fn find_missing(subtree: &WatchedSubtree, kind: ReadKind, request: &Request) -> 
         };
         // The only error of an entry is `NoNode`.
         if let Ok(Reply::Children(children, _)) = &listing.reply
-            && children.names.iter().any(|name| name == child.name())
+            && children.names.binary_search_by(|name| name.as_str().cmp(child.name())).is_ok()
         {
             return None;
         }

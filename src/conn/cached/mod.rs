@@ -28,13 +28,13 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, WeakShared};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 pub use self::options::CacheOptions;
 pub(crate) use self::subtree::Listener;
 
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
-use self::fallback::Served;
+use self::fallback::{MAX_UNWATCHED_READS, Served};
 use self::order::Callers;
 use self::subtree::{Subtrees, WatchedSubtree};
 use self::ticket::{Connectivity, Ticket};
@@ -115,6 +115,8 @@ struct CacheState {
     /// Closed when the last `CachedConn` is dropped.
     owner: watch::Receiver<()>,
     subtrees: Subtrees,
+    /// Limits the reads that are repeated once their cell is watched.
+    unwatched_reads: Arc<Semaphore>,
     /// Reads in flight. Later reads with the same key may share their reply.
     fills: Mutex<HashMap<Key, Fill>>,
 }
@@ -169,7 +171,17 @@ impl CachedConn {
         let has_fallback = callers.have_fallback(&options);
         let subtrees = Subtrees::new(conn.clone(), listener, options.clone(), callers);
         let (sender, owner) = watch::channel(());
-        let state = CacheState { conn, options, callers, has_fallback, owner, subtrees, fills };
+        let unwatched_reads = Arc::new(Semaphore::new(MAX_UNWATCHED_READS));
+        let state = CacheState {
+            conn,
+            options,
+            callers,
+            has_fallback,
+            owner,
+            subtrees,
+            unwatched_reads,
+            fills,
+        };
         let state = Arc::new(state);
         preload::start(&state);
         CachedConn { state, _owner: sender }

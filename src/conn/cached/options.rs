@@ -97,7 +97,7 @@ impl CacheOptions {
     ///
     /// These reads wait for the servers:
     ///
-    /// - A read without an entry. So [preload](Self::with_preload) the nodes that you need in an outage, by the
+    /// - A read without an entry or such a listing. So [preload](Self::with_preload) the nodes that you need in an outage, by the
     ///   name of the cell that your reads use. A `read_many` caches a listing only if it follows a `Get` of the same node.
     /// - `fresh`, reads that leave a watch, and the reads of `retry_change`, locks, elections, groups, queues and barriers.
     /// - A read whose own task has a write or `sync` pending in that cell. The writes of recipes, `retry_change` and bulk

@@ -281,6 +281,24 @@ async fn the_first_reads_of_a_new_cache_are_served_in_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn at_most_a_thousand_first_reads_are_repeated() {
+    let gets = Arc::new(AtomicUsize::new(0));
+    let count = gets.clone();
+    let conn = Intercept::new(Arc::new(MemoryConn::new())).on(move |request| {
+        count.fetch_add(usize::from(matches!(request.op, Op::Get(_))), Ordering::SeqCst);
+        None
+    });
+    let cache = CachedConn::new(conn, stale_for(HOUR));
+    let reads: Vec<_> = (0..3000).map(|_| cache.get("/").start()).collect();
+    // Background tasks must not run before all replies are taken.
+    for mut read in reads {
+        while (&mut read).now_or_never().is_none() {}
+    }
+    sleep(MINUTE).await;
+    assert_eq!(gets.load(Ordering::SeqCst), 4000);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_a_valid_listing_lacks_is_missing() {
     let nodes = r#"{"/t/1/action": "stop", "/t/2/other": "", "/t/3": ""}"#;
     let link = MemoryEnsemble::from_json(nodes).unwrap().connect();
