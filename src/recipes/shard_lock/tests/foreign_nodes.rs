@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::Op;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn data_and_acl_of_the_path_are_kept() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -23,7 +23,7 @@ async fn data_and_acl_of_the_path_are_kept() {
     assert_eq!(conn.acl(BASE).await.unwrap().0, acl);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bad_group_data_is_an_error_that_names_the_node() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -38,7 +38,7 @@ async fn bad_group_data_is_an_error_that_names_the_node() {
     assert_eq!(err.op(), "contenders");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_abandoned_group_delays_no_worker() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -57,7 +57,7 @@ async fn an_abandoned_group_delays_no_worker() {
     assert_eq!(names(&conn, BASE).await, ["group-0000000001"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn exhausted_numbers_are_reported() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -74,7 +74,7 @@ fn list(numbers: &[i32]) -> Vec<u8> {
 }
 
 /// A copied tree has the lists but not the ephemeral nodes, and its numbers start at 0.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_list_from_a_copied_tree_is_over() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -89,7 +89,7 @@ async fn a_list_from_a_copied_tree_is_over() {
 }
 
 /// The next number belongs to a group that cannot be deleted.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn taken_group_numbers_are_skipped() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -107,7 +107,7 @@ async fn taken_group_numbers_are_skipped() {
 }
 
 /// A client created the node with the number that the server gives next.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_taken_member_number_is_an_error_with_advice() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -123,7 +123,7 @@ async fn a_taken_member_number_is_an_error_with_advice() {
 }
 
 /// The Node.js package treats each of these as a member or a group, and waits for it forever.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn foreign_children_are_not_contenders() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -153,7 +153,7 @@ async fn foreign_children_are_not_contenders() {
 
 /// A Node.js leader lists any name with `node-`. That range has no worker and delays no other, but the holders
 /// get a request to reshard.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_foreign_child_in_a_list_counts_as_departed() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -174,7 +174,7 @@ async fn a_foreign_child_in_a_list_counts_as_departed() {
 }
 
 /// A name with an id counts as a member, in the Node.js package as well. It sorts first, so it leads.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_protected_member_is_a_member() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -195,7 +195,7 @@ async fn a_protected_member_is_a_member() {
 }
 
 /// Groups can reuse numbers, because they are deleted. Numbers of members are stored in lists.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_the_last_number_groups_start_again_and_members_fail() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -242,7 +242,7 @@ fn second_of(ensemble: &MemoryEnsemble) -> ShardLock {
     worker(ensemble).1
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_denied_worker_gets_the_path_and_leaves_no_node() {
     use crate::model::CreateOptions;
     for (perms, op) in [
@@ -262,7 +262,7 @@ async fn a_denied_worker_gets_the_path_and_leaves_no_node() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn groups_with_foreign_children_are_not_deleted() {
     let spy = Arc::new(Spy::new(MemoryConn::new()));
     spy.create(BASE, "", Mode::Persistent).await.unwrap();
@@ -276,7 +276,7 @@ async fn groups_with_foreign_children_are_not_deleted() {
 }
 
 /// A leader would list it, and the next member would wait forever for its deletion.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_without_a_session_is_reported() {
     for number in [0, 7] {
         let ensemble = MemoryEnsemble::new();
@@ -303,7 +303,7 @@ async fn a_member_without_a_session_is_reported() {
 }
 
 /// A member that has left since the leader's read would leave its range without a worker.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn members_that_left_before_the_publication_are_not_listed() {
     let gone = "/sys/group-0000000000/node-0000000001";
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {

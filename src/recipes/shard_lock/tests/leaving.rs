@@ -4,7 +4,7 @@ use super::*;
 use crate::conn::Pending;
 use crate::model::Op;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_replies_cause_no_second_ack() {
     use crate::model::fault::OpKind;
     for lost in [true, false] {
@@ -26,7 +26,7 @@ async fn lost_replies_cause_no_second_ack() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_range_is_not_acknowledged() {
     let ensemble = MemoryEnsemble::new();
     let (conn, _) = worker(&ensemble);
@@ -41,7 +41,7 @@ async fn a_lost_range_is_not_acknowledged() {
     assert!(stays.check().await.unwrap());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timeout_reports_what_was_waited_for_and_leaves_no_node() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -62,7 +62,7 @@ async fn a_timeout_reports_what_was_waited_for_and_leaves_no_node() {
 }
 
 /// A leader cannot acquire within less than its wait time.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_times_out_reports_what_it_waited_for() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -87,7 +87,7 @@ async fn requests_no_reshard(leaves: impl AsyncFnOnce(Arc<MemoryConn>, ShardLock
     assert!(held.requested().until_stalled().is_none(), "no worker waits");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_worker_that_gives_up_deletes_its_empty_group() {
     requests_no_reshard(async |_, lock| {
         lock.acquire().within(2 * WAIT).await.unwrap_err();
@@ -110,7 +110,7 @@ async fn a_worker_that_gives_up_deletes_its_empty_group() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_worker_that_gives_up_leaves_the_group_to_its_members() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, lock) = worker(&ensemble);
@@ -130,7 +130,7 @@ async fn a_worker_that_gives_up_leaves_the_group_to_its_members() {
 }
 
 /// After a crash the empty group stays.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_empty_group_requests_no_reshard_until_a_worker_joins() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, lock) = worker(&ensemble);
@@ -166,7 +166,7 @@ async fn polled(acquiring: impl Future<Output = Result<ShardGuard>>, most: usize
     false
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
     for is_held in [false, true] {
         let mut dropped = 0;
@@ -194,7 +194,7 @@ async fn an_acquire_that_is_dropped_anywhere_leaves_nothing() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_lock_works_after_session_expiry_but_not_after_close() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -227,7 +227,7 @@ fn silent(ensemble: &MemoryEnsemble) -> Arc<Intercept<MemoryConn>> {
 }
 
 /// A request finds out why this worker's node is deleted. The limit of the wait holds for that, too.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_without_a_range_times_out() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -263,7 +263,7 @@ fn breaks(
 }
 
 /// Otherwise holders would reshard for a worker that has left.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_abandoned_join_is_not_sent() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -286,7 +286,7 @@ async fn an_abandoned_join_is_not_sent() {
 }
 
 /// The ACL of the group may forbid creating nodes in it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refused_ack_delays_no_release() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -300,7 +300,7 @@ async fn a_refused_ack_delays_no_release() {
     assert!(!until.is_past() && conn.exists(node).await.unwrap().is_none());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_last_member_deletes_the_group_on_every_exit() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);

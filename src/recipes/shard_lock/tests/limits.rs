@@ -16,7 +16,7 @@ fn full(conn: MemoryConn) -> Arc<Intercept<MemoryConn>> {
 }
 
 /// Without a watch, repeated reads find the request.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_without_room_for_watches_sees_a_reshard_request() {
     for comes_first in [true, false] {
         let ensemble = MemoryEnsemble::new();
@@ -40,7 +40,7 @@ async fn a_session_without_room_for_watches_sees_a_reshard_request() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_without_room_for_watches_gets_its_turn() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, first) = worker(&ensemble);

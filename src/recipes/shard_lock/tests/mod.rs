@@ -1,4 +1,6 @@
 //! The shard lock in memory.
+//!
+//! The clock is paused, because on a busy machine the wait time could end before all workers of a test have joined.
 
 mod foreign_nodes;
 mod leaving;
@@ -75,7 +77,7 @@ async fn names(conn: &MemoryConn, path: &str) -> Vec<String> {
 async fn until(mut done: impl AsyncFnMut() -> bool) {
     let wait = async {
         while !done().await {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(20), wait).await.unwrap();

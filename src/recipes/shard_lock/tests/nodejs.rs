@@ -2,7 +2,7 @@
 
 use super::*;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_tree_matches_the_nodejs_package() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -24,7 +24,7 @@ async fn the_tree_matches_the_nodejs_package() {
     assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000001");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
     let ensemble = MemoryEnsemble::new();
     for count in [2, 3, 7] {
@@ -44,7 +44,7 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
     let ensemble = MemoryEnsemble::new();
     let (_a, first) = worker(&ensemble);
@@ -76,7 +76,7 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
     assert!(*third.token() > token, "tokens grow with the generations");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_departure_without_an_ack_requests_a_reshard() {
     let ensemble = MemoryEnsemble::new();
     let (conn, _) = worker(&ensemble);
@@ -98,7 +98,7 @@ async fn a_departure_without_an_ack_requests_a_reshard() {
     conn.delete(late, Version::Any).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lone_worker_makes_few_requests() {
     let spy = Arc::new(Spy::new(MemoryConn::new()));
     let lock = ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT);
@@ -120,7 +120,7 @@ async fn a_lone_worker_makes_few_requests() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_next_member_leads_when_the_leader_dies() {
     let ensemble = MemoryEnsemble::new();
     let long = Duration::from_secs(600);
@@ -138,7 +138,7 @@ async fn the_next_member_leads_when_the_leader_dies() {
     assert_eq!((shard.index(), shard.count()), (0, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_parent_must_exist_and_the_path_need_not() {
     let conn = MemoryConn::new();
     let err = ShardLock::new(conn, "/none/sys").acquire().await.unwrap_err();
@@ -151,7 +151,7 @@ async fn the_parent_must_exist_and_the_path_need_not() {
     assert_eq!((err.kind(), err.op()), (ErrorKind::BadPath, "acquire"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn contenders_lists_holders_and_waiters() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -172,7 +172,7 @@ async fn contenders_lists_holders_and_waiters() {
     drop(conn);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_connection_may_hold_several_ranges() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, lock) = worker(&ensemble);
@@ -182,7 +182,7 @@ async fn one_connection_may_hold_several_ranges() {
     assert!(shards.iter().all(|shard| shard.is_valid()), "a release frees one range");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_of_a_lost_guard_are_refused() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);

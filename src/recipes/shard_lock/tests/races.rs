@@ -9,7 +9,7 @@ fn publishes(ops: &[MultiOp]) -> bool {
     matches!(ops.last(), Some(MultiOp::Set { data, .. }) if !data.is_empty())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_too_late_for_the_list_joins_the_next_group() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -32,7 +32,7 @@ async fn a_member_too_late_for_the_list_joins_the_next_group() {
     assert_eq!((shard.index(), shard.count()), (0, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_worker_joins_a_published_group() {
     // It is published between the read and the attempt to join.
     let group = "/sys/group-0000000000";
@@ -59,7 +59,7 @@ async fn no_worker_joins_a_published_group() {
     assert_eq!((listed.names.len(), listed.stat.cversion), (1, 1), "a worker joined and left");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_member_is_in_the_list() {
     // A worker joins as a Node.js worker does, after the list was read and before the publication.
     let late = Arc::new(AtomicUsize::new(0));
@@ -81,7 +81,7 @@ async fn every_member_is_in_the_list() {
 }
 
 /// A member that joined and left does not hide one that joined later.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_joins_after_a_departure_is_listed() {
     for (leaves, stays) in [("node-", "node-"), ("_c_0123-node-", "_c_4567-node-")] {
         let late = Arc::new(AtomicUsize::new(0));
@@ -119,7 +119,7 @@ async fn a_member_that_joins_after_a_departure_is_listed() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_one_group_is_published_at_a_time() {
     // Another group is published between the read of the groups and this worker's publication.
     let met = Arc::new(AtomicUsize::new(0));
@@ -151,7 +151,7 @@ async fn only_one_group_is_published_at_a_time() {
     assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000000");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_worker_that_finds_another_held_group_backs_off() {
     // A Node.js worker publishes without a read of the path, and holds its range.
     let spy = Spy::meddling(MemoryConn::new(), move |request, other| {
@@ -178,7 +178,7 @@ async fn a_worker_that_finds_another_held_group_backs_off() {
     assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000002");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_of_many_concurrent_workers_creates_the_group() {
     let ensemble = MemoryEnsemble::new();
     let spies: Vec<Arc<Spy>> = (0..8).map(|_| Arc::new(Spy::slow(ensemble.connect()))).collect();
@@ -195,7 +195,7 @@ async fn one_of_many_concurrent_workers_creates_the_group() {
 }
 
 /// A Node.js leader of the earlier group no longer reads other groups: two generations would be held.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_leader_of_a_later_group_joins_the_earlier_one() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -221,7 +221,7 @@ async fn the_leader_of_a_later_group_joins_the_earlier_one() {
 }
 
 /// Under a Node.js leader, only the data version protects joins, whatever its value.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_is_joined_whatever_version_it_has() {
     for leader in ["", "{}"] {
         let ensemble = MemoryEnsemble::new();
@@ -245,7 +245,7 @@ async fn a_group_is_joined_whatever_version_it_has() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_deleted_after_its_listing_is_ignored() {
     // The Node.js package assumes that all members have left, and creates another group.
     let gone = "/sys/group-0000000000";
@@ -282,7 +282,7 @@ fn stays_away(conn: &Arc<MemoryConn>) -> Arc<Intercept<MemoryConn>> {
 }
 
 /// The set in the join can no longer be distinguished from another client's, but this worker's node can.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_listed_before_its_join_returns_gets_its_range() {
     let ensemble = MemoryEnsemble::new();
     let (conn, _) = worker(&ensemble);

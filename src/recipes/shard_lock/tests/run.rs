@@ -2,7 +2,7 @@
 
 use super::*;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_continuing_run_holds_its_range_until_a_reshard() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, lock) = worker(&ensemble);
@@ -41,7 +41,7 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
 }
 
 /// After the work, the run checks for a reshard, as the Node.js package asks its users to do.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_ends_when_no_part_is_left() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, stays) = worker(&ensemble);
@@ -82,7 +82,7 @@ async fn a_run_ends_when_no_part_is_left() {
 }
 
 /// The work may have left rows when it was asked to stop.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn interrupted_work_runs_again_if_the_request_is_gone() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -112,7 +112,7 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
 }
 
 /// A worker that dies between two ranges leaves the rest to the other workers.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn interrupted_work_is_not_acknowledged() {
     let ensemble = MemoryEnsemble::new();
     let (conn, stays) = worker(&ensemble);
@@ -142,7 +142,7 @@ async fn interrupted_work_is_not_acknowledged() {
     assert!(stays.check().await.unwrap(), "its part was considered done");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_continues_after_a_loss_and_never_runs_twice_at_once() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -176,7 +176,7 @@ impl Drop for Over<'_> {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn work_that_never_waits_runs_once_and_hides_no_stop() {
     let spy = Arc::new(Spy::new(MemoryConn::new()));
     let lock = ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT);
@@ -203,7 +203,7 @@ async fn work_that_never_waits_runs_once_and_hides_no_stop() {
     assert!(asked < 20, "{asked} requests");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
     let ensemble = MemoryEnsemble::new();
     let (_conn, lock) = worker(&ensemble);
@@ -228,7 +228,7 @@ async fn a_stopped_run_ends_after_its_work_and_requests_a_reshard() {
 }
 
 /// The work may have returned early, so other workers have to do the rest.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopped_run_is_not_done_even_if_its_work_missed_the_signal() {
     for knows in [true, false] {
         let ensemble = MemoryEnsemble::new();
@@ -253,7 +253,7 @@ async fn a_stopped_run_is_not_done_even_if_its_work_missed_the_signal() {
 }
 
 /// A run that only waited for the end of the work would never return.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_that_cannot_check_for_a_reshard_fails() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
@@ -282,7 +282,7 @@ async fn a_run_that_cannot_check_for_a_reshard_fails() {
     assert!(stays.count() == 2 && stays.check().await.unwrap(), "the other worker left no ack");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_ends_with_the_session_that_its_connection_is_bound_to() {
     use crate::conn::scoped::ScopedConn;
     let ensemble = MemoryEnsemble::new();

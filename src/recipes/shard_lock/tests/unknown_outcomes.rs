@@ -31,7 +31,7 @@ fn refused_but_applied(
     (conn, left)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_created_in_spite_of_an_error_does_not_stay() {
     for kind in [ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
         let ensemble = MemoryEnsemble::new();
@@ -45,7 +45,7 @@ async fn a_node_created_in_spite_of_an_error_does_not_stay() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_created_in_spite_of_an_error_ends_with_its_wait() {
     for kind in [ErrorKind::Contended, ErrorKind::OutcomeUnknown] {
         let ensemble = MemoryEnsemble::new();
