@@ -50,23 +50,14 @@ async fn shards(ensemble: &MemoryEnsemble, count: usize) -> Vec<ShardGuard> {
 
 /// Lets all workers join one group. Returns their guards in the order of the ranges.
 async fn together(locks: impl IntoIterator<Item = &ShardLock>) -> Vec<ShardGuard> {
-    // All join in the first poll. If tokio made one yield, the leader's wait time could end without it.
-    let all = tokio::task::unconstrained(try_join_all(locks.into_iter().map(ShardLock::acquire)));
-    let mut shards = all.await.unwrap();
+    let mut shards = try_join_all(locks.into_iter().map(ShardLock::acquire)).await.unwrap();
     shards.sort_by_key(|shard| shard.index());
     shards
 }
 
 /// Polls `future` for several wait times. Returns its result, or `None` if it still waits.
-///
-/// It counts short sleeps, so time in which this process does not run is left out.
 async fn for_a_while<T>(future: impl Future<Output = T>) -> Option<T> {
-    let sleeps = async {
-        for _ in 0..20 {
-            crate::runtime::background::sleep(WAIT / 4).await;
-        }
-    };
-    tokio::select! { biased; done = future => Some(done), () = sleeps => None }
+    tokio::time::timeout(WAIT * 5, future).await.ok()
 }
 
 async fn names(conn: &MemoryConn, path: &str) -> Vec<String> {

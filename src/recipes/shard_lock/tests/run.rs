@@ -176,7 +176,8 @@ impl Drop for Over<'_> {
     }
 }
 
-#[tokio::test(start_paused = true)]
+// A paused clock would not advance in a busy loop.
+#[tokio::test]
 async fn work_that_never_waits_runs_once_and_hides_no_stop() {
     let spy = Arc::new(Spy::new(MemoryConn::new()));
     let lock = ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT);
