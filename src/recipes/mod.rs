@@ -25,7 +25,7 @@
 //! | [`Barrier`] | a barrier that one client closes and any client opens | `<path>` | zksync, Curator and Kazoo, whose clients can miss a brief opening |
 //! | [`DoubleBarrier`] | parties that begin together and leave together | `<path>/<id>`, `<path>/ready` | zksync, Curator and Kazoo, whose parties also enter by a `ready` that a crash left behind |
 //! | [`CyclicBarrier`] | parties that wait for each other, round after round | `<path>`, `<path>/party-<id>` | none |
-//! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/group-N/node-N` | `shard-lock` 2.0.1 (Node) |
+//! | [`ShardLock`] | a range of [0, 1) for each worker of a job, and a signal when the ranges must change | `<path>/shard-generation/worker-<id>` | the ranges and signals of `shard-lock` (Node) |
 //! | [`Queue`] | work items that are stored once, claimed by one worker at a time, and removed once | `<path>/items`, `<path>/claims`, `<path>/failed` | with their [`Layout`]: Kazoo's `LockingQueue`, Curator's `DistributedQueue` with a lock path |
 //! | [`Counter`] | a number to which each `add` counts once, and ranges of ids | `<path>` | with their [`CounterLayout`]: Kazoo's `Counter`, Curator's `DistributedAtomicLong`, `DistributedAtomicInteger` and `SharedCount` |
 //! | [`PidNode`] | a node that exists as long as this process | `<path>` | any client that reads it |

@@ -7,7 +7,7 @@ use super::common::{ContenderName, GrantRecord, Json as _, Layout};
 use super::double_barrier::READY;
 use super::double_barrier::round::MemberData;
 use super::group::{GROUP_MARKER, layout_of};
-use super::shard_lock::is_shard_group;
+use super::shard_lock::GENERATION;
 
 /// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
 pub(super) const CANDIDATE_DIRS: [&str; 5] =
@@ -31,7 +31,7 @@ pub enum NodeKind {
     CuratorLease,
     /// A member of a group in Kazoo's layout.
     KazooParty,
-    /// The parent of some contenders of a [`ShardLock`](super::ShardLock).
+    /// The parent of the workers of a [`ShardLock`](super::ShardLock).
     ShardGroup,
     /// A [`Barrier`](super::Barrier) that is closed.
     ClosedBarrier,
@@ -56,7 +56,7 @@ impl NodeKind {
         } else if layout_of(name) == Ok(Layout::Kazoo) {
             Some(NodeKind::KazooParty)
         } else {
-            is_shard_group(name).then_some(NodeKind::ShardGroup)
+            (name == GENERATION).then_some(NodeKind::ShardGroup)
         }
     }
 

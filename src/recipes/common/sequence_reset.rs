@@ -47,7 +47,7 @@ pub(crate) fn used_up(dir: &ZkPath, obstacle: &str) -> Error {
 ///
 /// The steps create a sequential node and delete it by the name that it has if the count is right. Both are
 /// in one transaction, so no other client sees the node. It counts as one more creation.
-pub(crate) fn expect_creations(steps: Multi, dir: &ZkPath, count: i32) -> Multi {
+fn expect_creations(steps: Multi, dir: &ZkPath, count: i32) -> Multi {
     steps
         .create(dir.child(PROBE), "", Mode::PersistentSequential)
         .delete(dir.child(&format!("{PROBE}{count:010}")), Version::Any)

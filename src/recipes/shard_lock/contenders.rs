@@ -1,10 +1,10 @@
 //! Lists the workers of a `ShardLock` without joining: the holders with their ranges, and the waiters.
 
-use super::groups::{GroupsView, ShardGroup};
+use super::generation::{GENERATION, Listing, Record, WORKER, node_of, read_workers};
 use super::shard::nth_range;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, Result, Session, Stat, ZkPath};
-use crate::recipes::common::{LockMode, NodeRead, Owner, Token, read_nodes};
+use crate::model::{ErrorKind, Result, Stat, ZkPath};
+use crate::recipes::common::{LockMode, Owner, Token};
 
 /// A worker that holds a range or waits for one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,13 +12,11 @@ use crate::recipes::common::{LockMode, NodeRead, Owner, Token, read_nodes};
 pub struct ShardContender {
     /// Its node.
     pub path: ZkPath,
-    /// Its group.
-    pub group: ZkPath,
     /// The number of its range, from 0; `None` while it waits.
     pub index: Option<usize>,
-    /// The number of ranges in its group; `None` before they are published.
+    /// The number of ranges in its generation; `None` while it waits.
     pub of: Option<usize>,
-    /// The owner in the node's data. Workers of the Node.js package `shard-lock` write none.
+    /// The owner in the node's data.
     pub owner: Option<Owner>,
     /// The stat of its node, with its time of creation and its session.
     pub stat: Stat,
@@ -38,59 +36,43 @@ impl ShardContender {
     }
 }
 
-/// Lists the workers of the shard lock at `path`: holders by range, then waiters in queue order.
+/// Lists the workers of the shard lock at `path`: holders by range, then waiters in the order of their arrival.
 ///
 /// # Errors
 ///
 /// Same as `ShardLock::contenders`.
 pub(crate) async fn shard_contenders(
     conn: &dyn Conn,
-    path: impl IntoPath,
+    path: &ZkPath,
 ) -> Result<Vec<ShardContender>> {
-    const OP: &str = "contenders";
-    let base = path.into_path().map_err(|err| err.with_op(OP))?;
-    let listing = async {
-        let Some(view) = GroupsView::of(conn, &base, None).await? else { return Ok(Vec::new()) };
-        let session = conn.session(&base).await?;
-        let mut contenders = Vec::new();
-        for group in &view.groups {
-            contenders.extend(group_contenders(conn, group, &session).await?);
-        }
-        // The sort is stable, so waiters keep the order of groups and names.
-        contenders.sort_by_cached_key(|one| {
-            (one.index.is_none(), one.group.name().to_owned(), one.index)
-        });
-        Ok(contenders)
-    };
-    listing.await.map_err(|err: Error| err.with_op(OP))
+    match read_contenders(conn, &path.child(GENERATION)).await {
+        Err(err) if err.kind() == ErrorKind::NoNode => Ok(Vec::new()),
+        // An outage has nothing to do with the node that was read.
+        Err(err) if err.is_unavailable() => Err(err.at(path).with_op("contenders")),
+        found => found.map_err(|err| err.with_op("contenders")),
+    }
 }
 
-async fn group_contenders(
-    conn: &dyn Conn,
-    group: &ShardGroup,
-    session: &Session,
-) -> Result<Vec<ShardContender>> {
-    let members = &group.nodes.members;
-    let paths: Vec<ZkPath> = members.iter().map(|(name, _)| group.path.child(name)).collect();
-    let found = read_nodes(conn, &paths).await?;
+async fn read_contenders(conn: &dyn Conn, dir: &ZkPath) -> Result<Vec<ShardContender>> {
+    // The record is read last, so that no holder looks like a waiter.
+    let children = conn.children(dir).await?;
+    let node = conn.get(dir).await?;
+    let record = Record::parse(dir, &node.data)?;
+    let Listing { holders, waiters, .. } = Listing::of(&record, &children);
+    let token = Token::of(&conn.session(dir).await?, LockMode::Exclusive, node.stat.mzxid);
     let mut contenders = Vec::new();
-    for (((_, number), path), found) in members.iter().zip(paths).zip(found) {
-        let listed = group.members.as_deref().unwrap_or_default();
-        let index = listed.iter().position(|other| other == number);
-        if index.is_some() && found == NodeRead::Hidden {
-            return Err(Error::new("", &path, ErrorKind::NoAuth)
-                .with_detail("this node holds a range, but this session may not read it"));
-        }
-        let Some((data, stat)) = found.into_parts() else { continue };
+    for (id, node) in read_workers(conn, dir, &[holders, waiters].concat()).await? {
+        let index = record.index_of(id);
         contenders.push(ShardContender {
-            path,
-            group: group.path.clone(),
+            path: node_of(dir, WORKER, id),
             index,
-            of: index.map(|_| listed.len()),
-            owner: Owner::parse(&data),
-            stat,
-            token: index.map(|_| Token::of(session, LockMode::Exclusive, group.stat.mzxid)),
+            of: index.map(|_| record.workers.len()),
+            owner: Owner::parse(&node.data),
+            stat: node.stat,
+            token: index.map(|_| token.clone()),
         });
     }
+    // The sort is stable, so the waiters keep their order.
+    contenders.sort_by_key(|one| (one.index.is_none(), one.index));
     Ok(contenders)
 }

@@ -1,11 +1,17 @@
 //! The guard of one range of a shard lock: `ack` reports finished work, `release` gives the range up early.
 
 use std::ops::Deref;
+use std::sync::Arc;
 
-use super::sequence_numbers::ACK;
+use tokio::sync::watch;
+
+use super::OP;
+use super::decision::Holder;
+use super::generation::{ACK, node_of};
 use super::shard::{Assignment, Shard};
-use crate::model::{Acl, CreateOptions, Mode, Multi};
-use crate::recipes::common::{Guard, Json, Owner, Released, node_names};
+use crate::model::{CreateOptions, Error, ErrorKind, Mode, Multi, Result};
+use crate::recipes::common::{Guard, Released};
+use crate::runtime::background::BACKGROUND;
 
 /// The guard of a range. The range is held until it is released, acknowledged, dropped or lost.
 ///
@@ -22,19 +28,24 @@ use crate::recipes::common::{Guard, Json, Owner, Released, node_names};
 /// # Ok(()) }
 /// ```
 ///
-/// Dropping it releases in the background, without waiting, and deletes the group after the last member.
+/// Dropping it releases in the background, without waiting.
 #[derive(Debug)]
 #[must_use = "dropping it releases the range"]
 pub struct ShardGuard {
     guard: Guard,
     shard: Shard,
-    acl: Vec<Acl>,
 }
 
 impl ShardGuard {
-    pub(super) fn new(guard: Guard, assignment: Assignment, acl: Vec<Acl>) -> Self {
-        let shard = Shard::new(guard.held().clone(), assignment);
-        ShardGuard { guard, shard, acl }
+    /// Starts the background task of the guard.
+    pub(super) fn new(guard: Guard, assignment: Assignment) -> Result<Self> {
+        let assignment = Arc::new(assignment);
+        let (sender, decision) = watch::channel(None);
+        BACKGROUND
+            .spawn(Holder::new(guard.held().clone(), assignment.clone()).run(sender))
+            .map_err(|why| Error::new(OP, &assignment.path, ErrorKind::NotSent).with_detail(why))?;
+        let shard = Shard::new(guard.held().clone(), assignment, decision);
+        Ok(ShardGuard { guard, shard })
     }
 
     /// The range, to be cloned for the work on it. The guard also dereferences to it.
@@ -43,10 +54,9 @@ impl ShardGuard {
     }
 
     /// Releases the range before its work is done, and returns whether it was held until then. The other
-    /// members get a request to reshard.
+    /// holders will reshard.
     ///
-    /// The call returns at the latest when the lease expires. The last member deletes the group in the background,
-    /// as long as the session is alive; otherwise the next worker does.
+    /// The call returns at the latest when the lease expires.
     ///
     /// # Cancel safety
     ///
@@ -56,24 +66,21 @@ impl ShardGuard {
     }
 
     /// Releases the range because its work is done, and returns whether it was held until then. The other
-    /// members need not reshard.
+    /// holders need not reshard.
     ///
     /// One transaction creates the ack and deletes this worker's node, so lost replies cause no second ack.
     /// There is no ack after a loss: it is not sent after [`valid_until`](crate::Lease::valid_until). If
-    /// servers reject the ack, for example because of the group's ACL, the range is released without it.
+    /// servers reject the ack, for example because of an ACL, the range is released without it.
     ///
     /// # Cancel safety
     ///
     /// The operation continues in the background when the future is dropped.
     pub async fn ack(mut self) -> Released {
         if self.guard.is_valid() {
-            let id = node_names::random_id();
-            let options = CreateOptions::from(Mode::PersistentSequential)
-                .with_acl(self.acl.clone())
-                .with_id(id.as_str());
-            let path = self.shard.group().child(ACK);
+            let Assignment { dir, owner, acl, .. } = self.shard.assignment();
+            let options = CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
+            let ack = Multi::new().create(node_of(dir, ACK, &owner.id), "", options);
             let by = self.guard.valid_until();
-            let ack = Multi::new().create(path, Owner::here(&id).to_json(), options);
             self.guard.own_node_mut().on_release_write(ack, Some(by));
         }
         self.guard.release().await

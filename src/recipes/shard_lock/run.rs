@@ -3,13 +3,14 @@
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::FutureExt as _;
 use futures::future::{Fuse, FusedFuture as _};
-use tokio::sync::watch;
 
 use super::guard::ShardGuard;
-use super::shard::Shard;
+use super::shard::{RunSignals, Shard};
 use super::{OP, ShardLock};
 use crate::model::{BoxError, Result};
 use crate::recipes::common::{
@@ -18,21 +19,21 @@ use crate::recipes::common::{
 use crate::runtime::background::sleep;
 
 impl ShardLock {
-    /// Acquires a range, does `work` on it, and starts again while a reshard is requested. Users of the Node.js
-    /// package `shard-lock` write this loop themselves.
+    /// Acquires a range, does `work` on it, and starts again after each reshard.
     ///
     /// The work runs once for each range. Its result indicates whether this worker is done:
     ///
-    /// - `Break(value)`: it is done, unless another worker left its part unfinished. If a reshard is
-    ///   requested, because a worker crashed, released early or joined, the work
-    ///   runs on another range. Otherwise the range is acknowledged, and the run returns `Some(value)`.
+    /// - `Break(value)`: it is done, unless a reshard is [pending](Shard::check) because a worker crashed, released
+    ///   early or joined. Then the worker waits for another range, and the work runs again. Otherwise the range is
+    ///   acknowledged, and the run returns `Some(value)`.
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
     /// When a reshard is requested or `stop` completes, the work is told to stop ([`Shard::stopped`]), and the run waits
     /// for it, which delays all workers. **After either signal, `Break` never means done**, because the work may have
-    /// left rows. So the range gets no ack, and after a reshard the work runs again. The run notices both signals only
-    /// when the work yields, so a loop whose awaits are always ready must call `yield_now`.
+    /// left rows. So the range gets no ack, and after a reshard the work runs again. Work to which [`Shard::check`] has
+    /// returned `true` runs again, too. The run notices `stop` only when the work yields, so a loop whose awaits are
+    /// always ready must call `yield_now`.
     ///
     /// When the range is lost, the work is dropped at its next await, its result does not count, and another range is
     /// acquired. Before a step that must not happen after a loss, check [`Lease::is_valid`](crate::Lease::is_valid),
@@ -46,28 +47,34 @@ impl ShardLock {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::future::pending;
     /// use std::ops::ControlFlow;
-    /// use std::sync::Mutex;
+    /// use std::sync::{Arc, Mutex};
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::ShardLock;
     /// // A table: the position of each row, and whether it is done.
-    /// let table = &Mutex::new([(0.1, false), (0.5, false), (0.9, false)]);
+    /// let table = Arc::new(Mutex::new([(0.1, false), (0.5, false), (0.9, false)]));
     /// let shards = ShardLock::new(MemoryConn::new(), "/table");
     /// shards
-    ///     .run(pending(), async |shard| {
-    ///         for (position, is_done) in table.lock().unwrap().iter_mut() {
-    ///             if shard.contains(*position) && !*is_done {
-    ///                 *is_done = true; // Process the row here.
+    ///     .run(pending(), |shard| {
+    ///         // Each call of the work gets its own clone. An `async move` closure could not own the table.
+    ///         let table = table.clone();
+    ///         async move {
+    ///             for (position, is_done) in table.lock().unwrap().iter_mut() {
+    ///                 if shard.contains(*position) && !*is_done {
+    ///                     *is_done = true; // Process the row here.
+    ///                 }
     ///             }
+    ///             Ok(ControlFlow::Break(()))
     ///         }
-    ///         Ok(ControlFlow::Break(()))
     ///     })
     ///     .await?;
     /// assert!(table.lock().unwrap().iter().all(|(_, is_done)| *is_done));
     /// # Ok(()) }
     /// ```
     ///
-    /// If a worker crashes after all others have finished, its part stays undone. To avoid that, keep one
-    /// worker running, or check the rows after the run.
+    /// **`Some` does not mean that all rows are done.** A crash is noticed only when its session expires, and a
+    /// worker that finishes before then returns. So a range stays undone if its worker crashes less than a session
+    /// timeout before the last other worker finishes, or if it crashes, fails or is stopped after that. To avoid this,
+    /// keep one worker running with `Continue`, or start the job again until all rows are done.
     ///
     /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
     /// released.
@@ -113,7 +120,7 @@ impl ShardLock {
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
     ) -> Result<Option<T>> {
         loop {
-            let Some(WorkOutcome { ended, was_signalled }) =
+            let Some(WorkOutcome { ended, was_interrupted }) =
                 run_work_once(&guard, work, stop.as_mut()).await
             else {
                 return Ok(None);
@@ -122,24 +129,23 @@ impl ShardLock {
                 Ok(ended) => ended,
                 Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
-            let keeps_range = ended.is_continue() && !was_signalled;
-            let next = tokio::select! {
+            let keeps_range = ended.is_continue() && !was_interrupted;
+            let must_leave = tokio::select! {
                 biased;
                 // A fused future that has completed stays pending.
-                () = std::future::ready(()), if stop.is_terminated() => Ok(AfterWork::Stop),
-                () = stop.as_mut() => Ok(AfterWork::Stop),
-                asked = guard.requested(), if keeps_range => asked.map(|()| AfterWork::Reshard),
-                checked = check_for_reshard(&guard), if !keeps_range => checked,
+                () = std::future::ready(()), if stop.is_terminated() => Ok(true),
+                () = stop.as_mut() => Ok(true),
+                requested = guard.requested() => requested.map(|()| true),
+                needs_reshard = check_for_reshard(&guard), if !keeps_range => needs_reshard,
             };
             // Without an ack, others take over what this work has left, even if this worker dies.
-            let (released, result) = match (next, ended) {
-                (Ok(AfterWork::NoReshard), ControlFlow::Break(result)) if !was_signalled => {
+            let (released, result) = match (must_leave, ended) {
+                (Ok(false), ControlFlow::Break(result)) if !was_interrupted => {
                     (guard.ack().await, Ok(Some(result)))
                 }
-                // A reshard is no longer requested, so the work continues on this range.
-                (Ok(AfterWork::NoReshard), _) => continue,
-                (Ok(AfterWork::Reshard), _) if !was_signalled => (guard.ack().await, Ok(None)),
-                (Ok(AfterWork::Reshard | AfterWork::Stop), _) => (guard.release().await, Ok(None)),
+                // The reshard is no longer pending, so the work continues on this range.
+                (Ok(false), _) => continue,
+                (Ok(true), _) => (guard.release().await, Ok(None)),
                 (Err(err), _) => (guard.release().await, Err(err.with_op(OP))),
             };
             return unless_lost(released, result);
@@ -150,15 +156,8 @@ impl ShardLock {
 /// How one call of the work has ended.
 struct WorkOutcome<T> {
     ended: Result<ControlFlow<T>>,
-    /// Whether a shutdown or a reshard was signalled meanwhile, so that the work may be unfinished.
-    was_signalled: bool,
-}
-
-/// What is requested of a worker after its work has returned.
-enum AfterWork {
-    Stop,
-    Reshard,
-    NoReshard,
+    /// Whether the work was told to stop, or has seen a pending reshard, so that it may be unfinished.
+    was_interrupted: bool,
 }
 
 /// Discards `result` if the release has discovered a loss, which may have happened during the work.
@@ -172,33 +171,31 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     work: &mut impl FnMut(Shard) -> F,
     stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
 ) -> Option<WorkOutcome<T>> {
-    let signal = watch::Sender::new(false);
-    let shard = guard.shard().with_signal(signal.clone());
-    // The run watches for a reshard, because a busy loop drops each `Shard::stopped` before any reply arrives.
+    let signals = Arc::new(RunSignals::default());
+    let shard = guard.shard().in_run(signals.clone());
     let must_stop = async {
         tokio::select! {
             biased;
             () = stop => {}
-            // The check after the work reports an error.
+            // An error is reported after the work.
             _ = guard.requested() => {}
         }
     };
     let working = run_held(guard, Box::pin(async { work(shard).await }));
-    let ended = signal_on_stop(must_stop, &signal, working).await.ok()?;
-    let ended = work_result(ended, guard.lock_path(), &signal);
+    let ended = signal_on_stop(must_stop, &signals.stop, working).await.ok()?;
+    let ended = work_result(ended, guard.lock_path(), &signals.stop);
     // Setting the signal stops the tasks that the work has spawned.
-    let was_signalled = signal.send_replace(true);
-    Some(WorkOutcome { ended, was_signalled })
+    let was_signalled = signals.stop.send_replace(true);
+    let was_interrupted = was_signalled || signals.has_seen_reshard.load(Ordering::Relaxed);
+    Some(WorkOutcome { ended, was_interrupted })
 }
 
-/// Checks whether a reshard is requested. Transient errors do not end a range that is held.
-async fn check_for_reshard(guard: &ShardGuard) -> Result<AfterWork> {
+/// Like [`Shard::check`], but transient errors do not end a range that is held.
+async fn check_for_reshard(guard: &ShardGuard) -> Result<bool> {
     loop {
         match guard.check().await {
             Err(err) if guard.is_valid() && err.is_transient() => sleep(RETRY_PAUSE).await,
-            Err(err) => return Err(err),
-            Ok(true) => return Ok(AfterWork::Reshard),
-            Ok(false) => return Ok(AfterWork::NoReshard),
+            result => return result,
         }
     }
 }

@@ -1,25 +1,22 @@
-//! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and the checks for a requested reshard.
-//!
-//! The workers that divide the interval at one time are a *group*, or *generation*. A *reshard* replaces that group. A
-//! member that has finished its work leaves an *ack* node, so that its departure requests no reshard.
+//! `Shard`: the range of [0, 1) that a `ShardLock` worker holds, and its signals.
 
 use std::fmt;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
-use super::groups::{GroupNodes, GroupsView};
+use super::generation::{Listing, Record};
 use crate::conn::ConnExt;
-use crate::model::{ErrorKind, Result, ZkPath};
-use crate::recipes::common::{
-    Grant, is_session_over, lost_or_signalled, pause_after, watched_read,
-};
+use crate::model::{Acl, ErrorKind, Result, ZkPath};
+use crate::recipes::common::{Grant, Owner, is_session_over, lost_or_signalled};
+use crate::runtime::background::or_pending;
 
 /// Returns the range number `index` of `count` equal ones. Its end is exactly the start of the next.
 pub(super) fn nth_range(index: usize, count: usize) -> Range<f64> {
-    // The conversion is exact: a group's data has room for far fewer than 2^53 members.
+    // The conversion is exact: a record has room for far fewer than 2^53 members.
     let boundary = |index: usize| index as f64 / count as f64;
     boundary(index)..boundary(index + 1)
 }
@@ -29,27 +26,49 @@ pub(super) fn nth_range(index: usize, count: usize) -> Range<f64> {
 pub struct Shard {
     held: Arc<Grant>,
     assignment: Arc<Assignment>,
-    /// The signal to stop, in a run.
-    stop_signal: Option<watch::Sender<bool>>,
+    /// `Some` after the decision to reshard, or after a permanent error in following the generation.
+    decision: watch::Receiver<Option<Result<()>>>,
+    /// `None` outside a run.
+    run: Option<Arc<RunSignals>>,
 }
 
-/// The position of a range, and the members of its generation.
+/// A worker's place in its generation.
 #[derive(Debug)]
 pub(super) struct Assignment {
-    pub(super) base: ZkPath,
-    pub(super) group: ZkPath,
-    pub(super) members: Vec<i32>,
+    /// The path of the shard lock.
+    pub(super) path: ZkPath,
+    /// The node that has the record.
+    pub(super) dir: ZkPath,
+    pub(super) record: Record,
     pub(super) index: usize,
+    /// The data of this worker's node, with its id.
+    pub(super) owner: Owner,
+    pub(super) acl: Vec<Acl>,
+}
+
+/// What a run and one call of its work tell each other.
+#[derive(Default)]
+pub(super) struct RunSignals {
+    pub(super) stop: watch::Sender<bool>,
+    /// Whether `check` has returned `true`, so that the work may have left rows.
+    pub(super) has_seen_reshard: AtomicBool,
 }
 
 impl Shard {
-    pub(super) fn new(held: Arc<Grant>, assignment: Assignment) -> Self {
-        Shard { held, assignment: Arc::new(assignment), stop_signal: None }
+    pub(super) fn new(
+        held: Arc<Grant>,
+        assignment: Arc<Assignment>,
+        decision: watch::Receiver<Option<Result<()>>>,
+    ) -> Self {
+        Shard { held, assignment, decision, run: None }
     }
 
-    /// The group of the range.
-    pub(super) fn group(&self) -> &ZkPath {
-        &self.assignment.group
+    pub(super) fn in_run(&self, signals: Arc<RunSignals>) -> Self {
+        Shard { run: Some(signals), ..self.clone() }
+    }
+
+    pub(super) fn assignment(&self) -> &Assignment {
+        &self.assignment
     }
 
     /// The part of `0.0..1.0` that this worker holds.
@@ -65,7 +84,7 @@ impl Shard {
 
     /// The path of the shard lock. [`path`](Grant::path) is this worker's node.
     pub fn lock_path(&self) -> &ZkPath {
-        &self.assignment.base
+        &self.assignment.path
     }
 
     /// The number of the range in its generation, from 0.
@@ -78,144 +97,74 @@ impl Shard {
 
     /// The number of ranges in this generation.
     pub fn count(&self) -> usize {
-        self.assignment.members.len()
+        self.assignment.record.workers.len()
     }
 
-    /// Whether a reshard is requested: a worker waits for a range, or a member of the group is gone without
-    /// an ack. Also `true` if the range is lost.
+    /// Whether a reshard is pending: a worker waits for a range, or a holder has left without an ack. Also `true`
+    /// once it is [requested](Self::requested), or the range is lost. Takes one round trip.
+    ///
+    /// Call it when the work is finished, to find out whether to acquire again. **Long work should watch
+    /// [`stopped`](Self::stopped) instead**, because after a crash a reshard can be pending for a session timeout.
     ///
     /// # Errors
     ///
     /// The errors of `children`, while the range is held.
     pub async fn check(&self) -> Result<bool> {
-        let is_requested = self.or_lost(self.read_reshard_request().await)?;
-        if is_requested {
-            self.signal_reshard();
+        let Assignment { dir, record, .. } = self.assignment();
+        let needs_reshard = match self.held.conn.children(dir).await {
+            _ if !self.is_valid() => true,
+            Ok(children) => Listing::of(record, &children).needs_reshard(),
+            Err(err) if err.kind() == ErrorKind::NoNode || is_session_over(err.kind()) => true,
+            Err(err) => return Err(err.with_op("check")),
+        };
+        if let Some(run) = &self.run {
+            run.has_seen_reshard.fetch_or(needs_reshard, Ordering::Relaxed);
         }
-        Ok(is_requested)
+        Ok(needs_reshard)
     }
 
-    /// Waits until a reshard is requested or the range is lost.
+    /// Waits until a reshard is requested or the range is lost. A request is final, and reaches all holders.
     ///
-    /// A lost watch delays it by about a session timeout, as does a session without room for another watch.
-    /// Transient errors do not end the wait.
+    /// A [pending](Self::check) reshard is requested once all holders have shown that they are alive, which their
+    /// guards do in the background. That takes a few round trips, or lasts until a crashed holder's session expires.
+    /// A lost watch delays it by about a session timeout. Transient errors do not end the wait.
     ///
     /// # Errors
     ///
-    /// Permanent errors, such as `NoAuth`.
+    /// Permanent errors, such as `NoAuth`. Release the range then, because the other holders wait for it.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future has no effect; a later call waits again. Each call starts with a round trip, so a loop
-    /// around `select!` has to pin one future and keep it.
+    /// Dropping the future has no effect; a later call waits again.
     pub async fn requested(&self) -> Result<()> {
-        unconstrained(self.lost_or_requested()).await?;
-        self.signal_reshard();
-        Ok(())
+        let mut decision = self.decision.clone();
+        let requested = async {
+            tokio::select! {
+                biased;
+                _ = self.lost() => Ok(()),
+                Ok(decided) = decision.wait_for(Option::is_some) => decided.clone().unwrap_or(Ok(())),
+            }
+        };
+        unconstrained(requested).await.map_err(|err| err.with_op("requested"))
     }
 
     /// Waits until the work has to stop: a reshard is requested, the range is lost, or the
-    /// [run](super::ShardLock::run) was stopped. It also returns if the check for a reshard fails permanently;
-    /// [`check`](Self::check) returns the reason.
+    /// [run](super::ShardLock::run) was stopped. It also returns if [`requested`](Self::requested) fails.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future has no effect. Outside a run, keep it as for [`requested`](Self::requested).
+    /// Dropping the future has no effect; a later call waits again.
     pub async fn stopped(&self) {
-        match &self.stop_signal {
-            Some(signal) => unconstrained(lost_or_signalled(&self.held, signal.subscribe())).await,
-            // `check` reports an error.
-            None => drop(self.requested().await),
-        }
-    }
-
-    pub(super) fn with_signal(&self, stop_signal: watch::Sender<bool>) -> Self {
-        Shard { stop_signal: Some(stop_signal), ..self.clone() }
-    }
-
-    /// Sets the signal of the run, whose own watch can miss a brief request.
-    fn signal_reshard(&self) {
-        if let Some(stop_signal) = &self.stop_signal {
-            stop_signal.send_replace(true);
-        }
-    }
-
-    async fn lost_or_requested(&self) -> Result<()> {
-        tokio::select! {
-            biased;
-            _ = self.lost() => Ok(()),
-            requested = self.wait_for_request() => requested,
-        }
-    }
-
-    async fn wait_for_request(&self) -> Result<()> {
-        loop {
-            match self.or_lost(self.wait_for_change().await) {
-                Ok(true) => return Ok(()),
-                Ok(false) => {}
-                Err(err) => pause_after(err).await?,
+        let signal = self.run.as_ref().map(|run| run.stop.subscribe());
+        let signalled = signal.map(|signal| lost_or_signalled(&self.held, signal));
+        let stopped = async {
+            tokio::select! {
+                // `requested` keeps its error for the caller or the run.
+                _ = self.requested() => {}
+                () = or_pending(signalled) => {}
             }
-        }
-    }
-
-    /// Returns `true` if a reshard is requested. Otherwise waits until something may have changed.
-    async fn wait_for_change(&self) -> Result<bool> {
-        let Assignment { base, group, .. } = &*self.assignment;
-        let conn = &self.held.conn;
-        let members = watched_read::children(conn, group.clone());
-        let groups = watched_read::children(conn, base.clone());
-        let (listed, members_changed) = members.await?;
-        let (names, groups_changed) = groups.await?;
-        if self.has_unacked_departure(&listed.names)? {
-            return Ok(true);
-        }
-        // The watch is set, so later changes are reported.
-        let view = GroupsView::listed(conn, base, names, Some(group)).await?;
-        if view.has_waiters() {
-            return Ok(true);
-        }
-        let mut hints = vec![members_changed, groups_changed];
-        // A worker that joins an empty group fires neither of these watches, so that group needs its own.
-        if let Some(vacant) = view.open_group() {
-            match watched_read::children(conn, vacant.path.clone()).await {
-                Ok((found, joined)) if GroupNodes::of(&vacant.path, &found.names)?.is_empty() => {
-                    hints.push(joined);
-                }
-                Err(err) if err.kind() != ErrorKind::NoNode => return Err(err),
-                _ => return Ok(false),
-            }
-        }
-        watched_read::wait_for_change(self.held.session(), hints).await;
-        Ok(false)
-    }
-
-    /// Whether a reshard is requested now.
-    async fn read_reshard_request(&self) -> Result<bool> {
-        let Assignment { base, group, .. } = &*self.assignment;
-        let conn = &self.held.conn;
-        let listed = conn.children(group).await?;
-        if self.has_unacked_departure(&listed.names)? {
-            return Ok(true);
-        }
-        let view = GroupsView::of(conn, base, Some(group)).await?;
-        Ok(view.is_none_or(|view| view.has_waiters()))
-    }
-
-    /// Whether a member is gone without an ack. Nodes of members that joined too late do not count.
-    fn has_unacked_departure(&self, names: &[String]) -> Result<bool> {
-        let Assignment { group, members, .. } = &*self.assignment;
-        let nodes = GroupNodes::of(group, names)?;
-        let present = members.iter().filter(|number| nodes.has(**number)).count();
-        Ok(present + nodes.acks.len() < members.len())
-    }
-
-    /// A lost range always needs a reshard.
-    fn or_lost(&self, result: Result<bool>) -> Result<bool> {
-        match result {
-            _ if !self.is_valid() => Ok(true),
-            Err(err) if err.kind() == ErrorKind::NoNode || is_session_over(err.kind()) => Ok(true),
-            result => result.map_err(|err| err.with_op("check")),
-        }
+        };
+        unconstrained(stopped).await;
     }
 }
 

@@ -87,11 +87,14 @@ async fn locks_need_neither_containers_nor_the_removal_of_watches() {
 }
 
 #[tokio::test]
-async fn a_shard_lock_names_the_missing_counters() {
+async fn a_shard_lock_needs_no_counters() {
     let keeper = Keeper::start(WRITABLE).await;
-    let lock = ShardLock::new(keeper.connect().await, "/shards");
-    assert_names_missing_feature(
-        soon("the error", lock.acquire().into_future()).await,
-        "sequence counters",
-    );
+    let lock = ShardLock::new(keeper.connect().await, "/shards").with_wait_time(Duration::ZERO);
+    let first = soon("the range", lock.acquire()).await.unwrap();
+    let second = tokio::spawn(lock.acquire());
+    soon("the request", first.requested()).await.unwrap();
+    assert!(first.is_valid());
+    first.ack().await;
+    assert_eq!(soon("the next range", second).await.unwrap().unwrap().count(), 1);
+    assert_eq!(keeper.refused(), []);
 }

@@ -33,7 +33,7 @@ const CALLS: &[(&str, &str, bool)] = &[
     ("double barrier", "/p/ready", false),
     ("cyclic barrier", "/p", false),
     ("shard lock", "/p", true),
-    ("shard lock", "/p/group-0000000000", false),
+    ("shard lock", "/p/shard-generation", false),
     ("bounded queue", "/p", true),
     ("bounded queue", "/p/items", false),
     ("counter", "/p", false),

@@ -210,8 +210,9 @@ async fn with_hidden_holder() -> Arc<MemoryConn> {
 #[tokio::test]
 async fn a_lock_with_a_hidden_holder_does_not_look_free() {
     let conn = with_hidden_holder().await;
-    tree::create_all(&conn, "/s/group-0000000000", "\0\0\0\0", Mode::Persistent).await.unwrap();
-    conn.create("/s/group-0000000000/node-", "", unreadable()).await.unwrap();
+    let shard =
+        ShardLock::new(conn.clone(), "/s").with_wait_time(Duration::ZERO).acquire().await.unwrap();
+    conn.set_acl(shard.path(), [Acl::world(Perms::WRITE)], Version::Any).await.unwrap();
     let errors = [
         ShardLock::new(conn.clone(), "/s").contenders().await.err(),
         Lock::new(conn.clone(), "/l").contenders().await.err(),

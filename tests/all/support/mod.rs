@@ -10,7 +10,6 @@ pub mod cases;
 pub mod dropped;
 pub mod flawed;
 pub mod intercept;
-pub mod original;
 pub mod pauses;
 pub mod ranges;
 pub mod rig;

@@ -21,24 +21,23 @@ pub struct Held {
     pub start: Moment,
     /// Just before the last check that found the guard valid.
     pub end: Moment,
-    /// The number of the worker's node, and the list on the servers, if it could be read.
-    pub stored: Option<(i32, Stored)>,
+    /// The worker's id, and the list on the servers, if it could be read.
+    pub stored: Option<(String, Stored)>,
 }
 
 /// A generation as the servers have stored it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
     pub zxid: i64,
-    pub list: Vec<i32>,
+    pub list: Vec<String>,
 }
 
 impl Stored {
-    /// Reads the list at `group`, if possible.
-    pub async fn at(conn: &dyn Conn, group: &str) -> Option<Stored> {
-        let node = conn.get(group).await.ok()?;
-        let (numbers, _) = node.data.as_chunks::<4>();
-        let list = numbers.iter().map(|four| i32::from_le_bytes(*four)).collect();
-        Some(Stored { zxid: node.stat.mzxid, list })
+    /// Reads the list in the record `dir`, if possible.
+    pub async fn at(conn: &dyn Conn, dir: &str) -> Option<Stored> {
+        let node = conn.get(dir).await.ok()?;
+        let mut record: BTreeMap<String, Vec<String>> = serde_json::from_slice(&node.data).ok()?;
+        Some(Stored { zxid: node.stat.mzxid, list: record.remove("workers")? })
     }
 }
 
@@ -61,16 +60,18 @@ impl Held {
     /// Adds the list on the servers.
     pub async fn with_stored(mut self, conn: &dyn Conn, shard: &ShardGuard) -> Held {
         let node = shard.path();
-        let (_, number) = node.name().rsplit_once('-').unwrap();
+        let (_, id) = node.name().rsplit_once('-').unwrap();
         let stored = Stored::at(conn, node.parent().unwrap().as_str()).await;
-        self.stored = stored.map(|stored| (number.parse().unwrap(), stored));
+        // After a loss, the record may belong to a later generation.
+        let stored = stored.filter(|_| shard.is_valid());
+        self.stored = stored.map(|stored| (id.to_owned(), stored));
         self
     }
 
     /// Whether the list on the servers gives the worker this range.
     fn is_as_stored(&self) -> bool {
-        let Some((number, Stored { zxid, list })) = &self.stored else { return true };
-        *zxid == self.zxid && list.len() == self.of && list.get(self.index) == Some(number)
+        let Some((id, Stored { zxid, list })) = &self.stored else { return true };
+        *zxid == self.zxid && list.len() == self.of && list.get(self.index) == Some(id)
     }
 }
 

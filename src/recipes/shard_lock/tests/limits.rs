@@ -57,9 +57,8 @@ async fn a_session_without_room_for_watches_gets_its_turn() {
 async fn a_timeout_without_room_for_watches_is_not_reported_as_an_outage() {
     let ensemble = MemoryEnsemble::new();
     let limit = Duration::from_secs(5);
-    let mut leads = ShardLock::new(ensemble.connect(), BASE).with_wait_time(limit * 10).acquire();
-    assert!(tokio::time::timeout(limit, &mut leads).await.is_err());
-    let follower = ShardLock::new(full(ensemble.connect()), BASE);
-    let err = follower.acquire().within(limit).await.unwrap_err();
-    assert!(err.to_string().contains("1 are ahead"), "{err}");
+    let _held = worker(&ensemble).1.acquire().await.unwrap();
+    let waiter = ShardLock::new(full(ensemble.connect()), BASE);
+    let err = waiter.acquire().within(limit).await.unwrap_err();
+    assert!(err.to_string().contains("1 hold older ranges"), "{err}");
 }

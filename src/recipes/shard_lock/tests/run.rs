@@ -40,7 +40,7 @@ async fn a_continuing_run_holds_its_range_until_a_reshard() {
     assert!(!newcomer.check().await.unwrap(), "the work was done, and its range acknowledged");
 }
 
-/// After the work, the run checks for a reshard, as the Node.js package asks its users to do.
+/// After the work, the run checks for a reshard.
 #[tokio::test(start_paused = true)]
 async fn a_run_ends_when_no_part_is_left() {
     let ensemble = MemoryEnsemble::new();
@@ -81,26 +81,23 @@ async fn a_run_ends_when_no_part_is_left() {
     assert_eq!(stayed.unwrap(), Some(1), "the result comes from the last range");
 }
 
-/// The work may have left rows when it was asked to stop.
+/// The work may have left rows when it saw the pending reshard.
 #[tokio::test(start_paused = true)]
-async fn interrupted_work_runs_again_if_the_request_is_gone() {
+async fn work_that_saw_a_pending_reshard_runs_again_if_that_is_gone() {
     let ensemble = MemoryEnsemble::new();
+    let _crashed = crashed_holder(&ensemble).await;
     let (conn, lock) = worker(&ensemble);
-    let (_other, second) = worker(&ensemble);
     let turns = &Mutex::new(Vec::new());
     let run = lock.run(std::future::pending(), |shard| {
         let conn = conn.clone();
-        let second = second.clone();
         async move {
-            let turn = turns.lock().len();
             turns.lock().push(shard.token().clone());
-            if turn == 0 {
+            if turns.lock().len() == 1 {
                 // A worker joins, and leaves before this work ends.
-                let mut comes = Box::pin(second.acquire());
-                assert!(comes.as_mut().until_stalled().is_none());
-                shard.stopped().await;
-                drop(comes);
-                until(async || names(&conn, BASE).await.len() == 1).await;
+                conn.create(node(WORKER, 'a'), "", Mode::Ephemeral).await.unwrap();
+                assert!(shard.check().await.unwrap());
+                conn.delete(node(WORKER, 'a'), Version::Any).await.unwrap();
+                assert!(for_a_while(shard.stopped()).await.is_none(), "a check is no signal");
             }
             Ok(ControlFlow::Break(()))
         }
@@ -109,6 +106,33 @@ async fn interrupted_work_runs_again_if_the_request_is_gone() {
     let turns = turns.lock();
     assert_eq!(turns.len(), 2, "its part was considered done");
     assert_eq!(turns[0], turns[1], "no range has changed");
+}
+
+/// Adds a worker to the next generation that never answers. Returns its connection.
+async fn crashed_holder(ensemble: &MemoryEnsemble) -> MemoryConn {
+    let conn = ensemble.connect();
+    tree::create_all(&conn, node(WORKER, 'f'), "", Mode::Ephemeral).await.unwrap();
+    conn
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_ends_while_a_reshard_is_pending_is_not_done() {
+    let ensemble = &MemoryEnsemble::new();
+    let crashed = crashed_holder(ensemble).await;
+    let newcomer = &Mutex::new(None);
+    let lock = worker(ensemble).1;
+    let mut run = Box::pin(lock.run(std::future::pending(), |shard| async move {
+        if newcomer.lock().is_none() {
+            *newcomer.lock() = Some(tokio::spawn(worker(ensemble).1.acquire()));
+            assert!(for_a_while(shard.stopped()).await.is_none());
+        }
+        Ok(ControlFlow::Break(shard.token().clone()))
+    }));
+    assert!(tokio::time::timeout(50 * WAIT, &mut run).await.is_err(), "it is done");
+    crashed.expire();
+    let token = run.await.unwrap();
+    let newcomer = newcomer.lock().take().unwrap();
+    assert_eq!(token.as_ref(), Some(newcomer.await.unwrap().unwrap().token()));
 }
 
 /// A worker that dies between two ranges leaves the rest to the other workers.
@@ -126,20 +150,12 @@ async fn interrupted_work_is_not_acknowledged() {
     });
     let stays = stays.acquire().await.unwrap();
     assert_eq!(stays.count(), 2);
-    let group = stays.path().parent().unwrap();
-    let (_third, newcomer) = worker(&ensemble);
-    let mut newcomer = Box::pin(newcomer.acquire());
-    assert!(newcomer.as_mut().until_stalled().is_none());
-    let own = stays.path().name().to_owned();
-    let alone = async || {
-        let left = names(&conn, group.as_str()).await;
-        left.iter().filter(|name| name.starts_with("node-")).eq([&own])
-    };
-    until(alone).await;
+    let mut newcomer = worker(&ensemble).1.acquire();
+    assert!(for_a_while(&mut newcomer).await.is_none());
+    let listed = worker(&ensemble).1.contenders().await.unwrap();
+    assert_eq!(listed.iter().filter(|one| one.holds()).count(), 1);
+    assert!(!names(&conn, DIR).await.iter().any(|name| name.starts_with(ACK)));
     dies.abort();
-    drop(newcomer);
-    until(async || names(&conn, BASE).await == [group.name()]).await;
-    assert!(stays.check().await.unwrap(), "its part was considered done");
 }
 
 #[tokio::test(start_paused = true)]
@@ -258,29 +274,20 @@ async fn a_stopped_run_is_not_done_even_if_its_work_missed_the_signal() {
 async fn a_run_that_cannot_check_for_a_reshard_fails() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
-    let (_other, second) = worker(&ensemble);
-    let (came, has_come) = tokio::sync::oneshot::channel::<()>();
-    let mut has_come = Some(has_come);
     let run = lock.run::<(), _>(std::future::pending(), |shard| {
         let conn = conn.clone();
-        let has_come = has_come.take();
         async move {
-            has_come.unwrap().await.unwrap();
-            conn.create("/sys/group-0000000009", "0,1", Mode::Persistent).await.unwrap();
+            let acl = [Acl::world(Perms::CREATE | Perms::DELETE | Perms::ADMIN)];
+            conn.set_acl(DIR, acl, Version::Any).await.unwrap();
             shard.stopped().await;
-            Ok(ControlFlow::Continue(()))
+            Ok(ControlFlow::Break(()))
         }
     });
-    let run = tokio::time::timeout(Duration::from_secs(20), run);
-    let (ran, stays) = tokio::join!(run, async {
-        let stays = second.acquire().await.unwrap();
-        came.send(()).unwrap();
-        stays
-    });
+    let ran = tokio::time::timeout(Duration::from_secs(60), run).await;
     let err = ran.expect("the run ends").unwrap_err();
-    assert_eq!((err.kind(), err.path()), (ErrorKind::BadData, "/sys/group-0000000009"), "{err}");
-    conn.delete("/sys/group-0000000009", Version::Any).await.unwrap();
-    assert!(stays.count() == 2 && stays.check().await.unwrap(), "the other worker left no ack");
+    assert_eq!((err.kind(), err.path()), (ErrorKind::NoAuth, DIR), "{err}");
+    conn.set_acl(DIR, Acl::open(), Version::Any).await.unwrap();
+    assert!(names(&conn, DIR).await.is_empty(), "it has released without an ack");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Member nodes that exist although the request to create them failed.
+//! Workers' nodes that exist although the request to create them failed.
 
 use super::*;
 use crate::conn::Pending;
@@ -39,8 +39,7 @@ async fn a_node_created_in_spite_of_an_error_does_not_stay() {
         let lock = ShardLock::new(conn.clone(), BASE).with_wait_time(WAIT);
         let shard = lock.acquire().await.unwrap();
         assert_eq!(left.load(Ordering::SeqCst), 0);
-        let group = shard.path().parent().unwrap();
-        assert_eq!(names(&conn.inner(), group.as_str()).await, [shard.path().name()], "{kind:?}");
+        assert_eq!(names(&conn.inner(), DIR).await, [shard.path().name()], "{kind:?}");
         shard.release().await;
     }
 }
@@ -55,6 +54,6 @@ async fn a_node_created_in_spite_of_an_error_ends_with_its_wait() {
         drop(Box::pin(async { lock.acquire().await.map(drop) }).until_stalled());
         until(async || left.load(Ordering::SeqCst) == 0).await;
         let other = ensemble.connect();
-        until(async || other.children("/sys/group-0000000000").await.is_err()).await;
+        until(async || workers(&other).await.is_empty()).await;
     }
 }

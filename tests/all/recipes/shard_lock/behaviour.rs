@@ -1,56 +1,45 @@
-//! The behaviour of the Node package: nodes, ranges and notifications.
+//! Nodes, ranges and notifications, on each kind of connection.
+
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::try_join_all;
 use zkcells::recipes::{Released, ShardLock};
 use zkcells::{Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Version};
 
-use crate::recipes::shard_lock::mixed::waiting_for_members;
-use crate::recipes::shard_lock::{WAIT, names, shards, soon, system, worker};
-use crate::support::backends::{Backend, until_children};
+use crate::recipes::shard_lock::{dir, names, shards, soon, system, until_workers, worker};
+use crate::support::backends::Backend;
 
 on_each_backend! {
-    a_single_worker_creates_the_nodes_of_the_original,
+    a_single_worker_holds_everything,
     workers_that_join_together_share_a_generation,
     a_third_worker_starts_a_new_generation,
     a_crash_requests_a_generation_and_moves_no_range,
     a_deleted_node_is_a_loss,
-    the_parent_is_not_created_and_foreign_children_stay,
+    the_parent_is_not_created_and_the_data_stays,
 }
 
-async fn a_single_worker_creates_the_nodes_of_the_original(backend: Backend) {
+async fn a_single_worker_holds_everything(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let (_own, lock) = worker(&backend).await;
     let shard = lock.acquire().await.unwrap();
-    conn.sync(&path).await.unwrap();
-    assert_eq!(names(&conn, &path).await, ["group-0000000000"]);
-    let group = format!("{path}/group-0000000000");
-    assert_eq!(names(&conn, &group).await, ["node-0000000000"]);
-    let found = conn.get(&group).await.unwrap();
-    assert_eq!((&found.data[..], found.stat.version), (&[0, 0, 0, 0][..], 1));
-    assert_eq!(shard.token().zxid(), found.stat.mzxid);
-    assert_eq!(
-        (shard.range().start, shard.range().end, shard.lock_path().as_str()),
-        (0.0, 1.0, &*path)
-    );
+    assert_eq!(names(&conn, &path).await, ["shard-generation"]);
+    assert_eq!(names(&conn, &dir(&path)).await, [shard.path().name()]);
+    assert_eq!(shard.token().zxid(), conn.get(dir(&path)).await.unwrap().stat.mzxid);
+    assert_eq!((shard.range(), shard.lock_path().as_str()), (0.0..1.0, &*path));
     assert!(!shard.check().await.unwrap());
     assert_eq!(shard.release().await, Released::Released);
-    until_children(&conn, &path, <[String]>::is_empty).await;
+    until_workers(&conn, &path, 0).await;
 }
 
 async fn workers_that_join_together_share_a_generation(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let shards = shards(&backend, 4).await;
-    assert!(shards.iter().all(|(_, _, shard)| shard.count() == 4));
-    assert_eq!(names(&conn, &path).await, ["group-0000000000"]);
-    let group = conn.get(format!("{path}/group-0000000000")).await.unwrap();
-    let list: Vec<u8> = (0..4_i32).flat_map(i32::to_le_bytes).collect();
-    assert_eq!((&group.data[..], group.stat.version), (&list[..], 1));
-    // The order of the names is the order of the ranges.
     for (index, (_, _, shard)) in shards.iter().enumerate() {
-        assert!(shard.path().as_str().ends_with(&format!("node-{index:010}")));
-        assert_eq!(shard.range().start, index as f64 / 4.0);
+        assert_eq!((shard.count(), shard.range().start), (4, index as f64 / 4.0));
     }
+    conn.sync(&path).await.unwrap();
+    assert_eq!(conn.get(dir(&path)).await.unwrap().stat.version, 1);
     let (_, _, first) = &shards[0];
     let all = ShardLock::new(conn.clone(), &path).contenders().await.unwrap();
     assert_eq!(all.len(), 4);
@@ -64,23 +53,16 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     let (_a, lock_a, a) = two.remove(0);
     assert_eq!((a.range().start, b.range().start), (0.5, 0.0));
     let token = a.token().clone();
-    // C leads, and waits until B has left and joined again.
-    let conn_c = backend.conn().await;
-    let next = format!("{path}/group-0000000001");
-    let lock_c =
-        ShardLock::new(waiting_for_members(conn_c.clone(), &next, 3), &path).with_wait_time(WAIT);
-    let third = tokio::spawn(async move { lock_c.acquire().await });
+    // Only B publishes, after it has left and joined again.
+    let (_c, lock_c) = worker(&backend).await;
+    let third = tokio::spawn(lock_c.with_wait_time(Duration::MAX).acquire());
     soon("both requests", try_join_all([a.requested(), b.requested()])).await.unwrap();
     assert!(a.check().await.unwrap() && b.check().await.unwrap());
-    // A has done its work, and waits in the group of the third worker.
+    // A has done its work, and waits with the third worker.
     assert_eq!(a.ack().await, Released::Released);
-    let left = names(&conn, &format!("{path}/group-0000000000")).await;
-    assert!(
-        left.len() == 2 && left[0].starts_with("ack-") && left[1] == "node-0000000000",
-        "{left:?}"
-    );
-    let again = tokio::spawn(async move { lock_a.acquire().await });
-    until_children(&conn, &next, |names| names.len() == 2).await;
+    conn.sync(&path).await.unwrap();
+    let again = tokio::spawn(lock_a.with_wait_time(Duration::MAX).acquire());
+    until_workers(&conn, &path, 3).await;
     let waiting = ShardLock::new(conn.clone(), &path).contenders().await.unwrap();
     let holds: Vec<bool> = waiting.iter().map(|one| one.holds()).collect();
     assert_eq!(holds, [true, false, false]);
@@ -90,19 +72,15 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     let b = soon("the third range", lock_b.acquire()).await.unwrap();
     let c = third.await.unwrap().unwrap();
     let a = again.await.unwrap().unwrap();
-    let edges = [
-        (c.range().start, c.range().end),
-        (a.range().start, a.range().end),
-        (b.range().start, b.range().end),
-    ];
-    assert_eq!(edges, [(0.0, 1.0 / 3.0), (1.0 / 3.0, 2.0 / 3.0), (2.0 / 3.0, 1.0)]);
+    let ranges = [c.range(), a.range(), b.range()];
+    assert_eq!(ranges, [0.0..1.0 / 3.0, 1.0 / 3.0..2.0 / 3.0, 2.0 / 3.0..1.0]);
     assert!(*c.token() > token && c.token() == a.token() && a.token() == b.token());
-    // The old group is deleted, and its number is not used again.
-    until_children(&conn, &path, |names| names == ["group-0000000001"]).await;
-    // Two workers leave before their work is done. The third one keeps its range until it checks.
+    assert_eq!(names(&conn, &dir(&path)).await.len(), 3, "the acks and the decision are deleted");
+    // Two workers leave before their work is done. The third one keeps its range.
     assert_eq!(c.release().await, Released::Released);
     soon("the request", a.requested()).await.unwrap();
     assert_eq!(a.release().await, Released::Released);
+    soon("the request", b.requested()).await.unwrap();
     assert!(b.is_valid() && b.check().await.unwrap());
     assert_eq!(b.count(), 3);
 }
@@ -124,7 +102,6 @@ async fn a_crash_requests_a_generation_and_moves_no_range(backend: Backend) {
     assert_eq!(crashed.ack().await, Released::WasLost);
 }
 
-/// The Node package does not notice it.
 async fn a_deleted_node_is_a_loss(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let (_own, lock) = worker(&backend).await;
@@ -132,9 +109,9 @@ async fn a_deleted_node_is_a_loss(backend: Backend) {
     let (_other, second) = worker(&backend).await;
     let waiting = second.clone();
     let waiting = tokio::spawn(async move { waiting.acquire().await });
-    let next = format!("{path}/group-0000000001");
-    let waits = until_children(&conn, &next, |names| names.len() == 1).await;
-    conn.delete(format!("{next}/{}", waits[0]), Version::Any).await.unwrap();
+    until_workers(&conn, &path, 2).await;
+    let waiter = ShardLock::new(conn.clone(), &path).contenders().await.unwrap().remove(1);
+    conn.delete(waiter.path, Version::Any).await.unwrap();
     let err = soon("the event", waiting).await.unwrap().unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Revoked, "{err}");
     conn.delete(shard.path(), Version::Any).await.unwrap();
@@ -146,18 +123,13 @@ async fn a_deleted_node_is_a_loss(backend: Backend) {
     assert_eq!(again.count(), 1);
 }
 
-async fn the_parent_is_not_created_and_foreign_children_stay(backend: Backend) {
+async fn the_parent_is_not_created_and_the_data_stays(backend: Backend) {
     let (conn, path) = system(&backend).await;
     let err = ShardLock::new(conn.clone(), backend.at("none/sys")).acquire().await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoNode, "{err}");
     conn.create(&path, "mine", Mode::Persistent).await.unwrap();
-    for name in ["foreign", "group-1"] {
-        conn.create(format!("{path}/{name}"), "", Mode::Persistent).await.unwrap();
-    }
     let (_own, lock) = worker(&backend).await;
-    let shard = lock.acquire().await.unwrap();
-    assert!(!shard.check().await.unwrap(), "an empty foreign child is no group");
-    assert_eq!(shard.release().await, Released::Released);
-    until_children(&conn, &path, |names| names == ["foreign", "group-1"]).await;
+    assert_eq!(lock.acquire().await.unwrap().ack().await, Released::Released);
+    conn.sync(&path).await.unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "mine");
 }

@@ -140,7 +140,6 @@ impl Churn {
 mod real_time {
     use super::*;
 
-    /// In this loop, workers of the Node package block each other within two seconds.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn ten_workers_join_and_leave_without_a_stall() {
         let mut rng = random("churn");

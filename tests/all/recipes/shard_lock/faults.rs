@@ -10,7 +10,7 @@ use zkcells::{ConnExt as _, SessionOptions, ZkConn};
 use zkcells_testkit::proxy::{Fate, FaultProxy};
 
 use crate::recipes::shard_lock::{
-    GRACE, TIMEOUT, WAIT, connect, connect_healthy, names, on_servers, soon,
+    GRACE, TIMEOUT, WAIT, connect, connect_healthy, dir, names, on_servers, soon,
 };
 use crate::support::until;
 
@@ -26,17 +26,19 @@ mod real_time {
         let healthy = connect_healthy(&addrs).await;
         let shards = ShardLock::new(faulty.clone(), &path).with_wait_time(WAIT);
         let shard = shards.acquire().await.unwrap();
-        proxy.clear_log();
         let asked = tokio::spawn({
             let shard = shard.shard().clone();
             async move { shard.requested().await }
         });
-        until("its watches", || async {
-            proxy.log().iter().filter(|entry| entry.is_request(OpKind::Read)).count() >= 3
+        // The guard sets its watch in the background, after the publication.
+        until("its watch", || async {
+            let log = proxy.log();
+            let mut latest = log.iter().rev().take_while(|entry| !entry.is_request(OpKind::Multi));
+            latest.any(|entry| entry.is_request(OpKind::Read))
         })
         .await;
-        // The events of the next group are delayed for longer than the test.
-        proxy.late_event(Duration::from_secs(60));
+        faulty.sync(&path).await.unwrap();
+        // The event of the join is delayed for longer than the test.
         proxy.late_event(Duration::from_secs(60));
         let newcomer = ShardLock::new(healthy, &path).with_wait_time(WAIT);
         let newcomer = tokio::spawn(async move { newcomer.acquire().await });
@@ -76,8 +78,8 @@ mod real_time {
         until("the end of its node", || async { healthy.exists(&node).await.unwrap().is_none() })
             .await;
         assert!(!session.state().is_over(), "the node was deleted by the end of its session");
-        let group = node.parent().unwrap();
-        assert_eq!(names(&*healthy, group.as_str()).await, [stays.path().name()]);
+        let left = names(&*healthy, &dir(&path)).await;
+        assert!(!left.iter().any(|name| name.starts_with("ack-")), "{left:?}");
         assert!(stays.check().await.unwrap());
     }
 }

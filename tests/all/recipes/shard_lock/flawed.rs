@@ -8,10 +8,10 @@ use fastrand::Rng;
 use futures::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use zkcells::{ConnExt as _, Error, Mode, Moment, Multi, Stat, Version, ZkConn};
+use zkcells::{ConnExt as _, Error, Mode, Moment, Multi, Version, ZkConn};
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 
-use crate::recipes::shard_lock::{TIMEOUT, connect, connect_healthy, on_servers, soon};
+use crate::recipes::shard_lock::{TIMEOUT, connect, connect_healthy, dir, on_servers, soon};
 use crate::support::random::random;
 use crate::support::ranges::{Held, Ranges, Stored, Verdict};
 
@@ -19,13 +19,13 @@ use crate::support::ranges::{Held, Ranges, Stored, Verdict};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flaw {
     Nothing,
-    /// Its leaders do not wait until all workers of the older generation have left.
+    /// It publishes before all workers of the older generation have left.
     StartsEarly,
-    /// It uses the nodes of the group instead of the stored list.
+    /// It uses the nodes that it finds instead of the stored list.
     OwnListing,
     /// It holds its range until a server replies that it is lost.
     BelievesForever,
-    /// Its leaders list a worker that does not exist.
+    /// It lists a worker that does not exist.
     ListsAGhost,
 }
 
@@ -34,9 +34,10 @@ struct Simple {
     flaw: Flaw,
     number: usize,
     conn: Arc<ZkConn>,
-    base: String,
+    /// The record.
+    dir: String,
     ranges: Ranges,
-    /// Members that got no range.
+    /// Workers that got no range.
     failed: Arc<AtomicUsize>,
     /// Notified when the first worker holds a range.
     holds: Arc<Notify>,
@@ -44,10 +45,6 @@ struct Simple {
 
 /// The pause between two reads.
 const POLL: Duration = Duration::from_millis(3);
-
-fn number(name: &str) -> i32 {
-    name.rsplit_once('-').unwrap().1.parse().unwrap()
-}
 
 impl Flaw {
     /// Whether its violations are in the verdict. On a busy machine they take longer.
@@ -61,84 +58,49 @@ impl Flaw {
 }
 
 impl Simple {
-    /// Reads all groups.
-    async fn groups(&self) -> Result<(Stat, Vec<(String, Stat)>), Error> {
-        let base = self.conn.children(&self.base).await?;
-        let mut groups = Vec::new();
-        for name in base.names {
-            let path = format!("{}/{name}", self.base);
-            if let Some(stat) = self.conn.exists(&path).await? {
-                groups.push((path, stat));
-            }
-        }
-        Ok((base.stat, groups))
-    }
-
-    /// Joins a group, and holds a range if it gets one.
+    /// Joins, and holds a range if it gets one.
     async fn turn(&self, rng: &mut Rng) -> Result<(), Error> {
-        self.conn.sync(&self.base).await?;
-        let (base, groups) = self.groups().await?;
-        let awaiting = groups.into_iter().find(|(_, stat)| stat.data_length == 0);
-        let at = Version::Exact(base.version);
-        let (group, join) = match awaiting {
-            Some((path, stat)) => {
-                (path.clone(), Multi::new().check(path, Version::Exact(stat.version)))
-            }
-            None => {
-                let made = (base.cversion + base.num_children) / 2;
-                let path = format!("{}/group-{made:010}", self.base);
-                let make = Multi::new().check(&self.base, at).create(&path, "", Mode::Persistent);
-                (path, make)
-            }
+        let id = format!("{:032x}", rng.u128(..));
+        let own = format!("{}/{id}", self.dir);
+        let done = match self.conn.create(&own, "", Mode::Ephemeral).await {
+            Ok(_) => self.range(id, &own, rng).await,
+            Err(err) => Err(err),
         };
-        let stem = format!("{group}/node-");
-        let joined = self.conn.multi(join.create(stem, "", Mode::EphemeralSequential)).await;
-        let Ok(mut joined) = joined else { return Ok(()) };
-        let Some(zkcells::MultiReply::Created { path: own, .. }) = joined.pop() else {
-            panic!("the worker joined");
-        };
-        // No other worker must wait for this one later.
-        let done = self.range(&group, own.as_str(), rng).await;
         if !matches!(done, Ok(true)) {
             self.failed.fetch_add(1, Ordering::Relaxed);
         }
+        // No other worker must wait for this one later.
         self.conn.delete(&own, Version::Any).await.ok();
-        let left = self.conn.children(&group).await;
-        if left.is_ok_and(|left| left.names.is_empty() && left.stat.data_length > 0) {
-            self.conn.delete(&group, Version::Any).await.ok();
-        }
         done.map(drop)
     }
 
-    /// Waits for a range and holds it. Returns `false` if this group has none for the worker.
-    async fn range(&self, group: &str, own: &str, rng: &mut Rng) -> Result<bool, Error> {
-        let mine = number(own);
-        let (stored, list) = loop {
-            let listed = self.conn.children(group).await?;
-            let mut members: Vec<i32> = listed.names.iter().map(|name| number(name)).collect();
-            members.sort_unstable();
-            if listed.stat.data_length > 0 {
-                let Some(stored) = Stored::at(&self.conn, group).await else { return Ok(false) };
-                let list = match self.flaw {
-                    Flaw::OwnListing => members,
-                    _ => stored.list.clone(),
-                };
-                break (stored, list);
-            }
-            if members.first() == Some(&mine) {
-                self.lead(group, own, listed.stat, members).await?;
-            }
-            // Some workers read it later than others.
+    /// Waits for a range and holds it. Returns `false` if the worker's node is gone.
+    async fn range(&self, id: String, own: &str, rng: &mut Rng) -> Result<bool, Error> {
+        let (stored, present) = loop {
+            // Some workers read the record later than others.
             sleep(Duration::from_millis(rng.u64(1..40))).await;
+            let version = self.conn.get(&self.dir).await?.stat.version;
+            let stored = Stored::at(&self.conn, &self.dir).await;
+            let present = self.conn.children(&self.dir).await?.names;
+            let is_held = match stored {
+                _ if !present.contains(&id) => return Ok(false),
+                Some(stored) if stored.list.contains(&id) => break (stored, present),
+                Some(stored) => stored.list.iter().any(|listed| present.contains(listed)),
+                None => version > 0,
+            };
+            if !is_held || self.flaw == Flaw::StartsEarly {
+                self.publish(own, present, version).await;
+            }
         };
-        let Some(index) = list.iter().position(|other| *other == mine) else { return Ok(false) };
+        let list = if self.flaw == Flaw::OwnListing { present } else { stored.list.clone() };
+        let Some(index) = list.iter().position(|other| *other == id) else { return Ok(false) };
         let lease = self.conn.lease(own).await?;
         let of = list.len();
         let zxid = stored.zxid;
         let start = Moment::now();
         let from = index as f64 / of as f64;
         let to = (index + 1) as f64 / of as f64;
-        let stored = Some((mine, stored));
+        let stored = Some((id, stored));
         let worker = self.number;
         let mut held = Held { worker, zxid, index, of, from, to, start, end: start, stored };
         let mut long = Duration::from_millis(rng.u64(..30));
@@ -168,34 +130,14 @@ impl Simple {
         Ok(true)
     }
 
-    async fn lead(
-        &self,
-        group: &str,
-        own: &str,
-        seen: Stat,
-        mut members: Vec<i32>,
-    ) -> Result<(), Error> {
+    async fn publish(&self, own: &str, mut workers: Vec<String>, version: i32) {
         if self.flaw == Flaw::ListsAGhost {
-            members.push(i32::MAX);
+            workers.push("ghost".into());
         }
-        let (base, groups) = self.groups().await?;
-        for (other, stat) in groups {
-            let older = other != group && stat.data_length > 0 && stat.num_children > 0;
-            if older && self.flaw != Flaw::StartsEarly {
-                return Ok(());
-            }
-        }
-        // No other worker can join after the read, because the number of the next node is taken.
-        let next = format!("{group}/node-{:010}", (seen.cversion + seen.num_children) / 2);
-        let list: Vec<u8> = members.into_iter().flat_map(i32::to_le_bytes).collect();
-        let steps = Multi::new()
-            .check(own, Version::Any)
-            .set(&self.base, "", Version::Exact(base.version))
-            .create(&next, "", Mode::Persistent)
-            .delete(&next, Version::Any)
-            .set(group, list, Version::Exact(seen.version));
+        let record = serde_json::json!({ "workers": workers }).to_string();
+        let steps =
+            Multi::new().check(own, Version::Any).set(&self.dir, record, Version::Exact(version));
         self.conn.multi(steps).await.ok();
-        Ok(())
     }
 }
 
@@ -209,17 +151,18 @@ async fn check_flaw(flaw: Flaw, mut rng: Rng) -> (Verdict, usize) {
     let failed = Arc::new(AtomicUsize::new(0));
     let witness = connect_healthy(&addrs).await;
     witness.create(&path, "", Mode::Persistent).await.unwrap();
+    witness.create(dir(&path), "", Mode::Persistent).await.unwrap();
     let mut workers = Vec::new();
     for number in 0..4 {
         let conn = match number {
             0 => connect(&proxy.addr()).await,
             _ => connect_healthy(&addrs).await,
         };
-        let base = path.clone();
+        let dir = dir(&path);
         let ranges = ranges.clone();
         let holds = holds.clone();
         let failed = failed.clone();
-        let simple = Simple { flaw, number, conn, base, ranges, failed, holds };
+        let simple = Simple { flaw, number, conn, dir, ranges, failed, holds };
         let stop = stop.clone();
         let mut rng = rng.fork();
         workers.push(tokio::spawn(async move {

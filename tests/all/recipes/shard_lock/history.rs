@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fastrand::Rng;
+use futures::FutureExt as _;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::fault::OpKind;
@@ -134,7 +135,9 @@ impl Worker {
                 held = stored;
             }
             let long = rng.u8(..16) == 0;
-            let until = if long { rng.u64(1600..2500) } else { rng.u64(..40) };
+            // Most of the other workers keep their ranges until all holders have agreed to reshard.
+            let awaits_request = !long && rng.u8(..3) > 0;
+            let until = if long || awaits_request { rng.u64(1600..2500) } else { rng.u64(..40) };
             let until = Moment::after(Duration::from_millis(until));
             if long {
                 *self.long_holder.lock().unwrap() = Some(self.number);
@@ -149,7 +152,8 @@ impl Worker {
                 }
                 held.end = now;
                 was_valid = true;
-                if until.is_past() {
+                if until.is_past() || (awaits_request && shard.requested().now_or_never().is_some())
+                {
                     break;
                 }
                 sleep(Duration::from_millis(2)).await;
@@ -171,7 +175,7 @@ impl Worker {
 /// Injects faults for twelve seconds, and until the faults that the test requires have happened.
 async fn trouble(crew: &Crew, proxies: &[FaultProxy], rng: &mut Rng) {
     let until = Instant::now() + Duration::from_secs(12);
-    let kinds = [OpKind::Create, OpKind::Delete, OpKind::Multi, OpKind::Check, OpKind::Read];
+    let kinds = [OpKind::Set, OpKind::Delete, OpKind::Multi, OpKind::Check, OpKind::Read];
     // The first fault meets a long holder, so at least one range is lost.
     let holder = &proxies[crew.long_holder().await];
     holder.black_hole(Direction::Both);

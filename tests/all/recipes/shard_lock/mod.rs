@@ -1,19 +1,16 @@
-//! The shard lock in memory, on servers and over all cells, with workers of the Node package, and under
-//! faults.
+//! The shard lock in memory, on servers and over all cells, and under faults.
 
 #[allow(dead_code, unreachable_pub, reason = "tests do not call `main`")]
 #[path = "../../../../examples/shards.rs"]
 mod example;
 
 mod behaviour;
-mod both_kinds;
 mod churn;
+mod crashes;
 mod faults;
 mod flawed;
 mod history;
 mod limits;
-mod mixed;
-mod signals;
 pub(crate) mod waiting;
 
 use std::sync::Arc;
@@ -28,8 +25,7 @@ use zkcells::{
 };
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 
-use self::mixed::waiting_for_members;
-use crate::support::backends::Backend;
+use crate::support::backends::{Backend, until_children};
 use crate::support::soon;
 
 /// How long workers wait for others to join. It is enough for all that a test starts together.
@@ -50,21 +46,37 @@ async fn worker(backend: &Backend) -> (Arc<dyn Conn>, ShardLock) {
     (conn.clone(), ShardLock::new(conn, backend.at("sys")).with_wait_time(WAIT))
 }
 
+/// The record of the shard lock at `path`, which is the parent of the workers' nodes.
+fn dir(path: &str) -> String {
+    format!("{path}/shard-generation")
+}
+
+/// Waits until the shard lock at `path` has `count` holders and waiters.
+async fn until_workers(conn: &Arc<dyn Conn>, path: &str, count: usize) {
+    let is_worker = |name: &&String| name.starts_with("worker-");
+    until_children(conn, &dir(path), |names| names.iter().filter(is_worker).count() == count).await;
+}
+
+/// Lets `locks` join one after the other, while there is no other worker. Returns their guards in that order.
+///
+/// On a busy machine, a worker could miss any wait time. So only the last one publishes.
+async fn together(conn: &Arc<dyn Conn>, path: &str, locks: &[ShardLock]) -> Vec<ShardGuard> {
+    let mut tasks = Vec::new();
+    for (before, lock) in locks.iter().enumerate() {
+        let wait_time = if before + 1 == locks.len() { Duration::ZERO } else { Duration::MAX };
+        tasks.push(tokio::spawn(lock.clone().with_wait_time(wait_time).acquire()));
+        until_workers(conn, path, before + 1).await;
+    }
+    let guards = soon("their ranges", try_join_all(tasks)).await.unwrap();
+    guards.into_iter().map(Result::unwrap).collect()
+}
+
 /// Returns the guards of one generation, in the order of their ranges, with their workers.
 async fn shards(backend: &Backend, count: usize) -> Vec<(Arc<dyn Conn>, ShardLock, ShardGuard)> {
     let workers = join_all((0..count).map(|_| worker(backend))).await;
-    // On a busy machine, a worker may miss `WAIT`. So the leader waits for all nodes.
-    let path = backend.at("sys");
-    let group = backend.at("sys/group-0000000000");
-    let conns = workers.iter().map(|(conn, _)| waiting_for_members(conn.clone(), &group, count));
-    let locks: Vec<_> =
-        conns.map(|conn| ShardLock::new(conn, &path).with_wait_time(WAIT)).collect();
-    let asked = locks.iter().map(|lock| lock.acquire());
-    let guards = soon("their ranges", try_join_all(asked)).await.unwrap();
-    let mut shards: Vec<_> =
-        workers.into_iter().zip(guards).map(|((conn, lock), guard)| (conn, lock, guard)).collect();
-    shards.sort_by_key(|(_, _, shard)| shard.index());
-    shards
+    let locks: Vec<_> = workers.iter().map(|(_, lock)| lock.clone()).collect();
+    let guards = together(&workers[0].0, &backend.at("sys"), &locks).await;
+    workers.into_iter().zip(guards).map(|((conn, lock), guard)| (conn, lock, guard)).collect()
 }
 
 async fn names(conn: &dyn Conn, path: &str) -> Vec<String> {

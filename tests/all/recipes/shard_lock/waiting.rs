@@ -6,14 +6,11 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use zkcells::fault::OpKind;
-use zkcells::recipes::{Released, ShardGuard, ShardLock};
-use zkcells::{
-    Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, ZkPath, tree,
-};
+use zkcells::recipes::{Released, ShardContender, ShardGuard, ShardLock};
+use zkcells::{Conn as _, ConnExt as _, Error, ErrorKind, Loss, Perms, Version, ZkConn, tree};
 use zkcells_testkit::proxy::{Direction, FaultProxy, ProxyCounts};
 
-use crate::recipes::shard_lock::WAIT;
-use crate::support::backends::until_children;
+use crate::recipes::shard_lock::{WAIT, dir};
 use crate::support::clients::{Clients, PATIENT, TIMEOUT, connect};
 use crate::support::matrix::{Entry, REPLY_LOST, REQUEST_LOST, RequestFault, entries};
 use crate::support::{soon, until};
@@ -53,31 +50,30 @@ impl Rig {
         tokio::spawn(async move { lock.acquire().await })
     }
 
-    /// The group of the waiters.
-    fn next_group(&self) -> String {
-        format!("{}/group-0000000001", self.path)
-    }
-
-    fn member(&self, number: usize) -> ZkPath {
-        ZkPath::new(format!("{}/node-{number:010}", self.next_group())).unwrap()
-    }
-
     /// Starts a waiter after `before` others, and waits for its node and its watch.
     async fn wait_after(&self, conn: &Arc<ZkConn>, before: usize) -> Waiter {
-        let waiter = self.start(conn);
-        until_children(&self.healthy, &self.next_group(), |names| names.len() == before + 1).await;
+        self.until_waiting(self.start(conn), conn, before).await
+    }
+
+    async fn until_waiting(&self, waiter: Waiter, conn: &Arc<ZkConn>, before: usize) -> Waiter {
+        let has_joined = || async { self.waiters().await.len() == before + 1 };
+        until("the node of the waiter", has_joined).await;
         if Arc::ptr_eq(conn, &self.faulty) {
-            // A waiter watches its predecessor.
-            let watched = match before.checked_sub(1) {
-                None => self.guard.path().to_string(),
-                Some(number) => self.member(number).to_string(),
-            };
+            // A waiter watches the holder. It has to set that watch again if the holder answers after it.
+            soon("the request", self.guard.requested()).await.unwrap();
+            let watched = self.guard.path().to_string();
             let has_watch =
                 || async { self.proxy.log().iter().any(|entry| entry.paths.contains(&watched)) };
             until("the watch", has_watch).await;
             self.faulty.sync("/").await.unwrap();
         }
         waiter
+    }
+
+    async fn waiters(&self) -> Vec<ShardContender> {
+        let mut all = lock(&self.healthy, &self.path).contenders().await.unwrap();
+        all.retain(|contender| !contender.holds());
+        all
     }
 
     /// Releases the guard of the holder. The waiter acquires a range, and leaves no node.
@@ -89,12 +85,12 @@ impl Rig {
         let guard = soon("the range", waiter).await.unwrap().unwrap();
         assert!(*guard.token() > token && guard.is_valid());
         healthy.sync(path).await.unwrap();
-        let group = guard.path().parent().unwrap();
         let all = ShardLock::new(healthy.clone(), path).contenders().await.unwrap();
         assert!(all.iter().any(|contender| contender.path == *guard.path()), "{all:?}");
-        assert_eq!(healthy.get(&group).await.unwrap().stat.mzxid, guard.token().zxid());
+        assert_eq!(healthy.get(dir(path)).await.unwrap().stat.mzxid, guard.token().zxid());
         guard.release().await;
-        until_children(healthy, path, <[String]>::is_empty).await;
+        let is_unused = || async { lock(healthy, path).contenders().await.unwrap().is_empty() };
+        until("the end of all nodes", is_unused).await;
         self.clients
     }
 }
@@ -104,30 +100,41 @@ async fn join(rig: Rig, op: OpKind, fault: RequestFault) {
     fault.inject(&rig.proxy, op.below(&*rig.path));
     let waiter = rig.start(&rig.faulty);
     rig.proxy.until(|counts| fault.count(counts) == 1).await;
-    let has_one_node = || async {
-        let all = ShardLock::new(rig.healthy.clone(), &rig.path).contenders().await.unwrap();
-        all.iter().filter(|contender| !contender.holds()).count() == 1
-    };
+    let has_one_node = || async { rig.waiters().await.len() == 1 };
     // The node of a lost reply is deleted in the background.
     until("one node", has_one_node).await;
     drop(rig.hand_over(waiter).await);
 }
 
-/// A request that a worker sends on its turn fails. The worker leads, or another one leads and lists it.
-async fn take_turn(rig: Rig, op: OpKind, is_leader: bool, fault: RequestFault) {
-    let (leader, before) = match is_leader {
-        true => (None, 0),
-        false => (Some(rig.wait_after(&rig.healthy, 0).await), 1),
+/// A request that a worker sends on its turn fails. The worker publishes, or another one lists it.
+async fn take_turn(rig: Rig, op: OpKind, publishes: bool, fault: RequestFault) {
+    let (publisher, wait_time) = match publishes {
+        true => (None, WAIT),
+        false => (Some(rig.wait_after(&rig.healthy, 0).await), Duration::MAX),
     };
-    let waiter = rig.wait_after(&rig.faulty, before).await;
+    let waiter = tokio::spawn(lock(&rig.faulty, &rig.path).with_wait_time(wait_time).acquire());
+    let waiter = rig.until_waiting(waiter, &rig.faulty, usize::from(!publishes)).await;
     fault.inject(&rig.proxy, op.below(&*rig.path));
     let end = async {
-        if let Some(leader) = leader {
-            drop(soon("the range of the leader", leader).await.unwrap().unwrap());
+        if let Some(publisher) = publisher {
+            drop(soon("the range of the other worker", publisher).await.unwrap().unwrap());
         }
     };
     let (clients, ()) = tokio::join!(rig.hand_over(waiter), end);
     fault.assert_once(&clients.proxy);
+}
+
+/// A request fails with which a holder agrees to a reshard.
+async fn answer(rig: Rig, op: OpKind, fault: RequestFault) {
+    let Rig { clients, guard } = rig;
+    guard.release().await;
+    let guard = lock(&clients.faulty, &clients.path).acquire().await.unwrap();
+    let rig = Rig { clients, guard };
+    fault.inject(&rig.proxy, op.below(&*rig.path));
+    let waiter = rig.wait_after(&rig.healthy, 0).await;
+    soon("the request", rig.guard.requested()).await.unwrap();
+    fault.assert_once(&rig.proxy);
+    drop(rig.hand_over(waiter).await);
 }
 
 async fn event_fault(rig: Rig, fault: fn(&FaultProxy), has_happened: fn(&ProxyCounts) -> bool) {
@@ -160,24 +167,24 @@ async fn false_expiry(rig: Rig) {
 async fn partition(rig: Rig) {
     let waiter = rig.wait_after(&rig.faulty, 0).await;
     rig.proxy.black_hole(Direction::Both);
-    until("the end of the node", || async { !rig.guard.check().await.unwrap() }).await;
+    until("the end of the node", || async { rig.waiters().await.is_empty() }).await;
     rig.assert_faults(|counts| counts.held > 0);
     rig.proxy.cut();
     rig.proxy.heal();
     drop(rig.hand_over(waiter).await);
 }
 
-/// An operator deletes the node of the predecessor.
-async fn leader_deleted(rig: Rig) {
+/// An operator deletes the node of another waiter.
+async fn waiter_deleted(rig: Rig) {
     let first = rig.wait_after(&rig.healthy, 0).await;
     let waiter = rig.wait_after(&rig.faulty, 1).await;
-    rig.healthy.delete(rig.member(0), Version::Any).await.unwrap();
+    rig.healthy.delete(&rig.waiters().await[0].path, Version::Any).await.unwrap();
     let err = soon("the error", first).await.unwrap().unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Revoked, "{err}");
     drop(rig.hand_over(waiter).await);
 }
 
-/// Sequence numbers start again in a new path. Tokens continue to grow.
+/// Versions start again in a new path. Tokens continue to grow.
 async fn path_deleted(rig: Rig) {
     let waiter = rig.wait_after(&rig.faulty, 0).await;
     tree::remove_all(&rig.healthy, &rig.path).await.unwrap();
@@ -208,7 +215,7 @@ async fn delete_denied(rig: Rig) {
 
 /// A worker that joins or waits, with each fault that it can meet.
 pub(crate) fn matrix() -> Vec<Entry> {
-    use OpKind::{Check, Multi, Read};
+    use OpKind::{Check, Multi, Read, Set};
     let mut cases = cases![Rig, TIMEOUT;
         "join, reply lost" => |rig| join(rig, Multi, REPLY_LOST),
         "join, request lost" => |rig| join(rig, Multi, REQUEST_LOST),
@@ -218,15 +225,19 @@ pub(crate) fn matrix() -> Vec<Entry> {
         "list at its turn, request lost" => |rig| take_turn(rig, Read, true, REQUEST_LOST),
         "publication, reply lost" => |rig| take_turn(rig, Multi, true, REPLY_LOST),
         "publication, request lost" => |rig| take_turn(rig, Multi, true, REQUEST_LOST),
-        "list of another leader, reply lost" => |rig| take_turn(rig, Read, false, REPLY_LOST),
-        "list of another leader, request lost" => |rig| take_turn(rig, Read, false, REQUEST_LOST),
+        "list of another worker, reply lost" => |rig| take_turn(rig, Read, false, REPLY_LOST),
+        "list of another worker, request lost" => |rig| take_turn(rig, Read, false, REQUEST_LOST),
         "proof, reply lost" => |rig| take_turn(rig, Check, false, REPLY_LOST),
         "proof, request lost" => |rig| take_turn(rig, Check, false, REQUEST_LOST),
+        "answer, reply lost" => |rig| answer(rig, Set, REPLY_LOST),
+        "answer, request lost" => |rig| answer(rig, Set, REQUEST_LOST),
+        "decision, reply lost" => |rig| answer(rig, Multi, REPLY_LOST),
+        "decision, request lost" => |rig| answer(rig, Multi, REQUEST_LOST),
         "connection closed" => cut,
         "session expired" => session_expired,
         "false expiry" => false_expiry,
         "partition" => partition,
-        "leader deleted" => leader_deleted,
+        "waiter deleted" => waiter_deleted,
         "path deleted" => path_deleted,
         "delete denied" => delete_denied,
     ];

@@ -15,9 +15,8 @@ pub async fn enter(rig: Rig, op: fn(&Rig) -> OpKind, fault: RequestFault) {
     assert_eq!(rig.nodes_of(id).await, [guard.path().clone()], "one node");
     let log = rig.proxy.log();
     let op = rig.recipe.create_op();
-    let suffix = rig.recipe.create_suffix();
     let created = log.iter().filter(|entry| entry.is_request(op) && entry.fate == Fate::Passed);
-    let own = created.filter(|entry| entry.paths.iter().any(|path| path.ends_with(suffix)));
+    let own = created.filter(|entry| rig.recipe.is_create(&entry.paths));
     assert_eq!(own.count(), 1, "the node is found again and not created twice");
     let next = rig.contend(&rig.healthy).await;
     rig.hand_over(guard, next).await;

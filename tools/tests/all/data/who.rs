@@ -1,8 +1,8 @@
 //! What `zk who` finds among the contenders of other libraries.
 
+use zkcells::recipes::ShardLock;
 use zkcells::{
-    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, ZkPath,
-    tree,
+    Acl, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version, ZkPath, tree,
 };
 use zkcells_data::inspect::who;
 
@@ -27,10 +27,8 @@ async fn who_shows_an_unknown_holder_or_leader() {
 #[tokio::test]
 async fn a_shard_lock_with_a_hidden_holder_does_not_look_free() {
     let conn = MemoryEnsemble::new().with_version([3, 9, 5]).connect();
-    tree::create_all(&conn, "/s/group-0000000000", "\0\0\0\0", Mode::Persistent).await.unwrap();
-    let unreadable =
-        CreateOptions::from(Mode::EphemeralSequential).with_acl(vec![Acl::world(Perms::WRITE)]);
-    conn.create("/s/group-0000000000/node-", "", unreadable).await.unwrap();
+    let shard = ShardLock::new(conn.clone(), "/s").acquire().await.unwrap();
+    conn.set_acl(shard.path(), [Acl::world(Perms::WRITE)], Version::Any).await.unwrap();
     let err = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoAuth);
 }

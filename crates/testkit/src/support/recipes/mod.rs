@@ -90,9 +90,9 @@ pub trait Recipe: Send + Sync + 'static {
         OpKind::Create
     }
 
-    /// The end of the path in that write, if the recipe sends other writes of its kind.
-    fn create_suffix(&self) -> &'static str {
-        ""
+    /// Whether a write of that kind with these `paths` creates the node of a contender.
+    fn is_create(&self, paths: &[String]) -> bool {
+        !paths.is_empty()
     }
 
     /// Whether it keeps working when its directory has no sequence numbers left.
@@ -500,7 +500,7 @@ impl Recipe for TheMember {
     }
 }
 
-/// [`ShardLock`] whose leaders do not wait for others. So the next generation has the waiting contenders.
+/// [`ShardLock`] whose workers do not wait for others. So the next generation has the waiting contenders.
 pub struct TheShards;
 
 impl TheShards {
@@ -540,6 +540,10 @@ impl Recipe for TheShards {
         ]
     }
 
+    fn dir(&self, path: &str) -> String {
+        format!("{path}/shard-generation")
+    }
+
     /// The recipe creates the path, but not its parent.
     fn prepare(&self, conn: Arc<dyn Conn>, path: &str) -> BoxFuture<'static, ()> {
         let path = path.to_owned();
@@ -557,9 +561,9 @@ impl Recipe for TheShards {
         OpKind::Multi
     }
 
-    /// Leaders publish lists with writes of the same kind.
-    fn create_suffix(&self) -> &'static str {
-        "/node-"
+    /// Workers publish the record with writes of the same kind.
+    fn is_create(&self, paths: &[String]) -> bool {
+        paths.last().is_some_and(|path| path.contains("/worker-"))
     }
 
     fn is_exclusive(&self) -> bool {

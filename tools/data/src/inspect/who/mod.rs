@@ -89,7 +89,6 @@ impl ContenderList {
 pub fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
     let item = |one: &ShardContender| {
         Item::default()
-            .with("group", one.group.name())
             .with("node", one.path.name())
             .with("holds", one.holds())
             .with("index", one.index)
@@ -100,7 +99,6 @@ pub fn shards_item(path: &ZkPath, workers: &[ShardContender]) -> Item {
             .with("token", one.token.as_ref().map(ToString::to_string))
             .with_origin(&one.stat)
     };
-    // The number of ranges, in the oldest generation that is held.
     let of = workers.iter().find_map(|one| one.of).unwrap_or(0);
     Item::new(path).with("of", of).with_list("workers", workers.iter().map(item))
 }

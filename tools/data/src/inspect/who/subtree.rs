@@ -402,10 +402,9 @@ mod tests {
     #[tokio::test]
     async fn an_outage_does_not_hide_a_shard_lock() {
         let conn = MemoryConn::new();
-        tree::ensure_path(&conn, "/s/group-0000000000").await.unwrap();
+        tree::ensure_path(&conn, "/s/shard-generation").await.unwrap();
         let conn = Intercept::new(Arc::new(conn)).on(|request| {
-            let is_group = |read: &Read| matches!(read, Read::Children(path) if path.name().starts_with("group-"));
-            matches!(&request.op, Op::ReadMany(reads) if reads.iter().any(is_group))
+            (request.path.name() == "shard-generation" && matches!(request.op, Op::Get(_)))
                 .then(|| Pending::ready(Err(ErrorKind::NotSent.into())))
         });
         let err = find(&*conn, &ZkPath::new("/s").unwrap()).await.unwrap_err();

@@ -47,14 +47,15 @@ const recipesOf = (items) => {
   return [...places].map(([path, found]) => recipeOf(path, found));
 };
 
-/** The ranges of each generation of a shard lock. */
-const rangeBars = (workers) => [...Map.groupBy(workers.filter(({ of }) => of), ({ group }) => group).values()].map((held) => {
+/** The bar of a shard lock's ranges, if any is held. */
+const rangeBar = (workers) => {
+  const held = workers.filter(({ of }) => of);
   const range = (_, index) => {
     const holder = held.find((one) => one.index === index);
     return make("span", { className: holder ? "" : "free", title: holder ? ownerOf(holder) : "free" }, holder && ownerOf(holder));
   };
-  return make("div", { className: "ranges" }, Array.from({ length: Math.min(held[0].of, MAX_ROWS) }, range));
-});
+  return held.length > 0 && make("div", { className: "ranges" }, Array.from({ length: Math.min(held[0].of, MAX_ROWS) }, range));
+};
 
 /** Returns the elements that show the participants of the node `path`. */
 export const participants = (path, items) => recipesOf(items).flatMap((recipe) => {
@@ -67,7 +68,7 @@ export const participants = (path, items) => recipesOf(items).flatMap((recipe) =
   return [
     make("h2", {}, visible([kind, recipe.path !== path && recipe.path, detail].filter(Boolean).join(": "))),
     recipe.warning && warning(recipe.warning),
-    ...rangeBars(members),
+    rangeBar(members),
     members.length > 0 && table(kind, ["State", "Who", "Node age", ...(column ? [column[0]] : []), "Node"], members.slice(0, MAX_ROWS).map(row)),
     members.length > MAX_ROWS && faint(`and ${count(members.length - MAX_ROWS)} more`),
   ];

@@ -148,19 +148,10 @@ fn draw(
         out.line(format_args!("{}:", display_name(&target.path)))?;
     }
     let (holders, waiters): (Vec<_>, Vec<_>) = workers.iter().partition(|one| one.holds());
-    // Workers that use the Node.js package `shard-lock` may cause a second generation at the same time.
-    let generations = holders.chunk_by(|one, next| one.group == next.group);
-    let mut parts: Vec<(String, Vec<Vec<String>>)> = generations.map(generation).collect();
-    if parts.is_empty() {
-        parts.push(generation(&[]));
-    }
-    if let Some((_, rows)) = parts.last_mut() {
-        rows.extend(waiters.into_iter().map(row));
-    }
-    for (bar, rows) in &parts {
-        out.line(bar)?;
-        table_with_header(out, &["SHARD", "RANGE", "HOST", "PID", "NODE"], rows)?;
-    }
+    let (bar, mut rows) = generation(&holders);
+    rows.extend(waiters.into_iter().map(row));
+    out.line(bar)?;
+    table_with_header(out, &["SHARD", "RANGE", "HOST", "PID", "NODE"], &rows)?;
     if workers.is_empty() { out.line("no workers") } else { Ok(()) }
 }
 
@@ -169,13 +160,13 @@ fn generation(holders: &[&ShardContender]) -> (String, Vec<Vec<String>>) {
     let range_count = holders.iter().find_map(|one| one.of).unwrap_or(0);
     let mut rows = Vec::new();
     for index in 0..range_count {
-        let rows_before = rows.len();
-        rows.extend(holders.iter().filter(|one| one.index == Some(index)).map(|one| row(one)));
-        if rows.len() == rows_before {
-            let number = index.to_string();
-            let range = range(index, range_count);
-            rows.push(vec![number, range, "-".into(), "-".into(), "free".into()]);
-        }
+        rows.push(match holders.iter().find(|one| one.index == Some(index)) {
+            Some(holder) => row(holder),
+            None => {
+                let range = range(index, range_count);
+                vec![index.to_string(), range, "-".into(), "-".into(), "free".into()]
+            }
+        });
     }
     let held: Vec<usize> = holders.iter().filter_map(|one| one.index).collect();
     (bar(range_count, &held), rows)
@@ -187,8 +178,7 @@ fn row(one: &ShardContender) -> Vec<String> {
         (Some(index), Some(range_count)) => (index.to_string(), range(index, range_count)),
         _ => ("-".into(), "waits".into()),
     };
-    let node = format!("{}/{}", display_name(one.group.name()), display_name(one.path.name()));
-    vec![number, range, host, pid, node]
+    vec![number, range, host, pid, one.path.name().to_owned()]
 }
 
 fn range(index: usize, range_count: usize) -> String {

@@ -1,9 +1,9 @@
-//! Behavior shared with the Node.js package: the tree, the ranges and reshard requests.
+//! The tree, the ranges and reshard requests.
 
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn the_tree_matches_the_nodejs_package() {
+async fn a_lone_worker_holds_everything() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     let shard = lock.acquire().await.unwrap();
@@ -12,16 +12,14 @@ async fn the_tree_matches_the_nodejs_package() {
         (0.0, 1.0, 0, 1)
     );
     assert_eq!(shard.lock_path().as_str(), BASE);
-    assert_eq!(shard.path().as_str(), "/sys/group-0000000000/node-0000000000");
-    let group = conn.get("/sys/group-0000000000").await.unwrap();
-    assert_eq!((&group.data[..], group.stat.version), (&[0; 4][..], 1));
-    assert_eq!(shard.token().zxid(), group.stat.mzxid, "of the publication");
+    assert_eq!(shard.path().parent().unwrap(), DIR);
+    let id = shard.path().name().strip_prefix(WORKER).unwrap();
+    let record = conn.get(DIR).await.unwrap();
+    assert_eq!(record.data, format!(r#"{{"workers":["{id}"]}}"#));
+    assert_eq!(shard.token().zxid(), record.stat.mzxid, "of the publication");
     assert!(conn.exists(shard.path()).await.unwrap().unwrap().is_ephemeral());
     assert_eq!(shard.release().await, Released::Released);
-    // The last member deletes the group; the path stays, with its numbers.
-    until(async || names(&conn, BASE).await.is_empty()).await;
-    let shard = lock.acquire().await.unwrap();
-    assert_eq!(shard.path().parent().unwrap().as_str(), "/sys/group-0000000001");
+    assert!(names(&conn, DIR).await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,9 +35,8 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
             edge = shard.range().end;
         }
         assert!(edge.to_bits() == 1.0_f64.to_bits());
-        // Ranges are in the order of the numbers.
-        let numbers: Vec<&str> = shards.iter().map(|shard| shard.path().name()).collect();
-        assert!(numbers.is_sorted(), "{numbers:?}");
+        // Ranges are in the order of arrival.
+        assert!(shards.iter().map(|shard| shard.session().id()).is_sorted());
         join_all(shards.into_iter().map(ShardGuard::release)).await;
     }
 }
@@ -79,63 +76,40 @@ async fn a_newcomer_requests_a_reshard_and_gets_in_after_the_last_release() {
 #[tokio::test(start_paused = true)]
 async fn a_departure_without_an_ack_requests_a_reshard() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, _) = worker(&ensemble);
     let mut shards = shards(&ensemble, 3).await;
-    let group = shards[0].path().parent().unwrap();
     assert_eq!(shards.remove(0).ack().await, Released::Released);
-    let left = names(&conn, group.as_str()).await;
-    // The check that no member had joined took one number.
-    assert_eq!(left, ["ack-0000000004", "node-0000000001", "node-0000000002"]);
-    assert!(!shards[0].check().await.unwrap(), "it was done");
-    let mut asked = Box::pin(shards[0].requested());
-    assert!(asked.as_mut().until_stalled().is_none());
-    // The node of a member that came too late does not replace a listed one.
-    let late = conn.create(group.child("node-"), "", Mode::EphemeralSequential).await.unwrap().0;
+    assert!(!shards[0].check().await.unwrap() && !is_requested(&shards[0]).await, "it was done");
     ensemble.expire(shards[1].session().id());
-    tokio::time::timeout(Duration::from_secs(20), asked).await.unwrap().unwrap();
-    assert!(shards[0].check().await.unwrap(), "the dead member left no ack");
+    assert!(shards[0].check().await.unwrap(), "the dead holder left no ack");
+    assert!(is_requested(&shards[0]).await);
     assert_eq!(shards[0].range().start, 1.0 / 3.0, "its range does not change until then");
-    conn.delete(late, Version::Any).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_worker_makes_few_requests() {
+async fn a_lone_worker_takes_five_round_trips() {
     let spy = Arc::new(Spy::new(MemoryConn::new()));
     let lock = ShardLock::new(spy.clone(), BASE).with_wait_time(WAIT);
-    let _shard = lock.acquire().await.unwrap();
-    assert_eq!(
-        spy.take(),
-        [
-            "session /sys",
-            "children /sys",
-            "multi(3) /sys",
-            // It asks no server.
-            "lease /sys/group-0000000000/node-0000000000",
-            "children /sys",
-            "children /sys/group-0000000000",
-            "multi(5) /sys/group-0000000000/node-0000000000",
-            "lease /sys/group-0000000000/node-0000000000",
-            "children /sys",
-        ]
-    );
+    let shard = lock.acquire().await.unwrap();
+    // These ask no server.
+    let session = "session /sys".to_owned();
+    let lease = format!("lease {}", shard.path());
+    let read = [format!("get {DIR}"), format!("children {DIR}")];
+    let round_trips = [
+        vec![session, "children /sys".into()],
+        vec!["multi(3) /sys".into(), lease.clone()],
+        read.to_vec(),
+        read.to_vec(),
+        vec![format!("multi(2) {}", shard.path()), lease],
+    ];
+    assert_eq!(spy.take(), round_trips.concat());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_member_leads_when_the_leader_dies() {
+async fn any_waiter_publishes() {
     let ensemble = MemoryEnsemble::new();
-    let long = Duration::from_secs(600);
-    let (conn, leader) = crashable_worker(&ensemble).await;
-    let leader = leader.with_wait_time(long);
-    let mut leads = Box::pin(leader.acquire());
-    assert!(leads.as_mut().until_stalled().is_none());
-    let (_other, second) = worker(&ensemble);
-    let mut follows = Box::pin(second.acquire());
-    assert!(follows.as_mut().until_stalled().is_none());
-    conn.expire();
-    let err = leads.await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::SessionExpired, "{err}");
-    let shard = follows.await.unwrap();
-    assert_eq!((shard.index(), shard.count()), (0, 1));
+    let patient = worker(&ensemble).1.with_wait_time(Duration::from_secs(600));
+    let both = for_a_while(together([&patient, &worker(&ensemble).1])).await.unwrap();
+    assert!(both.iter().all(|shard| shard.count() == 2));
 }
 
 #[tokio::test(start_paused = true)]
