@@ -153,7 +153,7 @@ struct Publication {
 impl WaitingWorker {
     /// Reads the generation, and then waits for a change or publishes. Returns `None` if it must read again.
     async fn step(&mut self) -> Result<Option<Publication>> {
-        // The record is read first. Its workers were created before it, so those missing from the listing have left.
+        // A record that omits this worker was made from a listing older than this one, so its missing workers have left.
         let record_read = watched_read::get(&self.waiter.conn, self.dir.clone());
         let children = self.waiter.conn.children(&self.dir).start();
         let (node, published) = record_read.await?;
@@ -195,7 +195,7 @@ impl WaitingWorker {
     /// Waits for a change of the node of `holder`, one of `count` holders, or of the record.
     async fn wait_for_holder(&self, holder: &str, count: usize, published: Hint) -> Result<()> {
         let holder = node_of(&self.dir, WORKER, holder);
-        let reason = format!("{count} hold older ranges, one of them {}", holder.name());
+        let reason = format!("it waits for {count} of the older generation's workers");
         self.waiter.limit.set_wait_reason(reason);
         let (stat, changed) = watched_read::exists(&self.waiter.conn, holder.clone()).await?;
         let Some(stat) = stat else { return Ok(()) };
@@ -215,8 +215,8 @@ impl WaitingWorker {
         for id in &record.workers {
             steps = steps.check(node_of(&self.dir, WORKER, id), Version::Any);
         }
-        for mark in &listing.marks {
-            steps = steps.delete(self.dir.child(mark), Version::Any);
+        for marker in &listing.markers {
+            steps = steps.delete(self.dir.child(marker), Version::Any);
         }
         let steps = steps.set(&self.dir, record.to_json(), Version::Exact(version));
         match self.waiter.conn.multi(steps).await.map(|mut replies| replies.pop()) {

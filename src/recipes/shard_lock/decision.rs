@@ -1,4 +1,4 @@
-//! The background task of a guard, which agrees with the other holders on when to stop for a reshard.
+//! The background task of a guard, which decides with the other holders when to stop for a reshard.
 //!
 //! A crashed holder keeps its node until its session expires, and no range can be assigned before then. So the
 //! others continue their work until every holder has shown that it is alive: each writes an `Answer` into its node.
@@ -55,16 +55,16 @@ impl Answer {
 }
 
 /// The state of the task.
-pub(super) struct Holder {
+pub(super) struct DecisionTask {
     held: Arc<Grant>,
     assignment: Arc<Assignment>,
     /// The last answer after which this holder has read the other answers.
     answered: Option<Answer>,
 }
 
-impl Holder {
+impl DecisionTask {
     pub(super) fn new(held: Arc<Grant>, assignment: Arc<Assignment>) -> Self {
-        Holder { held, assignment, answered: None }
+        DecisionTask { held, assignment, answered: None }
     }
 
     /// Reports the decision, or a permanent error. Dropping the guard ends the lease, and so this task.
@@ -122,7 +122,7 @@ impl Holder {
     /// The listing is older than the answers, so it is the transaction that checks whether they are valid: all
     /// these holders must still exist, and so must the waiters that they name.
     async fn decide_if_all_answered(&self, listing: &Listing) -> Result<()> {
-        let Assignment { dir, owner, acl, .. } = &*self.assignment;
+        let Assignment { dir, acl, .. } = &*self.assignment;
         let mut required = listing.holders.clone();
         for (_, node) in read_workers(&self.held.conn, dir, &listing.holders).await? {
             let answer = AnsweredNode::from_json(&node.data).map(|node| node.answer);
@@ -131,14 +131,13 @@ impl Holder {
             };
             required.extend(answer.waiter.filter(|id| is_id(id) && !required.contains(id)));
         }
-        let mut steps = Multi::new();
+        let options = CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
+        let mut steps = Multi::new().create(dir.child(DECISION), "", options);
         for id in &required {
             steps = steps.check(node_of(dir, WORKER, id), Version::Any);
         }
-        let options = CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
-        let steps = steps.create(node_of(dir, DECISION, &owner.id), "", options);
         match self.held.conn.multi(steps).await {
-            // A worker has left, so some holder will answer again. Or an attempt with a lost reply was applied.
+            // A worker has left, so some holder will answer again. Or the decision exists already.
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NodeExists) => Ok(()),
             result => result.map(drop),
         }

@@ -12,10 +12,12 @@ use crate::tree::read::read_batch;
 /// The name of the node that has the record as its data, and the workers as its children.
 pub(crate) const GENERATION: &str = "shard-generation";
 
-/// The prefixes of the children of `GENERATION`. Each is followed by the id of a worker.
+/// The prefixes of children of `GENERATION`. Each is followed by the id of a worker.
 pub(super) const WORKER: &str = "worker-";
 pub(super) const ACK: &str = "ack-";
-pub(super) const DECISION: &str = "reshard-";
+
+/// The name of the child that records the decision to reshard.
+pub(super) const DECISION: &str = "reshard-decided";
 
 /// The node of the kind `prefix` that the worker `id` has in `dir`.
 pub(super) fn node_of(dir: &ZkPath, prefix: &str, id: &str) -> ZkPath {
@@ -65,8 +67,8 @@ pub(super) struct Listing {
     pub(super) holders: Vec<String>,
     /// The ids of the other workers that have nodes, in alphabetical order.
     pub(super) waiters: Vec<String>,
-    /// The names of the acks and decisions, which the next publication deletes.
-    pub(super) marks: Vec<String>,
+    /// The names of the acks and of the decision, which the next publication deletes.
+    pub(super) markers: Vec<String>,
     /// Whether a holder has left without an ack.
     pub(super) has_unfinished_range: bool,
     /// Whether a holder has recorded the decision to reshard.
@@ -80,7 +82,6 @@ impl Listing {
             names.filter_map(|name| name.strip_prefix(prefix)).filter(|id| is_id(id)).collect()
         };
         let acked = ids(ACK);
-        let deciders = ids(DECISION);
         let mut unlisted = ids(WORKER);
         let mut holders = Vec::new();
         let mut has_unfinished_range = false;
@@ -93,9 +94,10 @@ impl Listing {
         }
         let mut waiters: Vec<String> = unlisted.into_iter().map(str::to_owned).collect();
         waiters.sort();
-        let mut marks: Vec<String> = acked.iter().map(|id| format!("{ACK}{id}")).collect();
-        marks.extend(deciders.iter().map(|id| format!("{DECISION}{id}")));
-        Listing { holders, waiters, marks, has_unfinished_range, is_decided: !deciders.is_empty() }
+        let is_decided = children.names.iter().any(|name| name == DECISION);
+        let mut markers: Vec<String> = acked.iter().map(|id| format!("{ACK}{id}")).collect();
+        markers.extend(is_decided.then(|| DECISION.to_owned()));
+        Listing { holders, waiters, markers, has_unfinished_range, is_decided }
     }
 
     /// Whether a reshard is pending or decided.
@@ -146,14 +148,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reshard_is_needed_for_a_waiter_an_unfinished_range_or_a_decision() {
+    fn a_reshard_is_needed_for_a_waiter_or_an_unfinished_range() {
         for (nodes, needs_reshard) in [
             (&[(WORKER, 'a'), (WORKER, 'b')][..], false),
             (&[(WORKER, 'a'), (ACK, 'b')], false),
             (&[(WORKER, 'a')], true),
             (&[(WORKER, 'a'), (ACK, 'c')], true),
             (&[(WORKER, 'a'), (WORKER, 'b'), (WORKER, 'c')], true),
-            (&[(WORKER, 'a'), (ACK, 'b'), (DECISION, 'b')], true),
         ] {
             assert_eq!(listing(nodes).needs_reshard(), needs_reshard, "{nodes:?}");
         }
@@ -165,7 +166,7 @@ mod tests {
             listing(&[(WORKER, 'd'), (WORKER, 'a'), (WORKER, 'c'), (WORKER, 'b'), (ACK, 'e')]);
         assert_eq!(found.holders, [id('b'), id('a')]);
         assert_eq!(found.waiters, [id('c'), id('d')]);
-        assert_eq!(found.marks, [format!("ack-{}", id('e'))]);
+        assert_eq!(found.markers, [format!("ack-{}", id('e'))]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::OP;
-use super::decision::Holder;
+use super::decision::DecisionTask;
 use super::generation::{ACK, node_of};
 use super::shard::{Assignment, Shard};
 use crate::model::{CreateOptions, Error, ErrorKind, Mode, Multi, Result};
@@ -42,7 +42,7 @@ impl ShardGuard {
         let assignment = Arc::new(assignment);
         let (sender, decision) = watch::channel(None);
         BACKGROUND
-            .spawn(Holder::new(guard.held().clone(), assignment.clone()).run(sender))
+            .spawn(DecisionTask::new(guard.held().clone(), assignment.clone()).run(sender))
             .map_err(|why| Error::new(OP, &assignment.path, ErrorKind::NotSent).with_detail(why))?;
         let shard = Shard::new(guard.held().clone(), assignment, decision);
         Ok(ShardGuard { guard, shard })

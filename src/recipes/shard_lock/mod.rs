@@ -7,7 +7,7 @@
 //! <path>/shard-generation            persistent; the record: the ids of the generation's workers, as JSON
 //! <path>/…/worker-<id>               ephemeral; a holder if the record lists it, or else a waiter; its owner as JSON
 //! <path>/…/ack-<id>                  persistent; that holder has left because its work was done
-//! <path>/…/reshard-<id>              persistent; that holder has recorded the decision to reshard
+//! <path>/…/reshard-decided           persistent; the decision to reshard, which the API calls a request
 //! ```
 //!
 //! ```text
@@ -86,18 +86,21 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 ///
 /// # Crashes
 ///
-/// **A crashed worker does not interrupt the others, even if it is restarted.** No range can be assigned until its
-/// session expires, so the other holders are told to stop only then. The limits:
+/// **If a worker crashes, the others keep working until its session expires**, even if it is restarted. No range can
+/// be assigned before then, so a reshard is [requested](Shard::requested) only when all holders have shown that they
+/// are alive. They then pause for about the [wait time](Self::with_wait_time). The limits:
 ///
-/// - Until then, the crashed worker's range is not worked on. Neither is a range that is released meanwhile, and
-///   new workers wait.
-/// - A holder that crashes after it has agreed to a reshard delays all workers until its session expires. A holder
-///   that ignores the request delays them for as long as it holds. [`contenders`](Self::contenders) shows both.
+/// - Until the session expires, the crashed worker's range is not worked on. Neither is a range that is released
+///   meanwhile, and new workers wait.
+/// - A holder that crashes after it has shown that it is alive delays all workers until its session expires. A holder
+///   that ignores the request delays them for as long as it holds. Once the others have released,
+///   [`contenders`](Self::contenders) shows only that holder.
 ///
-/// Each holder reads the nodes of all holders for a reshard, so the lock suits up to a few hundred workers.
+/// While a reshard is pending, each departure makes each holder read the nodes of all holders. So the lock suits up to
+/// about a hundred workers.
 ///
-/// The ranges and signals are those of npm's `shard-lock` (Manuel Valls, 2017). The nodes differ, so the two
-/// cannot share a path.
+/// The ranges and signals follow npm's `shard-lock` (Manuel Valls, 2017). The nodes differ, so the two cannot share a
+/// path.
 #[derive(Clone, Debug)]
 pub struct ShardLock {
     conn: ScopedConn,
@@ -116,7 +119,7 @@ impl ShardLock {
 
     /// Sets how long this worker waits for others to join before it assigns the ranges; 500 ms by default. With a
     /// shorter time ranges are assigned sooner, but each worker that joins later causes a reshard. The waiter whose
-    /// time ends first decides for all.
+    /// time expires first decides for all.
     #[must_use]
     pub fn with_wait_time(mut self, wait_time: Duration) -> Self {
         self.wait_time = wait_time;
@@ -147,8 +150,9 @@ impl ShardLock {
     /// let err = shards.acquire().within(Duration::from_millis(50)).await.unwrap_err();
     /// assert_eq!(err.kind(), ErrorKind::Timeout);
     /// // Who holds it up?
-    /// let slow = shards.contenders().await?.into_iter().find(|one| one.holds()).unwrap();
-    /// println!("{} on {:?}", err, slow.owner.map(|owner| (owner.hostname, owner.pid)));
+    /// for holder in shards.contenders().await?.iter().filter(|one| one.holds()) {
+    ///     println!("{err}: {:?}", holder.owner);
+    /// }
     /// # Ok(()) }
     /// ```
     ///
@@ -161,8 +165,8 @@ impl ShardLock {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future deletes this worker's node in the background, and so does an error. The holders keep
-    /// their ranges, unless they have already agreed to reshard.
+    /// Dropping the future deletes this worker's node in the background, and so does an error. That does not undo a
+    /// reshard that is already requested. If this worker has just been assigned a range, it releases that range.
     pub fn acquire<'a>(&self) -> Wait<'a, ShardGuard> {
         let this = self.clone();
         Wait::new(OP, &self.path, async move |limit| {

@@ -29,7 +29,7 @@ impl ShardLock {
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
     ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
     ///
-    /// When a reshard is requested or `stop` completes, the work is told to stop ([`Shard::stopped`]), and the run waits
+    /// When a reshard is requested or `stop` completes, the work is signalled to stop ([`Shard::stopped`]), and the run waits
     /// for it, which delays all workers. **After either signal, `Break` never means done**, because the work may have
     /// left rows. So the range gets no ack, and after a reshard the work runs again. Work to which [`Shard::check`] has
     /// returned `true` runs again, too. The run notices `stop` only when the work yields, so a loop whose awaits are
@@ -71,10 +71,10 @@ impl ShardLock {
     /// # Ok(()) }
     /// ```
     ///
-    /// **`Some` does not mean that all rows are done.** A crash is noticed only when its session expires, and a
-    /// worker that finishes before then returns. So a range stays undone if its worker crashes less than a session
-    /// timeout before the last other worker finishes, or if it crashes, fails or is stopped after that. To avoid this,
-    /// keep one worker running with `Continue`, or start the job again until all rows are done.
+    /// **`Some` does not mean that all rows are done.** A crash is noticed only when the worker's session expires, and
+    /// workers that finish before then return. So a range stays undone if all other workers finish before its worker
+    /// fails or is stopped, or before its crash is noticed. To avoid this, keep one worker running with `Continue`, or
+    /// start the job again until all rows are done.
     ///
     /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
     /// released.
@@ -83,7 +83,8 @@ impl ShardLock {
     ///
     /// An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
     /// After its own transient errors, the run acquires again, with a pause. Other errors end it, such as
-    /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first.
+    /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first. So a foreign
+    /// child of the path ends each worker with `BadArguments` at the next reshard.
     /// `SessionExpired` if the connection is bound to a session that has ended.
     ///
     /// # Cancel safety
@@ -120,7 +121,7 @@ impl ShardLock {
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
     ) -> Result<Option<T>> {
         loop {
-            let Some(WorkOutcome { ended, was_interrupted }) =
+            let Some(WorkOutcome { ended, has_seen_reshard }) =
                 run_work_once(&guard, work, stop.as_mut()).await
             else {
                 return Ok(None);
@@ -129,7 +130,8 @@ impl ShardLock {
                 Ok(ended) => ended,
                 Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
-            let keeps_range = ended.is_continue() && !was_interrupted;
+            let keeps_range = ended.is_continue() && !has_seen_reshard;
+            // Both signals are final and come first, so work that either has stopped is never done.
             let must_leave = tokio::select! {
                 biased;
                 // A fused future that has completed stays pending.
@@ -140,7 +142,7 @@ impl ShardLock {
             };
             // Without an ack, others take over what this work has left, even if this worker dies.
             let (released, result) = match (must_leave, ended) {
-                (Ok(false), ControlFlow::Break(result)) if !was_interrupted => {
+                (Ok(false), ControlFlow::Break(result)) if !has_seen_reshard => {
                     (guard.ack().await, Ok(Some(result)))
                 }
                 // The reshard is no longer pending, so the work continues on this range.
@@ -156,8 +158,8 @@ impl ShardLock {
 /// How one call of the work has ended.
 struct WorkOutcome<T> {
     ended: Result<ControlFlow<T>>,
-    /// Whether the work was told to stop, or has seen a pending reshard, so that it may be unfinished.
-    was_interrupted: bool,
+    /// Whether `check` has returned `true` to the work, so that it may be unfinished.
+    has_seen_reshard: bool,
 }
 
 /// Discards `result` if the release has discovered a loss, which may have happened during the work.
@@ -185,9 +187,9 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     let ended = signal_on_stop(must_stop, &signals.stop, working).await.ok()?;
     let ended = work_result(ended, guard.lock_path(), &signals.stop);
     // Setting the signal stops the tasks that the work has spawned.
-    let was_signalled = signals.stop.send_replace(true);
-    let was_interrupted = was_signalled || signals.has_seen_reshard.load(Ordering::Relaxed);
-    Some(WorkOutcome { ended, was_interrupted })
+    signals.stop.send_replace(true);
+    let has_seen_reshard = signals.has_seen_reshard.load(Ordering::Relaxed);
+    Some(WorkOutcome { ended, has_seen_reshard })
 }
 
 /// Like [`Shard::check`], but transient errors do not end a range that is held.

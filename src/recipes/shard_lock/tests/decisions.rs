@@ -1,7 +1,7 @@
 //! When a pending reshard is requested.
 
 use super::*;
-use crate::model::{MultiOp, Op};
+use crate::model::Op;
 
 /// Holders whose connections the test can interrupt.
 async fn holders<const N: usize>(ensemble: &MemoryEnsemble) -> [(Arc<MemoryConn>, ShardGuard); N] {
@@ -70,7 +70,7 @@ async fn a_waiter_that_gives_up_just_before_the_decision_leaves_no_request() {
     let leaving = waiter.clone();
     let spy = Spy::meddling(ensemble.connect(), move |request, other| {
         if let Op::Multi(ops) = &request.op
-            && matches!(ops.last(), Some(MultiOp::Create { path, .. }) if path.name().starts_with(DECISION))
+            && ops.iter().any(|op| op.path().name() == DECISION)
         {
             other.delete(&leaving, Version::Any).until_stalled().unwrap().unwrap();
         }
@@ -144,7 +144,7 @@ async fn a_lost_answer_or_decision_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_that_cannot_answer_is_told_why() {
+async fn a_holder_that_cannot_answer_reports_why() {
     let ensemble = MemoryEnsemble::new();
     let [(conn, shard)] = holders(&ensemble).await;
     conn.set_acl(shard.path(), [Acl::world(Perms::READ)], Version::Any).await.unwrap();
@@ -154,14 +154,13 @@ async fn a_holder_that_cannot_answer_is_told_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_guard_sends_no_more_requests() {
+async fn a_released_guard_sends_no_more_requests() {
     let ensemble = MemoryEnsemble::new();
     let spy = Arc::new(Spy::new(ensemble.connect()));
     let guard = ShardLock::new(spy.clone(), BASE).acquire().await.unwrap();
     let shard = guard.shard().clone();
     assert!(!is_requested(&shard).await);
-    drop(guard);
-    let _next = worker(&ensemble).1.acquire().await.unwrap();
+    guard.ack().await;
     spy.take();
     tokio::time::sleep(3 * shard.session().timeout()).await;
     assert_eq!(spy.take(), [""; 0]);

@@ -63,14 +63,14 @@ async fn foreign_children_of_the_record_are_ignored_and_kept() {
     assert_eq!(names(&conn, DIR).await, foreign);
 }
 
-/// A copied tree has the record and its marks, but not the ephemeral nodes.
+/// A copied tree has the record and its markers, but not the ephemeral nodes.
 #[tokio::test(start_paused = true)]
 async fn a_generation_from_a_copied_tree_is_over() {
     let ensemble = MemoryEnsemble::new();
     let (conn, lock) = worker(&ensemble);
     tree::create_all(&conn, DIR, record("abc"), Mode::Persistent).await.unwrap();
-    for mark in [node(ACK, 'a'), node(DECISION, 'b')] {
-        conn.create(mark, "", Mode::Persistent).await.unwrap();
+    for marker in [node(ACK, 'a'), format!("{DIR}/{DECISION}")] {
+        conn.create(marker, "", Mode::Persistent).await.unwrap();
     }
     assert!(lock.contenders().await.unwrap().is_empty());
     let shard = lock.acquire().await.unwrap();

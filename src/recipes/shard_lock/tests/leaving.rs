@@ -42,7 +42,7 @@ async fn a_timeout_reports_what_was_waited_for_and_leaves_no_node() {
     let held = lock.acquire().await.unwrap();
     let (_other, second) = worker(&ensemble);
     let err = second.acquire().within(25 * WAIT).await.unwrap_err();
-    let why = format!("1 hold older ranges, one of them {}", held.path().name());
+    let why = "it waits for 1 of the older generation's workers";
     assert_eq!(err.to_string(), format!("acquire /sys: timed out: {why}"));
     let err = second.acquire().until(std::future::ready(())).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::Cancelled);

@@ -60,5 +60,5 @@ async fn a_timeout_without_room_for_watches_is_not_reported_as_an_outage() {
     let _held = worker(&ensemble).1.acquire().await.unwrap();
     let waiter = ShardLock::new(full(ensemble.connect()), BASE);
     let err = waiter.acquire().within(limit).await.unwrap_err();
-    assert!(err.to_string().contains("1 hold older ranges"), "{err}");
+    assert!(err.to_string().contains("it waits for 1 of"), "{err}");
 }

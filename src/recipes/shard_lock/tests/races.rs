@@ -55,17 +55,22 @@ async fn a_waiter_that_leaves_before_the_publication_is_not_listed() {
 /// The version of the record starts again at 0 in a new path.
 #[tokio::test(start_paused = true)]
 async fn nothing_is_published_into_a_path_that_was_created_again() {
-    let ensemble = MemoryEnsemble::new();
-    let spy = Spy::meddling(ensemble.connect(), |request, other| {
-        if publishes(&request.op) {
-            tree::remove_all(other, BASE).until_stalled().unwrap().unwrap();
-            tree::ensure_path(other, DIR).until_stalled().unwrap().unwrap();
-        }
-        None
-    });
-    let err = ShardLock::new(spy, BASE).with_wait_time(WAIT).acquire().await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Revoked);
-    assert!(ensemble.connect().get(DIR).await.unwrap().data.is_empty());
+    // The path is replaced before the publication, or before the read of the waiters that precedes it.
+    for is_next in [publishes, |op: &Op| matches!(op, Op::ReadMany(_))] {
+        let ensemble = MemoryEnsemble::new();
+        let conn = ensemble.connect();
+        tree::create_all(&conn, node(WORKER, 'a'), "", Mode::Ephemeral).await.unwrap();
+        let spy = Spy::meddling(ensemble.connect(), move |request, other| {
+            if is_next(&request.op) {
+                tree::remove_all(other, BASE).until_stalled().unwrap().unwrap();
+                tree::ensure_path(other, DIR).until_stalled().unwrap().unwrap();
+            }
+            None
+        });
+        let err = ShardLock::new(spy, BASE).with_wait_time(WAIT).acquire().await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::Revoked);
+        assert!(conn.get(DIR).await.unwrap().data.is_empty());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -59,11 +59,15 @@ impl Rig {
         let has_joined = || async { self.waiters().await.len() == before + 1 };
         until("the node of the waiter", has_joined).await;
         if Arc::ptr_eq(conn, &self.faulty) {
-            // A waiter watches the holder. It has to set that watch again if the holder answers after it.
+            // A waiter watches the holder, whose answer can fire that watch. Then the waiter sets it again.
             soon("the request", self.guard.requested()).await.unwrap();
-            let watched = self.guard.path().to_string();
-            let has_watch =
-                || async { self.proxy.log().iter().any(|entry| entry.paths.contains(&watched)) };
+            self.faulty.sync("/").await.unwrap();
+            let holder = self.guard.path().to_string();
+            let has_watch = || async {
+                let log = self.proxy.log();
+                let last = log.iter().rfind(|entry| entry.paths.contains(&holder));
+                last.is_some_and(|entry| !entry.is_event())
+            };
             until("the watch", has_watch).await;
             self.faulty.sync("/").await.unwrap();
         }
