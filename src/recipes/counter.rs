@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use super::common::Turns;
 use super::common::directory::create_if_missing;
 use crate::conn::receipt::{set_once, sweep};
 use crate::conn::scoped::ScopedConn;
@@ -18,7 +19,6 @@ use crate::model::{
     Acl, BindingPin, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, LeaveWatch, Moment, Node, Op,
     Reply, Request, Result, ZkPath, if_exists,
 };
-use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
 /// How a [`Counter`] stores its value.
@@ -74,7 +74,8 @@ fn encode(layout: CounterLayout, value: i64) -> Option<Bytes> {
 /// add a day later.
 ///
 /// Only one add succeeds for each version of the node, so many clients slow each other down:
-/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding.
+/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding. An add waits for its
+/// turn, unless no add ahead of it succeeds for 10 s.
 ///
 /// Adds are not fair: a distant client always gets `Contended` while others add more often than once in its round
 /// trip. Then *all* clients must reserve ranges, or add under a [`Lock`](super::Lock), which serves them in order.
@@ -86,8 +87,7 @@ pub struct Counter {
     path: Result<ZkPath>,
     layout: CounterLayout,
     acl: Vec<Acl>,
-    /// Makes clones add one after another. It only avoids conflicts, so an add is also correct without it.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    turns: Arc<Turns>,
     /// Whether a clone has tried to write. Before the first write, abandoned receipts are deleted.
     has_written: Arc<AtomicBool>,
 }
@@ -100,7 +100,7 @@ impl Counter {
             path: path.into_path(),
             layout: CounterLayout::default(),
             acl: Vec::new(),
-            turn: Arc::default(),
+            turns: Arc::default(),
             has_written: Arc::default(),
         }
     }
@@ -153,7 +153,7 @@ impl Counter {
     /// If the future is dropped, the add counts once or not at all.
     #[doc(alias = "increment")]
     pub async fn add(&self, delta: i64) -> Result<i64> {
-        self.change(delta).await.map_err(|err| err.with_op("add"))
+        self.turns.run(self.change(delta)).await.map_err(|err| err.with_op("add"))
     }
 
     /// Adds `count` in one write, and returns the numbers that were passed, as ids for the caller alone.
@@ -174,18 +174,12 @@ impl Counter {
             let err = Error::new("reserve", &path, ErrorKind::BadArguments);
             return Err(err.with_detail("the count must be at least 1"));
         }
-        let last = self.change(count.into()).await.map_err(|err| err.with_op("reserve"))?;
+        let last = self.add(count.into()).await.map_err(|err| err.with_op("reserve"))?;
         Ok(last - (i64::from(count) - 1)..=last)
     }
 
     async fn change(&self, delta: i64) -> Result<i64> {
         let path = self.path.clone()?;
-        // The clones ahead may each wait for a server, so the wait for a turn has its own limit.
-        let _turn = tokio::select! {
-            biased;
-            turn = self.turn.lock() => Some(turn),
-            () = sleep(DEFAULT_TIMEOUT) => None,
-        };
         let deadline = Moment::after(DEFAULT_TIMEOUT);
         // This keeps the read and the write in the same cell, even if the configuration is reloaded between them.
         let pin = BindingPin::default();

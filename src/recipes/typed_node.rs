@@ -24,7 +24,7 @@ use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
     ZkPath,
 };
-use crate::recipes::common::{Latest, Wait, directory, json, retry_after_expiry};
+use crate::recipes::common::{Latest, Turns, Wait, directory, json, retry_after_expiry};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::helpers::Helpers;
 use crate::runtime::reports;
@@ -66,11 +66,16 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// A write replaces all data, so fields that `T` does not know are lost. If programs of different versions
 /// write the node, keep such fields with `#[serde(flatten)]`, or refuse them with
 /// `#[serde(deny_unknown_fields)]`.
+///
+/// Give each task a clone, because clones take turns in [`update`](Self::update) and
+/// [`compare_and_set`](Self::compare_and_set), as the clones of a [`Counter`](super::Counter) do. A [`set`](Self::set) of
+/// an existing node cannot conflict, so it does not wait, and can overtake them.
 pub struct TypedNode<T> {
     conn: Arc<dyn Conn>,
     path: Result<ZkPath>,
     acl: Vec<Acl>,
     check: Arc<Check<T>>,
+    turns: Arc<Turns>,
 }
 
 /// A value, with the stat that its node had.
@@ -88,7 +93,13 @@ impl<T> TypedNode<T> {
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn = Arc::new(conn);
         let path = path.into_path();
-        TypedNode { conn, path, acl: Vec::new(), check: Arc::new(|_| Ok(())) }
+        TypedNode {
+            conn,
+            path,
+            acl: Vec::new(),
+            check: Arc::new(|_| Ok(())),
+            turns: Arc::default(),
+        }
     }
 
     /// Uses `acl` if a write creates the node.
@@ -301,8 +312,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
 
     /// Replaces the value by the result of `compute`, and returns it.
     ///
-    /// `compute` gets the current value, or `None` if the node does not exist. It is called again if another
-    /// client writes at the same time. An update is never applied twice. It can overwrite a node that another client
+    /// `compute` gets the current value, or `None` if the node does not exist. It is called again after a
+    /// conflicting write. An update is never applied twice. It can overwrite a node that another client
     /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with `retry_change`,
     /// frequent writers can starve a distant client.
     ///
@@ -340,7 +351,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         Ok(Versioned { value: self.decode(OP, &data)?, stat })
     }
 
-    /// Writes the result of `compute` with `retry_change`, and creates missing ancestors.
+    /// Writes the result of `compute` with `retry_change`, in its turn, and creates missing ancestors.
     async fn write(
         &self,
         op: &'static str,
@@ -359,7 +370,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             let change = retry_change(&conn, path, options.clone(), |node| {
                 Ok(compute(node).map_err(|err| failure = Some(err)).ok())
             });
-            let err = match change.await {
+            let err = match self.turns.run(change).await {
                 Ok(change) => {
                     let stat = change.into_node().map(|node| node.stat).unwrap_or_default();
                     return failure.map_or(Ok(stat), Err);
@@ -385,8 +396,13 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
 
 impl<T> Clone for TypedNode<T> {
     fn clone(&self) -> Self {
-        let TypedNode { conn, path, acl, check } = self;
-        TypedNode { conn: conn.clone(), path: path.clone(), acl: acl.clone(), check: check.clone() }
+        TypedNode {
+            conn: self.conn.clone(),
+            path: self.path.clone(),
+            acl: self.acl.clone(),
+            check: self.check.clone(),
+            turns: self.turns.clone(),
+        }
     }
 }
 

@@ -19,6 +19,7 @@ mod record;
 mod retry;
 pub(super) mod sequence_reset;
 mod token;
+mod turns;
 pub(crate) mod unknown;
 mod waiter;
 pub(super) mod watched_read;
@@ -48,6 +49,7 @@ pub(crate) use retry::{
     retry_pause,
 };
 pub use token::Token;
+pub(crate) use turns::Turns;
 pub(crate) use waiter::{
     Waiter, recheck_interval, retry_after_expiry, wait_for_session, with_long_timeout,
 };

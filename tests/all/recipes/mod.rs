@@ -18,3 +18,4 @@ mod runs;
 mod rw_lock;
 mod semaphore;
 mod shard_lock;
+mod turns;
