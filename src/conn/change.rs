@@ -159,7 +159,7 @@ struct ChangeAttempt<'a, C: ?Sized> {
     limit: Option<Moment>,
     /// Keeps all requests in one cell and root, even if the configuration is reloaded.
     pin: BindingPin,
-    /// How many tries have failed because of other clients.
+    /// How many tries have failed because of other writers.
     conflicts: u32,
 }
 
@@ -260,7 +260,11 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
     }
 
     fn contended(&self) -> Error {
-        let why = format!("other clients changed it on each of {} tries", self.conflicts);
+        let why = format!(
+            "other tasks or clients changed it on each of {} tries; \
+             let tasks share a mutex, and processes a Lock on another path",
+            self.conflicts
+        );
         Error::new(OPERATION, &self.path, ErrorKind::Contended).with_detail(why)
     }
 }
@@ -546,7 +550,8 @@ mod tests {
             .await
             .unwrap_err();
         assert_eq!((err.kind(), err.path()), (ErrorKind::Contended, "/n"), "{err}");
-        assert!(err.detail().unwrap().contains("other clients changed it on each of"), "{err}");
+        assert!(err.detail().unwrap().contains("other tasks or clients changed it"), "{err}");
+        assert!(err.detail().unwrap().contains("share a mutex"), "{err}");
         assert!(spy.count("set") < 200, "tried {} times", spy.count("set"));
     }
 

@@ -223,6 +223,10 @@ pub trait ConnExt: Conn {
     /// node. Data that has not changed is not written. The mode and the ACL in `options` are used to create
     /// the node; the ACL of an existing node stays. With [`ChangeOptions::exactly_once`], the receipt gets that ACL, too.
     ///
+    /// Tasks of one process compete like separate clients, even on one connection. If many of them change one node, let
+    /// them hold a `tokio::sync::Mutex` around this call, or use clones of one [`TypedNode`](crate::recipes::TypedNode) or
+    /// [`Counter`](crate::recipes::Counter), which take turns.
+    ///
     /// Servers compare only versions. So if another client deletes the node and creates it again between the read and
     /// the write, and the new node has the same version, its data is overwritten.
     ///
@@ -245,9 +249,9 @@ pub trait ConnExt: Conn {
     ///
     /// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
     ///   crate is returned as it is. Nothing is written then.
-    /// - `Contended` if other clients change the node on every try, by default for 10 s. A distant client never succeeds while
-    ///   others write more often than once in its round trip; then let all writers take a [`Lock`](crate::recipes::Lock)
-    ///   **on another path**, because the servers delete the path of an unused lock.
+    /// - `Contended` if other tasks or clients change the node on every try, by default for 10 s. A distant client never
+    ///   succeeds while others write more often than once in its round trip; then let all writers take a
+    ///   [`Lock`](crate::recipes::Lock) **on another path**, because the servers delete the path of an unused lock.
     /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
     ///   [`ChangeOptions::exactly_once`].
     /// - `BadArguments` for a sequential or ephemeral mode, and with `exactly_once` for any mode but `Persistent`.

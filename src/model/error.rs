@@ -141,7 +141,7 @@ pub enum ErrorKind {
     /// [mirror](crate::mirror) is older than its copy.
     #[error("ensembles differ")]
     Diverged,
-    /// Other clients changed the node during every attempt.
+    /// Other tasks or clients changed the node during every attempt.
     #[error("keeps changing")]
     Contended,
     /// The data of a node or the content of a file is damaged, incomplete, or not in the expected format.
