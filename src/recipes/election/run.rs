@@ -72,20 +72,29 @@ impl Election {
     ///
     /// Returns the value of `Break`, or `None` if `stop` has ended the run.
     ///
+    /// `async move |leadership| { … }` does not compile if it uses a value that it owns, because the task's future cannot
+    /// borrow from the closure. Clone such values for each call instead:
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use std::future::pending;
     /// use std::ops::ControlFlow;
     /// use zkcells::MemoryConn;
-    /// use zkcells::recipes::Election;
-    /// let election = Election::new(MemoryConn::new(), "/app/election");
-    /// let result = election
-    ///     .run(pending(), async |leadership| {
-    ///         assert!(leadership.is_valid());
-    ///         Ok(ControlFlow::Break(42))
-    ///     })
-    ///     .await?;
-    /// assert_eq!(result, Some(42));
+    /// use zkcells::recipes::{Counter, Election};
+    /// let conn = MemoryConn::new();
+    /// let terms = Counter::new(conn.clone(), "/app/terms");
+    /// let election = Election::new(conn, "/app/election");
+    /// let service = tokio::spawn(async move {
+    ///     let run = election.run(pending(), move |leadership| {
+    ///         let terms = terms.clone();
+    ///         async move {
+    ///             assert!(leadership.is_valid());
+    ///             Ok(ControlFlow::Break(terms.add(1).await?))
+    ///         }
+    ///     });
+    ///     run.await
+    /// });
+    /// assert_eq!(service.await.unwrap()?, Some(1));
     /// # Ok(()) }
     /// ```
     ///
