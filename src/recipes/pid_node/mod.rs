@@ -457,6 +457,48 @@ mod tests {
         assert_eq!(holding.await.unwrap().state(), PidState::Held);
     }
 
+    /// Returns a guard whose path has an older node with `contents` again, as after a restore, and that node's session.
+    async fn after_a_restore(policy: PidPolicy, contents: &[u8]) -> (PidGuard, MemoryConn) {
+        let ensemble = MemoryEnsemble::new();
+        let backup = ensemble.snapshot();
+        let (conn, node) = node(&ensemble, "new");
+        for _ in 0..100 {
+            conn.set("/", "", Version::Any).await.unwrap();
+        }
+        let guard = node.with_policy(policy).hold().await.unwrap();
+        conn.lose_connection();
+        ensemble.restore(&backup);
+        // Unlike real servers, the in-memory ensemble restores no ephemeral nodes.
+        let old = ensemble.connect();
+        crate::tree::create_all(&old, PATH, contents, Mode::Ephemeral).await.unwrap();
+        conn.accept();
+        (guard, old)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restored_node_is_waited_for() {
+        let of_this_process = Owner::here("before").to_json();
+        for policy in [PidPolicy::Fail, PidPolicy::Wait, PidPolicy::Replace] {
+            for contents in [&b"old"[..], &of_this_process[..]] {
+                let (guard, old) = after_a_restore(policy, contents).await;
+                sleep(Duration::from_secs(30)).await;
+                assert_eq!(guard.state(), PidState::Suspended, "{policy:?}");
+                old.expire();
+                until(&guard, PidState::Held).await;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restored_node_whose_session_survives_keeps_the_path() {
+        for policy in [PidPolicy::Fail, PidPolicy::Replace] {
+            let (guard, old) = after_a_restore(policy, b"old").await;
+            sleep(Duration::from_secs(60)).await;
+            assert_eq!(guard.state(), PidState::Lost, "{policy:?}");
+            assert_eq!(old.get(PATH).await.unwrap().data, "old");
+        }
+    }
+
     #[tokio::test]
     async fn a_waiter_gets_the_free_path() {
         let ensemble = MemoryEnsemble::new();

@@ -181,6 +181,10 @@ impl PidTask {
         }
         let is_from_own_session =
             self.own_node_id.is_some_and(|own| own.session == node.stat.ephemeral_owner);
+        // A node that is older than this task's last one has not taken over: the ensemble was restored.
+        let is_restored = self.own_node_id.is_some_and(|own| node.stat.czxid < own.czxid);
+        let may_expire = is_restored
+            || (self.node.policy == PidPolicy::Fail && self.may_be_stale(&session, &node));
         let stale_node_deadline = match self.node.policy {
             // The node of an earlier session of this task expires by itself, so every policy waits for it.
             _ if is_from_own_session && !session.owns(&node.stat) => None,
@@ -190,7 +194,7 @@ impl PidTask {
             PidPolicy::Replace if self.own_node_id.is_none() && node.stat.is_ephemeral() => {
                 return self.create_node(&conn, &session, Some(&node)).await;
             }
-            PidPolicy::Fail if self.may_be_stale(&session, &node) => {
+            _ if may_expire => {
                 // Servers expire a session within its timeout and two ticks.
                 let max_lifetime = || Moment::after(session.timeout() * 3 / 2);
                 Some(*self.stale_node_deadline.get_or_insert_with(max_lifetime))
