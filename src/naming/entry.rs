@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 /// The length limits of a DNS name and of one label.
 const MAX_NAME_LEN: usize = 253;
-const MAX_LABEL_LEN: usize = 63;
+pub(super) const MAX_LABEL_LEN: usize = 63;
 
 /// The longest text in a TXT record.
 const MAX_TXT_LEN: usize = 255;

@@ -1,6 +1,8 @@
 //! The client operations of service discovery: `read`, `write`, `lookup` and `register`.
 
-use super::entry::{Service, ServiceEntry, is_label};
+use sha1::{Digest as _, Sha1};
+
+use super::entry::{MAX_LABEL_LEN, Service, ServiceEntry};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Result, Stat, Version, ZkPath,
@@ -9,6 +11,9 @@ use crate::model::{
 use crate::recipes::{PidGuard, PidNode};
 use crate::tree;
 use crate::tree::read::read_batch;
+
+/// The length of the hash that keeps shortened member names distinct.
+const NAME_HASH_BYTES: usize = 8;
 
 /// Where a service can be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,9 +172,12 @@ fn order_targets(mut remaining: Vec<ServiceTarget>) -> Vec<ServiceTarget> {
 /// Adds an entry to the service at `path` for as long as this process runs, or until the guard is released. The
 /// entry is an ephemeral child, recreated after session expiry.
 ///
+/// The child is named after the address or host and the ports, as in `10-0-0-7-8080`. If that is too long for a DNS
+/// label, as with many Kubernetes host names, the name is shortened and ends in a hash. The entry keeps the full host name.
+///
 /// # Errors
 ///
-/// `BadData` if the entry is bad. Otherwise the errors of [`PidNode::hold`].
+/// `BadData` if the entry is bad, or has no host, address or port. Otherwise the errors of [`PidNode::hold`].
 ///
 /// # Cancel safety
 ///
@@ -180,22 +188,34 @@ pub async fn register(
     entry: ServiceEntry,
 ) -> Result<PidGuard> {
     let path = path.into_path().map_err(|err| err.with_op("name"))?;
-    let ip = entry.ipv4.map(Into::into).or(entry.ipv6.map(std::net::IpAddr::from));
-    let host = ip.map(|ip| ip.to_string()).unwrap_or_else(|| entry.host.clone());
-    let ports = entry.ports.values().map(|port| format!("-{port}"));
-    let name = host.replace(['.', ':'], "-") + &ports.collect::<String>();
+    let name = member_name(&entry);
     let contents = Service::from([entry]).to_json();
     let (_, bad) = Service::parse(contents.as_bytes());
-    if !bad.is_empty() || !is_label(&name) {
+    if !bad.is_empty() || name.is_empty() {
         let error = Error::new("name", &path, ErrorKind::BadData);
         let why = if bad.is_empty() {
-            format!("{name:?} is too long for a name")
+            "a member needs a host or an address".into()
         } else {
             bad.join("; ")
         };
         return Err(error.with_detail(why));
     }
     PidNode::new(conn, path.child(&name)).with_contents(contents).hold().await
+}
+
+/// Returns the name of a member's node. It must fit in a DNS label, because it can be part of an SRV target.
+fn member_name(entry: &ServiceEntry) -> String {
+    let ip = entry.ipv4.map(Into::into).or(entry.ipv6.map(std::net::IpAddr::from));
+    let host = ip.map(|ip| ip.to_string()).unwrap_or_else(|| entry.host.clone());
+    let ports = entry.ports.values().map(|port| format!("-{port}"));
+    let name = host.replace(['.', ':'], "-") + &ports.collect::<String>();
+    if name.len() <= MAX_LABEL_LEN {
+        return name;
+    }
+    let hash = Sha1::digest(&name);
+    let hex: String = hash.iter().take(NAME_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
+    let prefix: String = name.chars().take(MAX_LABEL_LEN - hex.len() - 1).collect();
+    format!("{prefix}-{hex}")
 }
 
 #[cfg(test)]

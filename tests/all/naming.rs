@@ -27,3 +27,31 @@ async fn bad_entries_are_errors_and_hide_no_good_ones() {
     let err = naming::write(&conn, "/new", &newline, Version::Any).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::BadData, "{err}");
 }
+
+#[tokio::test]
+async fn long_host_names_that_differ_only_at_their_ends_can_all_register() {
+    let conn = MemoryConn::new();
+    let pod = "checkout-api-0.checkout-api-headless.payments-production.svc.cluster";
+    let targets = [("east", 8080), ("east", 8081), ("west", 8080)];
+    let targets = targets.map(|(domain, port)| (format!("{pod}.{domain}"), port));
+    let mut guards = Vec::new();
+    for (host, port) in &targets {
+        let entry = ServiceEntry::host(host).with_port("_http", *port);
+        let guard = register(conn.clone(), "/ns/api", entry).await.unwrap();
+        assert!(guard.path().name().len() <= 63, "{} is no DNS label", guard.path());
+        guards.push(guard);
+    }
+    let found = lookup(&conn, "/ns/api:_http").await.unwrap();
+    let mut found: Vec<_> = found.into_iter().map(|target| (target.host, target.port)).collect();
+    found.sort();
+    assert_eq!(found, targets);
+}
+
+#[tokio::test]
+async fn an_entry_with_only_text_cannot_register() {
+    let mut entry = ServiceEntry::default();
+    entry.txt = vec!["spare".into()];
+    let err = register(MemoryConn::new(), "/ns/api", entry).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadData);
+    assert!(err.to_string().contains("needs a host"), "{err}");
+}
