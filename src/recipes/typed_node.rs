@@ -67,9 +67,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// write the node, keep such fields with `#[serde(flatten)]`, or refuse them with
 /// `#[serde(deny_unknown_fields)]`.
 ///
-/// Give each task a clone, because clones take turns in [`update`](Self::update) and
-/// [`compare_and_set`](Self::compare_and_set), as the clones of a [`Counter`](super::Counter) do. A [`set`](Self::set) of
-/// an existing node cannot conflict, so it does not wait, and can overtake them.
+/// Give each task a clone, because clones take turns in [`update`](Self::update) instead of conflicting.
+/// [`compare_and_set`](Self::compare_and_set) and a [`set`](Self::set) of an existing node do not wait for a turn, so they
+/// can overtake updates.
 pub struct TypedNode<T> {
     conn: Arc<dyn Conn>,
     path: Result<ZkPath>,
@@ -276,7 +276,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let data = self.encode("set", value)?;
         match self.conn.set(self.path("set")?, data.clone(), Version::Any).await {
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                let created = self.write("set", |_| Ok(data.clone())).await;
+                let created = self.write("set", Some(&self.turns), |_| Ok(data.clone())).await;
                 created.map_err(|later| later.after_write_if(err.may_have_applied()))
             }
             written => written,
@@ -300,7 +300,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         const OP: &str = "compare_and_set";
         let path = self.path(OP)?;
         let data = self.encode(OP, value)?;
-        self.write(OP, |node| {
+        // This takes no turn, because any write ahead of it would make `expected` stale.
+        self.write(OP, None, |node| {
             // Versions begin again if a node is deleted and created; zxids do not.
             if node.map(|node| last_write(&node.stat)) != expected.map(last_write) {
                 return Err(Error::new(OP, path, ErrorKind::BadVersion));
@@ -341,7 +342,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         const OP: &str = "update";
         let path = self.path(OP)?;
         let mut data = Vec::new();
-        let written = self.write(OP, |node| {
+        let written = self.write(OP, Some(&self.turns), |node| {
             let old = node.map(|node| self.decode(OP, &node.data)).transpose()?;
             let new = compute(old).map_err(|err| Error::of_caller(OP, path, err))?;
             data = self.encode(OP, &new)?;
@@ -351,10 +352,11 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         Ok(Versioned { value: self.decode(OP, &data)?, stat })
     }
 
-    /// Writes the result of `compute` with `retry_change`, in its turn, and creates missing ancestors.
+    /// Writes the result of `compute` with `retry_change`, queued in `turns` if given. Creates missing ancestors.
     async fn write(
         &self,
         op: &'static str,
+        turns: Option<&Turns>,
         mut compute: impl FnMut(Option<&Node>) -> Result<Vec<u8>>,
     ) -> Result<Stat> {
         let path = self.path(op)?;
@@ -370,7 +372,11 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             let change = retry_change(&conn, path, options.clone(), |node| {
                 Ok(compute(node).map_err(|err| failure = Some(err)).ok())
             });
-            let err = match self.turns.run(change).await {
+            let changed = match turns {
+                Some(turns) => turns.run(change).await,
+                None => change.await,
+            };
+            let err = match changed {
                 Ok(change) => {
                     let stat = change.into_node().map(|node| node.stat).unwrap_or_default();
                     return failure.map_or(Ok(stat), Err);

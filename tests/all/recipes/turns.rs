@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::recipes::{Counter, TypedNode};
-use zkcells::{Conn, ConnExt as _, MemoryConn, MemoryEnsemble, Result};
+use zkcells::{Conn, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, Result};
 use zkcells_testkit::Spy;
 
 const ROUND_TRIP: Duration = Duration::from_millis(40);
@@ -116,4 +116,15 @@ async fn clones_that_set_a_missing_node_all_succeed() {
     let node = TypedNode::<usize>::new(distant_conn(), "/missing/parent/n");
     let results = join_all((0..TASKS).map(async |value| node.set(&value).await)).await;
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), TASKS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clones_that_lose_a_compare_and_set_fail_together() {
+    let node = TypedNode::<usize>::new(distant_conn(), "/n");
+    let stat = node.get().await.unwrap().stat;
+    let writes = (1..=TASKS).map(async |value| node.compare_and_set(Some(&stat), &value).await);
+    let results = timeout(SECOND, join_all(writes)).await.unwrap();
+    let errors: Vec<_> =
+        results.into_iter().filter_map(Result::err).map(|err| err.kind()).collect();
+    assert_eq!(errors, [ErrorKind::BadVersion; TASKS - 1]);
 }
