@@ -75,7 +75,7 @@ fn encode(layout: CounterLayout, value: i64) -> Option<Bytes> {
 ///
 /// Only one add succeeds for each version of the node, so many clients slow each other down:
 /// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding. An add waits for its
-/// turn, unless no add ahead of it succeeds for 10 s.
+/// turn without a deadline, unless no add ahead of it succeeds for 10 s.
 ///
 /// Adds are not fair: a distant client always gets `Contended` while others add more often than once in its round
 /// trip. Then *all* clients must reserve ranges, or add under a [`Lock`](super::Lock), which serves them in order.

@@ -318,6 +318,9 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with `retry_change`,
     /// frequent writers can starve a distant client.
     ///
+    /// An update waits for the earlier updates of all clones, unless none of them succeeds for 10 s. That wait has no
+    /// deadline, so use `tokio::time::timeout` to limit it.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
     /// let stock = zkcells::recipes::TypedNode::<u32>::new(zkcells::MemoryConn::new(), "/stock");
