@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 use super::common::Layout;
 pub(crate) use super::common::directory::GROUP_MARKER;
-use super::common::permits::PermitName;
+use super::common::node_names::PermitName;
 use super::pid_node::{PidGuard, PidNode};
 use super::semaphore_layout::Directory;
 use crate::conn::scoped::ScopedConn;

@@ -1,7 +1,7 @@
 //! `NodeKind`: which recipe has written a node.
 
 use super::barrier::parse_barrier_owner;
-use super::common::permits::curator_lease_number;
+use super::common::node_names::curator_lease_number;
 use super::common::unknown::may_be_unknown_contender;
 use super::common::{ContenderName, GrantRecord, Json as _, Layout};
 use super::double_barrier::READY;

@@ -19,7 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::common::permits::{LimitRecord, PermitName};
+use super::common::node_names::PermitName;
+use super::common::permits::LimitRecord;
 use super::common::unknown::{self, Older};
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{

@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
-use super::common::node_names::distance;
-use super::common::permits::{CURATOR_LEASES, CURATOR_MUTEX, LimitRecord, curator_lease_number};
+use super::common::node_names::{CURATOR_LEASES, CURATOR_MUTEX, curator_lease_number, distance};
+use super::common::permits::LimitRecord;
 use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{

@@ -5,7 +5,7 @@
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
-use crate::recipes::common::permits::{CURATOR_LEASES, PermitName, curator_lease_number};
+use crate::recipes::common::node_names::{CURATOR_LEASES, PermitName, curator_lease_number};
 use crate::recipes::common::unknown::{UnknownContender, unknown_contenders};
 use crate::recipes::common::{ContenderName, Layout, contenders};
 use crate::recipes::semaphore::PermitRecord;

@@ -1,10 +1,15 @@
-//! Builds, parses and orders the names of lock nodes, in the formats of Vitess, Curator, Kazoo and zksync.
+//! Builds, parses and orders the names of contenders for locks and semaphores, in the formats of each library.
 //!
 //! `Layout` selects a format. `queue_position` finds the node that a contender must wait for.
 
 use std::fmt;
 
 use super::layout::Layout;
+
+/// The directory of the holders and the first waiter of Curator's semaphore.
+pub(crate) const CURATOR_LEASES: &str = "leases";
+/// The directory of the mutex of Curator's semaphore.
+pub(crate) const CURATOR_MUTEX: &str = "locks";
 
 /// Whether a lock has one holder or several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -101,6 +106,44 @@ impl<'a> ContenderName<'a> {
             Some(ContenderName { names, role, mode, id, sequence: sequence_of(sequence)? })
         })
     }
+}
+
+/// The parts of the name of a native semaphore's contender, `permits-<count>-<id>-<sequence>`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PermitName<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) count: u32,
+    pub(crate) sequence: i32,
+}
+
+impl<'a> PermitName<'a> {
+    /// The name of a node without its number.
+    pub(crate) fn stem(count: u32, id: &str) -> String {
+        format!("permits-{count}-{id}-")
+    }
+
+    /// Parses the name of a node; `None` if it is not a contender's.
+    pub(crate) fn parse(name: &'a str) -> Option<Self> {
+        let (count, rest) = name.strip_prefix("permits-")?.split_once('-')?;
+        let (_id, sequence) = rest.split_once('-')?;
+        Some(PermitName { name, count: count.parse().ok()?, sequence: sequence_of(sequence)? })
+    }
+
+    /// The contenders among `names` in the order of arrival, each with the sum of the counts up to its own.
+    pub(crate) fn queue(names: &'a [String]) -> Vec<(Self, u64)> {
+        let mut queue: Vec<Self> = names.iter().filter_map(|name| Self::parse(name)).collect();
+        queue.sort_by_key(|one| one.sequence.cast_unsigned());
+        let sums = queue.into_iter().scan(0, |sum, one| {
+            *sum += u64::from(one.count);
+            Some((one, *sum))
+        });
+        sums.collect()
+    }
+}
+
+/// The sequence number in the name of a Curator lease; `None` for other names.
+pub(crate) fn curator_lease_number(name: &str) -> Option<i32> {
+    sequence_of(name.strip_prefix("_c_")?.rsplit_once("-lease-")?.1)
 }
 
 /// Servers print numbers as `%010d`, so numbers after the overflow have a minus sign.

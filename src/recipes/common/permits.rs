@@ -5,16 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use super::json::Json;
 use super::layout::Layout;
-use super::node_names::{ContenderName, distance, sequence_of};
+use super::node_names::{
+    CURATOR_LEASES, CURATOR_MUTEX, ContenderName, PermitName, curator_lease_number, distance,
+};
 use super::waiter::Waiter;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, ErrorKind, Result, ZkPath};
 use crate::tree::topology::is_mount;
 
-/// The directory of Curator's holders and of its first waiter.
-pub(crate) const CURATOR_LEASES: &str = "leases";
-/// The directory of Curator's mutex.
-pub(crate) const CURATOR_MUTEX: &str = "locks";
 /// A `LimitRecord` has at most this size, even with spaces.
 const MAX_RECORD_BYTES: i32 = 40;
 
@@ -33,39 +31,6 @@ impl LimitRecord {
         // Locks do not read larger data, so they would not notice the semaphore.
         let is_small = i32::try_from(data.len()).is_ok_and(|size| size <= MAX_RECORD_BYTES);
         LimitRecord::from_json(data).filter(|_| is_object && is_small).map(|record| record.permits)
-    }
-}
-
-/// The parts of a contender's name, `permits-<count>-<id>-<sequence>`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PermitName<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) count: u32,
-    pub(crate) sequence: i32,
-}
-
-impl<'a> PermitName<'a> {
-    /// The name of a node without its number.
-    pub(crate) fn stem(count: u32, id: &str) -> String {
-        format!("permits-{count}-{id}-")
-    }
-
-    /// Parses the name of a node; `None` if it is not a contender's.
-    pub(crate) fn parse(name: &'a str) -> Option<Self> {
-        let (count, rest) = name.strip_prefix("permits-")?.split_once('-')?;
-        let (_id, sequence) = rest.split_once('-')?;
-        Some(PermitName { name, count: count.parse().ok()?, sequence: sequence_of(sequence)? })
-    }
-
-    /// The contenders among `names` in the order of arrival, each with the sum of the counts up to its own.
-    pub(crate) fn queue(names: &'a [String]) -> Vec<(Self, u64)> {
-        let mut queue: Vec<Self> = names.iter().filter_map(|name| Self::parse(name)).collect();
-        queue.sort_by_key(|one| one.sequence.cast_unsigned());
-        let sums = queue.into_iter().scan(0, |sum, one| {
-            *sum += u64::from(one.count);
-            Some((one, *sum))
-        });
-        sums.collect()
     }
 }
 
@@ -89,11 +54,6 @@ impl Layout {
             _ => None,
         }
     }
-}
-
-/// The sequence number in the name of a Curator lease; `None` for other names.
-pub(crate) fn curator_lease_number(name: &str) -> Option<i32> {
-    sequence_of(name.strip_prefix("_c_")?.rsplit_once("-lease-")?.1)
 }
 
 /// Returns the layout of the semaphore, if any, in whose directory `waiter` queues for a lock.

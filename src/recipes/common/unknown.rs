@@ -6,8 +6,7 @@
 
 use tracing::warn;
 
-use super::node_names::{ContenderName, distance};
-use super::permits::PermitName;
+use super::node_names::{ContenderName, PermitName, distance};
 use super::retry::LONG_PAUSE;
 use super::waiter::{Waiter, Woken};
 use crate::conn::{Conn, ConnExt as _};
