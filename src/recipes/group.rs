@@ -27,8 +27,8 @@ use sha1::{Digest as _, Sha1};
 use tokio::sync::watch;
 
 use super::common::Layout;
-pub(crate) use super::common::directory::GROUP_MARKER;
-use super::common::node_names::PermitName;
+use super::common::directory::GROUP_MARKER;
+use super::common::node_kind::PARTY_SUFFIX;
 use super::pid_node::{PidGuard, PidNode};
 use super::semaphore_layout::Directory;
 use crate::conn::scoped::ScopedConn;
@@ -38,7 +38,7 @@ use crate::model::{
     null,
 };
 use crate::recipes::common::{
-    ContenderName, Latest, Released, Wait, directory, json, retry_after_expiry,
+    KnownName, Latest, NodeKind, Released, Wait, directory, json, retry_after_expiry,
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
@@ -47,7 +47,6 @@ use crate::wildcard::{self, IntoPattern, Pattern};
 
 /// The limit of `set_data`. A rejoin must fit the data in a `create`, which is a larger request than a `set`.
 const MAX_DATA_BYTES: usize = 1_000_000;
-const PARTY_SUFFIX: &str = "__party__";
 /// Kazoo's names start with a UUID of this size, in hexadecimal.
 const KAZOO_ID_BYTES: usize = 16;
 /// How many children `join` checks for being ephemeral. A sample is enough to recognize another recipe, whose path has
@@ -56,36 +55,26 @@ const CHECKED_CHILDREN: usize = 32;
 /// How many changes that have already arrived are combined into one list.
 const MAX_COMBINED_CHANGES: usize = 100_000;
 
-/// The layout of a child with this `name`. The error describes a node of another recipe.
-pub(crate) fn layout_of(name: &str) -> Result<Layout, &'static str> {
-    let is_hex = |text: &str| {
-        text.len() == 2 * KAZOO_ID_BYTES && text.bytes().all(|b| b.is_ascii_hexdigit())
-    };
-    if name.contains(PARTY_SUFFIX) {
-        Ok(Layout::Kazoo)
-    } else if ContenderName::parse(name).is_some() {
-        Err("a contender of a lock or election")
-    } else if PermitName::parse(name).is_some() {
-        Err("a contender of a semaphore")
-    } else if name.split_once('-').is_some_and(|(head, _)| is_hex(head)) {
-        Err("a member of Kazoo's ShallowParty")
-    } else {
-        Ok(Layout::Curator)
-    }
+/// Returns the recipe that a child with this `name` belongs to, if a group in `layout` must refuse it.
+fn foreign_recipe(layout: Layout, name: &str) -> Option<&'static str> {
+    let known = KnownName::parse(name)?;
+    let is_foreign =
+        known.kind == NodeKind::ShallowParty || known.conflicts_with(NodeKind::KazooParty, layout);
+    is_foreign.then_some(known.recipe)
 }
 
 /// Fails if the node at `path`, with `stat` if that is known, cannot be a member in `layout`.
 fn check_member(layout: Layout, path: &ZkPath, stat: Option<&Stat>) -> Result<()> {
-    let what = match layout_of(path.name()) {
-        Err(what) => what,
-        Ok(_) if stat.is_some_and(|stat| !stat.is_ephemeral()) => {
-            "a persistent node, and members are ephemeral"
-        }
-        Ok(found) if found == layout => return Ok(()),
-        Ok(Layout::Kazoo) => "a member of Kazoo's Party (Layout::Kazoo)",
-        Ok(_) => "a member of Curator's GroupMember (Layout::Curator)",
-    };
-    Err(conflict_error(path, what))
+    if let Some(recipe) = foreign_recipe(layout, path.name()) {
+        return Err(conflict_error(path, &format!("a node of {recipe}")));
+    }
+    if stat.is_some_and(|stat| !stat.is_ephemeral()) {
+        return Err(conflict_error(path, "a persistent node, and members are ephemeral"));
+    }
+    if layout == Layout::Kazoo && NodeKind::of_name(path.name()) != Some(NodeKind::KazooParty) {
+        return Err(conflict_error(path, "a member of Curator's GroupMember (Layout::Curator)"));
+    }
+    Ok(())
 }
 
 fn conflict_error(path: &ZkPath, what: &str) -> Error {
@@ -303,10 +292,10 @@ impl Group {
         };
         match self.layout {
             _ if id.is_empty() => Err(refuse("the id is empty".into())),
-            Layout::Curator => match (dir.join(id), layout_of(id)) {
-                (Ok(path), Ok(Layout::Curator)) if path.name() == id => Ok((path, data)),
-                (Ok(path), _) if path.name() == id => {
-                    Err(refuse(format!("the id {id:?} looks like a node of another recipe")))
+            Layout::Curator => match (dir.join(id), foreign_recipe(self.layout, id)) {
+                (Ok(path), None) if path.name() == id => Ok((path, data)),
+                (Ok(path), Some(recipe)) if path.name() == id => {
+                    Err(refuse(format!("the id {id:?} looks like a node of {recipe}")))
                 }
                 _ => Err(refuse(format!("the id {id:?} is not a valid name for a node"))),
             },

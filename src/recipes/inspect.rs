@@ -4,14 +4,18 @@ use futures::future::try_join_all;
 
 use super::barrier::parse_barrier_owner;
 use super::barrier_state::BarrierState;
-use super::common::{Contender, Layout, contenders};
+use super::common::{Contender, GrantRecord, Json as _, Layout, NodeKind, contenders};
 use super::cyclic_barrier::read_cyclic_snapshot;
-use super::double_barrier::read_double_snapshot;
-use super::node_kind::{CANDIDATE_DIRS, NodeKind};
+use super::double_barrier::round::MemberData;
+use super::double_barrier::{READY, read_double_snapshot};
 use super::semaphore_state::SemaphoreState;
 use super::shard_lock::{ShardContender, shard_contenders};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, IntoPath, Result, ZkPath, if_exists};
+
+/// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
+const CANDIDATE_DIRS: [&str; 5] =
+    ["candidates", "latch", "leader/latch", "leader_election", "leader"];
 
 /// The recipe that [`inspect`] has found, with its holders and waiters.
 #[derive(Clone, Debug)]
@@ -142,6 +146,33 @@ pub async fn inspect_only(
     let Some(candidates) = candidates? else { return Ok(None) };
     let contenders = with_unknown_leaders(conn, candidates).await;
     Ok(Some(RecipeState::Election(LockState { contenders, rival: None })))
+}
+
+/// The signs by which a search of a tree chooses the paths to inspect.
+impl NodeKind {
+    /// Recognizes the `data` of a node.
+    pub fn of_data(data: &[u8]) -> Option<NodeKind> {
+        if parse_barrier_owner(data).is_some() {
+            return Some(NodeKind::ClosedBarrier);
+        }
+        if MemberData::from_json(data).is_some() {
+            return Some(NodeKind::BarrierParty);
+        }
+        GrantRecord::from_json(data).map(|_| NodeKind::LastHolder)
+    }
+
+    /// Whether a child with this `name` can have the candidates of an election below it.
+    pub fn may_hold_candidates(name: &str) -> bool {
+        CANDIDATE_DIRS.contains(&name)
+    }
+
+    /// Whether a child with this `name` can show that its parent is a recipe with holders, or a group.
+    pub fn is_name_in_recipe(name: &str) -> bool {
+        match NodeKind::of_name(name) {
+            None => name == READY,
+            Some(kind) => !matches!(kind, NodeKind::QueueChild | NodeKind::ShallowParty),
+        }
+    }
 }
 
 /// Awaits `read` if `kind` is one of `kinds`. Otherwise it finds nothing.

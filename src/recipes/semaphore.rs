@@ -24,8 +24,8 @@ use super::common::permits::LimitRecord;
 use super::common::unknown::{self, Older};
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
-    ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, Owner, Token, Wait,
-    WaitLimit, Waiter, directory, node_names, retry_after_expiry,
+    ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NodeKind, Owner, Token,
+    Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
 };
 use super::semaphore_layout::{Directory, store_first_limit};
 use crate::conn::change::retry_change;
@@ -264,7 +264,9 @@ impl Semaphore {
         }
         let conn = &self.queue.conn;
         let record = LimitRecord { permits: limit }.to_json();
-        let is_in_use = found.iter().flat_map(|it| &it.names).any(|it| self.layout.has_child(it));
+        let is_in_use = found
+            .as_ref()
+            .is_some_and(|it| NodeKind::SemaphoreChild.is_among(self.layout, &it.names));
         let conflict = found.as_ref().and_then(|found| self.layout.conflict(found));
         // A foreign child must not block a change of the limit while the semaphore has contenders. Foreign data is
         // still refused below.

@@ -11,12 +11,13 @@
 
 use std::time::Duration;
 
+use super::common::NodeKind::{self, SemaphoreChild};
 use super::common::node_names::{CURATOR_LEASES, CURATOR_MUTEX, curator_lease_number, distance};
 use super::common::permits::LimitRecord;
 use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
-    ContenderName, ContenderQueue, GrantRecord, Guard, Json, Layout, LockMode, NameChoice, Owner,
+    ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, NameChoice, Owner,
     Token, WaitLimit, Waiter, directory, foreign_data, loss_error, pause_after, random_id,
 };
 use super::semaphore::Semaphore;
@@ -52,21 +53,14 @@ impl Layout {
 
     /// Explains why this layout cannot be used in the directory `found`.
     pub(super) fn conflict(self, found: &Directory) -> Option<String> {
-        for other in LAYOUTS.into_iter().filter(|other| *other != self) {
-            let Some(child) = found.names.iter().find(|name| other.has_child(name)) else {
-                continue;
-            };
-            if self.stored_limit(&found.node.data).is_none() {
-                return Some(other.refusal());
-            }
-            return Some(format!(
-                "its child {child} belongs to the {other} layout; delete that child if it is not in use"
-            ));
+        let Some(child) = SemaphoreChild.find_conflict(self, &found.names) else {
+            return self.data_conflict(&found.node.data);
+        };
+        // The stored limit shows that this layout is the right one.
+        if child.kind == SemaphoreChild && self.stored_limit(&found.node.data).is_some() {
+            return Some(format!("{child}; delete that child if it is not in use"));
         }
-        if let Some(lock) = found.names.iter().find_map(|name| ContenderName::parse(name)) {
-            return Some(lock_refusal(lock.names));
-        }
-        self.data_conflict(&found.node.data)
+        Some(child.refusal(SemaphoreChild))
     }
 
     /// Explains why this layout cannot be used in a directory with this `data`.
@@ -153,19 +147,15 @@ pub(super) async fn store_first_limit(
     }
 }
 
-/// The message for a client that finds a lock with `names` instead of a semaphore.
-fn lock_refusal(names: Layout) -> String {
-    format!("it is a lock with the names of {}; choose another path", names.name())
-}
-
 /// Fails if `found` has a contender in `Layout::VitessTopo`. Its name is a bare number, so only its stat identifies it.
 async fn refuse_topo_lock(conn: &dyn Conn, wait: &WaitLimit, found: &Directory) -> Result<()> {
-    let is_number = |name: &&String| name.bytes().all(|byte| byte.is_ascii_digit());
+    let is_number = |name: &&String| NodeKind::of_name(name) == Some(NodeKind::BareNumber);
     let numbers: Vec<String> = found.names.iter().filter(is_number).cloned().collect();
-    if unknown_contenders(conn, &wait.path, &numbers).await?.is_empty() {
+    let contenders = unknown_contenders(conn, &wait.path, &numbers).await?;
+    let Some(child) = contenders.first().and_then(|one| KnownName::parse(one.path.name())) else {
         return Ok(());
-    }
-    Err(wait.error(ErrorKind::BadArguments).with_detail(lock_refusal(Layout::VitessTopo)))
+    };
+    Err(wait.error(ErrorKind::BadArguments).with_detail(child.refusal(SemaphoreChild)))
 }
 
 /// The directory of Kazoo's mutex, if it exists. On a path that already existed, Kazoo leaves nothing else.

@@ -7,7 +7,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::common::node_names::{CURATOR_LEASES, PermitName, curator_lease_number};
 use crate::recipes::common::unknown::{UnknownContender, unknown_contenders};
-use crate::recipes::common::{ContenderName, Layout, contenders};
+use crate::recipes::common::{ContenderName, Layout, NodeKind, contenders};
 use crate::recipes::semaphore::PermitRecord;
 use crate::recipes::semaphore_layout::Directory;
 use crate::tree::read::read_batch;
@@ -60,7 +60,8 @@ impl SemaphoreState {
     async fn read(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         let Directory { names, node } = Directory::read(conn, path).await?;
         let has_signs_of = |layout: Layout| {
-            layout.stored_limit(&node.data).is_some() || names.iter().any(|it| layout.has_child(it))
+            layout.stored_limit(&node.data).is_some()
+                || NodeKind::SemaphoreChild.is_among(layout, &names)
         };
         // Curator comes last: a semaphore of Kazoo may have a stray child with one of its two names.
         let layouts = [Layout::Native, Layout::Kazoo, Layout::Curator];

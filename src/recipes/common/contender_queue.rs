@@ -33,13 +33,14 @@ use super::guard::Guard;
 use super::json::Json;
 use super::layout::Layout;
 use super::name_choice::NameChoice;
+use super::node_kind::NodeKind;
 use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::find_semaphore;
 use super::record::GrantRecord;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
-use super::unknown::{self, Older, UnknownContender, may_be_unknown_contender};
+use super::unknown::{self, Older, UnknownContender};
 use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
@@ -462,7 +463,7 @@ impl EarlyLease {
 /// Removes the `names` that might have been contenders, but are neither `unknown` contenders nor the node `own`.
 fn remove_non_contenders(names: &mut Vec<String>, unknown: &[UnknownContender], own: &str) {
     let proven: HashSet<&str> = unknown.iter().map(|one| one.path.name()).collect();
-    names.retain(|name| name == own || !may_be_unknown_contender(name) || proven.contains(&**name));
+    names.retain(|name| name == own || !NodeKind::may_block_lock(name) || proven.contains(&**name));
 }
 
 /// Returns the names of a candidate among `children` whose election layout differs from the layout of `own`.

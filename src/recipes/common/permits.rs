@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json::Json;
 use super::layout::Layout;
+use super::node_kind::NodeKind::SemaphoreChild;
 use super::node_names::{
     CURATOR_LEASES, CURATOR_MUTEX, ContenderName, PermitName, curator_lease_number, distance,
 };
@@ -36,16 +37,6 @@ impl LimitRecord {
 
 /// The nodes of a semaphore.
 impl Layout {
-    /// Whether this layout has children with this `name` directly below the path.
-    pub(crate) fn has_child(self, name: &str) -> bool {
-        match self {
-            Layout::Native => PermitName::parse(name).is_some(),
-            Layout::Curator => [CURATOR_LEASES, CURATOR_MUTEX].contains(&name),
-            Layout::Kazoo => name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit()),
-            _ => false,
-        }
-    }
-
     /// The directory of the mutex for which the waiters of the semaphore at `dir` queue.
     pub(crate) fn mutex_dir(self, dir: &ZkPath) -> Option<ZkPath> {
         match self {
@@ -58,8 +49,9 @@ impl Layout {
 
 /// Returns the layout of the semaphore, if any, in whose directory `waiter` queues for a lock.
 ///
-/// Costs one round trip if the directory has a few bytes of data or a child named like a semaphore's, and otherwise
-/// none. A later contender of a native semaphore does not count: it sees the node of `waiter`, and leaves.
+/// It confirms the hints in `listing`: a few bytes of data, or a name that may be a semaphore's. That costs one round
+/// trip if there is a hint. A later contender of a native semaphore does not count: it sees the node of `waiter`, and
+/// leaves.
 pub(super) async fn find_semaphore(waiter: &Waiter, listing: &Children) -> Result<Option<Layout>> {
     let Some(own) = ContenderName::of_contender(waiter.path.name()) else { return Ok(None) };
     let mut permits = listing.names.iter().filter_map(|name| PermitName::parse(name));
@@ -95,7 +87,7 @@ async fn has_native_limit(conn: &dyn Conn, dir: &ZkPath, listing: &Children) -> 
 
 /// Whether `dir` has Curator's two directories. Their names are common, so their children decide.
 async fn is_curator_semaphore(conn: &dyn Conn, dir: &ZkPath, listing: &Children) -> Result<bool> {
-    if !listing.names.iter().any(|name| Layout::Curator.has_child(name)) {
+    if !SemaphoreChild.is_among(Layout::Curator, &listing.names) {
         return Ok(false);
     }
     // A contender creates its lease before it releases the mutex, so reads in this order cannot miss it.
@@ -114,7 +106,7 @@ async fn is_curator_semaphore(conn: &dyn Conn, dir: &ZkPath, listing: &Children)
 /// Whether `dir` may have a limit or a holder of Kazoo, and has Kazoo's mutex as its sibling.
 async fn is_kazoo_semaphore(conn: &dyn Conn, dir: &ZkPath, listing: &Children) -> Result<bool> {
     let has_signs =
-        may_have_limit(listing) || listing.names.iter().any(|name| Layout::Kazoo.has_child(name));
+        may_have_limit(listing) || SemaphoreChild.is_among(Layout::Kazoo, &listing.names);
     // The sibling of a cell's root would be another cell.
     let Some(mutex) = Layout::Kazoo.mutex_dir(dir).filter(|_| has_signs && !is_mount(dir)) else {
         return Ok(false);

@@ -6,34 +6,15 @@
 
 use tracing::warn;
 
-use super::node_names::{ContenderName, PermitName, distance};
+use super::node_kind::{NodeKind, number_of};
+use super::node_names::distance;
 use super::retry::LONG_PAUSE;
 use super::waiter::{Waiter, Woken};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, ReadReply, Result, Stat, ZkPath};
 use crate::tree::stats::stats;
 
-/// The length of a sequence number in a name.
-const DIGITS: usize = 10;
-
-/// Whether a child called `name` is a contender only if it is ephemeral. That includes the bare numbers of zk2topo.
-pub(crate) fn may_be_unknown_contender(name: &str) -> bool {
-    let last_part = name.rsplit('-').next().unwrap_or_default();
-    // The nodes of other recipes are named by such ids, which can end in ten digits by chance.
-    let is_random_id = last_part.len() == 32 && last_part.bytes().all(|it| it.is_ascii_hexdigit());
-    number_of(name).is_some()
-        && !is_random_id
-        && ContenderName::parse(name).is_none()
-        && PermitName::parse(name).is_none()
-}
-
-/// Returns the number in the last ten characters of `name`.
-fn number_of(name: &str) -> Option<u64> {
-    let digits = name.get(name.len().checked_sub(DIGITS)?..)?;
-    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
-}
-
-/// An ephemeral child for which [`may_be_unknown_contender`] holds.
+/// An ephemeral child for which [`NodeKind::may_block_lock`] holds.
 #[derive(Debug)]
 pub(crate) struct UnknownContender {
     pub(crate) path: ZkPath,
@@ -64,7 +45,7 @@ pub(crate) async fn unknown_contenders(
     dir: &ZkPath,
     names: &[String],
 ) -> Result<Vec<UnknownContender>> {
-    let names = names.iter().filter(|name| may_be_unknown_contender(name));
+    let names = names.iter().filter(|name| NodeKind::may_block_lock(name));
     let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
     let replies = stats(conn, &paths).await;
     let mut unknown = Vec::new();
@@ -91,7 +72,7 @@ pub(crate) async fn contenders_beside(
     dir: &ZkPath,
     names: &[String],
 ) -> Result<Vec<UnknownContender>> {
-    let is_other = |name: &&String| *name != waiter.path.name() && may_be_unknown_contender(name);
+    let is_other = |name: &&String| *name != waiter.path.name() && NodeKind::may_block_lock(name);
     let others: Vec<String> = names.iter().filter(is_other).cloned().collect();
     loop {
         match unknown_contenders(&waiter.conn, dir, &others).await {

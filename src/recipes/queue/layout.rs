@@ -11,8 +11,9 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Acl, Error, ErrorKind, Mode, Multi, Perms, Result, Version, ZkPath, if_exists};
+use crate::recipes::common::Layout;
+use crate::recipes::common::NodeKind::QueueChild;
 use crate::recipes::common::directory::create_if_missing;
-use crate::recipes::common::{ContenderName, Layout};
 
 /// The priority of an item that names none. It is Kazoo's default too.
 const DEFAULT_PRIORITY: u16 = 100;
@@ -105,33 +106,10 @@ impl Dirs {
         self.layout == Layout::Curator
     }
 
-    /// Refuses a path whose children, `names`, belong to another layout.
+    /// Refuses a path whose children, `names`, belong to another layout or recipe.
     pub(super) fn check(&self, names: &[String]) -> Result<()> {
-        let found = names.iter().find_map(|name| {
-            let what = match name.as_str() {
-                "items" if !self.is_native() => "a queue in the native layout; choose that layout",
-                "entries" | "taken" if self.layout != Layout::Kazoo => {
-                    "Kazoo's LockingQueue; choose Kazoo's layout"
-                }
-                name if name.starts_with("queue-|") => {
-                    "Curator's DistributedDelayQueue or DistributedIdQueue; use another path"
-                }
-                name if name.starts_with("queue-") && self.is_curator() => return None,
-                name if name.starts_with("queue-") => {
-                    "Curator's DistributedQueue; choose Curator's layout, with its lock path"
-                }
-                name if name.starts_with("qn-") => {
-                    "Curator's SimpleDistributedQueue; use another path"
-                }
-                name if name.starts_with("entry-") => {
-                    "Kazoo's Queue, which has no claims; use another path"
-                }
-                name if ContenderName::parse(name).is_some() => "a lock; use another path",
-                _ => return None,
-            };
-            Some(format!("its child {name} belongs to {what}"))
-        });
-        let Some(why) = found else { return Ok(()) };
+        let Some(child) = QueueChild.find_conflict(self.layout, names) else { return Ok(()) };
+        let why = child.refusal(QueueChild);
         Err(Error::new("queue", &self.root, ErrorKind::BadArguments).with_detail(why))
     }
 

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::generation::{GENERATION, Listing, Record, WORKER, node_of, read_workers};
+use super::generation::{Listing, Record, WORKER, node_of, read_workers};
 use super::guard::ShardGuard;
 use super::shard::Assignment;
 use super::{OP, ShardLock};
@@ -20,6 +20,7 @@ use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Multi, MultiReply, Result,
     Stat, Version, ZkPath, if_exists,
 };
+use crate::recipes::common::node_kind::SHARD_GENERATION;
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, random_id, wait_for_session,
     watched_read,
@@ -56,7 +57,7 @@ impl ShardLock {
     /// Creates this worker's node.
     async fn join(&self, limit: &WaitLimit) -> Result<WaitingWorker> {
         let path = &limit.path;
-        let dir = path.child(GENERATION);
+        let dir = path.child(SHARD_GENERATION);
         let retry_until = Moment::after(DEFAULT_TIMEOUT);
         for attempt in 0..MAX_JOIN_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
@@ -103,7 +104,7 @@ impl ShardLock {
         let Some(children) = if_exists(conn.children(path).await)? else {
             return Ok(Multi::new().create(path, "", &options).create(dir, "", &options));
         };
-        match children.names.iter().find(|name| *name != GENERATION) {
+        match children.names.iter().find(|name| *name != SHARD_GENERATION) {
             // It may belong to a lock of another kind, whose holders this one would not wait for.
             Some(other) => Err(Error::new(OP, path, ErrorKind::BadArguments).with_detail(format!(
                 "it has the child {other:?}, but a shard lock needs a path of its own; choose another path"

@@ -1,9 +1,10 @@
 //! Lists the workers of a `ShardLock` without joining: the holders with their ranges, and the waiters.
 
-use super::generation::{GENERATION, Listing, Record, WORKER, node_of, read_workers};
+use super::generation::{Listing, Record, WORKER, node_of, read_workers};
 use super::shard::nth_range;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{ErrorKind, Result, Stat, ZkPath};
+use crate::recipes::common::node_kind::SHARD_GENERATION;
 use crate::recipes::common::{LockMode, Owner, Token};
 
 /// A worker that holds a range or waits for one.
@@ -45,7 +46,7 @@ pub(crate) async fn shard_contenders(
     conn: &dyn Conn,
     path: &ZkPath,
 ) -> Result<Vec<ShardContender>> {
-    match read_contenders(conn, &path.child(GENERATION)).await {
+    match read_contenders(conn, &path.child(SHARD_GENERATION)).await {
         Err(err) if err.kind() == ErrorKind::NoNode => Ok(Vec::new()),
         // An outage has nothing to do with the node that was read.
         Err(err) if err.is_unavailable() => Err(err.at(path).with_op("contenders")),

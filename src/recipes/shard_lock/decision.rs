@@ -13,10 +13,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::generation::{DECISION, Listing, WORKER, is_id, node_of, read_workers};
+use super::generation::{DECISION, Listing, WORKER, node_of, read_workers};
 use super::shard::Assignment;
 use crate::conn::ConnExt;
 use crate::model::{CreateOptions, ErrorKind, Mode, Multi, Result, Version};
+use crate::recipes::common::node_kind::is_random_id;
 use crate::recipes::common::{Grant, Json, Owner, is_session_over, pause_after, watched_read};
 
 /// A holder's statement that it was alive after a reshard had become pending.
@@ -129,7 +130,7 @@ impl DecisionTask {
             let Some(answer) = answer.filter(|it| it.holders == listing.holders.len()) else {
                 return Ok(());
             };
-            required.extend(answer.waiter.filter(|id| is_id(id) && !required.contains(id)));
+            required.extend(answer.waiter.filter(|id| is_random_id(id) && !required.contains(id)));
         }
         let options = CreateOptions::from(Mode::Persistent).with_acl(acl.clone());
         let mut steps = Multi::new().create(dir.child(DECISION), "", options);

@@ -7,12 +7,10 @@ use serde::{Deserialize, Serialize};
 use crate::conn::Conn;
 use crate::model::{Children, ErrorKind, Node, Read, ReadReply, Result, ZkPath};
 use crate::recipes::common::foreign_data;
+use crate::recipes::common::node_kind::is_random_id;
 use crate::tree::read::read_batch;
 
-/// The name of the node that has the record as its data, and the workers as its children.
-pub(crate) const GENERATION: &str = "shard-generation";
-
-/// The prefixes of children of `GENERATION`. Each is followed by the id of a worker.
+/// The prefixes of children of `SHARD_GENERATION`. Each is followed by the id of a worker.
 pub(super) const WORKER: &str = "worker-";
 pub(super) const ACK: &str = "ack-";
 
@@ -24,12 +22,7 @@ pub(super) fn node_of(dir: &ZkPath, prefix: &str, id: &str) -> ZkPath {
     dir.child(&format!("{prefix}{id}"))
 }
 
-/// Whether `text` has the form of a worker's id.
-pub(super) fn is_id(text: &str) -> bool {
-    text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
-/// The data of `GENERATION`.
+/// The data of `SHARD_GENERATION`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Record {
     /// The ids of the generation's workers, in the order of their ranges. Empty before the first publication.
@@ -47,7 +40,7 @@ impl Record {
         let Some(record) = foreign_data::own_record::<Record>(RECIPE, dir, data)? else {
             return Ok(Record::default());
         };
-        let ids: HashSet<&String> = record.workers.iter().filter(|id| is_id(id)).collect();
+        let ids: HashSet<&String> = record.workers.iter().filter(|id| is_random_id(id)).collect();
         if ids.is_empty() || ids.len() < record.workers.len() {
             return Err(foreign_data::refusal(RECIPE, dir));
         }
@@ -60,7 +53,7 @@ impl Record {
     }
 }
 
-/// The children of `GENERATION`, classified by its record. Foreign names are ignored.
+/// The children of `SHARD_GENERATION`, classified by its record. Foreign names are ignored.
 #[derive(Debug)]
 pub(super) struct Listing {
     /// The ids of the listed workers that still have their nodes, in the order of their ranges.
@@ -79,7 +72,10 @@ impl Listing {
     pub(super) fn of(record: &Record, children: &Children) -> Listing {
         let ids = |prefix: &str| -> HashSet<&str> {
             let names = children.names.iter();
-            names.filter_map(|name| name.strip_prefix(prefix)).filter(|id| is_id(id)).collect()
+            names
+                .filter_map(|name| name.strip_prefix(prefix))
+                .filter(|id| is_random_id(id))
+                .collect()
         };
         let acked = ids(ACK);
         let mut unlisted = ids(WORKER);

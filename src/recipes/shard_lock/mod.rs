@@ -40,7 +40,6 @@ use std::time::Duration;
 
 pub use contenders::ShardContender;
 pub(crate) use contenders::shard_contenders;
-pub(crate) use generation::GENERATION;
 pub use guard::ShardGuard;
 pub use shard::Shard;
 

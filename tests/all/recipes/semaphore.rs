@@ -213,7 +213,8 @@ async fn a_child_of_another_layout_is_named() {
     let semaphore = Semaphore::new(conn.clone(), "/s", 1);
     semaphore.set_limit(1).await.unwrap();
     conn.create("/s/locks", "", Mode::Persistent).await.unwrap();
-    assert_refused(semaphore.acquire().await, "its child locks belongs to the curator layout");
+    assert_refused(semaphore.acquire().await, "its child locks belongs to Curator's");
+    assert_refused(semaphore.acquire().await, "delete that child");
 }
 
 #[tokio::test]
@@ -330,7 +331,10 @@ async fn locks_and_semaphores_refuse_each_other() {
     let lock = Lock::new(conn.clone(), "/s");
     let held = lock.acquire().await.unwrap();
     for layout in LAYOUTS {
-        assert_refused(client(&ensemble, 2).with_layout(layout).acquire().await, "it is a lock");
+        assert_refused(
+            client(&ensemble, 2).with_layout(layout).acquire().await,
+            "belongs to a lock",
+        );
     }
     held.release().await;
     let permit = client(&ensemble, 2).acquire().await.unwrap();

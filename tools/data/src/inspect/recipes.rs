@@ -12,7 +12,7 @@ pub fn is_contender(path: &ZkPath) -> bool {
 /// Returns the path of the recipe that the node of a participant belongs to; `None` for the root.
 pub fn recipe_of(participant: &ZkPath) -> Option<ZkPath> {
     let parent = participant.parent()?;
-    let is_nested = NodeKind::of_name(parent.name()) == Some(NodeKind::ShardGroup)
+    let is_nested = NodeKind::of_name(parent.name()) == Some(NodeKind::ShardGeneration)
         || NodeKind::of_name(participant.name()) == Some(NodeKind::CuratorLease);
     if is_nested { parent.parent() } else { Some(parent) }
 }

@@ -189,7 +189,8 @@ impl<'a> NodeChecks<'a> {
         }
         if let Some(parent) = self.ancestors.last_mut() {
             parent.children += 1;
-            parent.may_be_semaphore |= NodeKind::may_belong_to_semaphore(path.name());
+            parent.may_be_semaphore |=
+                NodeKind::of_name(path.name()) == Some(NodeKind::SemaphoreChild);
             parent.listing_bytes += LENGTH_BYTES + path.name().len() as u64;
         }
     }
