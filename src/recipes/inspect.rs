@@ -41,7 +41,8 @@ pub enum RecipeState {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LockState {
-    /// In queue order. If their [layouts](Contender::layout) differ, a waiter may ignore the holder.
+    /// In queue order. If their [layouts](Contender::layout) differ, a waiter may ignore the holder. Candidates with
+    /// unknown names beside an election in the default layout are listed first, and have a leader of their own.
     pub contenders: Vec<Contender>,
     /// A semaphore with contenders at the same path. That is a mistake, because the two recipes ignore each other.
     pub rival: Option<SemaphoreState>,
@@ -221,17 +222,16 @@ async fn candidates_in(conn: &dyn Conn, path: &ZkPath, name: &str) -> Result<Vec
 
 /// Adds the contenders of an unknown library to the front of `queue`, if `queue` is in a directory `candidates`.
 ///
-/// They are siblings of that directory. Those that are older than the first candidate make all candidates wait.
-async fn with_unknown_leaders(conn: &dyn Conn, mut queue: Vec<Contender>) -> Vec<Contender> {
-    let Some(first) = queue.first_mut() else { return queue };
+/// They are siblings of that directory. The two queues ignore each other, so each has a holder.
+async fn with_unknown_leaders(conn: &dyn Conn, queue: Vec<Contender>) -> Vec<Contender> {
+    let Some(first) = queue.first() else { return queue };
     let dir = first.path.parent().filter(|dir| dir.name() == "candidates");
     let Some(election) = dir.and_then(|dir| dir.parent()) else { return queue };
     // Candidates, too, ignore a directory that they may not read.
-    let mut older = contenders(conn, election).await.unwrap_or_default();
-    older.retain(|one| one.layout.is_none() && one.stat.czxid < first.stat.czxid);
-    first.holds &= older.is_empty();
-    older.extend(queue);
-    older
+    let mut unknown = contenders(conn, election).await.unwrap_or_default();
+    unknown.retain(|one| one.layout.is_none());
+    unknown.extend(queue);
+    unknown
 }
 
 /// Reads the state of the barrier at `path`; `None` if there is no barrier.

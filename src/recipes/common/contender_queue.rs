@@ -18,7 +18,7 @@
 //! lead to a second node. The node is ephemeral, and is also deleted however the wait ends ([`OwnedNode`]).
 //!
 //! The *names* of a contender are the [`Layout`] of its node's name. A *rival* is a candidate of the same election that
-//! queues in another directory, because its layout differs. *zk2topo* is the topology server of Vitess.
+//! queues in another directory, whatever its name. *zk2topo* is the topology server of Vitess.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,7 +27,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::blocking_call::WaitLimit;
-use super::contenders::contenders;
 use super::directory;
 use super::guard::Guard;
 use super::json::Json;
@@ -37,6 +36,7 @@ use super::node_kind::NodeKind;
 use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::find_semaphore;
+use super::read_nodes::if_readable;
 use super::record::GrantRecord;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
@@ -149,46 +149,55 @@ impl ContenderQueue {
         step
     }
 
-    /// Returns the candidates with unknown names in `rival_dir`. Refuses if one has known names.
-    async fn rivals(&self, waiter: &mut Waiter) -> Result<Vec<UnknownContender>> {
-        let Some(dir) = &self.rival_dir else { return Ok(Vec::new()) };
-        let mut children = loop {
-            match waiter.conn.children(dir).await {
-                Ok(children) => break children.names,
-                Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {
-                    break Vec::new();
-                }
-                Err(err) => waiter.pause_after(err).await?,
+    /// Describes a rival, and what to do about it. Costs one listing, and the stats of any numbered children.
+    async fn find_rival(&self, conn: &dyn Conn) -> Result<Option<String>> {
+        let Some(dir) = &self.rival_dir else { return Ok(None) };
+        let Some(Children { mut names, .. }) = if_readable(conn.children(dir).await)? else {
+            return Ok(None);
+        };
+        names.retain(|name| {
+            NodeKind::of_name(name) == Some(NodeKind::Contender) || NodeKind::may_block_lock(name)
+        });
+        let rivals = unknown::ephemeral_children(conn, dir, &names).await?;
+        let rivals =
+            rivals.iter().map(|one| (&one.path, ContenderName::of_contender(one.path.name())));
+        // The advice for unknown names would not be safe beside a known one.
+        let Some((path, name)) = rivals.min_by_key(|(_, name)| name.is_none()) else {
+            return Ok(None);
+        };
+        let remedy = match name {
+            _ if self.names.layout != Layout::Vitess => "choose the vitess layout".into(),
+            // No election has these names directly below its path.
+            Some(name) if name.names == Layout::Vitess || name.role != LockRole::Lock => {
+                "it has the name of a lock's node, so choose another path".into()
+            }
+            Some(name) => format!("choose the {} layout", name.names),
+            None => {
+                "choose the curator layout if its client waits for all numbered nodes, or else \
+                     another path"
+                    .into()
             }
         };
-        let unknown = unknown::contenders_beside(waiter, dir, &children).await?;
-        remove_non_contenders(&mut children, &unknown, "");
-        let Some(name) = rival_names(self.names.layout, &children).map(Layout::name) else {
-            return Ok(unknown);
-        };
-        let why = format!(
-            "{dir} has candidates with the names of {name}, which would lead at the same time; join \
-             them by choosing the {name} layout"
-        );
-        Err(refuse(waiter, why).await)
+        Ok(Some(format!("{path} is in another queue, so there could be two leaders; {remedy}")))
     }
 
-    /// Fails if `rival_dir` has candidates, for a reader that would otherwise report an election without any.
-    pub(crate) async fn check_no_rivals(&self) -> Result<()> {
-        let Some(dir) = &self.rival_dir else { return Ok(()) };
-        let names: Vec<String> = match contenders(&self.conn, dir).await {
-            Err(err) if err.kind() == ErrorKind::NoAuth && *dir == err.path() => return Ok(()),
-            found => found?.iter().map(|one| one.path.name().to_owned()).collect(),
-        };
-        let has_unknown = names.iter().any(|name| ContenderName::of_contender(name).is_none());
-        let why = match rival_names(self.names.layout, &names) {
-            Some(layout) => format!("its candidates have other names; choose the {layout} layout"),
-            None if has_unknown => {
-                "its candidates have unknown names; list them with Lock::contenders".into()
+    /// Refuses if there is a rival. Waiting for it would not help, because the next rival does not wait for `waiter`.
+    async fn refuse_rivals(&self, waiter: &mut Waiter) -> Result<()> {
+        loop {
+            match self.find_rival(&waiter.conn).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(why)) => return Err(refuse(waiter, why).await),
+                Err(err) => waiter.pause_after(err).await?,
             }
-            None => return Ok(()),
-        };
-        Err(Error::new("contenders", dir, ErrorKind::BadArguments).with_detail(why))
+        }
+    }
+
+    /// Fails if there is a rival, for a reader that would otherwise report an election without candidates.
+    pub(crate) async fn check_no_rivals(&self) -> Result<()> {
+        const OP: &str = "contenders";
+        let rival = self.find_rival(&self.conn).await.map_err(|err| err.with_op(OP))?;
+        let Some((dir, why)) = self.rival_dir.as_ref().zip(rival) else { return Ok(()) };
+        Err(Error::new(OP, dir, ErrorKind::BadArguments).with_detail(why))
     }
 
     /// Leaves the queue, and returns a `Timeout` error with the reason for the wait, if there is one.
@@ -346,8 +355,7 @@ impl Place<'_> {
                 return Err(refuse(&mut self.waiter, why.into()).await);
             }
             let dir = &self.waiter.limit.path;
-            let mut unknown =
-                unknown::contenders_beside(&self.waiter, dir, &children.names).await?;
+            let unknown = unknown::contenders_beside(&self.waiter, dir, &children.names).await?;
             let own = self.waiter.path.name();
             remove_non_contenders(&mut children.names, &unknown, own);
             match self.queue.next_step(&self.waiter.limit, own, &children.names) {
@@ -355,8 +363,8 @@ impl Place<'_> {
                     children = self.wait_for(&nearest, ahead).await?
                 }
                 NextAction::TakeTurn => {
+                    self.queue.refuse_rivals(&mut self.waiter).await?;
                     // The node is first among the known names, but an older node with another name may hold the lock.
-                    unknown.extend(self.queue.rivals(&mut self.waiter).await?);
                     match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
                         Older::Absent => return self.take_turn().await,
                         Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
@@ -466,15 +474,6 @@ fn remove_non_contenders(names: &mut Vec<String>, unknown: &[UnknownContender], 
     names.retain(|name| name == own || !NodeKind::may_block_lock(name) || proven.contains(&**name));
 }
 
-/// Returns the names of a candidate among `children` whose election layout differs from the layout of `own`.
-fn rival_names(own: Layout, children: &[String]) -> Option<Layout> {
-    // Only Vitess names use the Vitess layout. Directly below the election's path they belong to a `Lock`.
-    let is_vitess = |names| names == Layout::Vitess;
-    let mut found =
-        children.iter().filter_map(|name| Some(ContenderName::of_contender(name)?.names));
-    found.find(|names| is_vitess(*names) != is_vitess(own))
-}
-
 /// Explains why a lock cannot use the path of a semaphore with this `layout`.
 fn semaphore_refusal(layout: Layout) -> String {
     let which = match layout {
@@ -535,14 +534,6 @@ mod tests {
     #[test]
     fn a_removed_contender_is_reported_as_missing() {
         assert_eq!(step(&no_limit(), &[name(Layout::Kazoo, 6)]), NextAction::Missing);
-    }
-
-    #[test]
-    fn only_candidates_of_the_other_layout_are_rivals() {
-        let kazoo = [name(Layout::Kazoo, 1)];
-        assert_eq!(rival_names(Layout::Vitess, &kazoo), Some(Layout::Kazoo));
-        assert_eq!(rival_names(Layout::Curator, &kazoo), None);
-        assert_eq!(rival_names(Layout::Vitess, &[vitess(1), "leader".into()]), None);
     }
 
     #[test]

@@ -9,9 +9,10 @@ use super::node_kind::NodeKind::SemaphoreChild;
 use super::node_names::{
     CURATOR_LEASES, CURATOR_MUTEX, ContenderName, PermitName, curator_lease_number, distance,
 };
+use super::read_nodes::if_readable;
 use super::waiter::Waiter;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Children, ErrorKind, Result, ZkPath};
+use crate::model::{Children, Result, ZkPath};
 use crate::tree::topology::is_mount;
 
 /// A `LimitRecord` has at most this size, even with spaces.
@@ -112,12 +113,4 @@ async fn is_kazoo_semaphore(conn: &dyn Conn, dir: &ZkPath, listing: &Children) -
         return Ok(false);
     };
     Ok(if_readable(conn.exists(&mutex).await)?.flatten().is_some())
-}
-
-/// Returns `None` if the node is missing, or may not be read.
-fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
-    match read {
-        Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
-        read => read.map(Some),
-    }
 }

@@ -14,7 +14,7 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, ReadReply, Result, Stat, ZkPath};
 use crate::tree::stats::stats;
 
-/// An ephemeral child for which [`NodeKind::may_block_lock`] holds.
+/// A child that counts as a contender because it is ephemeral.
 #[derive(Debug)]
 pub(crate) struct UnknownContender {
     pub(crate) path: ZkPath,
@@ -45,8 +45,18 @@ pub(crate) async fn unknown_contenders(
     dir: &ZkPath,
     names: &[String],
 ) -> Result<Vec<UnknownContender>> {
-    let names = names.iter().filter(|name| NodeKind::may_block_lock(name));
-    let paths: Vec<ZkPath> = names.map(|name| dir.child(name)).collect();
+    let numbered: Vec<String> =
+        names.iter().filter(|name| NodeKind::may_block_lock(name)).cloned().collect();
+    ephemeral_children(conn, dir, &numbered).await
+}
+
+/// Returns those of the children `names` of `dir` that are ephemeral, or may not be read.
+pub(super) async fn ephemeral_children(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+    names: &[String],
+) -> Result<Vec<UnknownContender>> {
+    let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
     let replies = stats(conn, &paths).await;
     let mut unknown = Vec::new();
     for (path, reply) in paths.into_iter().zip(replies) {

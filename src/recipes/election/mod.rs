@@ -163,9 +163,13 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// The errors of [`Lock::acquire`](super::Lock::acquire) and of writing `leader`. `BadArguments` if, at its
-    /// turn, the path has candidates in another layout, such as Kazoo's: join them with
-    /// [`with_layout`](Self::with_layout). Candidates of other libraries that arrive later are not detected.
+    /// The errors of [`Lock::acquire`](super::Lock::acquire) and of writing `leader`.
+    ///
+    /// `BadArguments` if, at its turn, the path has a candidate in another layout; the error names the
+    /// [layout](Self::with_layout) to use. The default layout refuses every ephemeral contender directly below the path,
+    /// even with an unknown name or of a [`Lock`](super::Lock). **A leader does not notice such a candidate that arrives
+    /// later**, so always set the layout of a shared path.
+    ///
     /// `BadData` if `leader` has data that does not describe a leader, because that data would be lost.
     ///
     /// # Cancel safety
@@ -214,7 +218,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// The errors of `get`. `BadArguments` if only another [layout](Self::with_layout) has a leader.
+    /// The errors of `get`. `BadArguments` if there is no leader, but a candidate that
+    /// [`campaign`](Self::campaign) would refuse.
     pub async fn leader(&self) -> Result<Option<Leader>> {
         self.observer()?.read_leader(&mut Vec::new()).await
     }

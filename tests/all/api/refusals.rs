@@ -120,7 +120,7 @@ async fn a_reader_with_the_wrong_layout_does_not_report_an_election_without_a_le
     }
     let conn = MemoryConn::new();
     tree::create_all(&conn, "/e/n_", "", Mode::EphemeralSequential).await.unwrap();
-    assert_refused(Election::new(conn, "/e").leader().await, "Lock::contenders");
+    assert_refused(Election::new(conn, "/e").leader().await, "the curator layout");
 }
 
 #[tokio::test(start_paused = true)]

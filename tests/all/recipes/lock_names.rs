@@ -1,8 +1,11 @@
 //! Locks and elections on paths where contenders of other libraries are queued.
 
+use std::future::pending;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::sleep;
 use zkcells::recipes::{
     self, DoubleBarrier, Election, Layout, Lock, RecipeState, RwLock, Semaphore, ShardLock,
 };
@@ -10,8 +13,8 @@ use zkcells::{
     Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version,
     ZkPath, tree,
 };
-use zkcells_testkit::UntilStalled as _;
 use zkcells_testkit::cells::fresh_root;
+use zkcells_testkit::{Spy, UntilStalled as _};
 
 use crate::support::servers::nyc;
 use crate::support::soon;
@@ -69,6 +72,157 @@ async fn an_election_has_no_second_leader_in_the_other_layout() {
     }
 }
 
+/// The name of a candidate of aiozk, without its number.
+const AIOZK: &str = "candidate-0123456789abcdef0123456789abcdef-";
+
+/// The names of foreign candidates without their numbers, and the advice that an election gives for each.
+const CANDIDATES: [(&str, &str); 9] = [
+    (AIOZK, "the curator layout"),
+    ("n_", "the curator layout"),
+    ("0123456789abcdef0123456789abcdef-n_", "the curator layout"),
+    ("queue-", "the curator layout"),
+    ("a__lock__", "the kazoo layout"),
+    ("_c_a-latch-", "the curator-latch layout"),
+    ("", "the vitess-topo layout"),
+    ("lock-", "so choose another path"),
+    ("_c_a-__WRIT__", "so choose another path"),
+];
+
+#[tokio::test(start_paused = true)]
+async fn an_election_refuses_every_foreign_candidate() {
+    for (stem, advice) in CANDIDATES {
+        let conn = MemoryConn::new();
+        let candidate = foreign(&conn, stem).await;
+        let election = Election::new(conn.clone(), "/l");
+        let limit = Duration::from_secs(5);
+        let results = [
+            election.campaign().within(limit).await.map(drop),
+            election.try_campaign().await.map(drop),
+            election.run(sleep(limit), async |_| Ok(ControlFlow::Break(()))).await.map(drop),
+            election.leader().await.map(drop),
+            election.observe().next().await.unwrap().map(drop),
+            election.contenders().await.map(drop),
+        ];
+        for result in results {
+            let err = result.expect_err(stem);
+            assert_eq!(err.kind(), ErrorKind::BadArguments, "{err}");
+            let text = err.to_string();
+            assert!(text.contains(candidate.as_str()) && text.contains(advice), "{err}");
+        }
+        assert_eq!(conn.ephemerals("/").await.unwrap(), [candidate]);
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_candidate_refuses_a_foreign_candidate_that_has_arrived_after_it() {
+    for (stem, advice) in CANDIDATES {
+        let conn = MemoryConn::new();
+        let election = Election::new(conn.clone(), "/l");
+        let leader = election.campaign().await.unwrap();
+        let mut waiter = election.campaign();
+        assert!((&mut waiter).until_stalled().is_none());
+        foreign(&conn, stem).await;
+        leader.release().await;
+        let err = soon("the refusal", waiter).await.expect_err(stem);
+        assert!(err.kind() == ErrorKind::BadArguments && err.to_string().contains(advice), "{err}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_does_not_lead_again_beside_a_foreign_candidate() {
+    let conn = MemoryConn::new();
+    let election = Election::new(conn.clone(), "/l");
+    let mut has_led = false;
+    let run = election.run(pending(), |_| {
+        assert!(!std::mem::replace(&mut has_led, true), "it leads again");
+        async {
+            foreign(&conn, AIOZK).await;
+            Ok(ControlFlow::<()>::Continue(()))
+        }
+    });
+    let ended = tokio::time::timeout(Duration::from_secs(60), run).await.expect("it waits");
+    assert_eq!(ended.unwrap_err().kind(), ErrorKind::BadArguments);
+}
+
+#[tokio::test]
+async fn the_advised_layout_leads_in_turn_with_unknown_candidates() {
+    let conn = MemoryConn::new();
+    let first = foreign(&conn, AIOZK).await;
+    let election = Election::new(conn.clone(), "/l").with_layout(Layout::Curator);
+    let mut waiter = election.campaign();
+    assert!((&mut waiter).until_stalled().is_none());
+    let last = foreign(&conn, AIOZK).await;
+    assert_eq!(election.leader().await.unwrap().unwrap().candidate, first);
+    conn.delete(&first, Version::Any).await.unwrap();
+    let leader = soon("the leadership", waiter).await.unwrap();
+    // aiozk orders all children by their last ten digits.
+    assert!(leader.path().name().ends_with("0000000001") && last.name().ends_with("0000000002"));
+}
+
+#[tokio::test]
+async fn an_election_in_another_layout_refuses_an_unknown_name_among_the_default_candidates() {
+    let conn = MemoryConn::new();
+    foreign(&conn, "candidates/n_").await;
+    let election = Election::new(conn, "/l").with_layout(Layout::Kazoo);
+    let err = election.try_campaign().await.unwrap_err();
+    assert!(err.to_string().contains("the vitess layout"), "{err}");
+}
+
+#[tokio::test]
+async fn an_election_refuses_a_foreign_candidate_that_it_may_not_read() {
+    let conn = MemoryEnsemble::new().with_version([3, 9, 5]).connect();
+    conn.create("/l", "", Mode::Persistent).await.unwrap();
+    conn.create("/l/n_", "", unreadable()).await.unwrap();
+    let err = Election::new(conn, "/l").try_campaign().await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadArguments, "{err}");
+}
+
+#[tokio::test]
+async fn an_election_ignores_children_that_are_no_candidates() {
+    let conn = MemoryConn::new();
+    for (stem, _) in CANDIDATES {
+        tree::create_all(&conn, format!("/l/{stem}"), "", Mode::PersistentSequential)
+            .await
+            .unwrap();
+    }
+    for name in ["web-7", "worker-abcdefabcdefabcdefabcd0123456789"] {
+        conn.create(format!("/l/{name}"), "", Mode::Ephemeral).await.unwrap();
+    }
+    let election = Election::new(conn, "/l");
+    // The second campaign also finds the node `leader`.
+    for _ in 0..2 {
+        election.try_campaign().await.unwrap().unwrap().release().await;
+        assert_eq!(election.leader().await.unwrap(), None);
+    }
+}
+
+#[tokio::test]
+async fn an_uncontended_campaign_looks_for_foreign_candidates_with_one_listing() {
+    let spy = Arc::new(Spy::new(MemoryConn::new()));
+    let election = Election::new(spy.clone(), "/l");
+    election.campaign().await.unwrap().release().await;
+    spy.take();
+    let _leader = election.campaign().await.unwrap();
+    let requests = spy.take();
+    assert_eq!(
+        requests[..3],
+        ["create /l/candidates/lock-", "children /l/candidates", "children /l"]
+    );
+    // The others get the lease, and read and write `leader`.
+    assert_eq!(requests.len(), 6, "{requests:?}");
+}
+
+#[tokio::test]
+async fn inspect_shows_a_later_unknown_candidate_as_a_second_leader() {
+    let conn = MemoryConn::new();
+    let leader = Election::new(conn.clone(), "/l").campaign().await.unwrap();
+    let later = foreign(&conn, AIOZK).await;
+    let found = recipes::inspect(&conn, "/l").await.unwrap();
+    let Some(RecipeState::Election(state)) = found else { panic!("{found:?}") };
+    let shown: Vec<_> = state.contenders.iter().map(|one| (&one.path, one.holds)).collect();
+    assert_eq!(shown, [(&later, true), (leader.path(), true)]);
+}
+
 /// Tries once to acquire `/l` with `recipe`, and releases it.
 async fn try_once(conn: &Arc<MemoryConn>, recipe: &str) -> zkcells::Result<()> {
     let conn = conn.clone();
@@ -97,7 +251,11 @@ async fn an_older_ephemeral_node_with_an_unknown_name_holds_and_is_named() {
             let conn = Arc::new(MemoryConn::new());
             let (node, _) = tree::create_all(&conn, format!("/l/{name}"), "", mode).await.unwrap();
             let err = try_once(&conn, recipe).await.expect_err(recipe);
-            assert_eq!(err.kind(), ErrorKind::Timeout, "{recipe}: {err}");
+            let expected = match recipe {
+                "election" => ErrorKind::BadArguments,
+                _ => ErrorKind::Timeout,
+            };
+            assert_eq!(err.kind(), expected, "{recipe}: {err}");
             assert!(err.to_string().contains(node.name()), "{recipe}: {err}");
             conn.delete(&node, Version::Any).await.unwrap();
             try_once(&conn, recipe).await.unwrap();

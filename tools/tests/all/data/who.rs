@@ -8,7 +8,8 @@ use zkcells_data::inspect::who;
 
 #[tokio::test]
 async fn who_shows_an_unknown_holder_or_leader() {
-    for own in ["lock-", "candidates/lock-"] {
+    // A candidate in the default layout does not wait for the unknown one, so both lead.
+    for (own, count) in [("lock-", 1), ("candidates/lock-", 2)] {
         let conn = MemoryConn::new();
         let create = async |stem: &str| {
             let path = format!("/l/{stem}");
@@ -19,7 +20,7 @@ async fn who_shows_an_unknown_holder_or_leader() {
         let found = who::find(&conn, &ZkPath::new("/l").unwrap()).await.unwrap();
         let who::Finding::Queue(list) = found else { panic!("{found:?}") };
         let holders: Vec<_> = list.contenders.iter().filter(|one| one.holds).collect();
-        assert!(holders.len() == 1 && holders[0].path == older, "{holders:?}");
+        assert!(holders.len() == count && holders[0].path == older, "{holders:?}");
         assert!(list.warning.unwrap().contains(older.name()));
     }
 }

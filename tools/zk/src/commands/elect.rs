@@ -31,8 +31,9 @@ exit, but stays after a crash. Only `zk who` shows whether a leader is alive.
 `zk lock` and `zk elect` refuse a path that the other one is using.
 
 With --names other than vitess, the children of PATH are the candidates.
-zk refuses to lead if it finds candidates in the other layout. It cannot detect any
-that join later, so always pass --names for a path shared with other libraries.")]
+zk refuses to lead if it finds candidates in the other layout, even with unknown
+names. It cannot detect any that join later, so always pass --names for a path
+shared with other libraries.")]
 pub(crate) struct ElectArgs {
     #[command(flatten)]
     run: RunArgs,
