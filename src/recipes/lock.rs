@@ -73,6 +73,8 @@ impl Lock {
     /// | `Kazoo` | `2f0c…__lock__0000000007` | its `Lock`, `WriteLock` and `Election` |
     /// | `Zksync` | `_c_2f0c…-write-0000000007` | its `RWMutex` |
     ///
+    /// **No layout excludes Curator's `InterProcessReadWriteLock`.** Share its path with an [`RwLock`](super::RwLock).
+    ///
     /// [`promises`](crate::promises#shared-lock-paths) has the limits of each layout, and the rules for unknown names.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {

@@ -17,8 +17,8 @@
 //!
 //! | recipe | what you get | its nodes | compatible with |
 //! |---|---|---|---|
-//! | [`Lock`] | one holder at a time, in the order of arrival | `<path>/lock-N`, or the names of another system | Vitess, menagerie; with its [`Layout`]: Curator, Kazoo, and writers of zksync |
-//! | [`RwLock`] | one writer or many readers, in the order of arrival | `<path>/_c_<id>-read-N`, `…-write-N`, or the names of another system | zksync; with their [`Layout`]: Curator, Kazoo; any [`Lock`], as a writer |
+//! | [`Lock`] | one holder at a time, in the order of arrival | `<path>/lock-N`, or the names of another system | Vitess, menagerie; with its [`Layout`]: Curator's `InterProcessMutex`, Kazoo, and writers of zksync |
+//! | [`RwLock`] | one writer or many readers, in the order of arrival | `<path>/_c_<id>-read-N`, `…-write-N`, or the names of another system | zksync; with their [`Layout`]: the read-write locks of Curator and Kazoo; this crate's [`Lock`], as a writer |
 //! | [`Semaphore`] | a limited number of permits, in the order of arrival; an operator can change the limit | `<path>/permits-<count>-<id>-N`, or the nodes of another library | with their [`Layout`]: Curator's `InterProcessSemaphoreV2`, Kazoo's `Semaphore` |
 //! | [`QueueLock`] | one holder at a time, in the order of names, for nodes that you create | `<queue>/<any>` | Vitess, as long as no new name sorts before the existing ones |
 //! | [`Election`] | one leader at a time, visible to all clients, and a task that runs while this process leads | `<path>/candidates/lock-N`, `<path>/leader` | Vitess's `ZElector`; with their [`Layout`]: Curator's `LeaderLatch` and `LeaderSelector`, Kazoo's `Election` |
@@ -42,7 +42,7 @@
 //!
 //! | | zksync (Go) | Curator (Java) | Kazoo (Python) | menagerie (Java) |
 //! |---|---|---|---|---|
-//! | [`RwLock`] | default names; its writers fail on any other child | [`Layout::Curator`] | [`Layout::Kazoo`], except its `Lock`, which ignores readers | no, other names |
+//! | [`RwLock`] | default names; its writers fail on any other child | [`Layout::Curator`], except its `InterProcessMutex`, which needs a [`Lock`] | [`Layout::Kazoo`], except its `Lock`, which ignores readers | no, other names |
 //! | [`Barrier`] | yes | `DistributedBarrier` | `Barrier` | has none |
 //! | [`DoubleBarrier`] | yes | `DistributedDoubleBarrier` | `DoubleBarrier` | has none |
 //! | [`CyclicBarrier`] | has none | has none | has none | no: its two versions are not even compatible with each other |

@@ -24,8 +24,8 @@
 //! [`promises`](crate::promises)) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
-//! path with this lock if it has their [`Layout`]. So can a [`Lock`](super::Lock), as a writer. Kazoo's
-//! `Lock` cannot: it waits for writers only, and ignores readers.
+//! path with this lock if it has their [`Layout`]. The plain locks of Curator and Kazoo cannot: see
+//! [`RwLock::with_layout`].
 
 use std::ops::Deref;
 
@@ -86,6 +86,10 @@ impl RwLock {
     /// Uses the node names of `Curator` or `Kazoo` instead of zksync's, for paths that their clients share. The rules of
     /// [`Lock::with_layout`](super::Lock::with_layout) apply. The other layouts have no readers, so the first use
     /// fails with `BadArguments`.
+    ///
+    /// **The other clients must use their read-write lock, too.** This lock does not exclude Curator's
+    /// `InterProcessMutex`, and its readers do not exclude Kazoo's `Lock`. A [`Lock`](super::Lock) of this crate counts
+    /// as a writer, but Curator's `InterProcessReadWriteLock` ignores it in every layout.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         let supported = [Layout::Zksync, Layout::Curator, Layout::Kazoo];
