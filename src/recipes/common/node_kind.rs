@@ -71,14 +71,14 @@ impl<'a> KnownName<'a> {
         let starts_with = |prefix: &str| name.starts_with(prefix);
         let (kind, layout, recipe) = match name {
             _ if name.contains(PARTY_SUFFIX) => (KazooParty, Some(Kazoo), "Kazoo's Party"),
-            "items" => (QueueChild, Some(Native), "a queue in the default layout"),
+            "items" => (QueueChild, Some(Native), "a queue in the native layout"),
             "entries" | "taken" => (QueueChild, Some(Kazoo), "Kazoo's LockingQueue"),
             _ if starts_with("queue-|") => (QueueChild, None, "Curator's delay queue or id queue"),
             _ if starts_with("queue-") => (QueueChild, Some(Curator), "Curator's DistributedQueue"),
             _ if starts_with("qn-") => (QueueChild, None, "Curator's SimpleDistributedQueue"),
             _ if starts_with("entry-") => (QueueChild, None, "Kazoo's Queue, which has no claims"),
             _ if PermitName::parse(name).is_some() => {
-                (SemaphoreChild, Some(Native), "a semaphore in the default layout")
+                (SemaphoreChild, Some(Native), "a semaphore in the native layout")
             }
             CURATOR_LEASES | CURATOR_MUTEX => {
                 (SemaphoreChild, Some(Curator), "Curator's semaphore")
@@ -114,6 +114,8 @@ impl<'a> KnownName<'a> {
     /// Explains the conflict to a recipe whose children are of the kind `own`.
     pub(crate) fn refusal(self, own: NodeKind) -> String {
         match self.layout.filter(|_| self.kind == own) {
+            // The options of `zk` have no value for this layout.
+            Some(Layout::Native) => format!("{self}; choose the default layout, or another path"),
             Some(layout) => format!("{self}; choose the {layout} layout, or another path"),
             None => format!("{self}; choose another path"),
         }

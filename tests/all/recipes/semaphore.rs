@@ -309,6 +309,9 @@ async fn another_layout_is_refused_by_name() {
             continue;
         }
         assert_refused(other.acquire().await, &format!("the {first} layout"));
+        if first == Native {
+            assert_refused(other.acquire().await, "choose the default layout");
+        }
         held.release().await;
         assert_refused(other.acquire().await, &format!("the {first} layout"));
         assert!(conn.ephemerals("/").await.unwrap().is_empty());
