@@ -166,9 +166,10 @@ impl Election {
     /// The errors of [`Lock::acquire`](super::Lock::acquire) and of writing `leader`.
     ///
     /// `BadArguments` if, at its turn, the path has a candidate in another layout; the error names the
-    /// [layout](Self::with_layout) to use. The default layout refuses every ephemeral contender directly below the path,
-    /// even with an unknown name or of a [`Lock`](super::Lock). **A leader does not notice such a candidate that arrives
-    /// later**, so always set the layout of a shared path.
+    /// [layout](Self::with_layout) to use. In the default layout, any ephemeral child of the path whose name ends in a
+    /// sequence number counts as such a candidate, including the node of a [`Lock`](super::Lock). Only the nodes of a
+    /// `Semaphore` do not. **A leader does not notice a foreign candidate that arrives later**, so always set the layout
+    /// of a shared path.
     ///
     /// `BadData` if `leader` has data that does not describe a leader, because that data would be lost.
     ///
