@@ -19,18 +19,14 @@ use zkcells::recipes::{
 use zkcells::view::{self, Change, State, TreeView, ViewOptions};
 use zkcells::{
     BoxError, CacheOptions, CachedConn, Conn, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, MemoryConn,
-    MemoryEnsemble, Mode, Read, ReadReply, Result, SessionOptions, Version, ZkConn, ZkPath, tree,
+    MemoryEnsemble, Mode, Read, ReadReply, Result, SessionOptions, Version, ZkPath, tree,
 };
-use zkcells_test_server::Server;
-use zkcells_testkit::proxy::{Direction, FaultProxy};
 
 use crate::support::LIMIT;
-use crate::support::servers::proxy_to;
+use crate::support::link::{Fault, Link, SILENCE_NOTICED};
 use crate::support::table::Table;
 
 const SESSION_TIMEOUT: Duration = SessionOptions::TIMEOUT;
-/// When a `ZkConn` notices a silent server at the latest: after two fifths of the session timeout.
-const SILENCE_NOTICED: Duration = Duration::from_secs(SESSION_TIMEOUT.as_secs() * 2 / 5);
 /// An outage that each lease outlasts.
 const BRIEF_OUTAGE: Duration = Duration::from_secs(5);
 /// A read through the cache counts as failed if it takes longer.
@@ -351,94 +347,20 @@ impl Publisher {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    /// Connections are refused, and the session survives.
-    Refused,
-    /// Connections are refused until the session has expired.
-    RefusedUntilExpiry,
-    Silent,
-    /// The session expires, although the servers are reachable.
-    Expiry,
-}
-
-impl Fault {
-    const ALL: [Fault; 4] =
-        [Fault::Refused, Fault::RefusedUntilExpiry, Fault::Silent, Fault::Expiry];
-
-    /// Returns how long the cell is unreachable. That is always more than two deadlines.
-    fn length(self) -> Option<Duration> {
-        match self {
-            Fault::Refused => Some(Duration::from_secs(25)),
-            Fault::RefusedUntilExpiry | Fault::Silent => Some(Duration::from_secs(35)),
-            Fault::Expiry => None,
-        }
+/// Returns how long the cell is unreachable in `fault`. That is always more than two deadlines.
+fn length(fault: Fault) -> Option<Duration> {
+    match fault {
+        Fault::Refused => Some(Duration::from_secs(25)),
+        Fault::RefusedUntilExpiry | Fault::Silent => Some(Duration::from_secs(35)),
+        Fault::Expiry => None,
     }
 }
 
-/// The connection of the parts to their cell, which has the faults.
-enum Link {
-    Memory(MemoryConn),
-    Port { conn: ZkConn, proxy: Box<FaultProxy>, server: Box<Server> },
-}
-
-impl Link {
-    fn conn(&self) -> Arc<dyn Conn> {
-        match self {
-            Link::Memory(conn) => Arc::new(conn.clone()),
-            Link::Port { conn, .. } => Arc::new(conn.clone()),
-        }
-    }
-
-    fn ensemble(&self) -> &MemoryEnsemble {
-        match self {
-            Link::Memory(conn) => conn.ensemble(),
-            Link::Port { server, .. } => server.ensemble(),
-        }
-    }
-
-    /// Returns how long "at once" may take.
-    fn slack(&self) -> Duration {
-        match self {
-            Link::Memory(_) => 2 * READ_INTERVAL,
-            Link::Port { .. } => Duration::from_secs(3),
-        }
-    }
-
-    async fn fail(&self, fault: Fault) {
-        match (self, fault) {
-            (Link::Memory(conn), Fault::Expiry) => conn.expire(),
-            (Link::Memory(conn), Fault::Silent) => {
-                conn.delay(FOREVER);
-                // A `MemoryConn` does not give up a silent connection by itself.
-                let conn = conn.clone();
-                tokio::spawn(async move {
-                    sleep(SILENCE_NOTICED).await;
-                    conn.lose_connection();
-                });
-            }
-            (Link::Memory(conn), _) => conn.lose_connection(),
-            (Link::Port { conn, server, .. }, Fault::Expiry) => {
-                let session = conn.session("/").await.unwrap();
-                assert!(server.expire(session.id()));
-                session.lost().await;
-            }
-            (Link::Port { proxy, .. }, Fault::Silent) => proxy.black_hole(Direction::Both),
-            (Link::Port { proxy, .. }, _) => proxy.down(),
-        }
-    }
-
-    fn recover(&self) {
-        match self {
-            Link::Memory(conn) => {
-                conn.delay(Duration::ZERO);
-                conn.accept();
-            }
-            Link::Port { proxy, .. } => {
-                proxy.heal();
-                proxy.accept();
-            }
-        }
+/// Returns how long "at once" may take on `link`.
+fn slack(link: &Link) -> Duration {
+    match link {
+        Link::Memory(_) => 2 * READ_INTERVAL,
+        Link::Port { .. } => Duration::from_secs(3),
     }
 }
 
@@ -501,6 +423,16 @@ impl Row<'_> {
         self.table.borrow_mut().check((&self.name, claim), holds, true);
     }
 
+    /// Begins the fault. After an expiry, also waits until the connection knows of it.
+    async fn begin_fault(&self) {
+        if self.fault != Fault::Expiry {
+            return self.link.fail(self.fault);
+        }
+        let session = self.link.conn().session("/").await.unwrap();
+        self.link.fail(self.fault);
+        session.lost().await;
+    }
+
     /// Ends the outage at `end`, after a control: it fails a plain read.
     async fn recover_at(&self, end: Instant) {
         sleep_until(end - READ_LIMIT).await;
@@ -511,10 +443,10 @@ impl Row<'_> {
 
     async fn fail_before_start(&mut self, parts: &[Part]) {
         let began = Instant::now();
-        self.link.fail(self.fault).await;
+        self.begin_fault().await;
         self.start(parts);
-        if let Some(length) = self.fault.length() {
-            self.check(Phase::DownAtStart, DEFAULT_TIMEOUT + self.link.slack()).await;
+        if let Some(length) = length(self.fault) {
+            self.check(Phase::DownAtStart, DEFAULT_TIMEOUT + slack(&self.link)).await;
             self.recover_at(began + length).await;
         }
         self.check(Phase::Up, LIMIT).await;
@@ -528,9 +460,9 @@ impl Row<'_> {
         let mut states = self.link.conn().session("/").await.unwrap().states();
         states.next().await;
         let began = Instant::now();
-        self.link.fail(self.fault).await;
-        if let Some(length) = self.fault.length() {
-            let slack = self.link.slack();
+        self.begin_fault().await;
+        if let Some(length) = length(self.fault) {
+            let slack = slack(&self.link);
             let readers = async {
                 let wait =
                     if self.fault == Fault::Silent { SILENCE_NOTICED } else { Duration::ZERO };
@@ -603,20 +535,13 @@ async fn each_part_reports_an_outage_and_recovers() {
 mod real_time {
     use super::*;
 
-    async fn port() -> Link {
-        let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
-        let proxy = proxy_to(&server).await;
-        let conn = ZkConn::new(&proxy.addr(), SessionOptions::default()).unwrap();
-        Link::Port { conn, proxy: Box::new(proxy), server: Box::new(server) }
-    }
-
     #[tokio::test]
     async fn each_part_can_start_during_an_outage() {
-        check_table(Onset::BeforeStart, port).await;
+        check_table(Onset::BeforeStart, Link::port).await;
     }
 
     #[tokio::test]
     async fn each_part_reports_an_outage_and_recovers() {
-        check_table(Onset::WhileRunning, port).await;
+        check_table(Onset::WhileRunning, Link::port).await;
     }
 }

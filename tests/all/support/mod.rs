@@ -10,6 +10,7 @@ pub mod cases;
 pub mod dropped;
 pub mod flawed;
 pub mod intercept;
+pub mod link;
 pub mod pauses;
 pub mod ranges;
 pub mod rig;
