@@ -188,6 +188,11 @@ impl<C: Conn> ScopedConn<C> {
 }
 
 impl ScopedConn {
+    /// Whether this wrapper has a [session](Self::with_session). The connection inside it may have one, too.
+    pub(crate) fn is_bound(&self) -> bool {
+        self.session.is_some()
+    }
+
     /// Returns the connection of a recipe, whose own writes are independent of the other users of `conn`.
     ///
     /// `Grant::multi` undoes only this wrapper's reordering, not any that `conn` has of its own.

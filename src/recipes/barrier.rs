@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, node_names, pause_or_reopen,
-    retry_pause, wait_for_session, watched_read,
+    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, mark_outage, node_names,
+    wait_for_session, watched_read,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -285,7 +285,7 @@ impl Barrier {
         Wait::new("wait", &self.path, async move |limit| {
             match wait_for_session(&this.conn, &limit).await {
                 // The address may be wrong. Later outages do not end the wait.
-                Err(err) if retry_pause(&err).is_some() => Err(err),
+                Err(err) if err.has_no_reply() => Err(err),
                 // The first read reports any other error.
                 _ => this.wait_for_opening(&limit).await,
             }
@@ -310,7 +310,7 @@ impl Barrier {
             let err: Error = match is_open.await {
                 Ok(true) => return Ok(()),
                 Ok(false) => continue,
-                Err(err) => err,
+                Err(err) => mark_outage(err),
             };
             limit.set_timeout_error(match closed {
                 Some(_) => limit.error(ErrorKind::Timeout).with_detail(format!(
@@ -319,7 +319,7 @@ impl Barrier {
                 )),
                 None => err.clone().with_op(limit.op),
             });
-            pause_or_reopen(&self.conn, err).await?;
+            limit.pause_after(&self.conn, err).await?;
         }
     }
 

@@ -439,6 +439,7 @@ impl Membership {
             tokio::select! {
                 biased;
                 written = self.guard.write(data, &limit) => written,
+                never = self.guard.report_suspension(&limit) => match never {},
                 // The task of the node may be sending the write.
                 err = end => Err(err.after_write()),
             }

@@ -99,7 +99,7 @@ impl Lock {
     /// # Errors
     ///
     /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
-    /// or `NotSent` if no server is reachable. Once the node exists, unreachable servers do not end the wait.
+    /// or `NotSent` or `OutcomeUnknown` in an outage. Once the node exists, unreachable servers do not end the wait.
     /// `BadArguments` if another contender needs a [layout](Self::with_layout), or if the path is a held `QueueLock` or a
     /// [`Semaphore`](super::Semaphore) in any layout, which includes Curator's `InterProcessSemaphoreMutex`.
     ///
@@ -119,7 +119,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with `NotSent` or `Timeout`.
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///

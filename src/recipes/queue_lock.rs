@@ -133,8 +133,8 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with `NotSent` or `Timeout`.
-    /// The node then stays, and may have the turn already, so try again or delete it.
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
+    /// After `NotSent` or `Timeout`, the node stays, and may have the turn already, so try again or delete it.
     ///
     /// # Cancel safety
     ///

@@ -138,7 +138,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Same as [`read`](Self::read), except that an outage ends the call with `NotSent` or `Timeout`.
+    /// Same as [`read`](Self::read), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///
@@ -180,7 +180,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Same as [`read`](Self::read), except that an outage ends the call with `NotSent` or `Timeout`.
+    /// Same as [`read`](Self::read), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///

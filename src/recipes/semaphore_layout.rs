@@ -18,7 +18,7 @@ use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
     ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, NameChoice, Owner,
-    Token, WaitLimit, Waiter, directory, foreign_data, loss_error, pause_after, random_id,
+    Token, WaitLimit, Waiter, directory, foreign_data, loss_error, random_id,
 };
 use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -276,10 +276,8 @@ impl Semaphore {
                     Err(err) => Some(err),
                 },
             };
-            match failed {
-                Some(err) if wait.is_ended_by(&err) => return Err(err),
-                Some(err) => pause_after(err).await?,
-                None => {}
+            if let Some(err) = failed {
+                wait.pause_after(&conn, err).await?;
             }
             is_watching = true;
         }

@@ -24,7 +24,9 @@ use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
     ZkPath,
 };
-use crate::recipes::common::{Latest, Turns, Wait, directory, json, retry_after_expiry};
+use crate::recipes::common::{
+    Latest, NO_RESPONSE, Turns, Wait, WaitLimit, directory, json, retry_after_expiry,
+};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::helpers::Helpers;
 use crate::runtime::reports;
@@ -165,7 +167,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
             let value = this.decode("follow", &data)?;
             let options = ViewOptions::default().with_depth(0);
             let view = TreeView::new(this.conn.clone(), &limit.path, options)?;
-            view.ready().await?;
+            until_ready(&view, &limit).await?;
             let first = LastGood { value: Arc::new(value), write: last_write(&stat), error: None };
             let (sender, latest) = watch::channel(first);
             view::task::spawn(this.clone().run(limit.path.clone(), view, sender));
@@ -418,6 +420,20 @@ impl<T> Clone for TypedNode<T> {
 impl<T> fmt::Debug for TypedNode<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TypedNode").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+/// Waits until `view` is ready. An outage is recorded as the reason for the wait of `limit`.
+async fn until_ready(view: &TreeView, limit: &WaitLimit) -> Result<()> {
+    let mut changes = view.changes();
+    loop {
+        tokio::select! {
+            biased;
+            ready = view.ready() => return ready,
+            Some(_) = changes.next() => if matches!(view.state(), State::Down(_)) {
+                limit.set_wait_reason(NO_RESPONSE);
+            },
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! `wait_for`: watches one node until it meets the caller's condition.
 
-use super::common::{Wait, WaitLimit, pause_or_reopen, watched_read};
+use super::common::{Wait, WaitLimit, mark_outage, watched_read};
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, IntoPath, Node, Result};
 
@@ -34,15 +35,16 @@ pub fn wait_for<'a>(
     path: impl IntoPath,
     is_met: impl Fn(Option<&Node>) -> bool + Send + Sync + 'a,
 ) -> Wait<'a, Option<Node>> {
+    let conn = ScopedConn::for_recipe(conn);
     Wait::new("wait", &path.into_path(), async move |limit| {
         loop {
             let err = match check_or_wait(&conn, &limit, &is_met).await {
                 Ok(ConditionCheck::Met(node)) => return Ok(node),
                 Ok(ConditionCheck::Repeat) => continue,
-                Err(err) => err,
+                Err(err) => mark_outage(err),
             };
             limit.set_timeout_error(err.clone().with_op(limit.op));
-            pause_or_reopen(&conn, err).await?;
+            limit.pause_after(&conn, err).await?;
         }
     })
 }

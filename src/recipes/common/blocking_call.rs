@@ -23,8 +23,18 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 pub const NO_RESPONSE: &str = "no server responded in time";
 
 /// Returns the detail for a wait that has ended because a request failed with `err`.
-pub(crate) fn outage_detail(err: &Error) -> String {
+pub(super) fn outage_detail(err: &Error) -> String {
     err.detail().map_or(NO_RESPONSE.into(), |why| format!("{NO_RESPONSE}: {why}"))
+}
+
+/// Adds [`NO_RESPONSE`] to the `Timeout` of a request, so that callers do not take an outage for a lock that is held.
+pub(crate) fn mark_outage(err: Error) -> Error {
+    let is_marked = err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
+    if err.kind() != ErrorKind::Timeout || is_marked {
+        return err;
+    }
+    let detail = outage_detail(&err);
+    err.with_detail(detail)
 }
 
 /// A wait that starts when it is awaited. It has no timeout by default.
@@ -46,6 +56,21 @@ pub(crate) fn outage_detail(err: &Error) -> String {
 /// assert_eq!(err.kind(), ErrorKind::Cancelled);
 /// # Ok(()) }
 /// ```
+///
+/// # Calls that may not wait
+///
+/// With a timeout of zero, a call fails with `Timeout` as soon as it would have to wait for another client. A method
+/// such as [`Lock::try_acquire`](crate::recipes::Lock::try_acquire) returns `None` instead. Neither waits for an
+/// outage to end, so they can also fail with these errors:
+///
+/// - `NotSent` if no server was reachable.
+/// - `Timeout` if no server responded in time.
+/// - `OutcomeUnknown` if a write got no reply. If it has created a contender's node, that node is deleted in the
+///   background.
+/// - `SessionExpired` if the session has ended, or may have.
+///
+/// Each request has its usual deadline. However, a call that is releasing a node can wait until the lease of that node
+/// expires, and finding out the outcome of a write can take a minute or two session timeouts.
 #[must_use = "it does nothing until it is awaited"]
 pub struct Wait<'a, T> {
     /// `Err` if the path is bad; the first poll returns that error.
@@ -62,9 +87,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     /// Sets a timeout: a `Duration` from now, or an `Instant`. When it expires, the wait fails with `Timeout`, and the error says
     /// what it waited for.
     ///
-    /// With [`Duration::ZERO`] or a past instant, it fails as soon as it would have to wait for another client; its requests
-    /// have their usual deadline, and it does not wait for an outage to end. But if the recipe is releasing a node when
-    /// the outage begins, it can wait until the lease of that node expires.
+    /// With [`Duration::ZERO`] or a past instant, the call [may not wait](Wait#calls-that-may-not-wait).
     pub fn within(mut self, deadline: impl IntoDeadline) -> Self {
         if let Ok(limit) = &mut self.limit {
             limit.deadline = Some(deadline.into_deadline()).filter(|it| !it.is_past());
@@ -141,13 +164,8 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
             limit: limit.map_err(|err| err.with_op(op)),
             stop: None,
             start: Some(Box::new(move |limit, end| {
-                let has_written = limit.has_written.clone();
-                let work = work(limit, end);
-                Box::pin(async move {
-                    let result = work.await;
-                    let has_written = has_written.load(Ordering::Relaxed);
-                    result.map_err(|err| err.with_op(op).after_write_if(has_written))
-                })
+                let work = work(limit.clone(), end);
+                Box::pin(async move { work.await.map_err(|err| limit.final_error(err)) })
             })),
             running: Box::pin(std::future::pending()),
         }
@@ -184,7 +202,7 @@ impl<T> fmt::Debug for Wait<'_, T> {
 pub(crate) struct WaitLimit {
     pub(crate) op: &'static str,
     pub(crate) path: ZkPath,
-    /// Whether the recipe may wait for other clients.
+    /// Whether the recipe may wait for other clients. After an error, [`pause_after`](Self::pause_after) decides.
     pub(crate) may_wait: bool,
     pub(crate) deadline: Option<Moment>,
     /// The error if the limit is reached now. Unset until the recipe waits for something.
@@ -226,16 +244,15 @@ impl WaitLimit {
         self.has_written.store(true, Ordering::Relaxed);
     }
 
-    /// Whether `err` shows an outage, and ends the call because it may not wait.
-    ///
-    /// Such a call has no deadline of its own, so its retries would last as long as the outage.
-    pub(crate) fn is_ended_by(&self, err: &Error) -> bool {
-        !self.may_wait && matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout)
-    }
-
     /// Whether the recipe has found that it must wait.
     pub(crate) fn has_waited(&self) -> bool {
         self.error.borrow().is_some()
+    }
+
+    /// Returns `err` as the caller of the wait gets it.
+    fn final_error(&self, err: Error) -> Error {
+        let err = if self.has_waited() { err } else { mark_outage(err) };
+        err.with_op(self.op).after_write_if(self.has_written.load(Ordering::Relaxed))
     }
 
     /// Returns the error that ends the wait, at the deadline or when `stop` completes.

@@ -38,10 +38,11 @@ use super::owner::Owner;
 use super::permits::find_semaphore;
 use super::read_nodes::if_readable;
 use super::record::GrantRecord;
+use super::retry::retry_after_expiry;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
 use super::unknown::{self, Older, UnknownContender};
-use super::waiter::{Waiter, Woken, retry_after_expiry, wait_for_session};
+use super::waiter::{Waiter, Woken, wait_for_session};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
@@ -108,11 +109,6 @@ impl ContenderQueue {
         // No cache or read server may serve this read, because a stale holder would prevent the attempt.
         let list = Request::new(Op::Children(LeaveWatch::No), limit.path.clone());
         let listed = self.conn.call(list.pinned(&BindingPin::default())).await;
-        // A timeout of this read must not look like a lock that is taken.
-        let listed = listed.map_err(|err| match err.kind() {
-            ErrorKind::Timeout => err.with_detail(super::blocking_call::NO_RESPONSE),
-            _ => err,
-        });
         let Some(Reply::Children(children, _)) = if_exists(listed)? else {
             return Ok(false);
         };

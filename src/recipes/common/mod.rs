@@ -26,9 +26,8 @@ mod waiter;
 pub(super) mod watched_read;
 mod work;
 
-pub(crate) use blocking_call::WaitLimit;
-pub(crate) use blocking_call::outage_detail;
 pub use blocking_call::{NO_RESPONSE, Wait};
+pub(crate) use blocking_call::{WaitLimit, mark_outage};
 pub(crate) use contender_queue::ContenderQueue;
 pub use contenders::Contender;
 pub(crate) use contenders::contenders;
@@ -48,13 +47,11 @@ pub use owner::Owner;
 pub(crate) use read_nodes::{NodeRead, read_nodes};
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{
-    LONG_PAUSE, RETRY_PAUSE, acquire_with_retries, is_session_over, pause_after, pause_or_reopen,
-    retry_pause,
+    LONG_PAUSE, RETRY_PAUSE, acquire_with_retries, is_bound_to_ended_session, is_session_over,
+    retry_after_expiry,
 };
 pub use token::Token;
 pub(crate) use turns::Turns;
-pub(crate) use waiter::{
-    Waiter, recheck_interval, retry_after_expiry, wait_for_session, with_long_timeout,
-};
+pub(crate) use waiter::{Waiter, recheck_interval, wait_for_session, with_long_timeout};
 pub(crate) use watched_read::Hint;
 pub(crate) use work::{lost_or_signalled, run_held, signal_on_stop, work_result};

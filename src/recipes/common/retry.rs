@@ -1,9 +1,16 @@
-//! The retry policy of recipes: which errors a waiter outlasts, and how long to pause before a retry.
+//! The retry policy of recipes: which errors a call outlasts, and how long it pauses before a retry.
+//!
+//! A pause after an error needs the [`WaitLimit`] of its call, so a call that may not wait cannot outlast an outage
+//! by mistake. Work that has no such caller uses [`WaitLimit::none`].
 
 use std::time::Duration;
 
+use tracing::warn;
+
+use super::blocking_call::{WaitLimit, outage_detail};
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, Result};
+use crate::model::{Error, ErrorKind, Moment, Result};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
@@ -11,6 +18,11 @@ use crate::runtime::backoff::Backoff;
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause after an error that needs a change elsewhere, such as another ACL, and for retries that are not urgent.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before a retry when no server replied.
+const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// No session expires sooner than this after its start.
+const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
 
 /// The pauses after failed attempts to acquire.
 const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -20,11 +32,108 @@ pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::SessionExpired | ErrorKind::Closed | ErrorKind::UnknownCell)
 }
 
-/// The pause before a retry in the same session, if that can help.
-pub(crate) fn retry_pause(err: &Error) -> Option<Duration> {
-    match err.kind() {
-        ErrorKind::TooManyWatches => Some(LONG_PAUSE),
-        _ => err.has_no_reply().then_some(RETRY_PAUSE),
+/// Whether `conn` is bound to a session that has ended, so that each retry would fail.
+pub(crate) async fn is_bound_to_ended_session(conn: &dyn Conn, path: &str) -> bool {
+    conn.session(path).await.is_err_and(|err| err.kind() == ErrorKind::SessionExpired)
+}
+
+impl WaitLimit {
+    /// Pauses before a retry of the request on `conn` that has failed with `err`.
+    ///
+    /// # Errors
+    ///
+    /// `err`, if a retry cannot help, or would be a wait that the call does not allow. After `SessionExpired`, a retry
+    /// helps unless `conn` is bound to the session.
+    pub(crate) async fn pause_after(&self, conn: &ScopedConn, err: Error) -> Result<()> {
+        let pause = match err.kind() {
+            ErrorKind::TooManyWatches => LONG_PAUSE,
+            ErrorKind::SessionExpired => {
+                // `is_bound` sends no request, so a call that has lost its session fails even in an outage.
+                if conn.is_bound() || is_bound_to_ended_session(conn, self.path.as_str()).await {
+                    return Err(err);
+                }
+                RETRY_PAUSE
+            }
+            _ if err.has_no_reply() => RETRY_PAUSE,
+            _ => return Err(err),
+        };
+        self.pause_for(pause, err).await
+    }
+
+    /// Like [`pause_after`](Self::pause_after), for a recipe that knows by itself that a retry can help.
+    ///
+    /// # Errors
+    ///
+    /// `err`, if the call may not wait, and `err` shows an outage or needs a change elsewhere. Such a call has no
+    /// deadline, so its retries would last as long as the cause. It still retries after a lost reply or session.
+    pub(crate) async fn pause_for(&self, pause: Duration, err: Error) -> Result<()> {
+        let is_outage = matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout);
+        if !self.may_wait && (is_outage || !err.is_transient()) {
+            return Err(err);
+        }
+        sleep(pause).await;
+        Ok(())
+    }
+
+    /// Records an outage as the reason for the wait, if `err` shows one.
+    pub(crate) fn note_outage(&self, err: &Error) {
+        // A reason would end a call that may not wait as if another client were in its way.
+        if self.may_wait && err.has_no_reply() {
+            self.set_wait_reason(outage_detail(err));
+        }
+    }
+}
+
+/// Runs `attempt`, and repeats it after session expiry.
+///
+/// Unreachable servers cause a retry only after an expiry, or if `limit` has a deadline.
+///
+/// # Errors
+///
+/// The first error that a retry cannot fix. If this client's node was deleted with an expired session, the
+/// error is that `SessionExpired`.
+pub(crate) async fn retry_after_expiry<T, F>(
+    limit: &WaitLimit,
+    attempt: impl Fn() -> F,
+) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    // The time and the error of the last session expiry.
+    let mut last_expiry: Option<(Moment, Error)> = None;
+    loop {
+        let err = match attempt().await {
+            Ok(done) => return Ok(done),
+            Err(err) => err.with_op(limit.op),
+        };
+        // Without an earlier session or a deadline, a wrong address would be retried forever.
+        let retries_outages = last_expiry.is_some() || limit.deadline.is_some();
+        match (err.kind(), &last_expiry) {
+            // A call that may not wait has only one attempt.
+            _ if !limit.may_wait => return Err(err),
+            // A new session cannot have expired so soon. So the connection is bound to the session that has ended, and
+            // each retry would fail.
+            (ErrorKind::SessionExpired, Some((last, _)))
+                if !last.plus(MIN_SESSION_LIFETIME).is_past() =>
+            {
+                return Err(err);
+            }
+            (ErrorKind::SessionExpired, _) => {
+                warn!(target: "zkcells::recipes", op = limit.op, path = err.path(),
+                    "the session ended while waiting; waiting again, at the end of the queue");
+                last_expiry = Some((Moment::now(), err));
+            }
+            // A `QueueLock` waits with a node that its caller has created. After an expiry, that node is missing
+            // (`NoNode`) or belongs to another session (`BadArguments`), so the expiry is the real cause.
+            (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, expiry))) => {
+                return Err(expiry.clone());
+            }
+            _ if err.has_no_reply() && retries_outages => {
+                limit.note_outage(&err);
+                limit.pause_for(UNREACHABLE_PAUSE, err).await?;
+            }
+            _ => return Err(err),
+        }
     }
 }
 
@@ -44,41 +153,15 @@ where
     loop {
         match acquire().await {
             Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                pause_or_reopen(conn, err).await?;
+                if is_bound_to_ended_session(conn, err.path()).await {
+                    return Err(err);
+                }
+                sleep(RETRY_PAUSE).await;
             }
             Err(err) if err.is_transient() => sleep(pauses.next_delay()).await,
             acquired => return acquired,
         }
     }
-}
-
-/// Pauses after a transient error, for waiters without a node of their own.
-///
-/// # Errors
-///
-/// `err`, if it is not transient.
-pub(crate) async fn pause_after(err: Error) -> Result<()> {
-    let Some(pause) = retry_pause(&err) else { return Err(err) };
-    sleep(pause).await;
-    Ok(())
-}
-
-/// Same as [`pause_after`], but also pauses after the session has ended, if the connection opens another one.
-///
-/// # Errors
-///
-/// `err`, if it is not transient.
-pub(crate) async fn pause_or_reopen(conn: &dyn Conn, err: Error) -> Result<()> {
-    if err.kind() != ErrorKind::SessionExpired {
-        return pause_after(err).await;
-    }
-    match conn.session(err.path()).await {
-        Ok(_) => sleep(RETRY_PAUSE).await,
-        // The connection is bound to the session that has ended.
-        Err(again) if again.kind() == ErrorKind::SessionExpired => return Err(err),
-        Err(again) => pause_after(again).await?,
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -88,51 +171,8 @@ mod tests {
     use super::*;
     use crate::conn::MemoryConn;
     use crate::model::Op;
-    use crate::recipes::{
-        CyclicBarrier, DoubleBarrier, Election, Layout, Lock, Queue, RwLock, Semaphore, ShardLock,
-    };
+    use crate::recipes::CyclicBarrier;
     use crate::spy::Spy;
-    use crate::{Mode, tree};
-
-    /// Starts an endless outage at each request of `attempt` in turn, until it needs no further request.
-    async fn check_outages<T>(name: &str, attempt: impl AsyncFn(Spy) -> Result<Option<T>>) {
-        for kind in [ErrorKind::NotSent, ErrorKind::Timeout] {
-            for replies in 0.. {
-                let mut sent = 0;
-                let conn = Spy::meddling(MemoryConn::new(), move |request, _| {
-                    sent += 1;
-                    // An unconfirmed release would take as long as its lease.
-                    (sent > replies && !request.is_release).then(|| request.error(kind))
-                });
-                match tokio::time::timeout(Duration::from_secs(60), attempt(conn)).await {
-                    Ok(Ok(Some(_))) => break,
-                    Ok(Ok(None)) => panic!("{name} looks held after {replies} replies"),
-                    Ok(Err(err)) => assert_eq!(err.kind(), kind, "{name} after {replies} replies"),
-                    Err(_) => panic!("{name} waits after {replies} replies"),
-                }
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn a_try_does_not_wait_for_an_outage_to_end() {
-        check_outages("lock", async |conn| Lock::new(conn, "/a").try_acquire().await).await;
-        check_outages("reader", async |conn| RwLock::new(conn, "/a").try_read().await).await;
-        check_outages("writer", async |conn| RwLock::new(conn, "/a").try_write().await).await;
-        check_outages("election", async |conn| Election::new(conn, "/a").try_campaign().await)
-            .await;
-        for layout in [Layout::default(), Layout::Curator, Layout::Kazoo] {
-            let attempt =
-                async |conn| Semaphore::new(conn, "/a", 2).with_layout(layout).try_acquire().await;
-            check_outages(&format!("{layout:?} semaphore"), attempt).await;
-        }
-    }
-
-    #[tokio::test]
-    async fn a_cyclic_barrier_with_a_zero_timeout_fails_in_an_outage() {
-        let wait = async |conn| CyclicBarrier::new(conn, "/a", 1).wait().without_waiting().await;
-        check_outages("cyclic barrier", wait).await;
-    }
 
     #[tokio::test]
     async fn the_last_party_must_not_retry_if_an_outage_hides_its_arrival() {
@@ -162,36 +202,5 @@ mod tests {
         let err = tokio::time::timeout(Duration::from_secs(60), last).await.unwrap().unwrap_err();
         assert!(!err.is_safe_to_retry(), "{err}");
         assert_eq!(first.await.unwrap(), 1);
-    }
-
-    #[tokio::test]
-    async fn a_double_barrier_with_a_zero_timeout_fails_in_an_outage() {
-        let pass = async |conn| {
-            let inside =
-                DoubleBarrier::new(conn, "/a", "only", 1).enter().within(Duration::ZERO).await?;
-            let left = inside.exit().without_waiting().await;
-            left.inspect_err(|err| assert!(!err.is_safe_to_retry(), "{err}"))
-        };
-        check_outages("double barrier", pass).await;
-    }
-
-    #[tokio::test]
-    async fn a_shard_lock_with_a_zero_timeout_fails_in_an_outage() {
-        let acquire = async |conn| {
-            let lock = ShardLock::new(conn, "/a").with_wait_time(Duration::ZERO);
-            lock.acquire().without_waiting().await
-        };
-        check_outages("shard lock", acquire).await;
-    }
-
-    #[tokio::test]
-    async fn a_put_into_a_full_queue_with_a_zero_timeout_fails_in_an_outage() {
-        let put = async |conn| {
-            tree::create_all(&conn, "/a/items/100/item", "", Mode::Persistent).await?;
-            let queue = Queue::new(conn, "/a").with_max_len(1);
-            let err = queue.put("second").within(Duration::ZERO).await.unwrap_err();
-            if err.to_string().contains("the queue is full") { Ok(Some(())) } else { Err(err) }
-        };
-        check_outages("full queue", put).await;
     }
 }

@@ -9,8 +9,8 @@ use tracing::warn;
 use super::blocking_call::WaitLimit;
 
 use super::read_nodes::read_nodes;
-use super::retry::pause_after;
 use super::watched_read;
+use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Result, Session, Version, ZkPath, if_exists,
@@ -87,7 +87,7 @@ async fn replace(conn: &dyn Conn, dir: &ZkPath, count: u32) -> Result<()> {
 ///
 /// `SequenceExhausted` if it has a persistent child, or cannot be replaced.
 pub(super) async fn wait_for_numbers(
-    conn: &dyn Conn,
+    conn: &ScopedConn,
     session: &Session,
     limit: &WaitLimit,
 ) -> Result<()> {
@@ -97,8 +97,7 @@ pub(super) async fn wait_for_numbers(
         match has_numbers(conn, session, limit, &mut has_warned).await {
             Ok(true) => return Ok(()),
             Ok(false) => backoff::under_contention(attempts).await,
-            Err(err) if limit.may_wait => pause_after(err).await?,
-            Err(err) => return Err(err),
+            Err(err) => limit.pause_after(conn, err).await?,
         }
         attempts = attempts.saturating_add(1);
     }

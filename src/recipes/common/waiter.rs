@@ -1,91 +1,22 @@
 //! `Waiter`: a contender between the creation of its node and its grant, used by several recipes.
 //!
-//! A waiter waits for other nodes, and fails when its own node or session ends. `retry_after_expiry` restarts
-//! an attempt after session expiry.
+//! A waiter waits for other nodes, and fails when its own node or session ends.
 
 use std::time::Duration;
 
-use tracing::warn;
-
 use super::blocking_call::WaitLimit;
-use super::blocking_call::outage_detail;
 use super::grant::{Grant, loss_error};
 use super::guard::Guard;
-use super::retry::{LONG_PAUSE, is_session_over, retry_pause};
+use super::retry::{LONG_PAUSE, is_session_over};
 use super::token::Token;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Moment, Op, Reply, Request, Result, Session, Stat,
-    ZkPath,
+    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Op, Reply, Request, Result, Session, Stat, ZkPath,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
-
-/// The pause before a retry when no server replied.
-const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
-
-/// No session expires sooner than this after its start.
-const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
-
-/// Runs `attempt`, and repeats it after session expiry.
-///
-/// Unreachable servers cause a retry only after an expiry, or if `limit` has a deadline.
-///
-/// # Errors
-///
-/// The first error that a retry cannot fix. If this client's node was deleted with an expired session, the
-/// error is that `SessionExpired`.
-pub(crate) async fn retry_after_expiry<T, F>(
-    limit: &WaitLimit,
-    attempt: impl Fn() -> F,
-) -> Result<T>
-where
-    F: Future<Output = Result<T>>,
-{
-    // The time and the error of the last session expiry.
-    let mut last_expiry: Option<(Moment, Error)> = None;
-    loop {
-        let err = match attempt().await {
-            Ok(done) => return Ok(done),
-            Err(err) => err.with_op(limit.op),
-        };
-        // Without an earlier session or a deadline, a wrong address would be retried forever.
-        let retries_outages = last_expiry.is_some() || limit.deadline.is_some();
-        match (err.kind(), &last_expiry) {
-            // The wait has no deadline and has met no other client, so a single request has timed out. The detail keeps
-            // callers from taking this outage for a lock that is held.
-            (ErrorKind::Timeout, None) if limit.deadline.is_none() && !limit.has_waited() => {
-                return Err(err.clone().with_detail(outage_detail(&err)));
-            }
-            // A call that may not wait has only one attempt.
-            _ if !limit.may_wait => return Err(err),
-            // A new session cannot have expired so soon. So the connection is bound to the session that has ended, and
-            // each retry would fail.
-            (ErrorKind::SessionExpired, Some((last, _)))
-                if !last.plus(MIN_SESSION_LIFETIME).is_past() =>
-            {
-                return Err(err);
-            }
-            (ErrorKind::SessionExpired, _) => {
-                warn!(target: "zkcells::recipes", op = limit.op, path = err.path(),
-                    "the session ended while waiting; waiting again, at the end of the queue");
-                last_expiry = Some((Moment::now(), err));
-            }
-            // A `QueueLock` waits with a node that its caller has created. After an expiry, that node is missing
-            // (`NoNode`) or belongs to another session (`BadArguments`), so the expiry is the real cause.
-            (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, expiry))) => {
-                return Err(expiry.clone());
-            }
-            _ if err.has_no_reply() && retries_outages => {
-                limit.set_wait_reason(outage_detail(&err));
-                sleep(UNREACHABLE_PAUSE).await;
-            }
-            _ => return Err(err),
-        }
-    }
-}
 
 /// Why a waiter lists the directory again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,21 +183,30 @@ impl Waiter {
         }
     }
 
-    /// Pauses after a transient error.
+    /// Runs [`WaitLimit::pause_after`], unless this client's node is lost.
     ///
     /// # Errors
     ///
-    /// `err`, if a retry is pointless, or if no server responds to a call that may not wait.
+    /// `err`, if the call must not retry. This client's node is deleted, or the session has ended.
     pub(crate) async fn pause_after(&self, err: Error) -> Result<()> {
-        let pause = match err.kind() {
+        match err.kind() {
             // The list must be readable; the node ahead need not be.
-            ErrorKind::NoAuth if err.op() == "exists" => LONG_PAUSE,
+            ErrorKind::NoAuth if err.op() == "exists" => {
+                self.unless_lost(self.limit.pause_for(LONG_PAUSE, err)).await
+            }
             // The directory is gone, and this client's node with it.
-            ErrorKind::NoNode => return Err(self.why_missing().await),
-            _ if self.limit.is_ended_by(&err) => return Err(err),
-            _ => retry_pause(&err).ok_or(err)?,
-        };
-        self.pause(pause).await
+            ErrorKind::NoNode => Err(self.why_missing().await),
+            _ => self.unless_lost(self.limit.pause_after(&self.conn, err)).await,
+        }
+    }
+
+    /// Awaits `pause`. A loss ends it, but does not replace the error of a pause that fails at once.
+    async fn unless_lost(&self, pause: impl Future<Output = Result<()>>) -> Result<()> {
+        tokio::select! {
+            biased;
+            paused = pause => paused,
+            err = self.lost() => Err(self.explain_loss(err).await),
+        }
     }
 
     /// Acquires a lease on this client's node, which the caller has just seen.

@@ -147,7 +147,7 @@ impl CyclicBarrier {
     ///   the arrival.
     /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
     ///   has opened since, or 64 were broken.
-    /// - `NotSent` or `Timeout` in an outage, if the timeout is zero.
+    /// - The errors of a [call that may not wait](Wait#calls-that-may-not-wait), if the timeout is zero.
     ///
     /// After an error, a party that has arrived breaks the barrier for the others, unless they have passed by then.
     ///

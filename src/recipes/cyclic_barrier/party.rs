@@ -17,9 +17,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::{
-    Hint, Json, Owner, WaitLimit, node_names, pause_after, pause_or_reopen, watched_read,
-};
+use crate::recipes::common::{Hint, Json, Owner, WaitLimit, node_names, watched_read};
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
 
@@ -108,7 +106,7 @@ impl Party {
                     continue;
                 }
                 Err(err) if self.arrived.is_some() => {
-                    self.pause_after(err).await?;
+                    self.limit.pause_after(&self.barrier.conn, err).await?;
                     continue;
                 }
                 Err(err) => return Err(err),
@@ -131,7 +129,7 @@ impl Party {
             self.arrived = Some(Arrived { barrier_id, generation, position, is_confirmed: true });
             match self.watch_and_break(&state, position).await {
                 Ok(next) => written = next,
-                Err(err) => self.pause_after(err).await?,
+                Err(err) => self.limit.pause_after(&self.barrier.conn, err).await?,
             }
         }
     }
@@ -233,7 +231,7 @@ impl Party {
                 let gone = gone.filter(|_| !self.barrier.tolerant);
                 self.break_if_gone(&node, &state, gone).await?;
             }
-            _ => self.pause_after(err).await?,
+            _ => self.limit.pause_after(&self.barrier.conn, err).await?,
         }
         Ok(None)
     }
@@ -336,17 +334,6 @@ impl Party {
             biased;
             () = watched_read::wait_for_change(&self.session, hints) => Ok(None),
             _ = or_pending(session_end) => Err(self.limit.error(ErrorKind::SessionExpired)),
-        }
-    }
-
-    /// Pauses after a transient error. In an outage, a party that may not wait fails instead.
-    async fn pause_after(&self, err: Error) -> Result<()> {
-        if self.limit.is_ended_by(&err) {
-            Err(err)
-        } else if self.barrier.tolerant {
-            pause_or_reopen(&self.barrier.conn, err).await
-        } else {
-            pause_after(err).await
         }
     }
 

@@ -198,7 +198,6 @@ impl<'a> Entrant<'a> {
                 }
                 Ok(EntryStep::SteppedBack) => return Ok(None),
                 Ok(EntryStep::ReadAgain | EntryStep::Wait) => {}
-                Err(err) if err.has_no_reply() && !self.waiter.limit.may_wait => return Err(err),
                 Err(err) => self.waiter.pause_after(err).await?,
             }
         }

@@ -15,8 +15,7 @@ use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::conn::scoped::ScopedConn;
 use crate::model::{Children, Error, ErrorKind, Loss, Multi, Node, Result, Version};
 use crate::recipes::common::{
-    Grant, Guard, Wait, WaitLimit, foreign_data, is_session_over, loss_error, pause_after,
-    pause_or_reopen, watched_read,
+    Grant, Guard, Wait, WaitLimit, foreign_data, is_session_over, loss_error, watched_read,
 };
 use crate::runtime::background::{or_pending, sleep};
 
@@ -78,7 +77,8 @@ impl Inside {
     /// - `Revoked` or `SessionExpired` if this party's node was lost. The others may then have left already.
     /// - `NoAuth` if reading the directory or deleting this party's node is denied. The deletion is retried
     ///   in the background.
-    /// - `NotSent` or `Timeout` in an outage, if the timeout is zero. The party then leaves in the background.
+    /// - The errors of a [call that may not wait](Wait#calls-that-may-not-wait), if the timeout is zero. The party
+    ///   then leaves in the background.
     /// - Permanent errors, such as `Closed`.
     ///
     /// # Cancel safety
@@ -152,7 +152,7 @@ impl Leaver {
                     return if self.own_node.is_none() { Ok(()) } else { Err(self.disown_node()) };
                 }
                 Err(err) => {
-                    self.pause_after(err).await?;
+                    self.pause_unless_lost(err).await?;
                     (Vec::new(), None)
                 }
             };
@@ -185,7 +185,7 @@ impl Leaver {
             }
         }
         match self.wait_for(if is_first { last } else { first }).await {
-            Err(err) => self.pause_after(err).await,
+            Err(err) => self.pause_unless_lost(err).await,
             waited => waited,
         }
     }
@@ -287,7 +287,7 @@ impl Leaver {
                     }
                     return Ok(());
                 }
-                _ => self.pause_after(err).await?,
+                _ => self.pause_unless_lost(err).await?,
             }
         }
     }
@@ -318,14 +318,14 @@ impl Leaver {
         let _ = conn.multi(ops).await;
     }
 
-    async fn pause_after(&mut self, err: Error) -> Result<()> {
-        match self.own_node {
-            Some(_) if self.held.session().state().is_over() => Err(self.disown_node()),
-            _ if self.limit.is_ended_by(&err) => Err(err),
-            Some(_) => pause_after(err).await,
-            // If this party has no node, any session will do.
-            None => pause_or_reopen(&self.conn, err).await,
+    /// Pauses after `err`, unless this party has lost its node together with its session.
+    async fn pause_unless_lost(&mut self, err: Error) -> Result<()> {
+        if self.own_node.is_some() && self.held.session().state().is_over() {
+            return Err(self.disown_node());
         }
+        // If this party has no node, any session will do.
+        let conn = if self.own_node.is_some() { &self.held.conn } else { &self.conn };
+        self.limit.pause_after(conn, err).await
     }
 
     /// Disowns this party's deleted node, because another client may reuse the name. Returns the error that

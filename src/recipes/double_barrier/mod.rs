@@ -165,7 +165,7 @@ impl DoubleBarrier {
                     return Ok(inside);
                 }
                 limit.set_wait_reason("an earlier round is still in progress");
-                wait_for_round_end(&this.conn, &limit.path).await?;
+                wait_for_round_end(&this.conn, &limit).await?;
             }
         })
     }

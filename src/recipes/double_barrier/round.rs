@@ -8,9 +8,7 @@ use super::READY;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, Error, ErrorKind, Result, Stat, ZkPath, if_exists};
-use crate::recipes::common::{
-    Hint, Json, NodeRead, Owner, pause_or_reopen, read_nodes, watched_read,
-};
+use crate::recipes::common::{Hint, Json, NodeRead, Owner, WaitLimit, read_nodes, watched_read};
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -132,7 +130,8 @@ pub(super) fn may_have_missed_foreign_ready(czxid: i64, first: &Children, now: &
 }
 
 /// Waits until the current round is over: `ready` is deleted, or all members are gone.
-pub(super) async fn wait_for_round_end(conn: &ScopedConn, dir: &ZkPath) -> Result<()> {
+pub(super) async fn wait_for_round_end(conn: &ScopedConn, limit: &WaitLimit) -> Result<()> {
+    let dir = &limit.path;
     let mut ready_czxid = None;
     loop {
         let was_in_progress = async {
@@ -145,7 +144,7 @@ pub(super) async fn wait_for_round_end(conn: &ScopedConn, dir: &ZkPath) -> Resul
         match was_in_progress.await {
             Ok(true) => {}
             Ok(false) => return Ok(()),
-            Err(err) => pause_or_reopen(conn, err).await?,
+            Err(err) => limit.pause_after(conn, err).await?,
         }
     }
 }

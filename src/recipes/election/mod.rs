@@ -34,7 +34,7 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LockRole, NameChoice, Owner,
-    RETRY_PAUSE, Token, Wait, WaitLimit, contenders, foreign_data, loss_error, outage_detail,
+    RETRY_PAUSE, Token, Wait, WaitLimit, contenders, foreign_data, loss_error,
 };
 use crate::runtime::background::sleep;
 
@@ -182,7 +182,9 @@ impl Election {
             loop {
                 let guard = this.queue.acquire(&limit).await?;
                 match this.announce(&guard, &limit).await {
-                    Err(err) if err.kind() == ErrorKind::SessionExpired && limit.may_wait => {}
+                    Err(err) if err.kind() == ErrorKind::SessionExpired => {
+                        limit.pause_after(&this.queue.conn, err).await?;
+                    }
                     announced => return announced.map(|()| guard),
                 }
             }
@@ -206,7 +208,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Same as [`campaign`](Self::campaign), except that an outage ends the call with `NotSent` or `Timeout`.
+    /// Same as [`campaign`](Self::campaign), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///
@@ -335,11 +337,7 @@ impl Election {
                 ErrorKind::NoNode | ErrorKind::NodeExists | ErrorKind::BadVersion => {
                     sleep(RETRY_PAUSE).await
                 }
-                _ if limit.is_ended_by(&err) => {
-                    return Err(err.clone().with_detail(outage_detail(&err)));
-                }
-                _ if err.has_no_reply() => sleep(RETRY_PAUSE).await,
-                _ => return Err(err),
+                _ => limit.pause_after(&guard.conn, err).await?,
             }
         }
     }

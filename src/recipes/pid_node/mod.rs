@@ -20,6 +20,7 @@
 
 mod task;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ use crate::model::{
     Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Updates, ZkPath, null,
 };
 use crate::recipes::common::{
-    Grant, Json, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
+    Grant, Json, NO_RESPONSE, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
@@ -257,23 +258,32 @@ impl PidGuard {
 
     /// Sets the contents of this node and of later ones. Retries transient errors, and waits while suspended.
     pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<()> {
-        let mut may_have_written = false;
         loop {
             let (done, result) = oneshot::channel();
             if self.writes.send(Write { contents: contents.clone(), done }).await.is_err() {
-                let err = limit.error(ErrorKind::Revoked).with_detail("the membership is lost");
-                return Err(err.after_write_if(may_have_written));
+                return Err(limit.error(ErrorKind::Revoked).with_detail("the membership is lost"));
             }
             match result.await {
                 Ok(Err(err)) if err.is_transient() => {
-                    may_have_written |= err.may_have_applied();
-                    sleep(RETRY_PAUSE).await;
+                    if err.may_have_applied() {
+                        limit.note_write();
+                    }
+                    limit.pause_for(RETRY_PAUSE, err).await?;
                 }
-                Ok(written) => return written.map_err(|err| err.after_write_if(may_have_written)),
+                Ok(written) => return written,
                 // The node was lost during the write.
-                Err(_) => may_have_written = true,
+                Err(_) => limit.note_write(),
             }
         }
+    }
+
+    /// Records a suspension as the reason for the wait of `limit`. It never returns.
+    pub(super) async fn report_suspension(&self, limit: &WaitLimit) -> Infallible {
+        let mut task_state = self.task_state.clone();
+        if task_state.wait_for(|state| matches!(state, TaskState::Suspended)).await.is_ok() {
+            limit.set_wait_reason(NO_RESPONSE);
+        }
+        std::future::pending().await
     }
 
     /// Returns a stream of the current state, and then of each change. It ends after `Lost`.

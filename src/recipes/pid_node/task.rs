@@ -19,7 +19,7 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Grant, Guard, Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
-    watched_read, with_long_timeout,
+    is_bound_to_ended_session, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -132,20 +132,15 @@ impl PidTask {
             match self.attempt().await {
                 Err(PidLoss::Failed(err)) if self.should_retry(&err) => {
                     if err.kind() == ErrorKind::SessionExpired
-                        && self.is_bound_to_ended_session().await
+                        && is_bound_to_ended_session(&self.node.conn, self.path.as_str()).await
                     {
                         return Err(PidLoss::Failed(err));
                     }
-                    sleep(pauses.next_delay()).await;
+                    self.limit.pause_for(pauses.next_delay(), err).await?;
                 }
                 attempted => attempted?,
             }
         }
-    }
-
-    async fn is_bound_to_ended_session(&self) -> bool {
-        let session = self.node.conn.session(&self.path).await;
-        session.is_err_and(|err| err.kind() == ErrorKind::SessionExpired)
     }
 
     /// Whether another attempt makes sense after the error. Unreachable servers are only waited for with a

@@ -26,8 +26,7 @@ use crate::model::{
 };
 use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::{
-    Grant, Guard, Json as _, LockMode, Owner, Released, Token, WaitLimit, is_session_over,
-    pause_after, random_id,
+    Grant, Guard, Json as _, LockMode, Owner, Released, Token, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
 
@@ -444,6 +443,7 @@ impl Attempt {
     ///
     /// Only errors that a retry cannot fix, because a claim that is not found blocks its item.
     async fn find_claims(&self, paths: &[ZkPath]) -> Result<Vec<Option<Stat>>> {
+        let in_background = WaitLimit::none(self.limit.op, self.limit.path.clone());
         loop {
             // After a reconnect, the server may not have applied the transaction yet.
             let synced = self.conn.sync(&self.context.dirs.claims).start();
@@ -457,13 +457,12 @@ impl Attempt {
                     };
                     return Ok(claims.into_iter().map(ours).collect());
                 }
-                Err(err) if is_session_over(err.kind()) => return Err(err),
                 Err(err) => {
-                    if self.limit.is_ended_by(&err) {
+                    if let Err(err) = self.limit.pause_after(&self.conn, err).await {
                         // If this fails, the caller has an earlier error, or has dropped the future.
                         let _ = self.fail_early.try_send(err.clone());
+                        in_background.pause_after(&self.conn, err).await?;
                     }
-                    pause_after(err).await?;
                 }
             }
         }

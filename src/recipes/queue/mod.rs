@@ -44,7 +44,7 @@ use self::layout::{Dirs, acl_for_move};
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 use super::common::Layout;
-use super::common::{Wait, WaitLimit, pause_or_reopen, wait_for_session};
+use super::common::{Wait, WaitLimit, wait_for_session};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Result, Session, ZkPath};
@@ -291,9 +291,9 @@ impl Queue {
 
     /// Returns the claim of the next item; `None` if no item can be taken now.
     ///
-    /// Errors and cancel safety are the same as for [`take`](Self::take), except that an outage ends the call with
-    /// a transient error, such as `NotSent`. An item that it was claiming is free shortly after the connection recovers,
-    /// but the attempt may count. The [promises](crate::promises#queues-and-counters) say when that error is late.
+    /// Errors and cancel safety are the same as for [`take`](Self::take). An outage ends it like any
+    /// [call that may not wait](Wait#calls-that-may-not-wait). An item that it was claiming is free shortly after the connection
+    /// recovers, but the attempt may count. The [promises](crate::promises#queues-and-counters) say when that error is late.
     pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await
     }
@@ -457,17 +457,14 @@ impl Queue {
             place: None,
         };
         // Without a deadline, an outage fails the take until one step has succeeded.
-        let mut may_wait_for_servers = limit.deadline.is_some();
+        let mut retries_outages = limit.deadline.is_some();
         loop {
             match take.step().await {
                 Ok(claims) if !claims.is_empty() => return Ok(claims),
-                Ok(_) => may_wait_for_servers = limit.may_wait,
-                Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                    pause_or_reopen(&self.conn, err).await?
-                }
-                Err(err) if may_wait_for_servers => {
-                    limit.set_wait_reason(super::common::outage_detail(&err));
-                    pause_or_reopen(&self.conn, err).await?;
+                Ok(_) => retries_outages = true,
+                Err(err) if retries_outages || err.kind() == ErrorKind::SessionExpired => {
+                    limit.note_outage(&err);
+                    limit.pause_after(&self.conn, err).await?;
                 }
                 Err(err) => return Err(err),
             }

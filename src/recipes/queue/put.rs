@@ -21,7 +21,7 @@ use crate::model::{
 use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
-use crate::recipes::common::{WaitLimit, foreign_data, json, pause_after};
+use crate::recipes::common::{WaitLimit, foreign_data, json};
 use crate::runtime::backoff;
 
 const MAX_PRIORITY: u16 = 999;
@@ -258,8 +258,8 @@ async fn wait_for_room(
                 backoff::after_conflicts(attempt, DEFAULT_TIMEOUT).await;
                 dirs.prepare(conn, &queue.acl).await?;
             }
-            Err(err) if attempt == 0 || limit.is_ended_by(&err) => return Err(err),
-            Err(err) => pause_after(err).await?,
+            Err(err) if attempt == 0 => return Err(err),
+            Err(err) => limit.pause_after(conn, err).await?,
         }
         attempt = attempt.saturating_add(1);
     }

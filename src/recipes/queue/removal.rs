@@ -16,7 +16,7 @@ use crate::conn::ConnExt as _;
 use crate::conn::receipt::Receipt;
 use crate::model::{Error, ErrorKind, Moment, Multi, MultiOp, Result, Stat, Version};
 use crate::recipes::common::directory::create_if_missing;
-use crate::recipes::common::{loss_error, pause_after};
+use crate::recipes::common::{WaitLimit, loss_error};
 
 /// How far the removal of a claim's item has come.
 pub(super) enum Removal {
@@ -159,10 +159,11 @@ async fn resolve_outcome(claims: &mut [Claim]) -> Result<bool> {
     let Some(first) = claims.first() else { return Ok(false) };
     let Removal::Unknown(receipt) = &first.guard.removal else { return Ok(false) };
     let give_up = Moment::after(first.session().timeout() * 2);
+    let limit = WaitLimit::none("ack", first.ticket.item.clone());
     let applied = loop {
         match was_applied(first, receipt.as_ref()).await {
             Err(err) => {
-                if give_up.is_past() || pause_after(err.clone()).await.is_err() {
+                if give_up.is_past() || limit.pause_after(&first.conn, err.clone()).await.is_err() {
                     let unknown = Error::new("ack", &first.ticket.item, ErrorKind::OutcomeUnknown);
                     return Err(unknown.with_cause(err));
                 }

@@ -18,7 +18,7 @@ use super::shard::Assignment;
 use crate::conn::ConnExt;
 use crate::model::{CreateOptions, ErrorKind, Mode, Multi, Result, Version};
 use crate::recipes::common::node_kind::is_random_id;
-use crate::recipes::common::{Grant, Json, Owner, is_session_over, pause_after, watched_read};
+use crate::recipes::common::{Grant, Json, Owner, WaitLimit, is_session_over, watched_read};
 
 /// A holder's statement that it was alive after a reshard had become pending.
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,6 +80,7 @@ impl DecisionTask {
     }
 
     async fn follow(&mut self) -> Result<()> {
+        let limit = WaitLimit::none("requested", self.assignment.path.clone());
         loop {
             match self.answer_until_decided().await {
                 Ok(()) => return Ok(()),
@@ -87,7 +88,7 @@ impl DecisionTask {
                 Err(err) if err.kind() == ErrorKind::NoNode || is_session_over(err.kind()) => {
                     return Ok(());
                 }
-                Err(err) => pause_after(err).await?,
+                Err(err) => limit.pause_after(&self.held.conn, err).await?,
             }
         }
     }

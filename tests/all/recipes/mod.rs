@@ -11,6 +11,7 @@ mod history;
 mod inspect;
 mod lock_names;
 mod loss;
+mod no_waiting;
 mod node_kinds;
 mod pauses;
 mod queues;

@@ -1,0 +1,369 @@
+//! Every call that may not wait, in an outage that begins at each of its requests in turn.
+//!
+//! Those are the `try_` methods, and each `Wait` with a timeout of zero. The rustdoc of `Wait` lists their errors.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use tokio::time::timeout;
+use zkcells::internal::NO_RESPONSE;
+use zkcells::recipes::{
+    Barrier, CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, PidNode, PidPolicy,
+    Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode, Wait, wait_for,
+};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, Result, tree};
+
+use crate::support::link::{Fault, Link};
+use crate::support::table::Table;
+
+/// The outages never end, so a call that takes longer is waiting. The slowest is a `put`, which needs a minute.
+const LIMIT: Duration = Duration::from_secs(120);
+/// How many rows run at once. With real ports, each has several sockets.
+const CONCURRENT_ROWS: usize = 40;
+const PATH: &str = "/a";
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Put,
+    Requeue,
+    Take,
+    Lock,
+    Read,
+    Write,
+    Election(Layout),
+    Semaphore(Layout),
+    QueueLock,
+    Turn,
+    Shard,
+    Barrier,
+    Enter,
+    Exit,
+    StrictParty,
+    TolerantParty,
+    PidNode,
+    Join,
+    SetData,
+    Follow,
+    WaitFor,
+}
+
+impl Call {
+    const ALL: &[Call] = &[
+        Call::Put,
+        Call::Requeue,
+        Call::Take,
+        Call::Lock,
+        Call::Read,
+        Call::Write,
+        Call::Election(Layout::Vitess),
+        Call::Election(Layout::CuratorLatch),
+        Call::Semaphore(Layout::Native),
+        Call::Semaphore(Layout::Curator),
+        Call::Semaphore(Layout::Kazoo),
+        Call::QueueLock,
+        Call::Turn,
+        Call::Shard,
+        Call::Barrier,
+        Call::Enter,
+        Call::Exit,
+        Call::StrictParty,
+        Call::TolerantParty,
+        Call::PidNode,
+        Call::Join,
+        Call::SetData,
+        Call::Follow,
+        Call::WaitFor,
+    ];
+
+    /// Whether it has a row in which it would have to wait for another client.
+    fn can_be_blocked(self) -> bool {
+        !matches!(self, Call::Requeue | Call::Join | Call::SetData | Call::Follow)
+    }
+}
+
+/// What a call finds at its path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Found {
+    Free,
+    /// It would have to wait for another client.
+    Blocked,
+}
+
+fn tried<T>(result: Result<Option<T>>) -> Result<Found> {
+    result.map(|granted| granted.map_or(Found::Blocked, |_| Found::Free))
+}
+
+/// Awaits `wait` with a timeout of zero. Like `zk`, it recognizes an outage by the detail of a `Timeout`.
+async fn at_once<'a, T: Send + 'a>(wait: Wait<'a, T>) -> Result<Found> {
+    let is_outage = |err: &Error| err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
+    match wait.within(Duration::ZERO).await {
+        Err(err) if err.kind() == ErrorKind::Timeout && !is_outage(&err) => Ok(Found::Blocked),
+        done => done.map(|_| Found::Free),
+    }
+}
+
+/// Prepares the path so that `call` finds `state`, calls `start`, and then makes the call on `conn`.
+async fn attempt(
+    call: Call,
+    state: Found,
+    conn: Arc<dyn Conn>,
+    other: MemoryConn,
+    start: impl FnOnce(),
+) -> Result<Found> {
+    let is_blocked = state == Found::Blocked;
+    let parties = 1 + usize::from(is_blocked);
+    // Another client's guard blocks the call only while it is kept.
+    let mut _blocker: Option<Box<dyn Send>> = None;
+    match call {
+        Call::Put => {
+            if is_blocked {
+                Queue::new(other, PATH).put("first").await.unwrap();
+            }
+            start();
+            at_once(Queue::new(conn, PATH).with_max_len(1).put("job")).await
+        }
+        Call::Requeue => {
+            let queue = Queue::new(conn, PATH);
+            queue.put("job").await.unwrap();
+            queue.take().await.unwrap().set_aside().await.unwrap();
+            let items = queue.list().await.unwrap();
+            start();
+            at_once(queue.requeue(&items[0])).await
+        }
+        Call::Take => {
+            if !is_blocked {
+                Queue::new(other, PATH).put("job").await.unwrap();
+            }
+            start();
+            tried(Queue::new(conn, PATH).try_take().await)
+        }
+        Call::Lock | Call::Read | Call::Write => {
+            if is_blocked {
+                _blocker = Some(Box::new(Lock::new(other, PATH).acquire().await.unwrap()));
+            }
+            start();
+            match call {
+                Call::Read => tried(RwLock::new(conn, PATH).try_read().await),
+                Call::Write => tried(RwLock::new(conn, PATH).try_write().await),
+                _ => tried(Lock::new(conn, PATH).try_acquire().await),
+            }
+        }
+        Call::Election(layout) => {
+            if is_blocked {
+                let election = Election::new(other, PATH).with_layout(layout);
+                _blocker = Some(Box::new(election.campaign().await.unwrap()));
+            }
+            start();
+            tried(Election::new(conn, PATH).with_layout(layout).try_campaign().await)
+        }
+        Call::Semaphore(layout) => {
+            if is_blocked {
+                let semaphore = Semaphore::new(other, PATH, 1).with_layout(layout);
+                _blocker = Some(Box::new(semaphore.acquire().await.unwrap()));
+            }
+            start();
+            tried(Semaphore::new(conn, PATH, 1).with_layout(layout).try_acquire().await)
+        }
+        Call::QueueLock | Call::Turn => {
+            tree::create_all(&other, "/a/second", "", Mode::Persistent).await.unwrap();
+            if is_blocked {
+                other.create("/a/first", "", Mode::Persistent).await.unwrap();
+            }
+            let lock = QueueLock::new(conn, "/a/second");
+            start();
+            match call {
+                Call::Turn => at_once(lock.turn()).await,
+                _ => tried(lock.try_acquire().await),
+            }
+        }
+        Call::Shard => {
+            if is_blocked {
+                let lock = ShardLock::new(other, PATH).with_wait_time(Duration::ZERO);
+                _blocker = Some(Box::new(lock.acquire().await.unwrap()));
+            }
+            start();
+            at_once(ShardLock::new(conn, PATH).with_wait_time(Duration::ZERO).acquire()).await
+        }
+        Call::Barrier | Call::WaitFor => {
+            if is_blocked {
+                Barrier::new(other, PATH).set().await.unwrap();
+            }
+            start();
+            match call {
+                Call::Barrier => at_once(Barrier::new(conn, PATH).wait()).await,
+                _ => at_once(wait_for(conn, PATH, |node| node.is_none())).await,
+            }
+        }
+        Call::Enter => {
+            start();
+            at_once(DoubleBarrier::new(conn, PATH, "own", parties).enter()).await
+        }
+        Call::Exit => {
+            let entering = DoubleBarrier::new(conn, PATH, "own", parties).enter();
+            let entering = tokio::spawn(entering);
+            if is_blocked {
+                let barrier = DoubleBarrier::new(other, PATH, "other", parties);
+                _blocker = Some(Box::new(barrier.enter().await.unwrap()));
+            }
+            let inside = entering.await.unwrap().unwrap();
+            start();
+            // The party leaves in any case.
+            at_once(inside.exit())
+                .await
+                .inspect_err(|err| assert!(!err.is_safe_to_retry(), "{err}"))
+        }
+        Call::StrictParty => {
+            start();
+            at_once(CyclicBarrier::new(conn, PATH, parties).wait()).await
+        }
+        Call::TolerantParty => {
+            start();
+            at_once(CyclicBarrier::new(conn, PATH, parties).with_tolerated_failures().wait()).await
+        }
+        Call::PidNode => {
+            if is_blocked {
+                _blocker = Some(Box::new(PidNode::new(other, PATH).hold().await.unwrap()));
+            }
+            start();
+            at_once(PidNode::new(conn, PATH).with_policy(PidPolicy::Wait).hold()).await
+        }
+        Call::Join => {
+            start();
+            at_once(Group::new(conn, PATH).join("own", "")).await
+        }
+        Call::SetData => {
+            let member = Group::new(conn, PATH).join("own", "old").await.unwrap();
+            start();
+            at_once(member.set_data("new")).await
+        }
+        Call::Follow => {
+            other.create(PATH, "1", Mode::Persistent).await.unwrap();
+            start();
+            at_once(TypedNode::<u32>::new(conn, PATH).follow()).await
+        }
+    }
+}
+
+/// Makes `call` on `link`. With `Some((fault, replies))`, that fault begins after so many requests.
+///
+/// Returns the result, or `None` if the call waits, and the number of requests.
+async fn run_row(
+    link: Link,
+    call: Call,
+    state: Found,
+    outage: Option<(Fault, usize)>,
+) -> (Option<Result<Found>>, usize) {
+    let link = Arc::new(link);
+    link.conn().session("/").await.unwrap();
+    let conn = Intercept::new(link.conn());
+    let requests = Arc::new(AtomicUsize::new(0));
+    let start = || {
+        let link = link.clone();
+        let requests = requests.clone();
+        conn.on(move |_| {
+            let earlier = requests.fetch_add(1, Ordering::Relaxed);
+            if let Some((fault, _)) = outage.filter(|(_, replies)| *replies == earlier) {
+                link.fail(fault);
+            }
+            None
+        });
+    };
+    let other = link.ensemble().connect();
+    let attempt = Box::pin(attempt(call, state, conn.clone(), other, start));
+    let result = timeout(LIMIT, attempt).await.ok();
+    // Clean-up in the background must neither begin the fault, nor keep the link.
+    conn.on(|_| None);
+    (result, requests.load(Ordering::Relaxed))
+}
+
+/// Returns the kinds of error that the rustdoc of `Wait` lists for an outage.
+fn documented_errors() -> BTreeSet<String> {
+    let source = include_str!("../../../src/recipes/common/blocking_call.rs");
+    let section = source.lines().skip_while(|line| *line != "/// # Calls that may not wait");
+    let items = section.map_while(|line| line.strip_prefix("///"));
+    let kinds = items.filter_map(|line| line.strip_prefix(" - `")?.split('`').next());
+    kinds.map(String::from).collect()
+}
+
+/// Checks each call in `faults`, and returns the kinds of error. Each row gets a new link from `connect`.
+async fn check_table(
+    faults: &[Fault],
+    states: &[Found],
+    connect: impl AsyncFn() -> Link,
+) -> BTreeSet<String> {
+    let mut table = Table::default();
+    let mut rows = Vec::new();
+    for &call in Call::ALL {
+        for &state in states.iter().filter(|it| **it == Found::Free || call.can_be_blocked()) {
+            let (result, requests) = run_row(connect().await, call, state, None).await;
+            let found = result.map(|result| result.map_err(|err| err.to_string()));
+            table.check((call, "no fault"), found, Some(Ok(state)));
+            for &fault in faults {
+                rows.extend((0..requests).map(|replies| (call, state, (fault, replies))));
+            }
+        }
+    }
+    let connect = &connect;
+    let results = stream::iter(rows).map(|row @ (call, state, outage)| async move {
+        let (result, _) = run_row(connect().await, call, state, Some(outage)).await;
+        (row, result)
+    });
+    let mut results = results.buffer_unordered(CONCURRENT_ROWS);
+    let mut calls_by_error: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    while let Some((row @ (call, state, _), result)) = results.next().await {
+        match result {
+            None => table.fail(row, "it waits", "a result"),
+            Some(Ok(found)) => table.check(row, found, state),
+            Some(Err(err)) => {
+                let calls = calls_by_error.entry(format!("{:?}", err.kind())).or_default();
+                calls.insert(format!("{call:?}"));
+            }
+        }
+    }
+    let documented = documented_errors();
+    for (kind, calls) in calls_by_error.iter().filter(|(kind, _)| !documented.contains(*kind)) {
+        table.fail(calls, kind, "an error that the rustdoc of `Wait` lists");
+    }
+    calls_by_error.into_keys().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_call_ends_in_an_outage_with_a_documented_error() {
+    let faults = [Fault::Refused, Fault::Silent, Fault::Expiry];
+    let connect = async || Link::Memory(MemoryConn::new());
+    let errors = check_table(&faults, &[Found::Free, Found::Blocked], connect).await;
+    assert_eq!(errors, documented_errors());
+}
+
+/// The control of the table: its outages last, and block a call that may wait.
+#[tokio::test(start_paused = true)]
+async fn a_call_with_a_timeout_waits_in_the_same_outages() {
+    for fault in [Fault::Refused, Fault::Silent] {
+        let link = Link::Memory(MemoryConn::new());
+        link.fail(fault);
+        let acquire = Lock::new(link.conn(), PATH).acquire().within(2 * LIMIT);
+        assert!(timeout(LIMIT, acquire).await.is_err(), "{fault:?}");
+    }
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_call_ends_at_a_refused_port() {
+        check_table(&[Fault::Refused], &[Found::Free], Link::port).await;
+    }
+
+    #[tokio::test]
+    async fn each_call_ends_at_a_silent_port() {
+        check_table(&[Fault::Silent], &[Found::Free], Link::port).await;
+    }
+
+    #[tokio::test]
+    async fn each_call_ends_after_an_expiry() {
+        check_table(&[Fault::Expiry], &[Found::Free], Link::port).await;
+    }
+}
