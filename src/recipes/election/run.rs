@@ -66,14 +66,16 @@ impl Election {
     /// notices `stop` only when the task yields, so a loop whose awaits are always ready must call `yield_now`.
     ///
     /// If the task returns `Continue`, the run resigns and campaigns again. After a task that ran for less than a
-    /// second, it pauses first. These pauses double from about 100 ms up to 5 s.
+    /// second, it pauses first. These pauses double from about 100 ms up to 5 s. If the task never breaks, name the
+    /// type: `ControlFlow::<()>::Continue(())`.
     ///
     /// While the task runs, the node `leader` is written again if another client deletes it or clears its data.
     ///
     /// Returns the value of `Break`, or `None` if `stop` has ended the run.
     ///
     /// `async move |leadership| { … }` does not compile if it uses a value that it owns, because the task's future cannot
-    /// borrow from the closure. Clone such values for each call instead:
+    /// borrow from the closure ("async closure does not implement `FnMut`"). Leave out `move` to borrow such values, or
+    /// clone them for each call:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

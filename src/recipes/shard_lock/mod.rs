@@ -80,14 +80,15 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// ```
 ///
 /// Each acquire is a worker of its own, so one connection can hold several ranges. [`run`](Self::run) is the
-/// usual loop around it. `cargo run --example shards` shows it with a table: one worker dies, one joins, and
-/// each row is processed once.
+/// usual loop around it. `cargo run --example shards` shows it with a table: one worker dies, and one joins.
+/// Give each row a position that all processes agree on, such as `id as f64 / rows as f64`.
 ///
 /// # Crashes
 ///
-/// **If a worker crashes, the others keep working until its session expires**, even if it is restarted. No range can
-/// be assigned before then, so a reshard is [requested](Shard::requested) only when all holders have shown that they
-/// are alive. They then pause for about the [wait time](Self::with_wait_time). The limits:
+/// A crashed worker keeps its range until its session expires, and no range can be assigned before then. If it is
+/// restarted, the new process waits, too. **The other holders keep working meanwhile**, because a reshard is
+/// [requested](Shard::requested) only when all holders have shown that they are alive. For the reshard, they pause for
+/// about the [wait time](Self::with_wait_time). The limits:
 ///
 /// - Until the session expires, the crashed worker's range is not worked on. Neither is a range that is released
 ///   meanwhile, and new workers wait.
@@ -110,6 +111,8 @@ pub struct ShardLock {
 
 impl ShardLock {
     /// A shard lock at `path`. No request is sent; an invalid path is reported on first use.
+    ///
+    /// Unlike other locks, it needs its parent to exist; see [`tree::ensure_path`](crate::tree::ensure_path).
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
         let conn = ScopedConn::for_recipe(conn);
         let path = path.into_path();

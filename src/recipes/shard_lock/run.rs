@@ -27,7 +27,8 @@ impl ShardLock {
     ///   early or joined. Then the worker waits for another range, and the work runs again. Otherwise the range is
     ///   acknowledged, and the run returns `Some(value)`.
     /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
-    ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`].
+    ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`]. If it never breaks,
+    ///   name the type: `ControlFlow::<()>::Continue(())`.
     ///
     /// When a reshard is requested or `stop` completes, the work is signalled to stop ([`Shard::stopped`]), and the run waits
     /// for it, which delays all workers. **After either signal, `Break` never means done**, because the work may have
@@ -73,8 +74,8 @@ impl ShardLock {
     ///
     /// **`Some` does not mean that all rows are done.** A crash is noticed only when the worker's session expires, and
     /// workers that finish before then return. So a range stays undone if all other workers finish before its worker
-    /// fails or is stopped, or before its crash is noticed. To avoid this, keep one worker running with `Continue`, or
-    /// start the job again until all rows are done.
+    /// fails or is stopped, or before its crash is noticed. The lock does not know your rows. So after the run, look
+    /// for undone rows in all ranges, and run again while there are any.
     ///
     /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
     /// released.

@@ -36,7 +36,11 @@ A shard lock divides the range from 0 to 1 among its workers. The bar shows it:
   +  both, if there are too many ranges to show each one
 
 Columns: shard number, range, and the holder's host, process and node. A free range
-is reassigned once all other ranges have been released. Waiting workers come last.
+was finished, or is reassigned at the next reshard. Waiting workers come last.
+
+A crashed worker is shown as a holder until its session expires, by default after
+30 s. Until then the other holders keep working, and new workers wait, including
+the restarted one.
 
 Example:
   zk shards --watch /zk/nyc/app/shards")]
