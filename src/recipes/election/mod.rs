@@ -182,9 +182,8 @@ impl Election {
             loop {
                 let guard = this.queue.acquire(&limit).await?;
                 match this.announce(&guard, &limit).await {
-                    Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                        limit.pause_after(&this.queue.conn, err).await?;
-                    }
+                    // The old candidate may still exist, so a call that may not wait would take it for another client.
+                    Err(err) if err.kind() == ErrorKind::SessionExpired && limit.may_wait => {}
                     announced => return announced.map(|()| guard),
                 }
             }

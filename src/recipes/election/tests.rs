@@ -11,6 +11,7 @@ use zkcells_testkit::UntilStalled as _;
 use super::*;
 use crate::conn::{MemoryConn, MemoryEnsemble};
 use crate::model::Version;
+use crate::spy::Spy;
 
 /// Opens a new session, and returns its connection and its handle to the election.
 fn connect(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, Election) {
@@ -239,4 +240,19 @@ async fn a_run_repairs_its_leader_node_once_the_acl_allows_it() {
         }
     });
     ran.await.unwrap();
+}
+
+#[tokio::test]
+async fn only_a_call_that_may_wait_campaigns_again_after_a_failed_announcement() {
+    let election = || {
+        let mut is_first = true;
+        // The session and the candidate survive, as they can after `Loss::Unproven`.
+        let spy = Spy::meddling(MemoryConn::new(), move |request, _| {
+            let fails = request.path.name() == "leader" && std::mem::take(&mut is_first);
+            fails.then(|| request.error(ErrorKind::SessionExpired))
+        });
+        Election::new(spy, "/app/election")
+    };
+    assert!(election().campaign().await.unwrap().is_valid());
+    assert_eq!(election().try_campaign().await.unwrap_err().kind(), ErrorKind::SessionExpired);
 }
