@@ -33,7 +33,8 @@ use self::task::{PidTask, Write};
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
 use crate::model::{
-    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Updates, ZkPath, null,
+    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Session, SessionState, Updates,
+    ZkPath, null,
 };
 use crate::recipes::common::{
     Grant, Json, NO_RESPONSE, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
@@ -88,7 +89,8 @@ pub enum PidLoss {
 #[derive(Clone, Debug)]
 enum TaskState {
     Held(Arc<Grant>),
-    Suspended,
+    /// Has the session of the last node.
+    Suspended(Session),
     /// Why it ended, and whether the node was held until then.
     Ended(PidLoss, Released),
 }
@@ -214,11 +216,11 @@ impl PidNode {
             PidLoss::Failed(err) => err,
             PidLoss::Released => limit.error(ErrorKind::Closed),
         })?;
-        let (state_sender, task_state) = watch::channel(TaskState::Held(held));
+        let (state_sender, task_state) = watch::channel(TaskState::Held(held.clone()));
         let (stop, stopped) = oneshot::channel();
         let (writes, to_write) = mpsc::channel(1);
         BACKGROUND
-            .spawn(task.run(state_sender, stopped, to_write))
+            .spawn(task.run(held, state_sender, stopped, to_write))
             .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
         let path = limit.path;
         Ok(PidGuard { path, task_state, stop, writes })
@@ -280,8 +282,12 @@ impl PidGuard {
     /// Records a suspension as the reason for the wait of `limit`. It never returns.
     pub(super) async fn report_suspension(&self, limit: &WaitLimit) -> Infallible {
         let mut task_state = self.task_state.clone();
-        if task_state.wait_for(|state| matches!(state, TaskState::Suspended)).await.is_ok() {
-            limit.set_wait_reason(NO_RESPONSE);
+        let suspended = task_state.wait_for(|state| matches!(state, TaskState::Suspended(_)));
+        if let Ok(TaskState::Suspended(session)) = suspended.await.as_deref() {
+            limit.set_wait_reason(match session.state() {
+                SessionState::Disconnected => NO_RESPONSE,
+                _ => "the member is rejoining",
+            });
         }
         std::future::pending().await
     }
@@ -340,7 +346,7 @@ fn state_of(task_state: &TaskState) -> PidState {
     match task_state {
         TaskState::Held(held) if held.loss().is_none() => PidState::Held,
         TaskState::Ended(..) => PidState::Lost,
-        TaskState::Held(_) | TaskState::Suspended => PidState::Suspended,
+        TaskState::Held(_) | TaskState::Suspended(_) => PidState::Suspended,
     }
 }
 

@@ -80,6 +80,7 @@ impl PidTask {
     /// Keeps the node until `stop` resolves or the node is given up.
     pub(super) async fn run(
         mut self,
+        held: Arc<Grant>,
         task_state: watch::Sender<TaskState>,
         stop: oneshot::Receiver<()>,
         writes: mpsc::Receiver<Write>,
@@ -90,7 +91,7 @@ impl PidTask {
             biased;
             // The guard drops the sender.
             _ = stop => None,
-            why = self.maintain(&task_state, writes) => Some(why),
+            why = self.maintain(held, &task_state, writes) => Some(why),
         };
         let ended = match (lost, self.guard) {
             (Some(why), _) => TaskState::Ended(why, Released::WasLost),
@@ -103,22 +104,24 @@ impl PidTask {
     /// Creates the node again after each loss. Returns why it is given up.
     async fn maintain(
         &mut self,
+        mut held: Arc<Grant>,
         task_state: &watch::Sender<TaskState>,
         mut writes: mpsc::Receiver<Write>,
     ) -> PidLoss {
         loop {
-            let held = match self.create().await {
-                Ok(held) => held,
-                Err(why) => return why,
-            };
-            task_state.send_replace(TaskState::Held(held.clone()));
             tokio::select! {
                 biased;
                 _ = held.lost() => {}
                 never = self.follow_contents(&held, &mut writes) => match never {},
             }
             // The guard stays, because its node may still exist: a renewal was late, or an event was about an earlier node.
-            task_state.send_replace(TaskState::Suspended);
+            task_state.send_replace(TaskState::Suspended(held.session().clone()));
+            drop(held);
+            held = match self.create().await {
+                Ok(held) => held,
+                Err(why) => return why,
+            };
+            task_state.send_replace(TaskState::Held(held.clone()));
         }
     }
 

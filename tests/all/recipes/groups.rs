@@ -377,3 +377,21 @@ async fn a_list_that_is_being_read_again_is_not_complete() {
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(live.get().failed.len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_member_reports_an_outage_only_while_it_is_disconnected() {
+    let faults: [(fn(&MemoryConn), &str); 2] = [
+        (MemoryConn::expire, "the member is rejoining"),
+        (MemoryConn::lose_connection, zkcells::internal::NO_RESPONSE),
+    ];
+    for (fault, reason) in faults {
+        let conn = MemoryConn::new();
+        let group = Group::new(conn.clone(), "/group").with_jitter(Duration::from_secs(1 << 28));
+        let member = group.join("a", "old").await.unwrap();
+        let mut states = member.states();
+        fault(&conn);
+        while states.next().await.unwrap() != PidState::Suspended {}
+        let err = member.set_data("new").within(Duration::ZERO).await.unwrap_err();
+        assert_eq!((err.kind(), err.detail()), (ErrorKind::Timeout, Some(reason)));
+    }
+}

@@ -237,7 +237,8 @@ async fn attempt(
         Call::SetData => {
             let member = Group::new(conn, PATH).join("own", "old").await.unwrap();
             start();
-            at_once(member.set_data("new")).await
+            // No other client blocks it, so each `Timeout` is due to the fault.
+            member.set_data("new").within(Duration::ZERO).await.map(|()| Found::Free)
         }
         Call::Follow => {
             other.create(PATH, "1", Mode::Persistent).await.unwrap();
