@@ -5,7 +5,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -208,13 +208,23 @@ pub(crate) struct WaitLimit {
     /// The error if the limit is reached now. Unset until the recipe waits for something.
     error: Arc<watch::Sender<Option<Error>>>,
     has_written: Arc<AtomicBool>,
+    /// How many replies a call that may not wait has lost.
+    pub(super) lost_replies: Arc<AtomicU32>,
 }
 
 impl WaitLimit {
     /// Returns a limit without a deadline.
     pub(crate) fn none(op: &'static str, path: ZkPath) -> Self {
         let error = Arc::new(watch::Sender::new(None));
-        WaitLimit { op, path, may_wait: true, deadline: None, error, has_written: Arc::default() }
+        WaitLimit {
+            op,
+            path,
+            may_wait: true,
+            deadline: None,
+            error,
+            has_written: Arc::default(),
+            lost_replies: Arc::default(),
+        }
     }
 
     /// Returns an error with the operation name and the path of the wait.

@@ -3,6 +3,7 @@
 //! A pause after an error needs the [`WaitLimit`] of its call, so a call that may not wait cannot outlast an outage
 //! by mistake. Work that has no such caller uses [`WaitLimit::none`].
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tracing::warn;
@@ -20,6 +21,9 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// The pause before a retry when no server replied.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// How many lost replies a call that may not wait outlasts.
+const MAX_LOST_REPLIES: u32 = 10;
 
 /// No session expires sooner than this after its start.
 const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
@@ -65,10 +69,18 @@ impl WaitLimit {
     /// # Errors
     ///
     /// `err`, if the call may not wait, and `err` shows an outage or needs a change elsewhere. Such a call has no
-    /// deadline, so its retries would last as long as the cause. It still retries after a lost reply or session.
+    /// deadline, so its retries would last as long as the cause. It still retries after a lost session, and after
+    /// up to [`MAX_LOST_REPLIES`] lost replies.
     pub(crate) async fn pause_for(&self, pause: Duration, err: Error) -> Result<()> {
-        let is_outage = matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout);
-        if !self.may_wait && (is_outage || !err.is_transient()) {
+        let may_retry = match err.kind() {
+            _ if self.may_wait => true,
+            ErrorKind::NotSent | ErrorKind::Timeout => false,
+            ErrorKind::ConnectionLoss | ErrorKind::OutcomeUnknown => {
+                self.lost_replies.fetch_add(1, Ordering::Relaxed) < MAX_LOST_REPLIES
+            }
+            _ => err.is_transient(),
+        };
+        if !may_retry {
             return Err(err);
         }
         sleep(pause).await;

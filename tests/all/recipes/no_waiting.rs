@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
+use zkcells::conn::plumbing::Op;
 use zkcells::internal::NO_RESPONSE;
 use zkcells::recipes::{
     Barrier, CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, PidNode, PidPolicy,
     Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode, Wait, wait_for,
 };
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, Result, tree};
+use zkcells::{
+    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, Pending, Result, tree,
+};
 
 use crate::support::link::{Fault, Link};
 use crate::support::table::Table;
@@ -347,6 +350,22 @@ async fn a_call_with_a_timeout_waits_in_the_same_outages() {
         link.fail(fault);
         let acquire = Lock::new(link.conn(), PATH).acquire().within(2 * LIMIT);
         assert!(timeout(LIMIT, acquire).await.is_err(), "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_ends_if_its_replies_keep_getting_lost() {
+    for kind in [ErrorKind::ConnectionLoss, ErrorKind::OutcomeUnknown] {
+        for (mut losses, expected) in [(3, Ok(Found::Free)), (usize::MAX, Err(kind))] {
+            let conn = Intercept::new(Arc::new(MemoryConn::new())).on(move |request| {
+                let Op::Children(_) = request.op else { return None };
+                losses = losses.checked_sub(1)?;
+                Some(Pending::ready(Err(request.error(kind))))
+            });
+            let enter = at_once(DoubleBarrier::new(conn, PATH, "own", 1).enter());
+            let result = timeout(LIMIT, enter).await.unwrap();
+            assert_eq!(result.map_err(|err| err.kind()), expected);
+        }
     }
 }
 
