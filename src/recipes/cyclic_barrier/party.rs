@@ -17,7 +17,9 @@ use crate::conn::scoped::ScopedConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::{Hint, Json, Owner, WaitLimit, node_names, watched_read};
+use crate::recipes::common::{
+    Hint, Json, Owner, WaitLimit, is_bound_to_ended_session, node_names, watched_read,
+};
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
 
@@ -376,8 +378,17 @@ impl Party {
         let mut pauses = ABANDON_BACKOFF;
         loop {
             match self.break_and_leave(&why).await.map_err(|err| err.kind()) {
-                // If failures are tolerated, any session will do.
-                Err(ErrorKind::SessionExpired) if !self.barrier.tolerant => return,
+                // If failures are tolerated, any session will do, unless the caller has bound the connection.
+                Err(ErrorKind::SessionExpired)
+                    if !self.barrier.tolerant
+                        || is_bound_to_ended_session(
+                            &self.barrier.conn,
+                            self.limit.path.as_str(),
+                        )
+                        .await =>
+                {
+                    return;
+                }
                 Ok(())
                 | Err(
                     ErrorKind::NoNode

@@ -525,3 +525,18 @@ async fn a_lost_event_costs_at_most_a_session_timeout() {
     assert!(conn.fault_counts().late > 0);
     assert_eq!(end("the next read", first).await, Ok(1));
 }
+
+#[tokio::test]
+async fn a_tolerant_party_stops_its_cleanup_if_it_is_bound_to_an_ended_session() {
+    let ensemble = MemoryEnsemble::new();
+    let conn = connect(&ensemble, MINUTE);
+    let other = connect(&ensemble, MINUTE);
+    let session = conn.session("/").await.unwrap();
+    let bound = Arc::new(zkcells::ScopedConn::new(conn.clone()).with_session(&session));
+    let barrier = CyclicBarrier::new(bound.clone(), "/phase", 2).with_tolerated_failures();
+    let party = arrived(&barrier, &*other, "/phase", 1).await;
+    drop(barrier);
+    conn.expire();
+    assert_eq!(end("the party", party).await, Err(ErrorKind::SessionExpired));
+    until("the end of the cleanup", async || Arc::strong_count(&bound) == 1).await;
+}
