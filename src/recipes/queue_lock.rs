@@ -347,8 +347,12 @@ async fn read_position(waiter: &Waiter, dir: &ZkPath) -> Result<LockPosition> {
         && names.contains(&record.holder)
     {
         let holder = dir.child(&record.holder);
-        let stat = waiter.conn.exists(&holder).await?;
-        if stat.is_some_and(|stat| stat.czxid == record.czxid) {
+        let may_hold = match waiter.conn.exists(&holder).await {
+            // The node exists, and only its stat could show that it is not the recorded node.
+            Err(err) if err.kind() == ErrorKind::NoAuth => true,
+            stat => stat?.is_some_and(|stat| stat.czxid == record.czxid),
+        };
+        if may_hold {
             return Ok(LockPosition::Behind(holder));
         }
     }
@@ -375,7 +379,7 @@ mod tests {
 
     use super::*;
     use crate::conn::{MemoryConn, MemoryEnsemble};
-    use crate::model::{Mode, Op, Version};
+    use crate::model::{Acl, CreateOptions, Mode, Op, Perms, Version};
     use crate::recipes::common::Released;
     use crate::spy::Spy;
 
@@ -565,5 +569,23 @@ mod tests {
             assert_eq!(Arc::strong_count(&spy), 1, "a deletion is running in the background");
             assert!(conn.exists("/queue/a").await.unwrap().is_some());
         }
+    }
+
+    #[tokio::test]
+    async fn a_try_keeps_its_node_behind_an_unreadable_holder() {
+        let ensemble = MemoryEnsemble::new().with_version([3, 9, 2]);
+        let conn = queue(&ensemble).await;
+        let admin = ensemble.connect_as_superuser();
+        let unreadable =
+            CreateOptions::from(Mode::Ephemeral).with_acl(vec![Acl::world(Perms::ADMIN)]);
+        admin.create("/queue/m", "", unreadable).await.unwrap();
+        let held = QueueLock::new(admin.clone(), "/queue/m").acquire().await.unwrap();
+        assert_eq!(conn.exists("/queue/m").await.unwrap_err().kind(), ErrorKind::NoAuth);
+        let earlier = node(&conn, "a").await;
+        assert!(earlier.try_acquire().await.unwrap().is_none());
+        let err = earlier.turn().within(Duration::from_millis(10)).await.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::Timeout);
+        held.release().await;
+        assert!(earlier.try_acquire().await.unwrap().is_some());
     }
 }
