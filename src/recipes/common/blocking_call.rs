@@ -59,9 +59,11 @@ pub(crate) fn mark_outage(err: Error) -> Error {
 ///
 /// # Calls that may not wait
 ///
-/// With a timeout of zero, a call fails with `Timeout` as soon as it would have to wait for another client. A method
-/// such as [`Lock::try_acquire`](crate::recipes::Lock::try_acquire) returns `None` instead. Neither waits for an
-/// outage to end, so they can also fail with these errors:
+/// With a timeout of zero, a call fails as soon as it would have to wait for another client. The error is `Timeout`,
+/// or `NodeExists` for [`Group::join`](crate::recipes::Group::join) and with
+/// [`PidPolicy::Fail`](crate::recipes::PidPolicy::Fail). A method such as
+/// [`Lock::try_acquire`](crate::recipes::Lock::try_acquire) returns `None` instead. Neither waits for an outage to end,
+/// so they can also fail with these errors:
 ///
 /// - `NotSent` if no server was reachable.
 /// - `Timeout` if no server responded in time.
@@ -69,8 +71,10 @@ pub(crate) fn mark_outage(err: Error) -> Error {
 ///   background.
 /// - `SessionExpired` if the session has ended, or may have.
 ///
+/// They can also fail with `ConnectionLoss`, if the connection reports that for a read.
+///
 /// Each request has its usual deadline. However, a call that is releasing a node can wait until the lease of that node
-/// expires, and finding out the outcome of a write can take a minute or two session timeouts.
+/// expires, and finding out the outcome of a write can take two session timeouts, or one minute for a `put`.
 #[must_use = "it does nothing until it is awaited"]
 pub struct Wait<'a, T> {
     /// `Err` if the path is bad; the first poll returns that error.

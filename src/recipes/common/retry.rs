@@ -52,7 +52,7 @@ impl WaitLimit {
         let pause = match err.kind() {
             ErrorKind::TooManyWatches => LONG_PAUSE,
             ErrorKind::SessionExpired => {
-                // `is_bound` sends no request, so a call that has lost its session fails even in an outage.
+                // `is_bound` comes first, because the probe would time out in an outage, and so cause a retry.
                 if conn.is_bound() || is_bound_to_ended_session(conn, self.path.as_str()).await {
                     return Err(err);
                 }
