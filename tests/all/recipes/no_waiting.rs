@@ -2,7 +2,7 @@
 //!
 //! Those are the `try_` methods, and each `Wait` with a timeout of zero. The rustdoc of `Wait` lists their errors.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -33,8 +33,12 @@ enum Call {
     Put,
     Requeue,
     Take,
+    /// A take whose first item has used up its attempts.
+    TakeAndSetAside,
     Lock,
     Read,
+    /// A reader whose directory has no sequence numbers left.
+    ReadWithoutNumbers,
     Write,
     Election(Layout),
     Semaphore(Layout),
@@ -43,10 +47,12 @@ enum Call {
     Shard,
     Barrier,
     Enter,
+    /// An entry while an earlier round is in progress.
+    EnterDuringRound,
     Exit,
     StrictParty,
     TolerantParty,
-    PidNode,
+    PidNode(PidPolicy),
     Join,
     SetData,
     Follow,
@@ -58,8 +64,10 @@ impl Call {
         Call::Put,
         Call::Requeue,
         Call::Take,
+        Call::TakeAndSetAside,
         Call::Lock,
         Call::Read,
+        Call::ReadWithoutNumbers,
         Call::Write,
         Call::Election(Layout::Vitess),
         Call::Election(Layout::CuratorLatch),
@@ -71,19 +79,27 @@ impl Call {
         Call::Shard,
         Call::Barrier,
         Call::Enter,
+        Call::EnterDuringRound,
         Call::Exit,
         Call::StrictParty,
         Call::TolerantParty,
-        Call::PidNode,
+        Call::PidNode(PidPolicy::Fail),
+        Call::PidNode(PidPolicy::Wait),
+        Call::PidNode(PidPolicy::Replace),
         Call::Join,
         Call::SetData,
         Call::Follow,
         Call::WaitFor,
     ];
 
-    /// Whether it has a row in which it would have to wait for another client.
-    fn can_be_blocked(self) -> bool {
-        !matches!(self, Call::Requeue | Call::Join | Call::SetData | Call::Follow)
+    fn can_find(self, state: Found) -> bool {
+        match self {
+            Call::Requeue | Call::PidNode(PidPolicy::Replace) | Call::SetData | Call::Follow => {
+                state == Found::Free
+            }
+            Call::EnterDuringRound => state == Found::Blocked,
+            _ => true,
+        }
     }
 }
 
@@ -104,6 +120,14 @@ async fn at_once<'a, T: Send + 'a>(wait: Wait<'a, T>) -> Result<Found> {
     let is_outage = |err: &Error| err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
     match wait.within(Duration::ZERO).await {
         Err(err) if err.kind() == ErrorKind::Timeout && !is_outage(&err) => Ok(Found::Blocked),
+        done => done.map(|_| Found::Free),
+    }
+}
+
+/// Like [`at_once`], for a call that reports another client with `NodeExists`.
+async fn at_once_unless_taken<'a, T: Send + 'a>(wait: Wait<'a, T>) -> Result<Found> {
+    match wait.within(Duration::ZERO).await {
+        Err(err) if err.kind() == ErrorKind::NodeExists => Ok(Found::Blocked),
         done => done.map(|_| Found::Free),
     }
 }
@@ -142,6 +166,29 @@ async fn attempt(
             }
             start();
             tried(Queue::new(conn, PATH).try_take().await)
+        }
+        Call::TakeAndSetAside => {
+            let queue = Queue::new(other, PATH).with_max_attempts(2);
+            queue.put("used up").await.unwrap();
+            // With a limit of 1, a claim that the fault interrupts would use up the next item, too.
+            for _ in 0..2 {
+                queue.take().await.unwrap().release().await;
+            }
+            if !is_blocked {
+                queue.put("job").await.unwrap();
+            }
+            start();
+            tried(Queue::new(conn, PATH).with_max_attempts(2).try_take().await)
+        }
+        Call::ReadWithoutNumbers => {
+            other.create(PATH, "", Mode::Persistent).await.unwrap();
+            // Another reader is in the way only because the directory must be empty for a reset.
+            if is_blocked {
+                _blocker = Some(Box::new(RwLock::new(other.clone(), PATH).read().await.unwrap()));
+            }
+            other.ensemble().set_sequence(PATH, i32::MAX).unwrap();
+            start();
+            tried(RwLock::new(conn, PATH).try_read().await)
         }
         Call::Lock | Call::Read | Call::Write => {
             if is_blocked {
@@ -204,6 +251,12 @@ async fn attempt(
             start();
             at_once(DoubleBarrier::new(conn, PATH, "own", parties).enter()).await
         }
+        Call::EnterDuringRound => {
+            let barrier = DoubleBarrier::new(other, PATH, "other", 1);
+            _blocker = Some(Box::new(barrier.enter().await.unwrap()));
+            start();
+            at_once(DoubleBarrier::new(conn, PATH, "own", 1).enter()).await
+        }
         Call::Exit => {
             let entering = DoubleBarrier::new(conn, PATH, "own", parties).enter();
             let entering = tokio::spawn(entering);
@@ -226,16 +279,23 @@ async fn attempt(
             start();
             at_once(CyclicBarrier::new(conn, PATH, parties).with_tolerated_failures().wait()).await
         }
-        Call::PidNode => {
-            if is_blocked {
-                _blocker = Some(Box::new(PidNode::new(other, PATH).hold().await.unwrap()));
+        Call::PidNode(policy) => {
+            if is_blocked || policy == PidPolicy::Replace {
+                other.create(PATH, "other", Mode::Ephemeral).await.unwrap();
             }
             start();
-            at_once(PidNode::new(conn, PATH).with_policy(PidPolicy::Wait).hold()).await
+            let hold = PidNode::new(conn, PATH).with_policy(policy).hold();
+            match policy {
+                PidPolicy::Fail => at_once_unless_taken(hold).await,
+                _ => at_once(hold).await,
+            }
         }
         Call::Join => {
+            if is_blocked {
+                _blocker = Some(Box::new(Group::new(other, PATH).join("own", "").await.unwrap()));
+            }
             start();
-            at_once(Group::new(conn, PATH).join("own", "")).await
+            at_once_unless_taken(Group::new(conn, PATH).join("own", "")).await
         }
         Call::SetData => {
             let member = Group::new(conn, PATH).join("own", "old").await.unwrap();
@@ -292,6 +352,25 @@ fn documented_errors() -> BTreeSet<String> {
     kinds.map(String::from).collect()
 }
 
+/// Returns the kinds of error with which `call` may fail after `fault`.
+fn allowed_errors(call: Call, fault: Fault) -> Vec<ErrorKind> {
+    use ErrorKind::{NotSent, OutcomeUnknown, SessionExpired, Timeout};
+    // Each fault can interrupt a write. A silent connection is given up, so later requests are not sent.
+    let mut kinds = match fault {
+        Fault::Refused | Fault::RefusedUntilExpiry => vec![OutcomeUnknown, NotSent],
+        Fault::Silent => vec![OutcomeUnknown, NotSent, Timeout],
+        Fault::Expiry => vec![OutcomeUnknown, SessionExpired],
+    };
+    match call {
+        // They would have to wait until their background task has recovered.
+        Call::SetData | Call::Follow => kinds.push(Timeout),
+        // The release of its node lasts until the lease expires.
+        Call::Exit => kinds.push(SessionExpired),
+        _ => {}
+    }
+    kinds
+}
+
 /// Checks each call in `faults`, and returns the kinds of error. Each row gets a new link from `connect`.
 async fn check_table(
     faults: &[Fault],
@@ -301,7 +380,7 @@ async fn check_table(
     let mut table = Table::default();
     let mut rows = Vec::new();
     for &call in Call::ALL {
-        for &state in states.iter().filter(|it| **it == Found::Free || call.can_be_blocked()) {
+        for &state in states.iter().filter(|it| call.can_find(**it)) {
             let (result, requests) = run_row(connect().await, call, state, None).await;
             let found = result.map(|result| result.map_err(|err| err.to_string()));
             table.check((call, "no fault"), found, Some(Ok(state)));
@@ -316,22 +395,25 @@ async fn check_table(
         (row, result)
     });
     let mut results = results.buffer_unordered(CONCURRENT_ROWS);
-    let mut calls_by_error: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    while let Some((row @ (call, state, _), result)) = results.next().await {
+    let mut kinds = BTreeSet::new();
+    while let Some((row @ (call, state, (fault, _)), result)) = results.next().await {
         match result {
             None => table.fail(row, "it waits", "a result"),
             Some(Ok(found)) => table.check(row, found, state),
             Some(Err(err)) => {
-                let calls = calls_by_error.entry(format!("{:?}", err.kind())).or_default();
-                calls.insert(format!("{call:?}"));
+                let allowed = allowed_errors(call, fault);
+                if !allowed.contains(&err.kind()) {
+                    table.fail(
+                        row,
+                        (err.kind(), err.to_string()),
+                        format_args!("one of {allowed:?}"),
+                    );
+                }
+                kinds.insert(format!("{:?}", err.kind()));
             }
         }
     }
-    let documented = documented_errors();
-    for (kind, calls) in calls_by_error.iter().filter(|(kind, _)| !documented.contains(*kind)) {
-        table.fail(calls, kind, "an error that the rustdoc of `Wait` lists");
-    }
-    calls_by_error.into_keys().collect()
+    kinds
 }
 
 #[tokio::test(start_paused = true)]
