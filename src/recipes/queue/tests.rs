@@ -8,7 +8,7 @@ use zkcells_testkit::UntilStalled as _;
 use super::*;
 use crate::conn::{ConnExt, MemoryConn};
 use crate::model::fault::OpKind;
-use crate::model::{CreateOptions, Mode, Multi, MultiOp, Op, Perms, Version};
+use crate::model::{CreateOptions, LeaveWatch, Mode, Multi, MultiOp, Op, Perms, Version};
 use crate::recipes::Released;
 use crate::spy::{Spy, refuse};
 use crate::tree;
@@ -484,4 +484,25 @@ async fn items_that_are_postponed_again_and_again_do_not_starve_others() {
         claim.postpone(Duration::from_secs(1)).await.unwrap();
     }
     panic!("the good item was not taken");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_that_waits_for_room_continues_in_a_new_session() {
+    let (conn, _, worker) = pair(&Layout::Native);
+    worker.put("first").await.unwrap();
+    let session = conn.session("/").await.unwrap();
+    let mut to_expire = Some(conn.clone());
+    // The session expires when the put has found the queue full, and sets its watch.
+    let spy = Spy::meddling(MemoryConn::clone(&conn), move |request, _| {
+        let sets_watch = matches!(&request.op, Op::Children(it) if !matches!(it, LeaveWatch::No));
+        to_expire.take_if(|_| sets_watch)?.expire();
+        refuse(request, ErrorKind::SessionExpired)
+    });
+    let mut put = Queue::new(spy, "/q").with_max_len(1).put("second");
+    let early = tokio::time::timeout(Duration::from_secs(10), &mut put).await;
+    assert!(early.is_err(), "{early:?}");
+    assert!(session.state().is_over());
+    assert_eq!(drain(&worker).await, ["first"]);
+    put.await.unwrap();
+    assert_eq!(drain(&worker).await, ["second"]);
 }
