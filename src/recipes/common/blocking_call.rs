@@ -73,8 +73,12 @@ pub(crate) fn mark_outage(err: Error) -> Error {
 ///
 /// They can also fail with `ConnectionLoss`, if the connection reports that for a read.
 ///
-/// Each request has its usual deadline. However, a call that is releasing a node can wait until the lease of that node
-/// expires, and finding out the outcome of a write can take two session timeouts, or one minute for a `put`.
+/// None of these means that another client holds the lock. A lock call that fails holds nothing, so you can try again
+/// after a pause; until the node of an `OutcomeUnknown` is deleted, the lock looks held.
+///
+/// Each request has its usual deadline, 10 s by default. However, a call that is releasing a node can wait until the
+/// lease of that node expires, and finding out the outcome of a write can take two session timeouts, or one minute
+/// for a `put`.
 #[must_use = "it does nothing until it is awaited"]
 pub struct Wait<'a, T> {
     /// `Err` if the path is bad; the first poll returns that error.
