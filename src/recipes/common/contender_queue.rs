@@ -32,7 +32,7 @@ use super::guard::Guard;
 use super::json::Json;
 use super::layout::Layout;
 use super::name_choice::NameChoice;
-use super::node_kind::NodeKind;
+use super::node_kind::{NodeKind, shard_lock_refusal};
 use super::node_names::{self, ContenderName, LockRole, QueuePosition, queue_position};
 use super::owner::Owner;
 use super::permits::find_semaphore;
@@ -130,10 +130,9 @@ impl ContenderQueue {
     /// Decides what the contender with the node `own` does after it has listed `children`.
     fn next_step(&self, limit: &WaitLimit, own: &str, children: &[String]) -> NextAction {
         let contenders = children.iter().filter_map(|name| ContenderName::of_contender(name));
-        let step = match (
-            queue_position(children, own, self.role),
-            self.names.refusal(contenders, self.role),
-        ) {
+        let refusal =
+            shard_lock_refusal(children).or_else(|| self.names.refusal(contenders, self.role));
+        let step = match (queue_position(children, own, self.role), refusal) {
             (QueuePosition::Missing, _) => return NextAction::Missing,
             // Being first is worth nothing while others cannot see the node.
             (_, Some(why)) => return NextAction::Refuse(why),
@@ -151,6 +150,9 @@ impl ContenderQueue {
         let Some(Children { mut names, .. }) = if_readable(conn.children(dir).await)? else {
             return Ok(None);
         };
+        if let Some(why) = shard_lock_refusal(&names) {
+            return Ok(Some(why));
+        }
         names.retain(|name| {
             NodeKind::of_name(name) == Some(NodeKind::Contender) || NodeKind::may_block_lock(name)
         });

@@ -100,7 +100,7 @@ impl<'a> KnownName<'a> {
     /// Whether the name alone proves the recipe.
     fn is_proof(self) -> bool {
         match self.kind {
-            NodeKind::Contender | NodeKind::KazooParty => true,
+            NodeKind::Contender | NodeKind::KazooParty | NodeKind::ShardGeneration => true,
             NodeKind::SemaphoreChild => self.layout == Some(Layout::Native),
             _ => false,
         }
@@ -159,6 +159,12 @@ impl NodeKind {
         let mut known = names.iter().filter_map(|name| KnownName::parse(name));
         known.find(|known| known.conflicts_with(self, layout))
     }
+}
+
+/// Explains why a lock or an election must refuse a path with the children `names`, if a shard lock uses it.
+pub(super) fn shard_lock_refusal(names: &[String]) -> Option<String> {
+    let name = names.iter().find(|name| *name == SHARD_GENERATION)?;
+    Some(KnownName::parse(name)?.refusal(NodeKind::Contender))
 }
 
 /// Returns the number in the last ten characters of `name`.

@@ -1,7 +1,7 @@
-//! Which names of children make a semaphore, a queue or a group refuse its path.
+//! Which names of children make a recipe refuse its path.
 
-use zkcells::recipes::{Group, Queue, Semaphore};
-use zkcells::{ErrorKind, MemoryConn, Mode, Result, tree};
+use zkcells::recipes::{Election, Group, Layout, Lock, Queue, Semaphore, ShardLock};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Result, tree};
 
 const RECIPES: [&str; 3] = ["semaphore", "queue", "group"];
 
@@ -23,6 +23,7 @@ async fn a_name_that_proves_a_recipe_is_refused_by_all_others() {
         ("a__lock__0000000000", "lock", "a lock"),
         ("permits-1-a-0000000000", "semaphore", "a semaphore"),
         ("a__party__", "party", "Kazoo's Party"),
+        ("shard-generation", "shard lock", "a shard lock"),
     ] {
         for recipe in RECIPES.into_iter().filter(|recipe| *recipe != owner) {
             let err = use_beside(recipe, name).await.expect_err(recipe);
@@ -41,7 +42,6 @@ async fn a_common_name_is_refused_only_by_another_layout_of_its_recipe() {
         ("queue-worker", "queue"),
         ("qn-7", "queue"),
         ("0123456789abcdef0123456789abcdef-web", "group"),
-        ("shard-generation", "shard lock"),
         ("web-7", "none"),
     ] {
         for recipe in RECIPES {
@@ -50,4 +50,22 @@ async fn a_common_name_is_refused_only_by_another_layout_of_its_recipe() {
             assert_eq!(refusal, expected, "{recipe} beside {name}");
         }
     }
+}
+
+/// Their nodes would make each worker's next acquire fail.
+#[tokio::test(start_paused = true)]
+async fn locks_and_elections_refuse_the_path_of_a_shard_lock() {
+    let conn = MemoryConn::new();
+    let _shard = ShardLock::new(conn.clone(), "/p").acquire().await.unwrap();
+    let election = Election::new(conn.clone(), "/p");
+    for refused in [
+        Lock::new(conn.clone(), "/p").acquire().await.map(drop),
+        election.clone().with_layout(Layout::CuratorLatch).campaign().await.map(drop),
+        election.campaign().await.map(drop),
+    ] {
+        let err = refused.unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::BadArguments, "{err}");
+        assert!(err.to_string().contains("a shard lock"), "{err}");
+    }
+    assert_eq!(conn.exists("/p/leader").await.unwrap(), None);
 }
