@@ -229,7 +229,9 @@ impl WaitingWorker {
         }
     }
 
-    /// Returns the ids of the waiters in the order of their arrival.
+    /// Returns the ids of the waiters in alphabetical order, which is random.
+    ///
+    /// In the order of arrival, a worker that crashes again and again would always leave the same range unworked.
     async fn live_waiters(&self, listing: &Listing) -> Result<Vec<String>> {
         // The only waiter is this worker.
         if listing.waiters.len() == 1 {

@@ -73,7 +73,6 @@ async fn read_contenders(conn: &dyn Conn, dir: &ZkPath) -> Result<Vec<ShardConte
             token: index.map(|_| token.clone()),
         });
     }
-    // The sort is stable, so the waiters keep their order.
-    contenders.sort_by_key(|one| (one.index.is_none(), one.index));
+    contenders.sort_by_key(|one| (one.index.is_none(), one.index, one.stat.czxid));
     Ok(contenders)
 }

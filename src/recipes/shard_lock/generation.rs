@@ -102,7 +102,7 @@ impl Listing {
     }
 }
 
-/// Reads the nodes of the workers `ids`, and returns those that still exist, oldest first.
+/// Reads the nodes of the workers `ids`, and returns those that still exist.
 ///
 /// # Errors
 ///
@@ -121,7 +121,6 @@ pub(super) async fn read_workers<'a>(
             _ => {}
         }
     }
-    workers.sort_by_key(|(_, node)| node.stat.czxid);
     Ok(workers)
 }
 

@@ -55,14 +55,14 @@ fn worker(ensemble: &MemoryEnsemble) -> (Arc<MemoryConn>, ShardLock) {
 /// Several workers whose ranges are of one generation, in the order of the ranges.
 async fn shards(ensemble: &MemoryEnsemble, count: usize) -> Vec<ShardGuard> {
     let locks: Vec<ShardLock> = (0..count).map(|_| worker(ensemble).1).collect();
-    together(&locks).await
-}
-
-/// Lets all workers join one generation. Returns their guards in the order of the ranges.
-async fn together(locks: impl IntoIterator<Item = &ShardLock>) -> Vec<ShardGuard> {
-    let mut shards = try_join_all(locks.into_iter().map(ShardLock::acquire)).await.unwrap();
+    let mut shards = together(&locks).await;
     shards.sort_by_key(|shard| shard.index());
     shards
+}
+
+/// Lets all workers join one generation. Returns their guards in the order of `locks`.
+async fn together(locks: impl IntoIterator<Item = &ShardLock>) -> Vec<ShardGuard> {
+    try_join_all(locks.into_iter().map(ShardLock::acquire)).await.unwrap()
 }
 
 /// Polls `future` for several wait times. Returns its result, or `None` if it still waits.

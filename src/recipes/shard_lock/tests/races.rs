@@ -111,16 +111,16 @@ async fn a_worker_listed_before_its_join_returns_gets_its_range() {
     let (conn, acquiring, other) = listed_while_disconnected(&ensemble).await;
     conn.accept();
     let shard = acquiring.await.unwrap();
-    assert_eq!((shard.index(), shard.token()), (0, other.token()));
+    assert_eq!((shard.index(), shard.token()), (1 - other.index(), other.token()));
 }
 
 /// A waiter may have seen that all holders are gone, and be about to publish.
 #[tokio::test(start_paused = true)]
 async fn a_listed_node_that_is_created_again_holds_no_range() {
     let ensemble = MemoryEnsemble::new();
-    let (conn, acquiring, _other) = listed_while_disconnected(&ensemble).await;
+    let (conn, acquiring, other) = listed_while_disconnected(&ensemble).await;
     let (operator, lock) = worker(&ensemble);
-    let listed = lock.contenders().await.unwrap().remove(0);
+    let listed = lock.contenders().await.unwrap().remove(1 - other.index());
     operator.delete(listed.path, Version::Any).await.unwrap();
     conn.accept();
     assert_eq!(acquiring.await.unwrap_err().kind(), ErrorKind::Revoked);

@@ -35,8 +35,6 @@ async fn ranges_of_a_generation_are_disjoint_and_cover_everything() {
             edge = shard.range().end;
         }
         assert!(edge.to_bits() == 1.0_f64.to_bits());
-        // Ranges are in the order of arrival.
-        assert!(shards.iter().map(|shard| shard.session().id()).is_sorted());
         join_all(shards.into_iter().map(ShardGuard::release)).await;
     }
 }

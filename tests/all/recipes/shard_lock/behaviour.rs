@@ -72,7 +72,8 @@ async fn a_third_worker_starts_a_new_generation(backend: Backend) {
     let b = soon("the third range", lock_b.acquire()).await.unwrap();
     let c = third.await.unwrap().unwrap();
     let a = again.await.unwrap().unwrap();
-    let ranges = [c.range(), a.range(), b.range()];
+    let mut ranges = [c.range(), a.range(), b.range()];
+    ranges.sort_by(|one, other| one.start.total_cmp(&other.start));
     assert_eq!(ranges, [0.0..1.0 / 3.0, 1.0 / 3.0..2.0 / 3.0, 2.0 / 3.0..1.0]);
     assert!(*c.token() > token && c.token() == a.token() && a.token() == b.token());
     assert_eq!(names(&conn, &dir(&path)).await.len(), 3, "the acks and the decision are deleted");

@@ -138,6 +138,26 @@ async fn a_crashed_waiter_delays_no_generation() {
     healthy.assert_history(&[2, 1]);
 }
 
+/// Each generation has ranges of dead waiters. They must not always be the same ones.
+#[tokio::test(start_paused = true)]
+async fn a_crash_loop_starves_no_position() {
+    let ensemble = MemoryEnsemble::new();
+    let healthy = four_workers(&ensemble).await;
+    let mut crashing = Worker::start(&ensemble);
+    let mut unworked = vec![0.0, 0.25, 0.5, 0.75, 0.999];
+    for _ in 0..40 {
+        sleep(2 * WAIT_TIME).await;
+        let holder = crashing.kill().await;
+        crashing = Worker::start(&ensemble);
+        sleep(WAIT_TIME).await;
+        ensemble.expire(holder);
+        sleep(2 * WAIT_TIME).await;
+        let shards = valid_ranges(&healthy);
+        unworked.retain(|position| !shards.iter().any(|shard| shard.contains(*position)));
+    }
+    assert_eq!(unworked, [0.0; 0]);
+}
+
 /// The control: a worker that joins does cause a reshard.
 #[tokio::test(start_paused = true)]
 async fn without_a_crash_a_new_worker_gets_a_range_at_once() {

@@ -76,7 +76,10 @@ async fn shards(backend: &Backend, count: usize) -> Vec<(Arc<dyn Conn>, ShardLoc
     let workers = join_all((0..count).map(|_| worker(backend))).await;
     let locks: Vec<_> = workers.iter().map(|(_, lock)| lock.clone()).collect();
     let guards = together(&workers[0].0, &backend.at("sys"), &locks).await;
-    workers.into_iter().zip(guards).map(|((conn, lock), guard)| (conn, lock, guard)).collect()
+    let mut shards: Vec<_> =
+        workers.into_iter().zip(guards).map(|((conn, lock), guard)| (conn, lock, guard)).collect();
+    shards.sort_by_key(|(_, _, shard)| shard.index());
+    shards
 }
 
 async fn names(conn: &dyn Conn, path: &str) -> Vec<String> {
