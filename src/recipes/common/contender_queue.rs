@@ -264,7 +264,10 @@ impl ContenderQueue {
                         }
                     }
                 }
-                Err(err) if err.kind() == ErrorKind::NoNode => self.create_dir(&conn, dir).await?,
+                Err(err) if err.kind() == ErrorKind::NoNode => {
+                    self.refuse_shard_lock(&conn, limit).await?;
+                    self.create_dir(&conn, dir).await?
+                }
                 // The cached session has ended; the next attempt opens another one.
                 Err(err) if err.kind() == ErrorKind::SessionExpired && attempt == 0 => {}
                 // The connection deletes the node, if there is one. The next node has another id.
@@ -289,6 +292,16 @@ impl ContenderQueue {
         let session = wait_for_session(&self.conn, limit).await?;
         *self.session.lock() = Some(session.clone());
         Ok(session)
+    }
+
+    /// Fails if a shard lock uses the path of this election. Its workers would refuse even an empty directory there.
+    async fn refuse_shard_lock(&self, conn: &dyn Conn, limit: &WaitLimit) -> Result<()> {
+        let Some(dir) = &self.rival_dir else { return Ok(()) };
+        let children = if_readable(conn.children(dir).await)?;
+        match children.and_then(|children| shard_lock_refusal(&children.names)) {
+            Some(why) => Err(limit.error(ErrorKind::BadArguments).with_detail(why)),
+            None => Ok(()),
+        }
     }
 
     /// Creates the directory. It is persistent where clients of another system rely on that.

@@ -172,6 +172,9 @@ async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
     });
     let (_, second) = connect(&ensemble);
     let other = async {
+        while kept.lock().is_none() {
+            tokio::task::yield_now().await;
+        }
         let next = second.campaign().await.unwrap();
         let old = kept.lock().take().unwrap();
         assert!(next.is_valid());

@@ -67,5 +67,5 @@ async fn locks_and_elections_refuse_the_path_of_a_shard_lock() {
         assert_eq!(err.kind(), ErrorKind::BadArguments, "{err}");
         assert!(err.to_string().contains("a shard lock"), "{err}");
     }
-    assert_eq!(conn.exists("/p/leader").await.unwrap(), None);
+    assert_eq!(conn.children("/p").await.unwrap().names, ["shard-generation"]);
 }
