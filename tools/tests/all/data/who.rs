@@ -33,3 +33,11 @@ async fn a_shard_lock_with_a_hidden_holder_does_not_look_free() {
     let err = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoAuth);
 }
+
+#[tokio::test]
+async fn a_shard_lock_without_workers_is_free() {
+    let conn = MemoryConn::new();
+    ShardLock::new(conn.clone(), "/s").acquire().await.unwrap().release().await;
+    let found = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap();
+    assert!(matches!(found, who::Finding::Other(who::Foreign::Free(_))), "{found:?}");
+}

@@ -43,6 +43,12 @@ impl Foreign {
             let text = format!("no holders and no queue; its child {LAST_RUN} has the last run");
             return Ok(Foreign::Free(text));
         }
+        if let [name] = names
+            && NodeKind::of_name(name) == Some(NodeKind::ShardGeneration)
+            && conn.exists(path.join(name)?).await?.is_some_and(|stat| stat.num_children == 0)
+        {
+            return Ok(Foreign::Free("a shard lock without workers".into()));
+        }
         if names.is_empty() {
             let node = conn.get(path).await?;
             // A free queue lock stores its last holder.

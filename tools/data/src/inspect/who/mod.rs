@@ -44,7 +44,7 @@ pub enum Finding {
 pub struct ContenderList {
     /// Whether the holder is a leader.
     pub is_election: bool,
-    /// Holders first, then waiters.
+    /// In the order of [`LockState::contenders`].
     pub contenders: Vec<Contender>,
     /// Set if some contenders cannot see each other, so that `holds` may be wrong.
     pub warning: Option<String>,
