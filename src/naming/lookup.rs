@@ -214,13 +214,22 @@ fn member_name(entry: &ServiceEntry) -> String {
     }
     let hash = Sha1::digest(&name);
     let hex: String = hash.iter().take(NAME_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
-    let prefix: String = name.chars().take(MAX_LABEL_LEN - hex.len() - 1).collect();
-    format!("{prefix}-{hex}")
+    // Without the last letter, the name could end in ten digits, which recipes take for a sequence number.
+    let suffix = format!("-{hex}h");
+    name.chars().take(MAX_LABEL_LEN - suffix.len()).chain(suffix.chars()).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shortened_name_does_not_end_like_a_sequential_node() {
+        for number in 0..1000 {
+            let name = member_name(&ServiceEntry::host(format!("{}{number}", "a".repeat(70))));
+            assert!(!name.as_bytes()[name.len() - 10..].iter().all(u8::is_ascii_digit), "{name}");
+        }
+    }
 
     #[test]
     fn weights_decide_how_often_a_target_is_first() {
