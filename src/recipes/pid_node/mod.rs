@@ -286,7 +286,7 @@ impl PidGuard {
         if let Ok(TaskState::Suspended(session)) = suspended.await.as_deref() {
             limit.set_wait_reason(match session.state() {
                 SessionState::Disconnected => NO_RESPONSE,
-                _ => "the member is rejoining",
+                _ => "the member is rejoining, or no server is reachable",
             });
         }
         std::future::pending().await
