@@ -100,8 +100,9 @@ impl Lock {
     ///
     /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
     /// or `NotSent` or `OutcomeUnknown` in an outage. Once the node exists, unreachable servers do not end the wait.
-    /// `BadArguments` if another contender needs a [layout](Self::with_layout), or if the path is a held `QueueLock` or a
-    /// [`Semaphore`](super::Semaphore) in any layout, which includes Curator's `InterProcessSemaphoreMutex`.
+    /// `BadArguments` if another contender needs a [layout](Self::with_layout), or if the path is a `ShardLock`, a held
+    /// `QueueLock`, or a [`Semaphore`](super::Semaphore) in any layout, which includes Curator's
+    /// `InterProcessSemaphoreMutex`.
     ///
     /// # Cancel safety
     ///

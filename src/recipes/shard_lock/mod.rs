@@ -91,7 +91,8 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// about the [wait time](Self::with_wait_time). The limits:
 ///
 /// - Until the session expires, the crashed worker's range is not worked on. Neither is a range that is released
-///   meanwhile, and new workers wait. A worker that crashes while it waits is assigned a range, too.
+///   meanwhile, and new workers wait. A worker that crashes while it waits is assigned a range, too. Each reshard
+///   assigns the ranges in random order, so a worker that keeps crashing does not keep the same rows waiting.
 /// - A holder that crashes after it has shown that it is alive delays all workers until its session expires. A holder
 ///   that ignores the request delays them for as long as it holds. Once the others have released,
 ///   [`contenders`](Self::contenders) shows only that holder.

@@ -138,7 +138,7 @@ async fn a_crashed_waiter_delays_no_generation() {
     healthy.assert_history(&[2, 1]);
 }
 
-/// Each generation has ranges of dead waiters. They must not always be the same ones.
+/// The worker that keeps crashing must not always get the same range.
 #[tokio::test(start_paused = true)]
 async fn a_crash_loop_starves_no_position() {
     let ensemble = MemoryEnsemble::new();
