@@ -18,7 +18,7 @@ use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
     ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, NameChoice, Owner,
-    Token, WaitLimit, Waiter, directory, foreign_data, loss_error, random_id,
+    Token, WaitLimit, Waiter, directory, explain_loss, foreign_data, loss_error, random_id,
 };
 use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -243,10 +243,19 @@ impl Semaphore {
 
     /// Acquires one permit as Kazoo does.
     pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
-        let layout = Layout::Kazoo;
-        let dir = &wait.path;
         self.kazoo_directory(&self.queue.conn, wait).await?;
-        let mutex = self.acquire_mutex(wait, layout).await?;
+        let mutex = self.acquire_mutex(wait, Layout::Kazoo).await?;
+        let conn = mutex.conn.clone();
+        let session = mutex.session().clone();
+        match self.wait_for_kazoo_lease(mutex, wait).await {
+            Err(err) => Err(explain_loss(&conn, &session, err).await),
+            acquired => acquired,
+        }
+    }
+
+    /// Waits for a permit as the holder of Kazoo's `mutex`.
+    async fn wait_for_kazoo_lease(&self, mutex: Guard, wait: &WaitLimit) -> Result<Guard> {
+        let dir = &wait.path;
         let conn = mutex.conn.clone();
         let session = mutex.session().clone();
         // The first attempt sets no watch, because a contender that finds a free permit needs none.

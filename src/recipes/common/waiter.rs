@@ -142,7 +142,7 @@ impl Waiter {
     pub(crate) async fn until(&self, event: impl Future<Output = Result<()>>) -> Result<Woken> {
         let err = tokio::select! {
             biased;
-            err = self.lost() => return Err(self.explain_loss(err).await),
+            err = self.lost() => return Err(explain_loss(&self.conn, &self.session, err).await),
             event = event => match event {
                 Ok(()) => return Ok(Woken::ByEvent),
                 Err(err) => err,
@@ -165,11 +165,6 @@ impl Waiter {
         }
     }
 
-    /// Corrects the error of [`lost`](Self::lost), because servers can report a deletion before the expiry behind it.
-    async fn explain_loss(&self, err: Error) -> Error {
-        if err.kind() == ErrorKind::Revoked { self.why_missing().await } else { err }
-    }
-
     /// Sleeps for `wait`.
     ///
     /// # Errors
@@ -178,7 +173,7 @@ impl Waiter {
     pub(crate) async fn pause(&self, wait: Duration) -> Result<()> {
         tokio::select! {
             biased;
-            err = self.lost() => Err(self.explain_loss(err).await),
+            err = self.lost() => Err(explain_loss(&self.conn, &self.session, err).await),
             () = sleep(wait) => Ok(()),
         }
     }
@@ -205,7 +200,7 @@ impl Waiter {
         tokio::select! {
             biased;
             paused = pause => paused,
-            err = self.lost() => Err(self.explain_loss(err).await),
+            err = self.lost() => Err(explain_loss(&self.conn, &self.session, err).await),
         }
     }
 
@@ -224,7 +219,7 @@ impl Waiter {
                 Err(err) if err.kind() == ErrorKind::NoNode => {
                     // Another client may have a node of the same name now.
                     self.own_node.disown();
-                    return Err(self.error(ErrorKind::Revoked));
+                    return Err(self.why_missing().await);
                 }
                 Err(err) => self.pause_after(err).await?,
             }
@@ -233,16 +228,28 @@ impl Waiter {
 
     /// Why this client's node is not listed: the session has ended, or another client deleted the node.
     pub(crate) async fn why_missing(&self) -> Error {
-        // A deletion can be reported before the expiry that caused it. This request fails if the session has ended.
-        let synced = self.conn.sync(&self.path).await;
-        let over =
-            self.session.state().is_over() || synced.is_err_and(|err| is_session_over(err.kind()));
-        self.error(if over { ErrorKind::SessionExpired } else { ErrorKind::Revoked })
+        explain_loss(&self.conn, &self.session, self.error(ErrorKind::Revoked)).await
     }
 
     /// Returns an error with the path of this client's node.
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
         Error::new(self.limit.op, &self.path, kind)
+    }
+}
+
+/// Turns `Revoked` into `SessionExpired` if `session`, to which `conn` is bound, has ended.
+///
+/// Servers can report a deletion before the expiry that caused it.
+pub(crate) async fn explain_loss(conn: &ScopedConn, session: &Session, err: Error) -> Error {
+    if err.kind() != ErrorKind::Revoked {
+        return err;
+    }
+    // This request fails if the session has ended.
+    let synced = conn.sync(err.path()).await;
+    if session.state().is_over() || synced.is_err_and(|err| is_session_over(err.kind())) {
+        Error::new(err.op(), err.path(), ErrorKind::SessionExpired)
+    } else {
+        err
     }
 }
 

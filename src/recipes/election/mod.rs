@@ -34,7 +34,7 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LockRole, NameChoice, Owner,
-    RETRY_PAUSE, Token, Wait, WaitLimit, contenders, foreign_data, loss_error,
+    RETRY_PAUSE, Token, Wait, WaitLimit, contenders, explain_loss, foreign_data, loss_error,
 };
 use crate::runtime::background::sleep;
 
@@ -181,10 +181,11 @@ impl Election {
         Wait::new(OP, &self.queue.dir, async move |limit| {
             loop {
                 let guard = this.queue.acquire(&limit).await?;
-                match this.announce(&guard, &limit).await {
-                    // The old candidate may still exist, so a call that may not wait would take it for another client.
-                    Err(err) if err.kind() == ErrorKind::SessionExpired && limit.may_wait => {}
-                    announced => return announced.map(|()| guard),
+                let Err(err) = this.announce(&guard, &limit).await else { return Ok(guard) };
+                let err = explain_loss(&guard.conn, guard.session(), err).await;
+                // The old candidate may still exist, so a call that may not wait would take it for another client.
+                if err.kind() != ErrorKind::SessionExpired || !limit.may_wait {
+                    return Err(err);
                 }
             }
         })

@@ -7,16 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::executor::block_on;
 use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
-use zkcells::conn::plumbing::Op;
+use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::NO_RESPONSE;
 use zkcells::recipes::{
     Barrier, CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, PidNode, PidPolicy,
     Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode, Wait, wait_for,
 };
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, Pending, Result, tree,
+    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, Pending, Result, Version,
+    tree,
 };
 
 use crate::support::link::{Fault, Link};
@@ -422,6 +424,53 @@ async fn each_call_ends_in_an_outage_with_a_documented_error() {
     let connect = async || Link::Memory(MemoryConn::new());
     let errors = check_table(&faults, &[Found::Free, Found::Blocked], connect).await;
     assert_eq!(errors, documented_errors());
+}
+
+/// Servers can report that a session's nodes are gone before they report its expiry. A call that may wait would
+/// continue in a new session, but not after `Revoked`.
+#[tokio::test(start_paused = true)]
+async fn a_deletion_that_precedes_its_expiry_is_not_reported_as_revoked() {
+    let mut table = Table::default();
+    let semaphores = [Layout::Native, Layout::Curator, Layout::Kazoo].map(Call::Semaphore);
+    let others = [Call::Lock, Call::Election(Layout::Vitess), Call::Shard];
+    for call in semaphores.into_iter().chain(others) {
+        let link = Link::Memory(MemoryConn::new());
+        let (_, requests) = run_row(link, call, Found::Free, None).await;
+        for replies in 0..requests {
+            let own = MemoryConn::new();
+            let other = own.ensemble().connect();
+            let conn = Intercept::new(Arc::new(own.clone()));
+            conn.on(delete_before_expiry(own, other.clone(), replies));
+            match Box::pin(attempt(call, Found::Free, conn, other, || {})).await {
+                Err(err) if err.kind() == ErrorKind::Revoked => {
+                    table.fail((call, replies), err.to_string(), "SessionExpired");
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Returns a handler with which `other` deletes the nodes of `own` after so many `replies`. The next `sync` shows that
+/// the session has expired.
+fn delete_before_expiry(
+    own: MemoryConn,
+    other: MemoryConn,
+    replies: usize,
+) -> impl FnMut(&Request) -> Option<Pending<Reply>> + Send {
+    let mut earlier = 0;
+    move |request| {
+        if earlier == replies {
+            for path in block_on(own.ephemerals("/")).unwrap() {
+                block_on(other.delete(path, Version::Any)).unwrap();
+            }
+        }
+        if earlier >= replies && matches!(request.op, Op::Sync) {
+            own.expire();
+        }
+        earlier += 1;
+        None
+    }
 }
 
 /// The control of the table: its outages last, and block a call that may wait.
