@@ -37,7 +37,7 @@ async fn a_shard_lock_with_a_hidden_holder_does_not_look_free() {
 #[tokio::test]
 async fn a_shard_lock_without_workers_is_free() {
     let conn = MemoryConn::new();
-    ShardLock::new(conn.clone(), "/s").acquire().await.unwrap().release().await;
+    ShardLock::new(conn.clone(), "/s").acquire().await.unwrap().ack().await;
     let found = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap();
     assert!(matches!(found, who::Finding::Other(who::Foreign::Free(_))), "{found:?}");
 }

@@ -45,9 +45,15 @@ impl Foreign {
         }
         if let [name] = names
             && NodeKind::of_name(name) == Some(NodeKind::ShardGeneration)
-            && conn.exists(path.join(name)?).await?.is_some_and(|stat| stat.num_children == 0)
         {
-            return Ok(Foreign::Free("a shard lock without workers".into()));
+            // Workers are not recognized below a damaged record.
+            let dir = path.child(name);
+            let workers = ephemeral_children(conn, &dir, &conn.children(&dir).await?.names).await?;
+            return Ok(if workers.is_empty() {
+                Foreign::Free("a shard lock without workers".into())
+            } else {
+                Foreign::of_members(workers)
+            });
         }
         if names.is_empty() {
             let node = conn.get(path).await?;
