@@ -213,6 +213,8 @@ async fn delete_denied(rig: Rig) {
     let released = soon("the release", guard.release()).await;
     assert!(released == Released::Unconfirmed && deadline.is_past(), "{released:?}");
     assert!(!waiter.is_finished(), "the node still exists");
+    // A publication deletes the decision.
+    clients.restrict(Perms::ALL).await;
     clients.healthy.close().await.unwrap();
     assert!(soon("the range", waiter).await.unwrap().unwrap().is_valid());
 }
