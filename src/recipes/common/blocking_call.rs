@@ -74,8 +74,9 @@ pub(crate) fn mark_outage(err: Error) -> Error {
 /// They can also fail with `ConnectionLoss`, if the connection reports that for a read.
 ///
 /// From a `try_` method, none of these means that another client holds the lock. A lock call that fails holds nothing,
-/// so you can try again after a pause; until the node of an `OutcomeUnknown` is deleted, the lock looks held. The
-/// exception is [`QueueLock`](crate::recipes::QueueLock::try_acquire), whose node can stay.
+/// so you can try again after a pause; until the node of an `OutcomeUnknown` is deleted, the lock looks held.
+/// A failed [`QueueLock::try_acquire`](crate::recipes::QueueLock::try_acquire) is different: its node can stay, and may
+/// have the turn already.
 ///
 /// Each request has its usual deadline, 10 s by default. However, a call that is releasing a node can wait until the
 /// lease of that node expires, and finding out the outcome of a write can take two session timeouts, or one minute

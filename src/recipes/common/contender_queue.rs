@@ -299,7 +299,7 @@ impl ContenderQueue {
         let Some(dir) = &self.rival_dir else { return Ok(()) };
         let children = if_readable(conn.children(dir).await)?;
         match children.and_then(|children| shard_lock_refusal(&children.names)) {
-            Some(why) => Err(limit.error(ErrorKind::BadArguments).with_detail(why)),
+            Some(why) => Err(Error::new(limit.op, dir, ErrorKind::BadArguments).with_detail(why)),
             None => Ok(()),
         }
     }

@@ -182,8 +182,7 @@ async fn a_kept_leadership_is_invalid_before_the_next_leader_starts() {
         old.lost().await;
         conn.accept();
     };
-    let (ended, ()) = tokio::join!(run, other);
-    ended.unwrap();
+    tokio::join!(async { run.await.unwrap() }, other);
     assert_eq!(conn.fault_counts().swallowed, 1);
 }
 

@@ -286,7 +286,8 @@ impl PidGuard {
         if let Ok(TaskState::Suspended(session)) = suspended.await.as_deref() {
             limit.set_wait_reason(match session.state() {
                 SessionState::Disconnected => NO_RESPONSE,
-                _ => "the member is rejoining, or no server is reachable",
+                state if state.is_over() => "the member is rejoining, or no server is reachable",
+                _ => "the member is rejoining",
             });
         }
         std::future::pending().await

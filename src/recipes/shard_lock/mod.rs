@@ -92,7 +92,7 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 ///
 /// - Until the session expires, the crashed worker's range is not worked on. Neither is a range that is released
 ///   meanwhile, and new workers wait. A worker that crashes while it waits is assigned a range, too. Each reshard
-///   assigns the ranges in random order, so a worker that keeps crashing does not keep the same rows waiting.
+///   assigns the ranges in random order, so a worker in a crash loop does not always block the same range.
 /// - A holder that crashes after it has shown that it is alive delays all workers until its session expires. A holder
 ///   that ignores the request delays them for as long as it holds. Once the others have released,
 ///   [`contenders`](Self::contenders) shows only that holder.
