@@ -380,8 +380,11 @@ async fn a_list_that_is_being_read_again_is_not_complete() {
 
 #[tokio::test(start_paused = true)]
 async fn a_suspended_member_names_the_reason() {
-    let faults: [(fn(&MemoryConn), &str); 2] = [
-        (MemoryConn::expire, "the member is rejoining, or no server is reachable"),
+    let faults = [
+        (
+            MemoryConn::expire as fn(&MemoryConn),
+            "the member is rejoining, or no server is reachable",
+        ),
         (MemoryConn::lose_connection, zkcells::internal::NO_RESPONSE),
     ];
     for (fault, reason) in faults {
