@@ -51,7 +51,10 @@ impl Waiter {
         limit: &WaitLimit,
         created: impl Future<Output = Result<Created>>,
     ) -> Result<Self> {
-        let (own_node, path, stat) = created.await?;
+        let (own_node, path, stat) = match created.await {
+            Ok(created) => created,
+            Err(err) => return Err(explain_loss(conn, session, err).await),
+        };
         if !session.owns(&stat) {
             return Err(limit.error(ErrorKind::SessionExpired));
         }

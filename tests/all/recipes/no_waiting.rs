@@ -17,8 +17,8 @@ use zkcells::recipes::{
     Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode, Wait, wait_for,
 };
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, Pending, Result, Version,
-    tree,
+    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, MultiReply, Pending, Result,
+    Version, tree,
 };
 
 use crate::support::link::{Fault, Link};
@@ -436,7 +436,8 @@ async fn a_deletion_that_precedes_its_expiry_is_not_reported_as_revoked() {
     for call in semaphores.into_iter().chain(others) {
         let link = Link::Memory(MemoryConn::new());
         let (_, requests) = run_row(link, call, Found::Free, None).await;
-        for replies in 0..requests {
+        // A missing stat costs another request.
+        for replies in 0..=requests {
             let own = MemoryConn::new();
             let other = own.ensemble().connect();
             let conn = Intercept::new(Arc::new(own.clone()));
@@ -452,7 +453,7 @@ async fn a_deletion_that_precedes_its_expiry_is_not_reported_as_revoked() {
 }
 
 /// Returns a handler with which `other` deletes the nodes of `own` after so many `replies`. The next `sync` shows that
-/// the session has expired.
+/// the session has expired. As before ZooKeeper 3.8.2, the reply to a `multi` lacks the stats of created nodes.
 fn delete_before_expiry(
     own: MemoryConn,
     other: MemoryConn,
@@ -469,8 +470,23 @@ fn delete_before_expiry(
             own.expire();
         }
         earlier += 1;
-        None
+        Some(own.call(request.clone()).and_then(|reply| Ok(without_created_stats(reply))))
     }
+}
+
+fn without_created_stats(mut reply: Reply) -> Reply {
+    match reply {
+        Reply::Unclaimed(reply) => return Reply::Unclaimed(reply.map(without_created_stats)),
+        Reply::Multi(ref mut replies) => {
+            for reply in replies {
+                if let MultiReply::Created { stat, .. } = reply {
+                    *stat = None;
+                }
+            }
+        }
+        _ => {}
+    }
+    reply
 }
 
 /// The control of the table: its outages last, and block a call that may wait.
