@@ -32,6 +32,10 @@ async fn a_shard_lock_with_a_hidden_holder_does_not_look_free() {
     conn.set_acl(shard.path(), [Acl::world(Perms::WRITE)], Version::Any).await.unwrap();
     let err = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoAuth);
+
+    conn.set(shard.path().parent().unwrap(), "damaged", Version::Any).await.unwrap();
+    let found = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap();
+    assert!(matches!(found, who::Finding::Other(who::Foreign::Unknown(_))), "{found:?}");
 }
 
 #[tokio::test]

@@ -45,15 +45,9 @@ impl Foreign {
         }
         if let [name] = names
             && NodeKind::of_name(name) == Some(NodeKind::ShardGeneration)
+            && is_without_workers(conn, &path.child(name)).await?
         {
-            // Workers are not recognized below a damaged record.
-            let dir = path.child(name);
-            let workers = ephemeral_children(conn, &dir, &conn.children(&dir).await?.names).await?;
-            return Ok(if workers.is_empty() {
-                Foreign::Free("a shard lock without workers".into())
-            } else {
-                Foreign::of_members(workers)
-            });
+            return Ok(Foreign::Free("a shard lock without workers".into()));
         }
         if names.is_empty() {
             let node = conn.get(path).await?;
@@ -132,6 +126,17 @@ async fn ephemeral_children(
         _ => None,
     });
     Ok(members.collect())
+}
+
+/// Whether all children of a shard lock's `generation` are known to be persistent, as its acks are.
+///
+/// Below a damaged record, workers are not recognized in any other way.
+async fn is_without_workers(conn: &dyn Conn, generation: &ZkPath) -> Result<bool, Error> {
+    let names = conn.children(generation).await?.names;
+    let reads = names.iter().map(|name| Read::Exists(generation.child(name))).collect();
+    let entries = read_entries(conn, reads).await;
+    check_replies(&entries)?;
+    Ok(entries.iter().all(|entry| entry.as_ref().is_ok_and(|it| !it.stat.is_ephemeral())))
 }
 
 /// Fails if a read has failed, unless its node is gone or unreadable. A `WhoReport` finds unreadable nodes itself.
