@@ -197,8 +197,10 @@ async fn resolve_so_far(
     let owner = request.session.filter(|_| request.delete_if_abandoned);
     let retryable_prefix = request.retryable_prefix;
     let nodes = NodeBatch::new(conn);
+    let must_find = request.delete_if_abandoned;
     let may_recreate = is_single_write && request.delete_if_abandoned;
-    let mut resolver = Resolver { nodes, zxid_before, may_recreate, retryable_prefix, owner };
+    let mut resolver =
+        Resolver { nodes, zxid_before, must_find, may_recreate, retryable_prefix, owner };
     let path = &request.path;
     let step = match &request.op {
         Op::Create { data, options } => resolver.create(path, data, options).await?,
@@ -220,6 +222,8 @@ async fn resolve_so_far(
 struct Resolver<'a> {
     nodes: NodeBatch<'a>,
     zxid_before: i64,
+    /// Whether a created node is sought among all its siblings. The node of a recipe would otherwise block other clients.
+    must_find: bool,
     /// Whether the write only creates a node that is deleted if abandoned. If another client has deleted that ephemeral
     /// node, a new one just replaces it. Any other node may have been consumed, so it must not be created twice.
     may_recreate: bool,
@@ -352,11 +356,13 @@ impl Resolver<'_> {
             if !is_named {
                 self.nodes.read(batch.to_vec()).await;
             }
+            let mut older = 0;
             for found in batch.iter().rev() {
-                let stat = self.nodes.stat(found).await?;
-                let Some(stat) = stat.filter(|stat| stat.czxid > self.zxid_before) else {
+                let Some(stat) = self.nodes.stat(found).await? else { continue };
+                if stat.czxid <= self.zxid_before {
+                    older += 1;
                     continue;
-                };
+                }
                 let applied = OpOutcome::Applied((found.clone(), at_creation(&stat, data)));
                 if is_named {
                     return Ok(applied);
@@ -370,6 +376,10 @@ impl Resolver<'_> {
                     // An unreadable node may have the id in its data.
                     None => may_be_ours = true,
                 }
+            }
+            // This proves nothing, because a name can be given by hand, and the counter can overflow.
+            if older == BATCH_LEN && !self.must_find {
+                return Ok(OpOutcome::Unknown("none of the newest nodes shows its id".into()));
             }
         }
         Ok(if may_be_ours {

@@ -17,6 +17,7 @@ mod read_limits;
 mod read_many;
 mod report;
 pub(crate) mod server_session;
+mod shared_reads;
 pub(crate) mod shared_session;
 #[cfg(test)]
 mod tests;

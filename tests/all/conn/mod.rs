@@ -17,6 +17,7 @@ mod isolation;
 mod key_stores;
 mod lazy_calls;
 mod linearizability;
+mod lost_writes;
 mod meta;
 mod old_ensembles;
 mod outcomes;

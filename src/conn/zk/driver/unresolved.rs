@@ -18,6 +18,7 @@ use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::client::{ClientHandle, Transport};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::read_limits::ReadLimits;
+use crate::conn::zk::shared_reads::SharedReads;
 use crate::conn::{ConnExt as _, Pending};
 use crate::model::{ErrorKind, Op, Reply, Request, Result};
 
@@ -49,12 +50,13 @@ impl Driver {
             asks_for_sizes: self.calls.pending().count() > self.reads.limits().nodes(),
             shares: Semaphore::new(self.reads.limits().nodes() * SHARES_PER_NODE),
         });
+        let reads = SharedReads::new(Arc::new(move |read| Pending::new(reader.clone().call(read))));
         let mut tasks = Vec::new();
         for (&seq, job) in self.calls.prune_unresolved() {
             let late_copy =
                 job.issuer.late_copy(&job.request, session.id(), server.kind, &self.options);
             let zxid_before = job.issuer.zxid_before(session.id(), job.zxid_before);
-            let resolving = resolve(reader.clone(), job, zxid_before, late_copy);
+            let resolving = resolve(reads.conn(), job, zxid_before, late_copy);
             tasks.push(
                 resolving.map(move |outcome| callback(move |driver| driver.resolved(seq, outcome))),
             );
@@ -160,12 +162,11 @@ impl Reader {
 
 /// Waits for a commit, which follows the write if the leader has received it, and then reads its nodes.
 fn resolve(
-    reader: Arc<Reader>,
+    conn: CallbackConn,
     job: &Job,
     zxid_before: i64,
     late_copy: LateCopy,
 ) -> impl Future<Output = Result<WriteOutcome>> + use<> {
-    let conn = CallbackConn(Arc::new(move |read| Pending::new(reader.clone().call(read))));
     let write = job.request.clone();
     let issuer = job.issuer;
     let deadline = (!job.outlives_caller()).then(|| write.deadline());
