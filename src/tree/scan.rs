@@ -24,10 +24,7 @@ use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use super::MAX_ATTEMPTS;
 use super::concat::concat;
 use super::owning::owning;
-use super::read::{
-    BatchReader, MAX_PENDING_BYTES, NODES_PER_ROUND_TRIP, Window, nodes_that_fit, read_each,
-    read_sized,
-};
+use super::read::{BatchReader, MAX_PENDING_BYTES, Window, nodes_that_fit, read_each, read_sized};
 use super::stats::stats;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
@@ -44,8 +41,6 @@ const MAX_ROUND_LISTS: usize = 1000;
 const MAX_STEP_REQUESTS: usize = 2000;
 /// With this much data, a round without ACLs cancels its other reads.
 const MAX_ROUND_BYTES: usize = 2 * MAX_PENDING_BYTES;
-/// The window grows to at most this many times the nodes of the last round, because later nodes may be larger.
-const MAX_WINDOW_GROWTH: usize = 4;
 /// How many cells are read at the same time.
 const MAX_CONCURRENT_CELLS: usize = 64;
 /// If more cells than this are read, their rounds are smaller, so that they have no more nodes together.
@@ -231,8 +226,8 @@ fn scan_owned(conn: Box<dyn Conn>, path: Result<ZkPath>, options: ScanOptions) -
 /// Like [`scan()`], for several subtrees of a borrowed connection.
 ///
 /// For each level of the tree, memory holds one list of children and at most 8,000 nodes, with about 4 MiB of data.
-/// With ACLs, that is exceeded by at most one node. Without them, it is an estimate from the sizes of earlier nodes. If
-/// later ones are larger, no read is sent after 8 MiB have arrived.
+/// With ACLs, that is exceeded by at most one node. Without them, it is an estimate from the sizes of earlier nodes. In
+/// the first round, and if later nodes are larger, no read is sent after 8 MiB have arrived.
 ///
 /// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
 /// they read before their turn.
@@ -272,11 +267,7 @@ fn scan_cells(
             options: options.clone(),
             queue: roots.into_iter().map(|path| ScanItem::unread(path, depth)).collect(),
             cells: None,
-            window: if options.only_stats || options.acl {
-                max_nodes
-            } else {
-                NODES_PER_ROUND_TRIP / round_divisor
-            },
+            window: max_nodes,
             max_nodes,
         };
         stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).boxed()
@@ -466,8 +457,7 @@ impl Scan<'_> {
             read_unsized(self.conn, unread, self.options.max_depth).await
         };
         if nodes > 0 {
-            let max_window = self.window.max(nodes * MAX_WINDOW_GROWTH).min(self.max_nodes);
-            self.window = nodes_that_fit(bytes.div_ceil(nodes)).min(max_window);
+            self.window = nodes_that_fit(bytes.div_ceil(nodes)).min(self.max_nodes);
         }
     }
 
