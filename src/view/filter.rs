@@ -40,6 +40,14 @@ impl NodeFilter {
                 .is_none_or(|it| it.matches_below(path) || self.has_subtree(it, path))
     }
 
+    /// Extends `path` by the names that the pattern spells out next, so that their parents need not be listed.
+    pub(super) fn skip_literal_names(&self, path: ZkPath) -> ZkPath {
+        match &self.pattern {
+            Some(pattern) if pattern.matches_below(&path) => pattern.extend_to_wildcard(path),
+            _ => path,
+        }
+    }
+
     /// Whether `pattern` selects `path` with all of its descendants.
     fn has_subtree(&self, pattern: &Pattern, path: &ZkPath) -> bool {
         self.has_descendants && pattern.matches_at_or_above(path)

@@ -87,8 +87,9 @@ pub(super) async fn read_some(
     Ok(found)
 }
 
-/// Returns the first read for `path`, if the view may have it or nodes below it.
+/// Returns the first read at or below `path`, if the view may have nodes there.
 fn first_read(filter: &NodeFilter, path: ZkPath) -> Option<Read> {
+    let path = filter.skip_literal_names(path);
     if filter.has(&path) {
         Some(Read::Get(path))
     } else if filter.has_below(&path) {

@@ -376,6 +376,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_literal_name_is_found_below_a_parent_that_may_not_be_listed() {
+        let conn = Arc::new(MemoryConn::new());
+        make(&conn, &["/a/secret/b", "/a/x/b", "/a/y"]).await;
+        conn.set_acl("/a/secret", vec![Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+        let options = ViewOptions::default().with_pattern(Pattern::new("/a/*/b").unwrap());
+        assert_eq!(paths(&conn, options.clone()).await, ["/a/secret/b", "/a/x/b"]);
+        assert!(paths(&conn, options.with_depth(1)).await.is_empty());
+    }
+
+    #[tokio::test]
     async fn a_view_ends_with_its_connection() {
         let conn = Arc::new(MemoryConn::new());
         make(&conn, &["/a"]).await;
