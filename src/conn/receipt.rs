@@ -13,9 +13,9 @@ use bytes::Bytes;
 
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, BindingPin, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaveWatch, Mode, Moment,
-    Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request, Result, Stat, Version, ZkPath,
-    if_exists, wall_clock,
+    Acl, BindingPin, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaveWatch, Mode,
+    Moment, Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request, Result, Stat, Version,
+    ZkPath, if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -328,12 +328,22 @@ impl Drop for Receipt<'_> {
 }
 
 /// Deletes the abandoned receipts in `dir`. Errors are ignored: receipts only take up space.
-pub(crate) async fn sweep<C: Conn + ?Sized>(conn: &C, dir: &ZkPath) {
-    sweep_at(conn, dir, SystemTime::UNIX_EPOCH + wall_clock()).await;
+///
+/// The listing is queued before this returns. Nothing is deleted before the future is polled.
+pub(crate) fn sweep<'a, C: Conn + ?Sized>(
+    conn: &'a C,
+    dir: &'a ZkPath,
+) -> impl Future<Output = ()> + Send {
+    sweep_at(conn, dir, conn.children(dir).start(), SystemTime::UNIX_EPOCH + wall_clock())
 }
 
-async fn sweep_at<C: Conn + ?Sized>(conn: &C, dir: &ZkPath, now: SystemTime) {
-    let Ok(children) = conn.children(dir).await else { return };
+async fn sweep_at<C: Conn + ?Sized>(
+    conn: &C,
+    dir: &ZkPath,
+    listing: Pending<Children>,
+    now: SystemTime,
+) {
+    let Ok(children) = listing.await else { return };
     let names = children.names.iter().filter(|name| is_receipt(name));
     let paths: Vec<ZkPath> = names.take(MAX_SWEPT).map(|name| dir.child(name)).collect();
     let Ok(stats) = conn.read_many(paths.iter().cloned().map(Read::Exists)).await else { return };
@@ -392,9 +402,9 @@ mod tests {
         }
         let dir = ZkPath::new("/dir").unwrap();
         let created = conn.get("/dir").await.unwrap().stat.created();
-        sweep_at(&conn, &dir, created + ABANDONED_AFTER / 2).await;
+        sweep_at(&conn, &dir, conn.children(&dir).start(), created + ABANDONED_AFTER / 2).await;
         assert_eq!(conn.children("/dir").await.unwrap().names.len(), 2);
-        sweep_at(&conn, &dir, created + ABANDONED_AFTER * 2).await;
+        sweep_at(&conn, &dir, conn.children(&dir).start(), created + ABANDONED_AFTER * 2).await;
         assert_eq!(conn.children("/dir").await.unwrap().names, ["receipt-2024"]);
     }
 }

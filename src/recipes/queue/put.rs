@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::{BoxFuture, join, join_all, try_join_all};
 use serde::Serialize;
 
 use super::layout::Dirs;
@@ -15,7 +15,7 @@ use super::{MAX_BATCH, Queue};
 use crate::conn::ConnExt;
 use crate::conn::receipt::{Receipt, sweep, write_once};
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Result, Version,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, MultiOp, Result, Stat, Version,
     ZkPath, wall_clock,
 };
 use crate::recipes::common::directory::create_if_missing;
@@ -153,12 +153,12 @@ async fn store(
     while !to_ops(queue, &dirs, &items)?.is_empty() {
         let room_check = tokio::select! {
             biased;
-            room = wait_for_room(queue, &dirs, items.len(), conflicts, &limit) => room?,
+            room = wait_for_room(queue, &dirs, &items, conflicts, &limit) => room?,
             err = &mut end => return Err(err),
         };
         // The operations are built again, so that delays start after the wait.
         let mut ops = to_ops(queue, &dirs, &items)?;
-        let lanes: BTreeSet<ZkPath> = ops.iter().filter_map(|op| op.path().parent()).collect();
+        let lanes = lanes_of(&ops);
         tokio::select! {
             biased;
             // This comes first, so that a cancelled put writes nothing even if it never had to wait.
@@ -198,16 +198,8 @@ async fn store(
 
 /// Makes sure that the next items of `lane` get ascending sequence numbers.
 async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<()> {
-    let checked_lanes = &queue.shared.checked_lanes;
-    if checked_lanes.lock().get(lane).is_some_and(|at| at.elapsed() < RECHECK_NUMBERS_AFTER) {
-        return Ok(());
-    }
     for _ in 0..MAX_CREATE_ATTEMPTS {
-        let stat = queue.conn.exists(lane).await?;
-        let Some(stat) = stat.filter(|stat| stat.sequences_left() < FEW_NUMBERS) else {
-            checked_lanes.lock().insert(lane.clone(), Moment::now());
-            return Ok(());
-        };
+        let Some(stat) = check_numbers(queue, lane).await? else { return Ok(()) };
         let reset = match stat.num_children {
             0 => try_reset(&queue.conn, lane, stat.next_sequence()).await,
             _ => Err(Error::new("put", lane, ErrorKind::SequenceExhausted).with_detail(
@@ -224,30 +216,58 @@ async fn ensure_numbers(queue: &Queue, lane: &ZkPath) -> Result<()> {
     Err(used_up(lane, "other clients keep adding items"))
 }
 
+/// Returns the stat of `lane` if it has few sequence numbers left. Otherwise the lane is not read again for a while.
+async fn check_numbers(queue: &Queue, lane: &ZkPath) -> Result<Option<Stat>> {
+    let checked_lanes = &queue.shared.checked_lanes;
+    if checked_lanes.lock().get(lane).is_some_and(|at| at.elapsed() < RECHECK_NUMBERS_AFTER) {
+        return Ok(None);
+    }
+    let stat = queue.conn.exists(lane).await?.filter(|stat| stat.sequences_left() < FEW_NUMBERS);
+    if stat.is_none() {
+        checked_lanes.lock().insert(lane.clone(), Moment::now());
+    }
+    Ok(stat)
+}
+
+/// Prepares the directories for the first put, which stores `items`.
+///
+/// All reads share one round trip, but nothing is written before the layout is checked.
+async fn prepare_first_put(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<()> {
+    // This keeps the reads away from a read server.
+    queue.conn.session(&dirs.root).await?;
+    let lanes = lanes_of(&to_ops(queue, dirs, items)?);
+    let sweep = sweep(&queue.conn, &dirs.receipts);
+    let checks = join_all(lanes.iter().map(|lane| check_numbers(queue, lane)));
+    // `ensure_numbers` repeats a check that has failed or has found few numbers.
+    let (prepared, _) = join(dirs.prepare(&queue.conn, &queue.acl), checks).await;
+    prepared?;
+    sweep.await;
+    Ok(())
+}
+
+fn lanes_of(ops: &[MultiOp]) -> BTreeSet<ZkPath> {
+    ops.iter().filter_map(|op| op.path().parent()).collect()
+}
+
 fn to_ops(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<Vec<MultiOp>> {
     items.iter().map(|item| item.to_op(queue, dirs)).collect()
 }
 
-/// Waits until `count` more items fit. Returns the operation that fails if another producer uses the room first.
+/// Waits until `items` fit. Returns the operation that fails if another producer uses the room first.
 async fn wait_for_room(
     queue: &Queue,
     dirs: &Dirs,
-    count: usize,
+    items: &[NewItem],
     conflicts: u32,
     limit: &WaitLimit,
 ) -> Result<Option<MultiOp>> {
     backoff::after_conflicts(conflicts, DEFAULT_TIMEOUT).await;
-    let prepare = async || {
-        dirs.prepare(&queue.conn, &queue.acl).await?;
-        sweep(&queue.conn, &dirs.receipts).await;
-        Ok::<_, Error>(())
-    };
-    queue.shared.prepared.get_or_try_init(prepare).await?;
+    queue.shared.prepared.get_or_try_init(|| prepare_first_put(queue, dirs, items)).await?;
     let Some(max_len) = queue.max_len else { return Ok(None) };
     let conn = &queue.conn;
     let mut attempt = 0;
     loop {
-        match check_room_or_wait(queue, dirs, count, max_len, attempt, limit).await {
+        match check_room_or_wait(queue, dirs, items.len(), max_len, attempt, limit).await {
             Ok(Some(version)) => {
                 let path = dirs.items.clone();
                 let version = Version::Exact(version);
