@@ -16,6 +16,8 @@
 
 use std::time::Duration;
 
+use futures::future::{OptionFuture, join};
+
 use super::exit::Inside;
 use super::round::{
     MemberData, Ready, Round, RoundMember, deletion_count, max_members,
@@ -55,6 +57,8 @@ pub(super) struct Entrant<'a> {
     waiter: Waiter,
     /// The random id of this attempt.
     id: String,
+    /// The reads that were sent with the create of this party's node, until the first step takes them.
+    early_view: Option<Result<EntryView>>,
     /// The directory as it was read first.
     first: Option<Children>,
     /// Whether all earlier members expect the same number of parties. That does not change.
@@ -77,6 +81,28 @@ struct EntryView {
     /// Reports the next change of `ready`.
     changed: Hint,
     children: Children,
+}
+
+impl EntryView {
+    /// Reads `dir` and its `ready`. The requests are queued before this returns.
+    fn read<'a>(conn: &'a dyn Conn, dir: &'a ZkPath) -> impl Future<Output = Result<Self>> + Send {
+        let stat = watched_read::exists(conn, dir.child(READY));
+        let listed = conn.children(dir).start();
+        async move {
+            let (stat, changed) = stat.await?;
+            // The list must not be older than the read of `ready`.
+            let listed = match changed {
+                Hint::Watch(_) => listed,
+                Hint::Poll => conn.children(dir).start(),
+            };
+            let children = listed.await?;
+            let ready = match stat {
+                None => None,
+                Some(stat) => read_ready(conn, dir, stat).await?,
+            };
+            Ok(EntryView { ready, changed, children })
+        }
+    }
 }
 
 /// The next step of an `Entrant` after it has read the barrier.
@@ -114,13 +140,23 @@ impl<'a> Entrant<'a> {
         let conn = barrier.conn.clone().with_session(&session);
         let long_conn = with_long_timeout(&conn, &session);
         let mut has_awaited_deletion = false;
+        let mut is_dir_missing = false;
         let retry_until = Moment::after(session.timeout());
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             // The others can count this party as soon as its node exists.
             limit.note_write();
-            let created = OwnedNode::create(&long_conn, &session, own, data.to_json(), &options);
-            let err = match Waiter::new(&conn, &session, limit, created).await {
+            let make_dir = || directory::make(&conn, dir, "", &barrier.acl, Mode::Container);
+            let make_dir = OptionFuture::from(is_dir_missing.then(make_dir));
+            let arrive = async {
+                let created =
+                    OwnedNode::create(&long_conn, &session, own, data.to_json(), &options);
+                let view = EntryView::read(&conn, dir);
+                (Waiter::new(&conn, &session, limit, created).await, view)
+            };
+            // The directory's create is sent first, so the node's create can share its round trip.
+            let (made, (waiter, view)) = join(make_dir, arrive).await;
+            let err = match waiter {
                 Ok(mut waiter) => {
                     waiter.watch().await;
                     return Ok(Entrant {
@@ -128,6 +164,7 @@ impl<'a> Entrant<'a> {
                         dir,
                         waiter,
                         id,
+                        early_view: Some(view.await),
                         first: None,
                         has_agreed: false,
                         expects_ready: false,
@@ -140,7 +177,8 @@ impl<'a> Entrant<'a> {
             };
             match err.kind() {
                 ErrorKind::NoNode => {
-                    directory::make(&conn, dir, "", &barrier.acl, Mode::Container).await?;
+                    made.transpose()?;
+                    is_dir_missing = true;
                 }
                 // Before the deadline of the create, this means that the node is absent or the session over.
                 // After it, the connection deletes a node that others may have counted.
@@ -248,27 +286,18 @@ impl<'a> Entrant<'a> {
     }
 
     /// Reads the directory and `ready`.
-    async fn view(&self) -> Result<EntryView> {
+    async fn view(&mut self) -> Result<EntryView> {
+        if let Some(view) = self.early_view.take() {
+            return view;
+        }
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.
         let synced = self.may_have_stepped_back.then(|| conn.sync(self.dir).start());
-        let stat = watched_read::exists(conn, self.dir.child(READY));
-        let listed = conn.children(self.dir).start();
+        let view = EntryView::read(conn, self.dir);
         if let Some(synced) = synced {
             synced.await?;
         }
-        let (stat, changed) = stat.await?;
-        // The list must not be older than the read of `ready`.
-        let listed = match changed {
-            Hint::Watch(_) => listed,
-            Hint::Poll => conn.children(self.dir).start(),
-        };
-        let children = listed.await?;
-        let ready = match stat {
-            None => None,
-            Some(stat) => read_ready(conn, self.dir, stat).await?,
-        };
-        Ok(EntryView { ready, changed, children })
+        view.await
     }
 
     /// Waits until something may have changed.

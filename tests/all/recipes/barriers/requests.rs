@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use zkcells::Conn;
 use zkcells::recipes::{CyclicBarrier, DoubleBarrier};
+use zkcells::{Conn, tree};
 
 use crate::support::backends::{Backend, until_children};
 use crate::support::intercept::count_requests;
@@ -28,6 +28,8 @@ async fn counted(b: &Backend) -> (Vec<Arc<dyn Conn>>, Arc<AtomicUsize>) {
 async fn a_double_barrier_costs_each_party_the_same() {
     let b = Backend::ensemble();
     let path = b.at("step");
+    // `round_trips` has the requests that a missing directory adds.
+    tree::ensure_path(&b.conn().await, &path).await.unwrap();
     let (conns, count) = counted(&b).await;
     let barriers: Vec<_> = (0..PARTIES)
         .map(|n| {
