@@ -303,7 +303,7 @@ impl Semaphore {
     async fn acquire_native(&self, wait: &WaitLimit, count: u32) -> Result<Guard> {
         let stem = |id: &str| Ok(PermitName::stem(count, id));
         let entered = self.queue.enter_as(wait, stem, |conn| Directory::read(conn, &wait.path));
-        let (waiter, read) = entered.await?;
+        let (waiter, read, _) = entered.await?;
         let mut contender = PermitWaiter { waiter, count, owner: None, is_marked: false };
         let admitted = match self.check_on_arrival(&contender.waiter, read).await {
             Ok(found) => contender.until_admitted(found).await,

@@ -200,7 +200,7 @@ impl Semaphore {
             self.queue_in(wait.path.child(CURATOR_LEASES), Layout::Curator, wait);
         let dir = &leases_wait.path;
         let stem = |id: &str| Ok(format!("_c_{id}-lease-"));
-        let (mut waiter, first) =
+        let (mut waiter, first, _) =
             leases.enter_as(&leases_wait, stem, |conn| conn.children(dir).start()).await?;
         let own = curator_lease_number(waiter.path.name()).unwrap_or(0);
         // Curator counts all children. A later lease counts this one, so the mutex is not needed for safety.

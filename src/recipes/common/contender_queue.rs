@@ -24,6 +24,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{OptionFuture, join};
 use parking_lot::Mutex;
 
 use super::blocking_call::WaitLimit;
@@ -48,7 +49,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Acl, BindingPin, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaveWatch,
-    Mode, Moment, Op, Reply, Request, Result, Session, Stat, Version, ZkPath, if_exists,
+    Mode, Moment, Node, Op, Reply, Request, Result, Session, Stat, Version, ZkPath, if_exists,
 };
 use crate::runtime::background::BACKGROUND;
 use crate::runtime::backoff;
@@ -67,6 +68,8 @@ pub(crate) struct ContenderQueue {
     pub(crate) names: NameChoice,
     /// For an election: the directory of the candidates in the other layout, which do not see this queue.
     pub(crate) rival_dir: Option<ZkPath>,
+    /// For an election: the node that the first contender reads and then writes.
+    pub(crate) leader: Option<ZkPath>,
     pub(crate) role: LockRole,
     pub(crate) acl: Vec<Acl>,
     /// Replaces the `Owner` as the data of this client's node. Not used with Vitess's names, which have no
@@ -89,6 +92,7 @@ impl ContenderQueue {
             dir,
             names: NameChoice::new(Layout::Native, names),
             rival_dir: None,
+            leader: None,
             role,
             acl: Vec::new(),
             info: None,
@@ -98,6 +102,14 @@ impl ContenderQueue {
 
     /// Waits until this client's node is first, and returns its guard.
     pub(crate) async fn acquire(&self, limit: &WaitLimit) -> Result<Guard> {
+        Ok(self.acquire_with_leader(limit).await?.0)
+    }
+
+    /// Like [`acquire`](Self::acquire). Also returns the read of `leader`, if it was sent when this client's node was first.
+    pub(crate) async fn acquire_with_leader(
+        &self,
+        limit: &WaitLimit,
+    ) -> Result<(Guard, Option<LeaderRead>)> {
         if !limit.may_wait && self.is_taken(limit).await? {
             return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
         }
@@ -120,11 +132,19 @@ impl ContenderQueue {
     }
 
     /// Enters the queue, and waits until this client's node is first.
-    async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<Guard> {
-        let (waiter, listing) = self.enter(limit).await?;
-        Place { queue: self, waiter, early_lease: EarlyLease::default() }
+    async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<(Guard, Option<LeaderRead>)> {
+        let (waiter, listing, turn_reads) = self.enter(limit).await?;
+        Place { queue: self, waiter, early_lease: EarlyLease::default(), turn_reads }
             .wait_for_turn(listing)
             .await
+    }
+
+    /// Sends the reads that the first contender needs. A listing must have been sent just before.
+    fn send_turn_reads(&self, conn: &dyn Conn) -> TurnReads {
+        TurnReads {
+            rivals: self.rival_dir.as_ref().map(|dir| conn.children(dir).start()),
+            leader: self.leader.as_ref().map(|leader| conn.get_opt(leader).start()),
+        }
     }
 
     /// Decides what the contender with the node `own` does after it has listed `children`.
@@ -144,10 +164,16 @@ impl ContenderQueue {
         step
     }
 
-    /// Describes a rival, and what to do about it. Costs one listing, and the stats of any numbered children.
-    async fn find_rival(&self, conn: &dyn Conn) -> Result<Option<String>> {
+    /// Describes a rival, and what to do about it. Costs one listing, unless that was `sent` already, and the stats of any
+    /// numbered children.
+    async fn find_rival(
+        &self,
+        conn: &dyn Conn,
+        sent: Option<Pending<Children>>,
+    ) -> Result<Option<String>> {
         let Some(dir) = &self.rival_dir else { return Ok(None) };
-        let Some(Children { mut names, .. }) = if_readable(conn.children(dir).await)? else {
+        let listing = sent.unwrap_or_else(|| conn.children(dir).start());
+        let Some(Children { mut names, .. }) = if_readable(listing.await)? else {
             return Ok(None);
         };
         if let Some(why) = shard_lock_refusal(&names) {
@@ -180,9 +206,13 @@ impl ContenderQueue {
     }
 
     /// Refuses if there is a rival. Waiting for it would not help, because the next rival does not wait for `waiter`.
-    async fn refuse_rivals(&self, waiter: &mut Waiter) -> Result<()> {
+    async fn refuse_rivals(
+        &self,
+        waiter: &mut Waiter,
+        mut sent: Option<Pending<Children>>,
+    ) -> Result<()> {
         loop {
-            match self.find_rival(&waiter.conn).await {
+            match self.find_rival(&waiter.conn, sent.take()).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(why)) => return Err(refuse(waiter, why).await),
                 Err(err) => waiter.pause_after(err).await?,
@@ -193,7 +223,7 @@ impl ContenderQueue {
     /// Fails if there is a rival, for a reader that would otherwise report an election without candidates.
     pub(crate) async fn check_no_rivals(&self) -> Result<()> {
         const OP: &str = "contenders";
-        let rival = self.find_rival(&self.conn).await.map_err(|err| err.with_op(OP))?;
+        let rival = self.find_rival(&self.conn, None).await.map_err(|err| err.with_op(OP))?;
         let Some((dir, why)) = self.rival_dir.as_ref().zip(rival) else { return Ok(()) };
         Err(Error::new(OP, dir, ErrorKind::BadArguments).with_detail(why))
     }
@@ -205,7 +235,7 @@ impl ContenderQueue {
     }
 
     /// Creates this client's node, and lists the directory in the same round trip.
-    async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children>)> {
+    async fn enter(&self, limit: &WaitLimit) -> Result<(Waiter, Result<Children>, TurnReads)> {
         let stem = |id: &str| {
             // `with_layout` accepts only names that have this role.
             node_names::stem(self.names.layout, self.role, id)
@@ -220,12 +250,13 @@ impl ContenderQueue {
         limit: &WaitLimit,
         stem: impl Fn(&str) -> Result<String>,
         read: impl Fn(&ScopedConn) -> Pending<T>,
-    ) -> Result<(Waiter, Result<T>)> {
+    ) -> Result<(Waiter, Result<T>, TurnReads)> {
         let dir = &limit.path;
         let retry_until = Moment::after(DEFAULT_TIMEOUT);
         let mut obstacle = limit
             .error(ErrorKind::Contended)
             .with_detail("other clients keep deleting the directory");
+        let mut is_dir_missing = false;
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             backoff::after_conflicts(attempt, Duration::MAX).await;
             let session = self.session(limit, attempt == 0).await?;
@@ -240,9 +271,16 @@ impl ContenderQueue {
                 Some(info) if self.names.layout.has_id() => info.clone().into_bytes(),
                 _ => Owner::here(&id).to_json(),
             };
-            let created = OwnedNode::create(&conn, &session, &dir.child(&stem), data, &options);
-            let listing = read(&conn);
-            match Waiter::new(&conn, &session, limit, created).await {
+            let make_dir = OptionFuture::from(is_dir_missing.then(|| self.create_dir(&conn, dir)));
+            let enter = async {
+                let created = OwnedNode::create(&conn, &session, &dir.child(&stem), data, &options);
+                let listing = read(&conn);
+                let turn_reads = self.send_turn_reads(&conn);
+                (Waiter::new(&conn, &session, limit, created).await, listing, turn_reads)
+            };
+            // The directory's create is sent first, so the node's create can share its round trip.
+            let (made, (waiter, listing, turn_reads)) = join(make_dir, enter).await;
+            match waiter {
                 Ok(mut waiter) => {
                     let sequence =
                         waiter.path.name().strip_prefix(&stem).and_then(node_names::sequence_of);
@@ -255,7 +293,7 @@ impl ContenderQueue {
                             // The directory still works if this fails.
                             let _ = try_reset(&conn, dir, sequence.unsigned_abs() + 1).await;
                         }
-                        Some(_) => return Ok((waiter, listing.await)),
+                        Some(_) => return Ok((waiter, listing.await, turn_reads)),
                         // The directory's counter has overflowed, so this number gives the node no position.
                         None => {
                             waiter.delete_node().await;
@@ -265,8 +303,9 @@ impl ContenderQueue {
                     }
                 }
                 Err(err) if err.kind() == ErrorKind::NoNode => {
-                    self.refuse_shard_lock(&conn, limit).await?;
-                    self.create_dir(&conn, dir).await?
+                    made.transpose()?;
+                    self.refuse_shard_lock(limit, turn_reads).await?;
+                    is_dir_missing = true;
                 }
                 // The cached session has ended; the next attempt opens another one.
                 Err(err) if err.kind() == ErrorKind::SessionExpired && attempt == 0 => {}
@@ -295,9 +334,9 @@ impl ContenderQueue {
     }
 
     /// Fails if a shard lock uses the path of this election. Its workers would refuse even an empty directory there.
-    async fn refuse_shard_lock(&self, conn: &dyn Conn, limit: &WaitLimit) -> Result<()> {
-        let Some(dir) = &self.rival_dir else { return Ok(()) };
-        let children = if_readable(conn.children(dir).await)?;
+    async fn refuse_shard_lock(&self, limit: &WaitLimit, reads: TurnReads) -> Result<()> {
+        let Some((dir, listing)) = self.rival_dir.as_ref().zip(reads.rivals) else { return Ok(()) };
+        let children = if_readable(listing.await)?;
         match children.and_then(|children| shard_lock_refusal(&children.names)) {
             Some(why) => Err(Error::new(limit.op, dir, ErrorKind::BadArguments).with_detail(why)),
             None => Ok(()),
@@ -312,6 +351,18 @@ impl ContenderQueue {
         };
         directory::make(conn, dir, "", &self.acl, mode).await
     }
+}
+
+/// The read of an election's node `leader`.
+pub(crate) type LeaderRead = Pending<Option<Node>>;
+
+/// The reads of an election that were sent right behind a listing.
+///
+/// They count only if that listing shows the contender first. Otherwise a rival could have arrived during the wait.
+#[derive(Default)]
+pub(crate) struct TurnReads {
+    rivals: Option<Pending<Children>>,
+    leader: Option<LeaderRead>,
 }
 
 /// Deletes a directory when dropped, if it is empty and its data was never set.
@@ -349,11 +400,16 @@ struct Place<'a> {
     queue: &'a ContenderQueue,
     waiter: Waiter,
     early_lease: EarlyLease,
+    /// Those of the latest listing, if it had any.
+    turn_reads: TurnReads,
 }
 
 impl Place<'_> {
     /// Follows the queue, starting with the `listing` that was sent together with the create.
-    async fn wait_for_turn(mut self, listing: Result<Children>) -> Result<Guard> {
+    async fn wait_for_turn(
+        mut self,
+        listing: Result<Children>,
+    ) -> Result<(Guard, Option<LeaderRead>)> {
         let mut children = self.until_listed(listing).await?;
         self.remove_topo_directory_later(&children.stat);
         loop {
@@ -374,10 +430,11 @@ impl Place<'_> {
                     children = self.wait_for(&nearest, ahead).await?
                 }
                 NextAction::TakeTurn => {
-                    self.queue.refuse_rivals(&mut self.waiter).await?;
+                    let TurnReads { rivals, leader } = std::mem::take(&mut self.turn_reads);
+                    self.queue.refuse_rivals(&mut self.waiter, rivals).await?;
                     // The node is first among the known names, but an older node with another name may hold the lock.
                     match unknown::wait_for_older(&mut self.waiter, &unknown).await? {
-                        Older::Absent => return self.take_turn().await,
+                        Older::Absent => return Ok((self.take_turn().await?, leader)),
                         Older::InTheWay => return Err(self.queue.leave(self.waiter).await),
                         Older::Awaited => {}
                     }
@@ -415,6 +472,7 @@ impl Place<'_> {
                 Err(err) if err.kind() == ErrorKind::NoNode => return Err(self.missing().await),
                 Err(err) => self.waiter.pause_after(err).await?,
             }
+            self.turn_reads = TurnReads::default();
             listing = self.waiter.conn.children(&self.waiter.limit.path).await;
         }
     }
@@ -424,15 +482,19 @@ impl Place<'_> {
     /// Each waiter watches only its neighbour, so a release does not wake the whole queue.
     async fn wait_for(&mut self, nearest: &str, ahead: usize) -> Result<Children> {
         self.early_lease.discard();
+        self.turn_reads = TurnReads::default();
         self.waiter.watch().await;
         let waiter = &self.waiter;
         let dir = &waiter.limit.path;
         let what = format!("{ahead} ahead, the next of them {nearest}");
         let woken = waiter.until_deleted(&dir.child(nearest), &what).await?;
-        // Both requests are sent before either is awaited.
+        // All requests are sent before any is awaited.
         let listing = waiter.conn.children(dir).start();
-        let lease = EarlyLease::is_worthwhile(ahead, woken)
-            .then(|| waiter.conn.lease_seen(&waiter.path, &waiter.stat).start());
+        let mut lease = None;
+        if EarlyLease::is_worthwhile(ahead, woken) {
+            self.turn_reads = self.queue.send_turn_reads(&waiter.conn);
+            lease = Some(waiter.conn.lease_seen(&waiter.path, &waiter.stat).start());
+        }
         let listing = listing.await;
         if let Some(lease) = lease {
             // After an error, `take_turn` asks again.
@@ -443,7 +505,7 @@ impl Place<'_> {
 
     /// Turns the first place into a guard.
     async fn take_turn(self) -> Result<Guard> {
-        let Place { queue, mut waiter, early_lease } = self;
+        let Place { queue, mut waiter, early_lease, .. } = self;
         let lease = match early_lease.into_valid() {
             Some(lease) => lease,
             None => waiter.lease().await?,

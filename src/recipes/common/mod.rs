@@ -28,7 +28,7 @@ mod work;
 
 pub use blocking_call::{NO_RESPONSE, Wait};
 pub(crate) use blocking_call::{WaitLimit, mark_outage};
-pub(crate) use contender_queue::ContenderQueue;
+pub(crate) use contender_queue::{ContenderQueue, LeaderRead};
 pub use contenders::Contender;
 pub(crate) use contenders::contenders;
 pub(crate) use grant::loss_error;

@@ -33,8 +33,8 @@ use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LockRole, NameChoice, Owner,
-    RETRY_PAUSE, Token, Wait, WaitLimit, contenders, explain_loss, foreign_data, loss_error,
+    Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LeaderRead, LockRole, NameChoice,
+    Owner, RETRY_PAUSE, Token, Wait, WaitLimit, contenders, explain_loss, foreign_data, loss_error,
 };
 use crate::runtime::background::sleep;
 
@@ -135,6 +135,8 @@ impl Election {
         let (own, rival) = if self.has_leader_node() { (below, top) } else { (top, below) };
         self.queue.dir = own;
         self.queue.rival_dir = rival.ok();
+        let path = self.path.as_ref().ok().filter(|_| self.has_leader_node());
+        self.queue.leader = path.map(|path| path.child("leader"));
         self
     }
 
@@ -180,8 +182,8 @@ impl Election {
         let this = self.clone();
         Wait::new(OP, &self.queue.dir, async move |limit| {
             loop {
-                let guard = this.queue.acquire(&limit).await?;
-                let Err(err) = this.announce(&guard, &limit).await else { return Ok(guard) };
+                let (guard, read) = this.queue.acquire_with_leader(&limit).await?;
+                let Err(err) = this.announce(&guard, &limit, read).await else { return Ok(guard) };
                 let err = explain_loss(&guard.conn, guard.session(), err).await;
                 // The old candidate may still exist, so a call that may not wait would take it for another client.
                 if err.kind() != ErrorKind::SessionExpired || !limit.may_wait {
@@ -281,10 +283,8 @@ impl Election {
     }
 
     fn observer(&self) -> Result<Observer> {
-        let path = self.path.clone().map_err(|err| err.with_op("observe"))?;
-        let leader = self.has_leader_node().then(|| path.child("leader"));
         let candidates = self.queue.dir.clone().map_err(|err| err.with_op("observe"))?;
-        Ok(Observer::new(self.queue.clone(), leader, candidates))
+        Ok(Observer::new(self.queue.clone(), self.queue.leader.clone(), candidates))
     }
 
     /// Writes `leader` again whenever another client has deleted or cleared it. It never returns.
@@ -300,7 +300,7 @@ impl Election {
                 if observer.next().await.is_ok_and(|leader| !leader.is_some_and(is_own)) {
                     // Foreign data stays, and is read again after the pause.
                     let limit = WaitLimit::none(OP, guard.path().clone());
-                    let announced = self.announce(guard, &limit).await;
+                    let announced = self.announce(guard, &limit, None).await;
                     let is_denied = announced.is_err_and(|err| err.kind() == ErrorKind::NoAuth);
                     observer.forget();
                     // Neither an ACL nor a client that keeps overwriting the node may cause a flood of writes.
@@ -311,12 +311,14 @@ impl Election {
         std::future::pending().await
     }
 
-    /// Writes `leader`, if this process still leads.
-    async fn announce(&self, guard: &Guard, limit: &WaitLimit) -> Result<()> {
-        if !self.has_leader_node() {
-            return Ok(());
-        }
-        let leader = self.path.clone().map_err(|err| err.with_op(OP))?.child("leader");
+    /// Writes `leader`, if this process still leads. The first attempt uses the read that was `sent` already.
+    async fn announce(
+        &self,
+        guard: &Guard,
+        limit: &WaitLimit,
+        mut sent: Option<LeaderRead>,
+    ) -> Result<()> {
+        let Some(leader) = &self.queue.leader else { return Ok(()) };
         let record = LeaderRecord {
             owner: Owner::here(""),
             candidate: Some(guard.path().name().to_owned()),
@@ -328,7 +330,8 @@ impl Election {
             if let Some(loss) = guard.loss() {
                 return Err(loss_error(OP, guard.path(), loss));
             }
-            let err = match write_leader(guard, &leader, &record, &options).await {
+            let read = sent.take().unwrap_or_else(|| guard.conn.get_opt(leader).start());
+            let err = match write_leader(guard, leader, read, &record, &options).await {
                 Ok(()) => return Ok(()),
                 Err(err) => err.with_op(OP),
             };
@@ -343,14 +346,15 @@ impl Election {
     }
 }
 
-/// Tries once to store `record` in the node `leader`, unless that has foreign data.
+/// Tries once to store `record` in the node `leader`, unless its `read` shows foreign data.
 async fn write_leader(
     guard: &Guard,
     leader: &ZkPath,
+    read: LeaderRead,
     record: &LeaderRecord,
     options: &CreateOptions,
 ) -> Result<()> {
-    let write = match guard.conn.get_opt(leader).await? {
+    let write = match read.await? {
         None => Multi::new().create(leader, record.to_json(), options),
         Some(node) => {
             foreign_data::own_record::<LeaderRecord>("an election", leader, &node.data)?;

@@ -16,6 +16,7 @@ mod node_kinds;
 mod pauses;
 mod queues;
 mod retries;
+mod round_trips;
 mod runs;
 mod rw_lock;
 mod semaphore;
