@@ -43,6 +43,8 @@
 //!
 //! Only the proxy has [`stall`](FaultProxy::stall), [`route`](FaultProxy::route) and
 //! [`rewrite`](FaultProxy::rewrite), which imitate firewalls, load balancers and unusual servers.
+//!
+//! [`LockStepProxy`] injects no faults. It counts round trips.
 
 mod connection;
 mod counts;
@@ -50,6 +52,7 @@ mod end_sessions;
 mod faults;
 mod hooks;
 mod interceptor;
+mod lock_step;
 mod log;
 mod queue;
 
@@ -65,6 +68,7 @@ pub use faults::Direction;
 use faults::ProxyState;
 use hooks::Rewriter;
 pub use hooks::{Greeting, Route};
+pub use lock_step::LockStepProxy;
 pub use log::{Fate, LogEntry};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

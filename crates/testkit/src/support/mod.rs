@@ -30,6 +30,7 @@ pub mod raw;
 pub mod read_only;
 pub mod recipes;
 pub mod requests;
+pub mod round_trips;
 pub mod secured;
 pub mod servers;
 pub mod shared;
