@@ -16,7 +16,7 @@ pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// A process of another library.
 pub(crate) struct Side {
     pub(crate) name: &'static str,
-    version: String,
+    pub(crate) version: String,
     _child: Child,
     words: ChildStdin,
     replies: Lines<BufReader<ChildStdout>>,
@@ -63,7 +63,7 @@ impl Side {
     }
 
     /// Runs `command`, and returns the reply.
-    async fn ask(&mut self, command: &str) -> Result<Value, Failure> {
+    pub(crate) async fn ask(&mut self, command: &str) -> Result<Value, Failure> {
         self.words.write_all(format!("{command}\n").as_bytes()).await?;
         let line = tokio::time::timeout(PATIENCE, self.replies.next_line()).await??;
         let line = line.ok_or_else(|| format!("{} exited", self.name))?;

@@ -121,6 +121,8 @@ public final class CuratorLocks {
                 return permit(args[0], Integer.parseInt(args[1]));
             case "permits":
                 return permits(args[0], Integer.parseInt(args[1]), Integer.parseInt(args[2]), Integer.parseInt(args[3]));
+            case "round-trips":
+                return CuratorRoundTrips.run(servers, args[0], args[1]);
             default:
                 return CuratorQueues.run(sessions(1).get(0), name, args);
         }
@@ -436,7 +438,7 @@ public final class CuratorLocks {
         System.out.flush();
     }
 
-    private static void event(String did, String name, Object... more) throws IOException {
+    static void event(String did, String name, Object... more) throws IOException {
         List<Object> pairs = new ArrayList<>(List.of("event", name));
         pairs.addAll(Arrays.asList(more));
         respond(did, pairs.toArray());

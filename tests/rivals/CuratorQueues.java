@@ -38,7 +38,7 @@ final class CuratorQueues {
     private static final long PATIENCE_S = 60;
     private static final BlockingQueue<String> consumed = new LinkedBlockingQueue<>();
 
-    private static final class Text implements QueueSerializer<String> {
+    static final class Text implements QueueSerializer<String> {
         @Override
         public byte[] serialize(String item) {
             return item.getBytes(UTF_8);

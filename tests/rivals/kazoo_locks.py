@@ -56,6 +56,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, SessionExpiredError
 
 import kazoo_queues
+import kazoo_round_trips
 
 SERVERS = sys.argv[1]
 SESSION_MS = int(sys.argv[2]) if len(sys.argv) > 2 else 30000
@@ -275,6 +276,10 @@ def permits(path, limit, count, hold_ms):
     return {"per_second": count / (time.monotonic() - start), "holds": " ".join(map(str, holds))}
 
 
+def round_trips(operation, top):
+    return kazoo_round_trips.run(SERVERS, event, operation, top)
+
+
 COMMANDS = {
     "version": version,
     "exists": exists,
@@ -288,6 +293,7 @@ COMMANDS = {
     "hold": hold,
     "permit": permit,
     "permits": permits,
+    "round-trips": round_trips,
 }
 
 for words in map(str.split, iter(sys.stdin.readline, "")):
