@@ -1,6 +1,6 @@
 //! Builds a configuration from settings, a file and the environment.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{ErrorKind as IoKind, Read as _};
 use std::path::{Path, PathBuf};
@@ -405,7 +405,7 @@ fn by_cell<T>(mut keys: BTreeMap<String, T>, local: &Local) -> BTreeMap<CellName
 
 /// Gives each cell the name of the first other cell with the same servers and chroot.
 fn note_same_addresses(cells: &mut BTreeMap<CellName, CellConfig>) {
-    let mut by_address: BTreeMap<_, Vec<&mut CellConfig>> = BTreeMap::new();
+    let mut by_address: HashMap<_, Vec<&mut CellConfig>> = HashMap::new();
     for cell in cells.values_mut() {
         // Each cell in memory has its own ensemble.
         let Address::Zk(hosts) = &cell.address else { continue };

@@ -19,6 +19,7 @@ use crate::model::{
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
+use crate::runtime::join::join_all;
 
 const PREFIX: &str = "receipt-";
 /// How long a transaction with an unknown outcome is sent again.
@@ -354,8 +355,7 @@ async fn sweep_at<C: Conn + ?Sized>(
         _ => false,
     });
     let delete = |path: &ZkPath| Request::new(Op::Delete { version: Version::Any }, path.clone());
-    futures::future::join_all(abandoned.map(|(path, _)| conn.call(delete(path).reorderable())))
-        .await;
+    join_all(abandoned.map(|(path, _)| conn.call(delete(path).reorderable()))).await;
 }
 
 /// Whether `name` has the exact form of a receipt's. The other children of a node may have similar names.

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, wall_clock};
 use crate::recipes::common::Json as _;
+use crate::runtime::join::try_join_all;
 use crate::tree::ancestors::is_shared;
 use crate::tree::scope::Scope;
 use crate::tree::topology::is_mount;

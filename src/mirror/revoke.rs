@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use futures::StreamExt as _;
-use futures::future::try_join_all;
 use tracing::{Level, warn};
 
 use super::acl::{CopyAcls, is_public, is_same};
@@ -16,6 +15,7 @@ use super::plan::{AclChange, Plan};
 use super::writer::Writer;
 use crate::conn::ConnExt as _;
 use crate::model::{ErrorKind, MultiOp, Result, Version, ZkPath};
+use crate::runtime::join::try_join_all;
 use crate::runtime::reports;
 use crate::tree::cut::some_of;
 use crate::tree::scan::{Entry, ScanOptions, scan_all};

@@ -1,7 +1,5 @@
 //! Finds out which recipe uses a path, and reads its holders and waiters without joining them.
 
-use futures::future::try_join_all;
-
 use super::barrier::parse_barrier_owner;
 use super::barrier_state::BarrierState;
 use super::common::{Contender, GrantRecord, Json as _, Layout, NodeKind, contenders};
@@ -12,6 +10,7 @@ use super::semaphore_state::SemaphoreState;
 use super::shard_lock::{ShardContender, shard_contenders};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, IntoPath, Result, ZkPath, if_exists};
+use crate::runtime::join::try_join_all;
 
 /// The subpaths that hold election candidates in Vitess and this crate, Flink, Spark and Tooz.
 const CANDIDATE_DIRS: [&str; 5] =

@@ -6,14 +6,18 @@
 //!
 //! The exception is a test that follows Tokio's paused clock; see `model::paused_clock`. That clock jumps
 //! ahead when its runtime is idle, so timers and cleanup must run on that runtime.
+//!
+//! Tasks are boxed before they are spawned, because Tokio's code for each type of task takes long to compile.
 
 use std::future::Future;
 use std::io;
 use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
+use tokio::task::JoinHandle;
 use tokio::time::Sleep;
 use zkcells_os::process::start_thread;
 
@@ -58,6 +62,11 @@ pub(crate) async fn sleep(wait: Duration) {
     let timer = SESSION_IO.timer(wait).unwrap_or_else(|_| tokio::time::sleep(wait));
     // A runtime does not survive a panic in the waker of a timer.
     contain_wakeups(timer).await;
+}
+
+/// Runs `task` on the current runtime.
+pub(crate) fn spawn_here(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    tokio::spawn(Box::pin(task) as BoxFuture<'static, ()>)
 }
 
 /// Waits for `future`, or forever if there is none.
@@ -106,6 +115,10 @@ impl Background {
         &self,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), String> {
+        self.spawn_boxed(Box::pin(task))
+    }
+
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) -> Result<(), String> {
         let runtime = if self.uses_paused_runtime && paused_clock::is_followed() {
             &Handle::current()
         } else {

@@ -38,22 +38,26 @@ impl Helpers {
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, String> {
+        let (sender, result) = oneshot::channel();
+        // The send fails if the caller is gone.
+        self.start(Box::new(move || drop(sender.send(work())))).await;
+        result.await.map_err(|_| "a helper thread has panicked".to_string())
+    }
+
+    async fn start(&'static self, work: Work) {
         // A paused clock would jump ahead while any other thread works.
         if paused_clock::is_followed() {
-            return tokio::task::spawn_blocking(work).await.map_err(|err| err.to_string());
+            return drop(tokio::task::spawn_blocking(work));
         }
         let permit = self.0.acquire().await;
         let thread = idle_thread().await;
         let runtime = Handle::current();
-        let (sender, result) = oneshot::channel();
         // Cannot fail: the thread waits for its work.
         let _ = thread.send(Box::new(move || {
             let _permit = permit;
             let _context = runtime.enter();
-            // Fails if the caller is gone.
-            let _ = sender.send(work());
+            work();
         }));
-        result.await.map_err(|_| "a helper thread has panicked".to_string())
     }
 }
 

@@ -32,6 +32,10 @@ pub fn send(level: Level, report: impl FnOnce() + Send + 'static) -> bool {
     if has_been_set() && level > LevelFilter::current() {
         return false;
     }
+    enqueue(level, Box::new(report))
+}
+
+fn enqueue(level: Level, report: Box<dyn FnOnce() + Send>) -> bool {
     let capacity = if level > Level::INFO { CAPACITY / 2 } else { CAPACITY };
     let slot = ReportSlot::new();
     if slot.before >= capacity {

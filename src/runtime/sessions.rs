@@ -44,7 +44,7 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<T
         start(runtime).map_err(explain_failed_start)?;
         *is_started = true;
     }
-    Ok(TASKS.spawn(task))
+    Ok(TASKS.spawn(task.boxed()))
 }
 
 /// Starts the reactor and then the thread, so that nothing is left to fail on the thread.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::join;
 
 use super::batch::to_request;
 use super::pin::TreePin;
@@ -17,6 +17,7 @@ use crate::model::{
     create_path, null,
 };
 use crate::runtime::backoff;
+use crate::runtime::join::join_all;
 
 /// Creates `path` and all missing ancestors. Returns the created path and its [`Stat`].
 ///

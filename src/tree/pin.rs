@@ -8,7 +8,6 @@
 
 use std::sync::Arc;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +15,7 @@ use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     BindingPin, Error, ErrorKind, Op, Reply, Request, Result, Session, Stat, ZkPath,
 };
+use crate::runtime::join::join_all;
 
 /// How many children of a top node `TreeIdentity::without` reads when no other anchor is left.
 const MAX_TOP_NODES: usize = 8;

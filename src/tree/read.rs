@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::vec;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 
 use crate::conn::{Conn, Pending};
@@ -14,6 +14,7 @@ use crate::model::{
     Allowance, BindingPin, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling,
     SizeEstimate, ZkPath,
 };
+use crate::runtime::join::join_all;
 
 /// The number of nodes of unknown size that one multi-read returns.
 pub const NODES_PER_REQUEST: usize = 16;

@@ -3,12 +3,11 @@
 //! A path does not show that, because a chroot, a cell's `root` or a gateway can put any node at `/` or at
 //! `/zk/<cell>`. Stats do: the nodes that no transaction has created have the `czxid` 0.
 
-use futures::future::try_join_all;
-
 use super::scope::Scope;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, Error, ErrorKind, Result, Session, Stat, ZkPath};
+use crate::runtime::join::try_join_all;
 
 /// Ignores the errors that concern only one node. The reads of the tree report them.
 fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {

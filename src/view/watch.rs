@@ -7,7 +7,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use tokio::sync::{oneshot, watch};
 
@@ -19,6 +18,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Failed, Node, Partial, Result, Updates, Watch, ZkPath};
 use crate::runtime::background::check_not_forked;
+use crate::runtime::join::join_all;
 use crate::wildcard::{IntoPattern, Pattern};
 
 /// Follows all nodes that match `pattern`. The first read runs in the background.

@@ -203,7 +203,7 @@ impl Component {
         if !has_braces && let Some(name) = names.pop() {
             return Ok(Component::Name(name));
         }
-        names.sort();
+        names.sort_unstable();
         names.dedup();
         Ok(Component::Names(names))
     }

@@ -3,7 +3,6 @@
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
 
-use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 
 use super::pattern::{Component, IntoPattern, Pattern};
@@ -11,6 +10,7 @@ use crate::conn::Conn;
 use crate::model::{
     Error, ErrorKind, Failed, Node, Partial, Read, ReadReply, Request, Result, Scheduling, ZkPath,
 };
+use crate::runtime::join::join_all;
 use crate::tree::read::send_batch;
 
 /// The result of a search, even if no cell has replied.

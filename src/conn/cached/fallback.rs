@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::join_all;
 
 use super::entry::{CachedValue, Key, ReadKind};
 use super::subtree::WatchedSubtree;
@@ -28,6 +27,7 @@ use crate::model::{
 };
 use crate::runtime::background::{check_not_forked, sleep};
 use crate::runtime::backoff::Backoff;
+use crate::runtime::join::join_all;
 
 /// How long a read waits for its reply before it falls back.
 const REPLY_WAIT: Duration = Duration::from_secs(1);

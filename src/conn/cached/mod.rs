@@ -44,6 +44,7 @@ use crate::model::{
     ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, check_not_forked};
+use crate::runtime::join::join_all;
 
 /// A connection that serves reads from memory. Everything else goes to the connection that it wraps.
 ///
@@ -583,7 +584,7 @@ impl CacheState {
             let reply = self.read_cell(request, part.reads.clone(), part.values);
             reply.map(|result| (part.indices, part.reads, result))
         });
-        let parts = futures::future::join_all(parts);
+        let parts = join_all(parts);
         Pending::new(async move {
             let mut all = Vec::new();
             for (indices, reads, result) in parts.await {

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
-use futures::future::join_all;
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Read, ReadReply, Result, Stat, ZkPath};
+use crate::runtime::join::join_all;
 
 /// A connection with the results of its last batch of reads. Any other node is read when it is asked for.
 pub(super) struct NodeBatch<'a> {

@@ -18,7 +18,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -34,6 +33,7 @@ use crate::model::{
 use crate::recipes::common::{Json as _, random_id};
 use crate::runtime::background::{BACKGROUND, sleep};
 use crate::runtime::backoff::Backoff;
+use crate::runtime::join::join_all;
 
 /// The pauses between attempts, as while a mirror starts or a standby takes over.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));

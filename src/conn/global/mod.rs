@@ -6,7 +6,6 @@ mod confirm;
 use std::fmt;
 use std::sync::Arc;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -18,6 +17,7 @@ use crate::model::{
     Error, ErrorKind, IntoPath, MultiOp, MultiReply, Op, Reply, Request, Result, WriteOrder, ZkPath,
 };
 use crate::runtime::background::BACKGROUND;
+use crate::runtime::join::join_all;
 
 /// A connection to a subtree and to its copies on other ensembles, which [mirrors](crate::mirror) keep up to date.
 ///

@@ -7,6 +7,7 @@ use super::{CellRoute, MetaConn, cell_list, is_cell_root, sequential_root};
 use crate::conn::rebase::{rebase_error, rebase_multi_reply};
 use crate::conn::{Conn as _, Pending};
 use crate::model::{Error, ErrorKind, MultiOp, Op, Read, ReadReply, Reply, Request, Result};
+use crate::runtime::join::join_all;
 
 /// The reads for one cell, with their indexes in the reply and the routes of their paths.
 struct CellReads {
@@ -48,7 +49,7 @@ impl MetaConn {
             })
             .collect();
         Pending::new(async move {
-            for (part, response) in futures::future::join_all(responses).await {
+            for (part, response) in join_all(responses).await {
                 let found = match response {
                     Ok(Reply::Many(found)) => found,
                     Ok(_) => continue,

@@ -27,6 +27,7 @@ use crate::cells::{CellConfig, Cells};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, Pending};
 use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request, Result};
+use crate::runtime::join::join_all;
 
 /// A connection pool: one connection per cell, shared by aliases such as `local`.
 ///
@@ -278,7 +279,7 @@ impl ConnCache {
         };
         let closing: Vec<_> = slots.values().map(|slot| slot.dialled.conn().close()).collect();
         Pending::new(async move {
-            let closed = futures::future::join_all(closing).await;
+            let closed = join_all(closing).await;
             closed.into_iter().collect()
         })
     }

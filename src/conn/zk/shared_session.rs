@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -18,6 +17,7 @@ use crate::conn::options::SessionOptions;
 use crate::conn::{CLOSE_TIMEOUT, Conn, Pending, Responder};
 use crate::model::{Error, ErrorKind, Hosts, Op, Reply, Request, Result, Version, ZkPath};
 use crate::runtime::background::{self, SESSION_IO};
+use crate::runtime::join::join_all;
 
 /// How long to try to delete the ephemeral nodes of a closed cell. No session outlives a longer
 /// outage.

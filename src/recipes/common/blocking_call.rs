@@ -90,6 +90,8 @@ pub struct Wait<'a, T> {
     running: BoxFuture<'a, Result<T>>,
 }
 
+type Work<'a, T> = Box<dyn FnOnce(WaitLimit) -> BoxFuture<'a, Result<T>> + Send + 'a>;
+
 type Start<'a, T> =
     Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
@@ -146,6 +148,11 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
     where
         F: Future<Output = Result<T>> + Send + 'a,
     {
+        Wait::from_work(op, path, Box::new(move |limit| Box::pin(work(limit))))
+    }
+
+    /// The part of [`new`](Self::new) that is compiled once for each `T`, and not for each recipe.
+    fn from_work(op: &'static str, path: &Result<ZkPath>, work: Work<'a, T>) -> Self {
         Wait::with_end(op, path, async move |limit, mut end| {
             // Otherwise a loop of calls that never have to wait would never see its stop signal.
             if let Poll::Ready(err) = futures::poll!(&mut end) {

@@ -124,7 +124,7 @@ impl Leaver {
     async fn leave(&mut self) -> Result<()> {
         // The first step uses the round's member list, which saves a listing of the directory.
         let mut members = self.round.members.clone().unwrap_or_default();
-        members.sort();
+        members.sort_unstable();
         let mut others = self.others(&members);
         // The listing from which `others` comes. Without one, an empty `others` does not show that all have left.
         let mut listed = None;

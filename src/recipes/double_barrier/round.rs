@@ -93,7 +93,7 @@ pub(super) async fn members(
             members.push(RoundMember { czxid: stat.czxid, name: name.clone(), parties });
         }
     }
-    members.sort();
+    members.sort_unstable();
     Ok(members)
 }
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, OptionFuture, Shared, try_join_all};
+use futures::future::{BoxFuture, OptionFuture, Shared};
 use tokio::sync::watch;
 
 use super::Queue;
@@ -35,6 +35,7 @@ use crate::model::{
 use crate::recipes::common::watched_read::{self, Hint};
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
+use crate::runtime::join::try_join_all;
 
 /// The pause between two listings of a lane, for each name in its copy. It bounds the share of time spent listing.
 const RELIST_PAUSE_PER_ITEM: Duration = Duration::from_micros(20);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, join_all, try_join_all};
+use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::mpsc;
 
 use super::Queue;
@@ -29,6 +29,7 @@ use crate::recipes::common::{
     Grant, Guard, Json as _, LockMode, Owner, Released, Token, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending};
+use crate::runtime::join::{join_all, try_join_all};
 
 /// A worker's exclusive right to one item of a [`Queue`]. It is a guard, with a lease and a fencing token.
 ///

@@ -15,10 +15,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt as _, try_join_all};
+use futures::future::{BoxFuture, FutureExt as _};
 
 use super::Queue;
 use crate::runtime::backoff;
+use crate::runtime::join::try_join_all;
 
 use crate::conn::ConnExt as _;
 use crate::conn::engine::owned_node::OwnedNode;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join, join_all, try_join_all};
+use futures::future::{BoxFuture, join};
 use serde::Serialize;
 
 use super::layout::Dirs;
@@ -23,6 +23,7 @@ use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
 use crate::recipes::common::{WaitLimit, foreign_data, json};
 use crate::runtime::backoff;
+use crate::runtime::join::{join_all, try_join_all};
 
 const MAX_PRIORITY: u16 = 999;
 /// The largest item. It leaves room in a request of 1 MiB for the paths that set the item aside.

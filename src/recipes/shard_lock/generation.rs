@@ -89,7 +89,7 @@ impl Listing {
             }
         }
         let mut waiters: Vec<String> = unlisted.into_iter().map(str::to_owned).collect();
-        waiters.sort();
+        waiters.sort_unstable();
         let is_decided = children.names.iter().any(|name| name == DECISION);
         let mut markers: Vec<String> = acked.iter().map(|id| format!("{ACK}{id}")).collect();
         markers.extend(is_decided.then(|| DECISION.to_owned()));

@@ -30,7 +30,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 
 use crate::model::{Error, ErrorKind, Moment, Result, Session, SessionState, paused_clock};
-use crate::runtime::background::sleep;
+use crate::runtime::background::{sleep, spawn_here};
 use events::EventDelivery;
 use session_params::SessionParams;
 use state::{EnsembleState, LocalClient};
@@ -218,7 +218,7 @@ impl MemoryEnsemble {
             return;
         }
         let ensemble = Arc::downgrade(&self.0);
-        let task = tokio::spawn(async move {
+        let task = spawn_here(async move {
             sleep(due.remaining()).await;
             let Some(ensemble) = ensemble.upgrade().map(MemoryEnsemble) else { return };
             ensemble.0.expiry_timer.lock().take();

@@ -9,7 +9,7 @@ use super::{LOST_UNTIL_DEADLINE, LinkState, LinkStatus, MemoryLink};
 use crate::conn::memory::ensemble::ClockListener;
 use crate::conn::memory::ensemble::events::EventDelivery;
 use crate::model::{ErrorKind, Moment, paused_clock};
-use crate::runtime::background::{SESSION_IO, sleep};
+use crate::runtime::background::{SESSION_IO, sleep, spawn_here};
 
 /// The longest time between two checks. Timers stop while the machine is suspended; the clock of `Moment` does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,7 +29,7 @@ impl MemoryLink {
         state.is_timer_running = true;
         let timer = run_timer(Arc::downgrade(self), self.events.clone());
         if paused_clock::is_followed() {
-            tokio::spawn(timer);
+            spawn_here(timer);
         } else if let Err(why) = SESSION_IO.spawn(timer) {
             state.is_timer_running = false;
             for mut job in state.waiting.take() {

@@ -20,6 +20,7 @@ use zkcells_wire::{ClientFrame, OpCode, Request, WireError, frame, raw};
 
 use super::convert::{ConnectError, local_error};
 use super::null_data::{self, DataReads, NullMarker};
+use crate::runtime::background::spawn_here;
 use crate::runtime::helpers::HELPERS;
 
 /// The size of the buffers of a tunnel, in each direction.
@@ -48,7 +49,7 @@ impl Tunnel {
             .await
             .map_err(|err| ConnectError::Other(no_loopback(err)))?;
         let address = listener.local_addr().map_err(local_error)?;
-        let task = tokio::spawn(async move {
+        let task = spawn_here(async move {
             // The client crate connects again if it closes a session and gets no reply.
             while let Ok(client) = accept_own(&listener).await {
                 let server = match first.take() {

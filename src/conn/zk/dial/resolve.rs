@@ -20,7 +20,9 @@ use zkcells_wire::membership::{Membership, Transport, is_loopback};
 
 use super::srv;
 use crate::model::{Hosts, SrvName, Tls};
+use crate::runtime::background::spawn_here;
 use crate::runtime::helpers::HELPERS;
+use crate::runtime::join::join_all;
 
 /// How long to wait for a lookup before using the previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -155,7 +157,7 @@ impl HostResolver {
     pub(super) async fn count_servers(&self, these: &[SocketAddr]) -> (usize, usize) {
         let mut among = HashSet::new();
         let mut others = 0;
-        for (_, found) in futures::future::join_all(self.addresses().await).await {
+        for (_, found) in join_all(self.addresses().await).await {
             let mut found = found.unwrap_or_default();
             match found.iter().copied().find(|address| these.contains(address)) {
                 Some(one) => {
@@ -256,7 +258,7 @@ impl<T: Clone + Send + Sync + 'static> ResolvedName<T> {
         if !is_running {
             let name = self.clone();
             let resolving = start();
-            tokio::spawn(async move {
+            spawn_here(async move {
                 let found = AssertUnwindSafe(resolving).catch_unwind().await.unwrap_or_else(|_| {
                     Err(LookupError { why: "the lookup has panicked".into(), keeps_previous: true })
                 });

@@ -27,6 +27,7 @@ use super::rounds::{DialEffort, DialStep, Rounds};
 use super::tls::Encryption;
 use super::versions::{MemberVersions, VersionMix};
 use crate::model::{Auth, Hosts, Moment, Tls};
+use crate::runtime::join::join_all;
 
 /// How long to wait for further addresses after the first has responded.
 const SERVING_GRACE: Duration = Duration::from_millis(100);
@@ -334,7 +335,7 @@ impl Servers {
 
     /// Resolves all hosts, and leaves out those without an address. It has no deadline of its own.
     pub async fn addresses(&self) -> Vec<SocketAddr> {
-        let resolved = futures::future::join_all(self.resolver.addresses().await).await;
+        let resolved = join_all(self.resolver.addresses().await).await;
         resolved.into_iter().flat_map(|(_, addresses)| addresses.unwrap_or_default()).collect()
     }
 
@@ -346,7 +347,7 @@ impl Servers {
         wait: Duration,
     ) -> Result<Vec<(String, Result<ProbedServer, String>)>, String> {
         let encryption = super::encryption(self).await.map_err(|err| err.why)?;
-        let lookups = async { futures::future::join_all(self.resolver.addresses().await).await };
+        let lookups = async { join_all(self.resolver.addresses().await).await };
         let resolved = timeout(wait, lookups).await.map_err(|_| "the name lookup has timed out")?;
         let mut all = Vec::new();
         for (host, addresses) in resolved {

@@ -18,6 +18,7 @@ use crate::model::{
     DEFAULT_TIMEOUT, ErrorKind, EventKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply,
     Session, SessionState, ZkPath,
 };
+use crate::runtime::background::spawn_here;
 
 impl Driver {
     pub(super) fn on_link_change(&mut self, change: LinkChange) {
@@ -268,7 +269,9 @@ impl Driver {
     fn end_session(&mut self) {
         self.drain();
         if let Some(transport) = self.link.take() {
-            tokio::spawn(tokio::time::timeout(DEFAULT_TIMEOUT, transport.close()));
+            spawn_here(async {
+                _ = tokio::time::timeout(DEFAULT_TIMEOUT, transport.close()).await
+            });
         }
         self.disconnected();
         self.on_session_end();

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -21,6 +20,7 @@ use crate::conn::zk::read_limits::ReadLimits;
 use crate::conn::zk::shared_reads::SharedReads;
 use crate::conn::{ConnExt as _, Pending};
 use crate::model::{ErrorKind, Op, Reply, Request, Result};
+use crate::runtime::join::try_join_all;
 
 const UNKNOWN: &str = "unknown";
 /// A node of unknown size takes this many permits of `Reader::shares`. A stat or a small node takes one.

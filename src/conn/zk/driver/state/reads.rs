@@ -333,7 +333,10 @@ impl Reads {
     /// The next request of bulk reads that were queued before the call `single`, if there is room for it.
     fn next_bulk(&self, calls: &Calls, single: Option<u64>, now: Moment) -> Option<NextRequest> {
         let mut heads = Line::BULK.map(|line| (line, first_before(calls, line, single)));
-        heads.sort_by_key(|&(line, seq)| (calls.load(line).bytes, seq));
+        let rank = |(line, seq): (Line, Option<u64>)| (calls.load(line).bytes, seq);
+        if rank(heads[0]) > rank(heads[1]) {
+            heads.reverse();
+        }
         let used: usize = Line::BULK.iter().map(|line| calls.load(*line).bytes).sum();
         // A lone request of sized nodes may exceed a tiny budget.
         debug_assert!(
