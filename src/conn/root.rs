@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared, join_all};
+use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 
 use super::Pending;
@@ -24,6 +24,7 @@ use crate::model::{
     CreateOptions, Error, ErrorKind, LeaveWatch, MultiOp, Op, Provenance, Read, ReadReply, Reply,
     Request, Result, Scheduling, ZkPath,
 };
+use crate::runtime::join::join_all;
 
 /// Sends the `exists` for the root of a cell, and returns whether it exists. Fails unless a missing root may be created.
 type CellLookup = Box<dyn Fn(Request) -> Pending<bool> + Send + Sync>;
@@ -49,6 +50,16 @@ struct Probe {
     found: Shared<BoxFuture<'static, bool>>,
     /// Tells whether the session and the route that the request has used are still current.
     provenance: Provenance,
+}
+
+/// What the second check needs to know about a request.
+struct CheckedCall {
+    op: &'static str,
+    path: ZkPath,
+    is_write: bool,
+    asks_for_root: bool,
+    /// The read of the root, with the deadline and the session of the request.
+    exists: Request,
 }
 
 impl Root {
@@ -95,6 +106,7 @@ impl Root {
         if reply.peek().is_some_and(|reply| !self.needs_check(reply)) {
             return reply;
         }
+        let call = CheckedCall { op, path, is_write, asks_for_root, exists };
         let root = self.clone();
         let conn = conn.clone();
         Pending::new(async move {
@@ -106,45 +118,58 @@ impl Root {
                 }
                 return reply;
             }
-            let was_seen = probe.found.clone().await;
-            // This cannot be decided at the call, because a read may be resent in a later session.
-            if root.is_seen() && !asks_for_root {
-                return reply;
-            }
-            let provenance = Provenance::default();
-            let exists = Request { provenance: Some(provenance.clone()), ..exists };
-            let found = match &root.kind {
-                // The root existed earlier, so try the usual route first. A lookup bypasses the read server, so each
-                // restart of that server would make all its clients connect to the ensemble.
-                RootKind::Cell(lookup) if was_seen && !asks_for_root => {
-                    match shows_node(send(&conn, exists.clone()).await) {
-                        Ok(true) => Ok(true),
-                        _ => lookup(exists).await,
-                    }
-                }
-                RootKind::Cell(lookup) => lookup(exists).await,
-                _ => shows_node(send(&conn, exists).await),
-            };
-            match found {
-                Ok(true) => {
-                    root.set_probe(ready(true), provenance);
-                    reply
-                }
-                Ok(false) => root.without_root(reply, Error::new(op, path, ErrorKind::NoCellRoot)),
-                // Calls before `close` get their replies.
-                Err(err) if err.kind() == ErrorKind::Closed => reply,
-                // The lookup's error would hide an earlier attempt of this write.
-                Err(_) if reply.as_ref().is_err_and(Error::may_have_applied) => reply,
-                // The write was rejected, but these errors of the check would not tell its caller that. `NotSent` does.
-                Err(err)
-                    if is_write
-                        && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::ConnectionLoss) =>
-                {
-                    Err(Error::new(op, path, ErrorKind::NotSent).with_cause(err))
-                }
-                Err(err) => Err(err.with_op(op).at(path)),
-            }
+            // Boxed, because each call would otherwise allocate and copy the large state of this rare case.
+            Box::pin(root.check(reply, call, &probe, &|request| send(&conn, request))).await
         })
+    }
+
+    /// Returns `reply` to `call`, or an error in its place if the root is missing.
+    async fn check(
+        &self,
+        reply: Result<Reply>,
+        call: CheckedCall,
+        probe: &Probe,
+        send: &(dyn Fn(Request) -> Pending<Reply> + Sync),
+    ) -> Result<Reply> {
+        let CheckedCall { op, path, is_write, asks_for_root, exists } = call;
+        let was_seen = probe.found.clone().await;
+        // This cannot be decided at the call, because a read may be resent in a later session.
+        if self.is_seen() && !asks_for_root {
+            return reply;
+        }
+        let provenance = Provenance::default();
+        let exists = Request { provenance: Some(provenance.clone()), ..exists };
+        let found = match &self.kind {
+            // The root existed earlier, so try the usual route first. A lookup bypasses the read server, so each
+            // restart of that server would make all its clients connect to the ensemble.
+            RootKind::Cell(lookup) if was_seen && !asks_for_root => {
+                match shows_node(send(exists.clone()).await) {
+                    Ok(true) => Ok(true),
+                    _ => lookup(exists).await,
+                }
+            }
+            RootKind::Cell(lookup) => lookup(exists).await,
+            _ => shows_node(send(exists).await),
+        };
+        match found {
+            Ok(true) => {
+                self.set_probe(ready(true), provenance);
+                reply
+            }
+            Ok(false) => self.without_root(reply, Error::new(op, path, ErrorKind::NoCellRoot)),
+            // Calls before `close` get their replies.
+            Err(err) if err.kind() == ErrorKind::Closed => reply,
+            // The lookup's error would hide an earlier attempt of this write.
+            Err(_) if reply.as_ref().is_err_and(Error::may_have_applied) => reply,
+            // The write was rejected, but these errors of the check would not tell its caller that. `NotSent` does.
+            Err(err)
+                if is_write
+                    && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::ConnectionLoss) =>
+            {
+                Err(Error::new(op, path, ErrorKind::NotSent).with_cause(err))
+            }
+            Err(err) => Err(err.with_op(op).at(path)),
+        }
     }
 
     /// Whether `reply` may be due to a missing root. A cell explains its missing chroot better than its connection does.

@@ -96,7 +96,8 @@ impl ZkPath {
 
     /// The components in order; none for `/`.
     pub fn components(&self) -> impl DoubleEndedIterator<Item = &str> {
-        self.0.split('/').filter(|component| !component.is_empty())
+        // Unlike `'/'`, this pattern needs no setup, which would take longer than the search in a short name.
+        self.0.split(['/']).filter(|component| !component.is_empty())
     }
 
     /// Appends one or more components.
@@ -141,6 +142,9 @@ fn bad_path(text: &str, why: impl Into<String>) -> Error {
 }
 
 fn why_not_a_path(text: &str) -> Option<String> {
+    if is_plain_path(text.as_bytes()) {
+        return None;
+    }
     if text.is_empty() {
         return Some("it is empty; expected /zk/<cell>/…".into());
     }
@@ -161,6 +165,17 @@ fn why_not_a_path(text: &str) -> Option<String> {
     text.chars()
         .find(|c| is_forbidden(*c))
         .map(|c| format!("ZooKeeper does not allow the character U+{:04X}", u32::from(c)))
+}
+
+/// Whether `text` is a path of printable ASCII in which no name is empty or starts with a dot, as nearly all paths are.
+///
+/// Each call checks its path, so this has no branches in its loop.
+fn is_plain_path(text: &[u8]) -> bool {
+    let [b'/', rest @ ..] = text else { return false };
+    let is_odd = |(before, byte): (&u8, &u8)| {
+        !matches!(byte, b' '..=b'~') | ((*before == b'/') & matches!(byte, b'/' | b'.'))
+    };
+    !text.ends_with(b"/") && !text.iter().zip(rest).fold(false, |found, pair| found | is_odd(pair))
 }
 
 fn is_forbidden(c: char) -> bool {

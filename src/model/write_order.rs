@@ -43,6 +43,11 @@ impl Turns {
     }
 }
 
+thread_local! {
+    /// Saves each request a clone of the thread's handle.
+    static THREAD_ID: ThreadId = std::thread::current().id();
+}
+
 /// The Tokio task that has made a request, or else its thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Caller {
@@ -54,7 +59,7 @@ impl Caller {
     pub(crate) fn current() -> Self {
         match tokio::task::try_id() {
             Some(task) => Caller::Task(task),
-            None => Caller::Thread(std::thread::current().id()),
+            None => Caller::Thread(THREAD_ID.with(|id| *id)),
         }
     }
 }

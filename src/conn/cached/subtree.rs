@@ -6,7 +6,7 @@
 //! A [`Period`] is an interval in which a watch has missed no event. Each gap starts a new period, which invalidates
 //! all earlier tickets of that subtree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -196,7 +196,7 @@ impl Subtrees {
 
     /// Invalidates the entries of `path` under all its names, because a server has denied access to it.
     pub(super) fn invalidate_denied(&self, path: &ZkPath) {
-        let Some(own) = self.started(path) else { return };
+        let Some(own) = self.started(path.as_str()) else { return };
         for subtree in self.with_aliases(path) {
             subtree.invalidate(own.relative(path.as_str()), Affected::Node);
         }
@@ -216,7 +216,9 @@ impl Subtrees {
     /// Notes that the cell of `path` has replied.
     pub(super) fn replied(&self, path: &ZkPath) {
         // Any cell without a watch may be the local one, even an unknown cell, whose errors need no server.
-        let Some(own) = self.started(path).filter(|own| own.period().is_some()) else { return };
+        let Some(own) = self.started(path.as_str()).filter(|own| own.period().is_some()) else {
+            return;
+        };
         let known = self.table.known.read();
         for period in known.values().filter(|it| own.may_be(it)).filter_map(|it| it.period()) {
             period.replied();
@@ -234,7 +236,7 @@ impl Subtrees {
         let local = subtrees.find(|subtree| subtree.is_local).cloned();
         let mut cells: BTreeMap<Option<Box<str>>, CellReads<T>> = BTreeMap::new();
         // Each subtree is decided once, because its watch may start or end meanwhile.
-        let mut keys: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
+        let mut keys: HashMap<Box<str>, Box<str>> = HashMap::new();
         for (index, (subtree, read, value)) in reads.into_iter().enumerate() {
             let key = subtree.map(|own| {
                 let alias = || local.as_ref().filter(|local| local.may_name(&own)).unwrap_or(&own);
@@ -250,31 +252,25 @@ impl Subtrees {
     }
 
     /// The subtree of `path`, if its watch has been started.
-    fn started(&self, path: &ZkPath) -> Option<Arc<WatchedSubtree>> {
+    fn started(&self, path: &str) -> Option<Arc<WatchedSubtree>> {
         let known = self.table.known.read();
         let top = known.get("/")?;
         if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
             return Some(top.clone());
         }
-        known.get(cell_root(path.as_str())?).cloned()
+        known.get(cell_root(path)?).cloned()
     }
 
     /// The subtree of `path`. Its watch starts with the first call.
     pub(super) fn of(&self, path: &str) -> Option<Arc<WatchedSubtree>> {
-        let top = self.subtree("/");
+        if let Some(subtree) = self.started(path) {
+            return Some(subtree);
+        }
+        let top = self.start("/");
         if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
             return Some(top);
         }
-        Some(self.subtree(cell_root(path)?))
-    }
-
-    fn subtree(&self, root: &str) -> Arc<WatchedSubtree> {
-        let known = self.table.known.read();
-        if let Some(subtree) = known.get(root) {
-            return subtree.clone();
-        }
-        drop(known);
-        self.start(root)
+        Some(self.start(cell_root(path)?))
     }
 
     /// Adds the subtree at `root` and starts its watch in the background, unless another thread has just done so.
@@ -308,9 +304,9 @@ impl Subtrees {
 
 /// Returns `/zk/<cell>` for a path in a cell: everything before the third slash.
 fn cell_root(path: &str) -> Option<&str> {
-    let end = path.match_indices('/').nth(2).map_or(path.len(), |(end, _)| end);
-    let cell = &path[..end];
-    (cell.matches('/').count() == 2).then_some(cell)
+    let mut slashes = (0..path.len()).filter(|at| path.as_bytes()[*at] == b'/');
+    slashes.nth(1)?;
+    Some(&path[..slashes.next().unwrap_or(path.len())])
 }
 
 /// Invalidates the entries of one subtree from each watch, and keeps its status up to date.
