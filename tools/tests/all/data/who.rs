@@ -36,6 +36,10 @@ async fn a_shard_lock_with_a_hidden_holder_does_not_look_free() {
     conn.set(shard.path().parent().unwrap(), "damaged", Version::Any).await.unwrap();
     let found = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap();
     assert!(matches!(found, who::Finding::Other(who::Foreign::Unknown(_))), "{found:?}");
+
+    conn.create("/s/shard-generation/worker-2", "", Mode::Ephemeral).await.unwrap();
+    let found = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap();
+    assert!(matches!(found, who::Finding::Other(who::Foreign::Members(_))), "{found:?}");
 }
 
 #[tokio::test]

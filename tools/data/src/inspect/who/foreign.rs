@@ -45,9 +45,8 @@ impl Foreign {
         }
         if let [name] = names
             && NodeKind::of_name(name) == Some(NodeKind::ShardGeneration)
-            && is_without_workers(conn, &path.child(name)).await?
         {
-            return Ok(Foreign::Free("a shard lock without workers".into()));
+            return Foreign::of_shard_generation(conn, &path.child(name)).await;
         }
         if names.is_empty() {
             let node = conn.get(path).await?;
@@ -65,6 +64,18 @@ impl Foreign {
             });
         }
         ephemeral_children(conn, path, names).await.map(Foreign::of_members)
+    }
+
+    /// Describes a shard lock whose record in `generation` lists no workers, or is damaged.
+    async fn of_shard_generation(conn: &dyn Conn, generation: &ZkPath) -> Result<Self, Error> {
+        let names = conn.children(generation).await?.names;
+        let reads = names.iter().map(|name| Read::Exists(generation.child(name))).collect();
+        let entries = read_entries(conn, reads).await;
+        // Acks are persistent. A node whose stat is unknown may be a worker.
+        if entries.iter().all(|entry| entry.as_ref().is_ok_and(|it| !it.stat.is_ephemeral())) {
+            return Ok(Foreign::Free("a shard lock without workers".into()));
+        }
+        ephemeral_children(conn, generation, &names).await.map(Foreign::of_members)
     }
 
     /// Describes a directory that is no recipe, given its ephemeral children.
@@ -126,17 +137,6 @@ async fn ephemeral_children(
         _ => None,
     });
     Ok(members.collect())
-}
-
-/// Whether all children of a shard lock's `generation` are known to be persistent, as its acks are.
-///
-/// Below a damaged record, workers are not recognized in any other way.
-async fn is_without_workers(conn: &dyn Conn, generation: &ZkPath) -> Result<bool, Error> {
-    let names = conn.children(generation).await?.names;
-    let reads = names.iter().map(|name| Read::Exists(generation.child(name))).collect();
-    let entries = read_entries(conn, reads).await;
-    check_replies(&entries)?;
-    Ok(entries.iter().all(|entry| entry.as_ref().is_ok_and(|it| !it.stat.is_ephemeral())))
 }
 
 /// Fails if a read has failed, unless its node is gone or unreadable. A `WhoReport` finds unreadable nodes itself.
