@@ -451,7 +451,9 @@ impl Resolver<'_> {
             };
             match step {
                 OpOutcome::NotApplied => return Ok(WriteOutcome::NotApplied),
-                OpOutcome::Applied((_, stat)) => return self.applied_multi(ops, stat.czxid).await,
+                OpOutcome::Applied(created) => {
+                    return self.applied_multi(ops, index, created).await;
+                }
                 OpOutcome::Repeatable => return Ok(WriteOutcome::Repeatable),
                 OpOutcome::Unknown(what) => seen = format!("{}: {what}", op.path()),
             }
@@ -459,12 +461,21 @@ impl Resolver<'_> {
         Ok(WriteOutcome::Unknown(seen))
     }
 
-    /// The reply to a multi that transaction `zxid` applied, as far as the servers still show it.
-    async fn applied_multi(&mut self, ops: &[MultiOp], zxid: i64) -> Result<WriteOutcome> {
+    /// The reply to a multi whose operation number `found` has `created` a node, as far as the servers still show it.
+    async fn applied_multi(
+        &mut self,
+        ops: &[MultiOp],
+        found: usize,
+        created: (ZkPath, Stat),
+    ) -> Result<WriteOutcome> {
+        let zxid = created.1.czxid;
         let mut replies = Vec::with_capacity(ops.len());
         for (index, op) in ops.iter().enumerate() {
             self.read_ahead(batch_starting_at(ops, index)).await;
             replies.push(match op {
+                _ if index == found => {
+                    MultiReply::Created { path: created.0.clone(), stat: Some(created.1) }
+                }
                 MultiOp::Create { path, data, options } => {
                     match self.create(path, data, options).await? {
                         OpOutcome::Applied((path, stat)) => {

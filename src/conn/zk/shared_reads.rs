@@ -1,17 +1,18 @@
 //! `SharedReads`: lets the checks of many lost writes share their commit and their reads.
 //!
 //! The checks of similar writes ask for the same nodes, and advance together, because one reply wakes all of them. So
-//! it is enough to share the requests in flight. No reply is kept, and none needs a bound of its own.
+//! it is enough to share the requests in flight, and this module keeps no reply.
 //!
-//! A check joins only a request that was started after its previous reply had arrived. It therefore sees the servers
-//! as if it had sent each request itself: after the commit, and the outcome after the version.
+//! A check joins only a request that is sent after its previous reply has arrived. It therefore sees the servers as if
+//! it had sent each request itself: after the commit, and the outcome after the version. If an equal request is too
+//! old for a check, the next one waits for its reply, so that all late checks share that next one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared, WeakShared};
+use futures::future::{BoxFuture, OptionFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 
 use crate::conn::Pending;
@@ -21,21 +22,24 @@ use crate::model::{ErrorKind, Op, Read, Reply, Request, Result, ZkPath};
 /// The operation, the path and the reads of a request.
 type Key = (&'static str, ZkPath, Vec<Read>);
 
+/// The number of a request that is not sent yet. Every check may join it.
+const UNSENT: u64 = u64::MAX;
+
 /// A request that one check has started.
 type Flight = BoxFuture<'static, Arc<Arrival>>;
 
 /// The reply to a `Flight`.
 struct Arrival {
     reply: Result<Reply>,
-    /// The number of the first request that was started after it.
+    /// The number of the first request that is sent after it.
     next_number: u64,
 }
 
 /// The requests in flight for the checks of one network connection.
 pub(super) struct SharedReads {
     send: SendRequest,
-    /// How many requests have been started.
-    started: AtomicU64,
+    /// How many requests have been sent.
+    sent: AtomicU64,
     /// The latest request of each kind, with its number.
     flights: Mutex<HashMap<Key, (u64, WeakShared<Flight>)>>,
 }
@@ -43,7 +47,7 @@ pub(super) struct SharedReads {
 impl SharedReads {
     /// Shares the requests to `send`. They must be syncs, or reads without a watch.
     pub(super) fn new(send: SendRequest) -> Arc<Self> {
-        Arc::new(SharedReads { send, started: AtomicU64::new(0), flights: Mutex::default() })
+        Arc::new(SharedReads { send, sent: AtomicU64::new(0), flights: Mutex::default() })
     }
 
     /// Returns the connection for one check.
@@ -69,23 +73,35 @@ impl SharedReads {
         };
         let key = (request.op.name(), request.path.clone(), reads);
         let mut flights = self.flights.lock();
-        let joinable = flights.get(&key).filter(|(number, _)| *number >= min_number);
-        if let Some(flight) = joinable.and_then(|(_, flight)| flight.upgrade()) {
-            return flight;
-        }
-        let number = self.started.fetch_add(1, Ordering::SeqCst);
-        let flight = self.clone().fly(key.clone(), number, request).boxed().shared();
-        flights.extend(flight.downgrade().map(|flight| (key, (number, flight))));
+        let latest = flights.get(&key).and_then(|(number, it)| Some((*number, it.upgrade()?)));
+        let too_old = match latest {
+            Some((number, flight)) if number >= min_number => return flight,
+            latest => latest.map(|(_, flight)| flight),
+        };
+        let flight = self.clone().fly(key.clone(), request, too_old).boxed().shared();
+        flights.extend(flight.downgrade().map(|flight| (key, (UNSENT, flight))));
         flight
     }
 
-    async fn fly(self: Arc<Self>, key: Key, number: u64, request: Request) -> Arc<Arrival> {
+    /// Sends `request` once the `previous` equal request has its reply.
+    async fn fly(
+        self: Arc<Self>,
+        key: Key,
+        request: Request,
+        previous: Option<Shared<Flight>>,
+    ) -> Arc<Arrival> {
+        OptionFuture::from(previous).await;
+        let number = self.sent.fetch_add(1, Ordering::SeqCst);
+        // The entry belongs to this request, because an unsent one is never replaced.
+        if let Some((latest, _)) = self.flights.lock().get_mut(&key) {
+            *latest = number;
+        }
         let reply = (self.send)(request).await;
         let mut flights = self.flights.lock();
         if flights.get(&key).is_some_and(|(latest, _)| *latest == number) {
             flights.remove(&key);
         }
-        Arc::new(Arrival { reply, next_number: self.started.load(Ordering::SeqCst) })
+        Arc::new(Arrival { reply, next_number: self.sent.load(Ordering::SeqCst) })
     }
 }
 
@@ -103,7 +119,7 @@ fn copy(reply: &Result<Reply>) -> Result<Reply> {
 
 #[cfg(test)]
 mod tests {
-    use futures::future::join;
+    use futures::future::{join, join_all};
 
     use super::*;
     use crate::conn::{Conn as _, ConnExt as _, MemoryConn};
@@ -130,6 +146,29 @@ mod tests {
         join(check(), check()).await;
         assert_eq!(spy.take(), ["sync /", "get /a", "get /b"]);
         assert!(shared.flights.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn checks_share_again_after_a_read_of_their_own() {
+        let (spy, shared) = with_node().await;
+        let check = async |number: usize| {
+            let conn = shared.conn();
+            conn.exists(format!("/own-{number}")).await.unwrap();
+            conn.get("/a").await.unwrap();
+        };
+        join_all((0..20).map(check)).await;
+        assert_eq!(spy.count("get"), 2);
+    }
+
+    #[tokio::test]
+    async fn a_read_outlives_the_check_that_has_started_it() {
+        let (spy, shared) = with_node().await;
+        let mut first = shared.conn().get("/a").start();
+        assert!((&mut first).now_or_never().is_none());
+        let second = shared.conn().get("/a").start();
+        drop(first);
+        assert_eq!(second.await.unwrap().data, "old");
+        assert_eq!(spy.take(), ["get /a"]);
     }
 
     #[tokio::test]

@@ -43,6 +43,9 @@ async fn the_lost_acquires_of_one_lock_share_their_reads() {
     // Each waiter also lists the directory again, and watches two nodes.
     let named = named_nodes(&proxy);
     assert!(named < 10 * ACQUIRES, "{named}");
+    let log = proxy.log();
+    let requests = log.iter().filter(|entry| entry.direction == Direction::ToServer).count();
+    assert!(requests <= 5 * ACQUIRES, "{requests}");
     assert_eq!(nodes().await, 1 + ACQUIRES);
     assert!(!waiters.iter().any(|waiter| waiter.is_finished()));
 }
