@@ -24,7 +24,10 @@ use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use super::MAX_ATTEMPTS;
 use super::concat::concat;
 use super::owning::owning;
-use super::read::{BatchReader, MAX_PENDING_BYTES, Window, nodes_that_fit, read_each, read_sized};
+use super::read::{
+    BatchReader, MAX_PENDING_BYTES, NODES_PER_ROUND_TRIP, Window, nodes_that_fit, read_each,
+    read_sized,
+};
 use super::stats::stats;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _, Pending};
@@ -41,6 +44,8 @@ const MAX_ROUND_LISTS: usize = 1000;
 const MAX_STEP_REQUESTS: usize = 2000;
 /// With this much data, a round without ACLs cancels its other reads.
 const MAX_ROUND_BYTES: usize = 2 * MAX_PENDING_BYTES;
+/// The window grows to at most this many times the nodes of the last round, because later nodes may be larger.
+const MAX_WINDOW_GROWTH: usize = 4;
 /// How many cells are read at the same time.
 const MAX_CONCURRENT_CELLS: usize = 64;
 /// If more cells than this are read, their rounds are smaller, so that they have no more nodes together.
@@ -184,7 +189,8 @@ impl ScanOptions {
 /// Each node comes before its children, and siblings are sorted. The stream keeps `conn`, so it borrows nothing. To
 /// scan all cells of a `MetaConn`, start at `/zk`.
 ///
-/// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded.
+/// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded:
+/// for each level of a cell, it sends no further read once 8 MiB wait for the caller. Large nodes reach that at once.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -267,7 +273,12 @@ fn scan_cells(
             options: options.clone(),
             queue: roots.into_iter().map(|path| ScanItem::unread(path, depth)).collect(),
             cells: None,
-            window: max_nodes,
+            // Each cell has its own allowance, so many cells with large nodes must not all reach it at once.
+            window: if options.only_stats || options.acl || round_divisor == 1 {
+                max_nodes
+            } else {
+                NODES_PER_ROUND_TRIP / round_divisor
+            },
             max_nodes,
         };
         stream::unfold(scan, |mut scan| async { Some((scan.next().await?, scan)) }).boxed()
@@ -457,7 +468,8 @@ impl Scan<'_> {
             read_unsized(self.conn, unread, self.options.max_depth).await
         };
         if nodes > 0 {
-            self.window = nodes_that_fit(bytes.div_ceil(nodes)).min(self.max_nodes);
+            let max_window = self.window.max(nodes * MAX_WINDOW_GROWTH).min(self.max_nodes);
+            self.window = nodes_that_fit(bytes.div_ceil(nodes)).min(max_window);
         }
     }
 

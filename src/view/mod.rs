@@ -57,6 +57,7 @@
 //!   [`age`](TreeView::age) shows the outage.
 //! - A view that has found nodes that it may not read reports `Partial` instead of `Live`. It tries them again every
 //!   10 s. A view of `tablets/*/action` does not list the tablets' children, so an unreadable tablet does not count.
+//!   With `{action,state}` in its place, it does.
 //! - After a session expiry, all nodes are read again in the new session.
 //! - A consumer that is too slow gets a `Reset`, and then all nodes again.
 //! - If the task of a view panics, for example in your own `Conn`, the view reports `Ended`.

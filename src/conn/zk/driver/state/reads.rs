@@ -283,8 +283,9 @@ impl Reads {
             job.state.size
         } else if self.multi_reads == MultiReads::BypassCache
             && !matches!(job.request.op, Op::ReadMany(_))
+            && job.request.allowance.is_none()
         {
-            // A gateway bounds the replies to single reads itself.
+            // A gateway bounds the replies to single reads itself, but not what their reader keeps.
             ReplySize::Known(SizeEstimate { bytes: 0, at: now })
         } else {
             ReplySize::Unknown
@@ -919,6 +920,16 @@ mod tests {
         assert!(rig.reads.expected_data(&job, rig.reads.size(&job, rig.now)) > 1_000_000);
         rig.reads.multi_reads = MultiReads::BypassCache;
         assert_eq!(rig.reads.expected_data(&job, rig.reads.size(&job, rig.now)), 0);
+    }
+
+    /// An allowance is spent only by replies, so it cannot stop the reads that are sent before the first one.
+    #[test]
+    fn reads_with_an_allowance_stay_within_the_budget_at_a_gateway() {
+        let mut rig = Rig::new(FAR).with_fast_link();
+        rig.reads.multi_reads = MultiReads::BypassCache;
+        let allowance = Some(crate::model::Allowance::new(1));
+        rig.push(Request { allowance, ..bulk(GET) }, 1000);
+        assert_eq!(rig.send().len(), rig.reads.limits.nodes());
     }
 
     #[test]
