@@ -68,8 +68,9 @@
 //!
 //! # What it costs
 //!
-//! An uncontended lock costs three requests in two round trips: create and list together, then delete. A waiter
-//! costs two watches and wakes up once, when its turn comes. All guards of a session together cost one
+//! An uncontended lock costs three requests in two round trips: create and list together, then delete. It takes
+//! one more round trip if the servers have deleted its empty directory, which they do within a minute. A waiter costs
+//! two watches and wakes up once, when its turn comes. All guards of a session together cost one
 //! committed write every twelfth of the session timeout: with the default of 30 s, 0.4 writes a second for each
 //! process and cell with a guard. Without a guard nothing is renewed. An unsuccessful `try_acquire` costs one
 //! read.

@@ -244,7 +244,8 @@ impl ContenderQueue {
         self.enter_as(limit, stem, |conn| conn.children(&limit.path).start()).await
     }
 
-    /// Creates this client's node, and sends `read` in the same round trip. `stem` makes the node's name from its id.
+    /// Creates this client's node, and sends `read` and any [`TurnReads`] in the same round trip. `stem` makes the
+    /// node's name from its id.
     pub(crate) async fn enter_as<T: Send + 'static>(
         &self,
         limit: &WaitLimit,
@@ -303,9 +304,9 @@ impl ContenderQueue {
                     }
                 }
                 Err(err) if err.kind() == ErrorKind::NoNode => {
-                    made.transpose()?;
+                    // If the directory was made in this attempt, that has probably ended after the node's create.
+                    is_dir_missing = made.transpose()?.is_none();
                     self.refuse_shard_lock(limit, turn_reads).await?;
-                    is_dir_missing = true;
                 }
                 // The cached session has ended; the next attempt opens another one.
                 Err(err) if err.kind() == ErrorKind::SessionExpired && attempt == 0 => {}

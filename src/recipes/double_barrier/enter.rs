@@ -58,7 +58,7 @@ pub(super) struct Entrant<'a> {
     /// The random id of this attempt.
     id: String,
     /// The reads that were sent with the create of this party's node, until the first step takes them.
-    early_view: Option<Result<EntryView>>,
+    early_view: Option<EntryView>,
     /// The directory as it was read first.
     first: Option<Children>,
     /// Whether all earlier members expect the same number of parties. That does not change.
@@ -164,7 +164,8 @@ impl<'a> Entrant<'a> {
                         dir,
                         waiter,
                         id,
-                        early_view: Some(view.await),
+                        // The create can outlast an outage in which these reads have failed.
+                        early_view: view.await.ok(),
                         first: None,
                         has_agreed: false,
                         expects_ready: false,
@@ -176,10 +177,8 @@ impl<'a> Entrant<'a> {
                 Err(err) => err,
             };
             match err.kind() {
-                ErrorKind::NoNode => {
-                    made.transpose()?;
-                    is_dir_missing = true;
-                }
+                // If the directory was made in this attempt, that has probably ended after the node's create.
+                ErrorKind::NoNode => is_dir_missing = made.transpose()?.is_none(),
                 // Before the deadline of the create, this means that the node is absent or the session over.
                 // After it, the connection deletes a node that others may have counted.
                 ErrorKind::OutcomeUnknown if !retry_until.is_past() => {}
@@ -288,7 +287,7 @@ impl<'a> Entrant<'a> {
     /// Reads the directory and `ready`.
     async fn view(&mut self) -> Result<EntryView> {
         if let Some(view) = self.early_view.take() {
-            return view;
+            return Ok(view);
         }
         let conn = &self.waiter.conn;
         // After this, a deletion of this party's node with a lost reply is applied, or never will be.

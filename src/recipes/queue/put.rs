@@ -232,7 +232,8 @@ async fn check_numbers(queue: &Queue, lane: &ZkPath) -> Result<Option<Stat>> {
 
 /// Prepares the directories for the first put, which stores `items`.
 ///
-/// All reads share one round trip, but nothing is written before the layout is checked.
+/// The first reads share one round trip, but nothing is written before the layout is checked. If other puts have
+/// receipts, reading their ages takes another round trip.
 async fn prepare_first_put(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<()> {
     // This keeps the reads away from a read server.
     queue.conn.session(&dirs.root).await?;

@@ -1,7 +1,9 @@
 //! Which names of children make a recipe refuse its path.
 
+use std::time::Duration;
+
 use zkcells::recipes::{Election, Group, Layout, Lock, Queue, Semaphore, ShardLock};
-use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Result, tree};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, Multi, Result, Version, tree};
 
 const RECIPES: [&str; 3] = ["semaphore", "queue", "group"];
 
@@ -68,4 +70,22 @@ async fn locks_and_elections_refuse_the_path_of_a_shard_lock() {
         assert!(err.to_string().contains("a shard lock"), "{err}");
     }
     assert_eq!(conn.children("/p").await.unwrap().names, ["shard-generation"]);
+}
+
+/// The listing of rivals that was sent with its create is out of date by then.
+#[tokio::test(start_paused = true)]
+async fn a_waiting_candidate_sees_a_rival_that_arrived_during_its_wait() {
+    let other = MemoryConn::new();
+    let mut leaving = Multi::new();
+    for _ in 0..2 {
+        let ahead = tree::create_all(&other, "/p/candidates/lock-", "", Mode::EphemeralSequential);
+        leaving = leaving.delete(ahead.await.unwrap().0, Version::Any);
+    }
+    let waiter = tokio::spawn(Election::new(other.ensemble().connect(), "/p").campaign());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    other.create("/p/n_", "", Mode::EphemeralSequential).await.unwrap();
+    // Both leave at once, so the waiter does not expect its turn when it lists again.
+    other.multi(leaving).await.unwrap();
+    let err = waiter.await.unwrap().unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadArguments, "{err}");
 }

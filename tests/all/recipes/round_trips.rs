@@ -70,7 +70,7 @@ fn describe(request: &Request) -> Option<String> {
     {
         return None;
     }
-    let path = Regex::new("[0-9a-f]{10,}").unwrap().replace_all(request.path.as_str(), "*");
+    let path = Regex::new("[0-9a-f]{8,}").unwrap().replace_all(request.path.as_str(), "*");
     Some(format!("{} {}", request.op.name(), path.trim_start_matches("/app/")))
 }
 
@@ -91,7 +91,7 @@ async fn a_lock_whose_parent_is_missing_takes_five_round_trips() {
     let enter = "create a/l/lock-, children a/l";
     let retry = format!("create a/l, {enter}");
     let _guard = client
-        .check(lock.acquire(), &[enter, &retry, "read_many a", "create a, create a/l", &retry])
+        .check(lock.acquire(), &[enter, &retry, "read_many a", "create a, create a/l", enter])
         .await;
 }
 
@@ -180,4 +180,35 @@ async fn only_the_first_put_of_a_queue_value_takes_two_round_trips() {
     let clean_up = "unawaited: delete q/receipts/receipt-*";
     client.check(queue.put("second"), &[check, store, clean_up]).await;
     client.check(queue.put("third"), &[store, clean_up]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_semaphore_takes_five_round_trips() {
+    let client = Client::new();
+    let semaphore = Semaphore::new(client.conn.clone(), "/app/s", 2);
+    let enter = "create s/permits-1-*-, read_many s";
+    let expected =
+        [enter, &format!("create s, {enter}"), "exists s-__lock__", "set s", "read_many s"];
+    let _guard = client.check(semaphore.acquire(), &expected).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_party_exits_in_three_round_trips() {
+    let client = Client::new();
+    let inside = DoubleBarrier::new(client.conn.clone(), "/app/b", "own", 1).enter().await.unwrap();
+    client.check(inside.exit(), &["children b", "acl b", "multi b/own"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_with_a_backlog_takes_in_one_round_trip_and_acknowledges_in_another() {
+    let client = Client::new();
+    let producer = Queue::new(client.other.clone(), "/app/q");
+    for item in ["first", "second", "third"] {
+        producer.put(item).await.unwrap();
+    }
+    let queue = Queue::new(client.conn.clone(), "/app/q");
+    queue.take().await.unwrap().ack().await.unwrap();
+    let take = "multi q/claims/100_*-*, read_many q/claims/100_*-*";
+    let claim = client.check(queue.take(), &[take]).await;
+    client.check(claim.ack(), &["multi q/claims/100_*-*"]).await;
 }
