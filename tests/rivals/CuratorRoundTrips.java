@@ -59,6 +59,7 @@ final class CuratorRoundTrips {
                 break;
             case "FirstPut":
                 client.create().forPath(top + "/queue");
+                queue.start();
                 break;
             case "LaterPut":
                 queue.start();
@@ -99,10 +100,6 @@ final class CuratorRoundTrips {
                 done(0);
                 break;
             case "FirstPut":
-                queue.start();
-                queue.put("item");
-                done(0);
-                break;
             case "LaterPut":
                 queue.put("item");
                 done(0);

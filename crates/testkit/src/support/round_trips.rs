@@ -81,7 +81,7 @@ impl Fixture {
 }
 
 /// All scenarios.
-pub const SCENARIOS: [Scenario; 14] = {
+pub const SCENARIOS: [Scenario; 17] = {
     use Fixture::{Directory, Empty, Tablets};
     const fn row(
         name: &'static str,
@@ -98,14 +98,17 @@ pub const SCENARIOS: [Scenario; 14] = {
         row("semaphore", Operation::Semaphore, Empty, 1),
         row("election", Operation::Election, Directory("candidates"), 2),
         row("election, no directory", Operation::Election, Empty, 3),
+        row("double barrier", Operation::DoubleBarrier, Directory("barrier"), 4),
         row("double barrier, no directory", Operation::DoubleBarrier, Empty, 5),
         row("queue, first put", Operation::FirstPut, Empty, 2),
         row("queue, later put", Operation::LaterPut, Empty, 1),
         row("wildcard resolve, 1,000 tablets", Operation::Resolve, Tablets(1000), 2),
+        row("wildcard resolve, 10,000 tablets", Operation::Resolve, Tablets(10_000), 11),
         row("wildcard read, 1,000 tablets", Operation::ReadMatches, Tablets(1000), 3),
         row("view, 1,000 tablets", Operation::View, Tablets(1000), 4),
         row("view, 10,000 tablets", Operation::View, Tablets(10_000), 14),
         row("tree read, 1,000 tablets", Operation::ReadTree, Tablets(1000), 9),
+        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 65),
     ]
 };
 
