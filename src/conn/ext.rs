@@ -52,9 +52,13 @@ macro_rules! expect {
 pub trait ConnExt: Conn {
     /// Returns the data and the [`Stat`] of a node.
     ///
+    /// Concurrent gets are [merged](crate::promises#merged-and-bulk-reads) into one request while recent nodes were
+    /// small. If they meet large nodes, a small one waits for the others in its reply, and the server needs more
+    /// heap: 52 MB instead of 3 MB for 256 gets of 200 kB.
+    ///
     /// # Errors
     ///
-    /// `NoNode`, `NoAuth` without `READ`.
+    /// `NoNode`, `NoAuth` without `READ`. As for every call, `NotSent` if 65,536 calls of the session wait to be sent.
     fn get(&self, path: impl IntoPath) -> Call<'_, Node> {
         send(self, Op::Get(LeaveWatch::No), path.into_path(), expect!(Reply::Node(node, _) => node))
     }

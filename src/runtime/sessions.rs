@@ -2,7 +2,8 @@
 //!
 //! The sockets of `zookeeper-client` belong to the reactor of `async-io`. If sessions ran on Tokio, each reply would
 //! first wake the reactor's thread, and then Tokio's. The session thread saves that switch by waiting in the reactor
-//! itself. Tokio's timers and sockets work here, too, because [`SESSION_IO`] drives them.
+//! itself. Under load, the reactor's thread sometimes takes over, and that switch returns.
+//! Tokio's timers and sockets work here, too, because [`SESSION_IO`] drives them.
 //!
 //! A blocked call on the session thread stops every ping of the process. So its `tracing` events are discarded, because
 //! a subscriber may block. Metrics recorders do run here.
