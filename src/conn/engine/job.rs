@@ -78,8 +78,11 @@ pub(crate) struct Job<S = ()> {
 }
 
 impl<S: Default> Job<S> {
-    /// A call and its future reply.
-    pub(crate) fn new(request: Request, abandon: Option<SendRequest>) -> (Self, Pending<Reply>) {
+    /// A call and its future reply. The call is boxed, because it moves through a channel and several B-trees.
+    pub(crate) fn new(
+        request: Request,
+        abandon: Option<SendRequest>,
+    ) -> (Box<Self>, Pending<Reply>) {
         let request = Arc::new(request);
         let for_error = request.clone();
         let (responder, pending) = Pending::channel(move || for_error.error(ErrorKind::Closed));
@@ -98,7 +101,7 @@ impl<S: Default> Job<S> {
             sent_in: None,
             is_attempt_unresolved: false,
         };
-        (job, pending)
+        (Box::new(job), pending)
     }
 }
 
@@ -226,10 +229,10 @@ impl<S> Job<S> {
     ///
     /// `earlier` are the unfinished calls before it.
     pub(crate) fn resolved<'a>(
-        mut self,
+        mut self: Box<Self>,
         outcome: Result<WriteOutcome>,
         earlier: impl Iterator<Item = &'a mut Self>,
-    ) -> Option<Self>
+    ) -> Option<Box<Self>>
     where
         S: 'a,
     {
@@ -258,7 +261,7 @@ impl<S> Job<S> {
     }
 
     /// Returns this write for another attempt, unless its caller is gone or no attempts remain.
-    fn for_next_attempt(mut self) -> Option<Self> {
+    fn for_next_attempt(mut self: Box<Self>) -> Option<Box<Self>> {
         if self.is_withdrawn() {
             // No caller sees this error, but it makes the later writes of the task fail.
             self.fail_without_reply("the connection broke");
@@ -418,13 +421,13 @@ mod tests {
     use super::*;
     use crate::model::{Version, WriteOrder};
 
-    fn write() -> (Job, Pending<Reply>) {
+    fn write() -> (Box<Job>, Pending<Reply>) {
         Job::new(Request::new(Op::Delete { version: Version::Any }, ZkPath::root()), None)
     }
 
     #[test]
     fn a_dropped_write_has_an_unknown_outcome_only_if_it_may_have_been_applied() {
-        let error_after = |steps: fn(Job)| {
+        let error_after = |steps: fn(Box<Job>)| {
             let (mut job, reply) = write();
             job.sending(1);
             steps(job);

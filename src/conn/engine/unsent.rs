@@ -75,7 +75,7 @@ impl Sequence {
 /// slow down the thread that all sessions share.
 #[derive(Default)]
 pub(crate) struct UnsentCalls<S = ()> {
-    calls: BTreeMap<u64, Job<S>>,
+    calls: BTreeMap<u64, Box<Job<S>>>,
     deadlines: BTreeSet<(Moment, u64)>,
     sequences: HashMap<Sequence, BTreeSet<u64>>,
     /// The calls that wait for no other call of their sequence, by their line.
@@ -91,7 +91,7 @@ pub(crate) struct UnsentCalls<S = ()> {
 impl<S: Default> UnsentCalls<S> {
     /// Removes the abandoned calls at the front. Fails with `NotSent` if the queue then has no room for `request`.
     pub(crate) fn check_room(&mut self, request: &Request) -> Result<()> {
-        while self.calls.values().next().is_some_and(Job::is_withdrawn) {
+        while self.calls.values().next().is_some_and(|call| call.is_withdrawn()) {
             self.pop();
         }
         if self.calls.len() >= MAX_CALLS {
@@ -102,7 +102,7 @@ impl<S: Default> UnsentCalls<S> {
     }
 
     /// Inserts a call at `position`, which no other call has.
-    pub(crate) fn insert(&mut self, position: u64, call: Job<S>) {
+    pub(crate) fn insert(&mut self, position: u64, call: Box<Job<S>>) {
         debug_assert!(!self.calls.contains_key(&position), "two calls have one position");
         let size = call.request.wire_size();
         self.deadlines.insert((call.request.deadline(), position));
@@ -147,14 +147,14 @@ impl<S: Default> UnsentCalls<S> {
     }
 
     /// Removes the chosen calls, and returns them in order.
-    pub(crate) fn remove_all(&mut self, is_chosen: impl Fn(&Job<S>) -> bool) -> Vec<Job<S>> {
+    pub(crate) fn remove_all(&mut self, is_chosen: impl Fn(&Job<S>) -> bool) -> Vec<Box<Job<S>>> {
         let chosen = self.starting_at(0).filter(|(_, call)| is_chosen(call));
         let positions: Vec<u64> = chosen.map(|(position, _)| position).collect();
         positions.into_iter().filter_map(|position| self.remove(position)).collect()
     }
 
     pub(crate) fn get(&self, position: u64) -> Option<&Job<S>> {
-        self.calls.get(&position)
+        self.calls.get(&position).map(Box::as_ref)
     }
 
     pub(crate) fn state_mut(&mut self, position: u64) -> Option<&mut S> {
@@ -213,7 +213,7 @@ impl<S: Default> UnsentCalls<S> {
 
     /// The calls at and after `position`.
     pub(crate) fn starting_at(&self, position: u64) -> impl Iterator<Item = (u64, &Job<S>)> {
-        self.calls.range(position..).map(|(position, call)| (*position, call))
+        self.calls.range(position..).map(|(position, call)| (*position, &**call))
     }
 
     /// Like `starting_at`, but ends before a call that would overtake another call of its caller.
@@ -225,10 +225,10 @@ impl<S: Default> UnsentCalls<S> {
 
     /// The calls before `position`.
     pub(crate) fn before(&mut self, position: u64) -> impl Iterator<Item = &mut Job<S>> {
-        self.calls.range_mut(..position).map(|(_, call)| call)
+        self.calls.range_mut(..position).map(|(_, call)| &mut **call)
     }
 
-    pub(crate) fn remove(&mut self, position: u64) -> Option<Job<S>> {
+    pub(crate) fn remove(&mut self, position: u64) -> Option<Box<Job<S>>> {
         let sequence = Sequence::of(self.get(position)?);
         self.change_sequence(sequence, |own| own.remove(&position));
         let call = self.calls.remove(&position)?;
@@ -240,7 +240,7 @@ impl<S: Default> UnsentCalls<S> {
     }
 
     /// Removes the call at `position`, whose turn it is to be sent.
-    pub(crate) fn dequeue(&mut self, position: u64) -> Option<Job<S>> {
+    pub(crate) fn dequeue(&mut self, position: u64) -> Option<Box<Job<S>>> {
         let call = self.get(position)?;
         debug_assert!(
             self.lines[Line::of(call) as usize].contains(&position)
@@ -259,13 +259,13 @@ impl<S: Default> UnsentCalls<S> {
     }
 
     /// Removes the first call.
-    pub(crate) fn pop(&mut self) -> Option<(u64, Job<S>)> {
+    pub(crate) fn pop(&mut self) -> Option<(u64, Box<Job<S>>)> {
         let position = *self.calls.keys().next()?;
         Some((position, self.remove(position)?))
     }
 
     /// Removes a call whose deadline has passed.
-    pub(crate) fn pop_overdue(&mut self) -> Option<(u64, Job<S>)> {
+    pub(crate) fn pop_overdue(&mut self) -> Option<(u64, Box<Job<S>>)> {
         let (deadline, position) = *self.deadlines.first()?;
         if !deadline.is_past() {
             return None;
@@ -274,7 +274,7 @@ impl<S: Default> UnsentCalls<S> {
     }
 
     /// Removes all calls, and returns them in order.
-    pub(crate) fn take(&mut self) -> impl Iterator<Item = Job<S>> + use<S> {
+    pub(crate) fn take(&mut self) -> impl Iterator<Item = Box<Job<S>>> + use<S> {
         std::mem::take(self).calls.into_values()
     }
 
@@ -291,7 +291,7 @@ impl<S: Default> UnsentCalls<S> {
 /// Visits the calls of `sequence` that wait for no other call of it.
 fn for_each_head<S>(
     sequence: &BTreeSet<u64>,
-    calls: &BTreeMap<u64, Job<S>>,
+    calls: &BTreeMap<u64, Box<Job<S>>>,
     mut visit: impl FnMut(Line, u64),
 ) {
     let mut releases: Vec<&Job<S>> = Vec::new();

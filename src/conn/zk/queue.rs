@@ -35,9 +35,8 @@ pub(super) struct CallQueue {
 }
 
 /// A message from a `ZkConn` handle to its driver.
-#[allow(clippy::large_enum_variant, reason = "nearly all commands are calls")]
 pub(super) enum Command {
-    Call(Job),
+    Call(Box<Job>),
     Move(Arc<Hosts>),
     /// Ends the watches and leases at and below the root of a closed cell. Other cells keep the session.
     EndRegion(ZkPath),
@@ -182,7 +181,7 @@ mod tests {
     use crate::conn::engine::unsent::{SWEEP_AFTER_CALLS, UnsentCalls};
     use crate::model::Op;
 
-    fn job(wait: u64) -> Job {
+    fn job(wait: u64) -> Box<Job> {
         let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
         drop(
             queue.push(

@@ -64,7 +64,7 @@ struct LinkState {
     /// Executed calls whose replies are delayed.
     delayed: VecDeque<DelayedReply>,
     /// Writes whose replies were lost.
-    unresolved: BTreeMap<u64, Job>,
+    unresolved: BTreeMap<u64, Box<Job>>,
     next_seq: u64,
     zxids: SeenZxids,
     /// Whether the task of the module `timer` is running.
@@ -87,7 +87,7 @@ enum LinkStatus {
 /// An executed call whose reply is delayed.
 struct DelayedReply {
     seq: u64,
-    job: Job,
+    job: Box<Job>,
     result: Result<Reply>,
     due: Moment,
 }
@@ -220,7 +220,7 @@ impl MemoryLink {
             };
             job.sending(session);
             // If an earlier read loses its delayed reply, it must not be repeated and then show this write.
-            job.mark_overwritten(state.delayed.iter_mut().map(|it| &mut it.job));
+            job.mark_overwritten(state.delayed.iter_mut().map(|it| &mut *it.job));
             // If this reply is lost, `resolve_outcomes` needs the zxid to recognize later changes of the nodes, and the
             // issuer to decide whether the write could still arrive late.
             job.zxid_before = state.zxids.bound(&job.request.path);
@@ -300,7 +300,7 @@ impl MemoryLink {
 
 impl LinkState {
     /// Removes the first waiting call that needs no earlier result.
-    fn pop_sendable(&mut self) -> Option<(u64, Job)> {
+    fn pop_sendable(&mut self) -> Option<(u64, Box<Job>)> {
         // The queue keeps bulk reads, such as scans, apart from all other ("single") calls. The oldest head goes first.
         let bulk_reads = Line::BULK.into_iter().filter_map(|line| self.waiting.first_in(line));
         let must_wait = |seq: u64, write: &Job| {
@@ -322,7 +322,7 @@ impl LinkState {
     }
 
     /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
-    fn respond(&mut self, seq: u64, mut job: Job, result: Result<Reply>) {
+    fn respond(&mut self, seq: u64, mut job: Box<Job>, result: Result<Reply>) {
         let previous_due = self.delayed.back().map(|last| last.due);
         // A real connection replies to `Op::Session` without a server, so that reply is never delayed.
         let is_local = matches!(job.request.op, Op::Session);
@@ -339,7 +339,7 @@ impl LinkState {
     /// Queues a call whose reply was lost: a read in `waiting`, a write in `unresolved`.
     ///
     /// A write is given up instead if nothing needs its outcome any more; see [`Job::keep_if_needed`].
-    fn requeue(&mut self, seq: u64, mut job: Job) {
+    fn requeue(&mut self, seq: u64, mut job: Box<Job>) {
         if !job.request.op.is_write() {
             self.waiting.insert(seq, job);
         } else if job.keep_if_needed() {

@@ -66,7 +66,7 @@ impl Driver {
     }
 
     /// Passes `result` to the caller of `job`, unless the call must be repeated or its outcome must be resolved.
-    fn complete(&mut self, seq: u64, mut job: Job, sent: Moment, result: Result<ServerReply>) {
+    fn complete(&mut self, seq: u64, mut job: Box<Job>, sent: Moment, result: Result<ServerReply>) {
         self.silence.replied();
         self.record_contact(sent, &result);
         self.closing.replied();
@@ -127,7 +127,7 @@ impl Driver {
     }
 
     /// Fails a write whose reply cannot be decoded. It is never resent, because its server may hide its effect.
-    fn on_undecodable(&mut self, seq: u64, mut job: Job, err: Error) {
+    fn on_undecodable(&mut self, seq: u64, mut job: Box<Job>, err: Error) {
         let err = err.with_op(job.request.op.name()).at(&job.request.path);
         job.respond(Err(err));
         // An abandoned node must still be found and deleted, or it would block other clients.
@@ -165,7 +165,7 @@ impl Driver {
         reply
     }
 
-    fn repeat_in_order(&mut self, seq: u64, job: Job) {
+    fn repeat_in_order(&mut self, seq: u64, job: Box<Job>) {
         self.report.retried(&job.request);
         self.calls.repeat_in_order(seq, job, Moment::now());
     }
@@ -178,7 +178,7 @@ impl Driver {
     }
 
     /// Handles the failure of a sent call. `err` has no operation and path yet.
-    fn on_failure(&mut self, seq: u64, mut job: Job, err: Error) {
+    fn on_failure(&mut self, seq: u64, mut job: Box<Job>, err: Error) {
         let request = &job.request;
         if err.kind() == ErrorKind::ConnectionLoss {
             // A read is safe to repeat. A write may have been applied, so its outcome must be resolved first.

@@ -25,7 +25,7 @@ use crate::model::{
 
 impl Driver {
     /// Queues a new call, unless it can complete without a connection.
-    pub(super) fn accept(&mut self, mut job: Job) {
+    pub(super) fn accept(&mut self, mut job: Box<Job>) {
         if self.closing.has_started() {
             job.refuse();
         } else if let Err(err) = job.request.check_session(self.sessions.id()) {
@@ -118,7 +118,7 @@ impl Driver {
     }
 
     /// Removes the unsent call `seq`. Returns it if it still needs the server.
-    fn take_unsent(&mut self, seq: u64, now: Moment) -> Option<Job> {
+    fn take_unsent(&mut self, seq: u64, now: Moment) -> Option<Box<Job>> {
         let mut job = self.calls.take_unsent(seq)?;
         job.state.slot = None;
         if job.is_withdrawn() {
@@ -225,7 +225,7 @@ impl Driver {
     /// Reserves space for the ephemeral nodes of `job`, and returns it if it may be sent now.
     ///
     /// Otherwise the call fails, or waits until the server has listed the nodes that still exist.
-    fn reserve_ephemerals(&mut self, seq: u64, mut job: Job) -> Option<Job> {
+    fn reserve_ephemerals(&mut self, seq: u64, mut job: Box<Job>) -> Option<Box<Job>> {
         let limit = largest_request(self.options.max_request);
         match self.ephemerals.reserve(seq, &job.request, limit) {
             EphemeralRoom::Reserved => return Some(job),
@@ -299,7 +299,7 @@ impl Driver {
     }
 
     /// Puts a call back into the queue, at its old position.
-    pub(super) fn requeue(&mut self, seq: u64, mut job: Job) {
+    pub(super) fn requeue(&mut self, seq: u64, mut job: Box<Job>) {
         if job.is_withdrawn() {
             return;
         }
@@ -354,7 +354,7 @@ impl Driver {
     }
 
     /// Fails a call that waits to be sent, with the reason for the wait.
-    pub(super) fn fail_unsent(&self, mut job: Job) {
+    pub(super) fn fail_unsent(&self, mut job: Box<Job>) {
         let hosts = self.dials.hosts();
         if job.state.was_ignored {
             return job.fail_without_reply(no_reply(hosts));

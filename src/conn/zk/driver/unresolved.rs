@@ -28,7 +28,7 @@ const SHARES_PER_NODE: usize = 32;
 
 impl Driver {
     /// Keeps a write whose reply was lost.
-    pub(super) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
+    pub(super) fn keep_unresolved(&mut self, seq: u64, mut job: Box<Job>) {
         self.dials.avoid_server();
         if let Some(session) = self.sessions.current() {
             job.issuer = self.ephemerals.issuer(session.id(), &job.request);

@@ -44,7 +44,7 @@ const LAST_ATTEMPT_WEIGHT: usize = 8;
 #[derive(Default)]
 pub(crate) struct Calls {
     unsent: UnsentCalls<Sending>,
-    in_flight: BTreeMap<u64, Job>,
+    in_flight: BTreeMap<u64, Box<Job>>,
     /// The calls in flight whose results a later write may need.
     awaited: HashMap<Caller, BTreeSet<u64>>,
     /// The idempotent writes among them, by their nodes and by whether they only overwrite data.
@@ -56,7 +56,7 @@ pub(crate) struct Calls {
     /// When a reply, or a part of one, has last arrived. It shows whether a connection is only slow.
     last_reply: Option<Moment>,
     /// Writes whose replies were lost, until their outcomes are resolved.
-    unresolved: BTreeMap<u64, Job>,
+    unresolved: BTreeMap<u64, Box<Job>>,
     last_seq: u64,
     throttle: Throttle,
     /// Shared with the tasks that resolve outcomes.
@@ -110,13 +110,13 @@ impl Calls {
     // --- unsent -------------------------------------------------------------------------------
 
     /// Queues a new call.
-    pub(crate) fn push(&mut self, job: Job) {
+    pub(crate) fn push(&mut self, job: Box<Job>) {
         self.last_seq += 1;
         self.unsent.insert(self.last_seq, job);
     }
 
     /// Puts a call back into the queue, at its old position.
-    pub(crate) fn put_back(&mut self, seq: u64, job: Job) {
+    pub(crate) fn put_back(&mut self, seq: u64, job: Box<Job>) {
         self.unsent.insert(seq, job);
     }
 
@@ -199,20 +199,20 @@ impl Calls {
         self.unsent.state_mut(seq).map(|state| &mut state.size)
     }
 
-    pub(crate) fn take_unsent(&mut self, seq: u64) -> Option<Job> {
+    pub(crate) fn take_unsent(&mut self, seq: u64) -> Option<Box<Job>> {
         self.unsent.dequeue(seq)
     }
 
-    pub(crate) fn pop_unsent(&mut self) -> Option<(u64, Job)> {
+    pub(crate) fn pop_unsent(&mut self) -> Option<(u64, Box<Job>)> {
         self.unsent.pop()
     }
 
-    pub(crate) fn remove_unsent(&mut self, is_chosen: impl Fn(&Job) -> bool) -> Vec<Job> {
+    pub(crate) fn remove_unsent(&mut self, is_chosen: impl Fn(&Job) -> bool) -> Vec<Box<Job>> {
         self.unsent.remove_all(is_chosen)
     }
 
     /// Removes an unsent call whose deadline has passed.
-    pub(crate) fn pop_overdue(&mut self) -> Option<Job> {
+    pub(crate) fn pop_overdue(&mut self) -> Option<Box<Job>> {
         loop {
             let (seq, mut job) = self.unsent.pop_overdue()?;
             if self.is_overdue(&mut job, Moment::now()) {
@@ -234,7 +234,7 @@ impl Calls {
 
     // --- in flight ----------------------------------------------------------------------------
 
-    pub(crate) fn sent(&mut self, seq: u64, mut job: Job, load: Load, now: Moment) {
+    pub(crate) fn sent(&mut self, seq: u64, mut job: Box<Job>, load: Load, now: Moment) {
         debug_assert!(!self.has_unresolved(), "a call overtakes a lost write");
         debug_assert!(!self.is_behind_throttled(seq), "a call overtakes a throttled call");
         debug_assert!(Line::BULK.contains(&Line::of(&job)) || self.has_room(load));
@@ -243,7 +243,7 @@ impl Calls {
             let has_reads_in_flight = self.writes_in_flight < self.in_flight.len();
             if has_reads_in_flight {
                 // If an earlier read loses its reply, it must not be repeated and then show this write.
-                job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, earlier)| earlier));
+                job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, job)| &mut **job));
             }
             self.writes_in_flight += 1;
             self.idempotent.extend(idempotent_keys(seq, &job));
@@ -272,7 +272,7 @@ impl Calls {
     }
 
     /// Removes a call in flight. The caller completes it, or gives it back.
-    pub(crate) fn replied(&mut self, seq: u64) -> Option<Job> {
+    pub(crate) fn replied(&mut self, seq: u64) -> Option<Box<Job>> {
         let job = self.in_flight.remove(&seq)?;
         if let Some(own) = self.awaited.get_mut(&job.request.caller)
             && own.remove(&seq)
@@ -311,7 +311,7 @@ impl Calls {
 
     /// The call in flight that was sent first. It may have overtaken older calls.
     pub(crate) fn first_in_flight(&self) -> Option<&Job> {
-        self.in_flight.values().min_by_key(|job| job.state.sent)
+        self.in_flight.values().map(Box::as_ref).min_by_key(|job| job.state.sent)
     }
 
     /// Notes that the server ignores the reads in flight. If they are never sent again, they fail with `Timeout`.
@@ -322,7 +322,7 @@ impl Calls {
     }
 
     /// Removes the calls in flight, whose replies are lost. Forgets all zxids: the next server may have another history.
-    pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Job> {
+    pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Box<Job>> {
         self.zxids = Arc::default();
         self.loads = Default::default();
         self.writes_in_flight = 0;
@@ -334,7 +334,7 @@ impl Calls {
     // --- throttled ----------------------------------------------------------------------------
 
     /// Queues a call again that was throttled, or was behind such a call.
-    pub(crate) fn repeat_in_order(&mut self, seq: u64, mut job: Job, now: Moment) {
+    pub(crate) fn repeat_in_order(&mut self, seq: u64, mut job: Box<Job>, now: Moment) {
         // The later write may be throttled, too. If it is not, `fail_overtaken` fails this call.
         job.had_no_effect();
         job.state.first_lost.get_or_insert(now);
@@ -372,7 +372,7 @@ impl Calls {
     // --- unresolved ---------------------------------------------------------------------------
 
     /// Keeps a write whose reply was lost, if anybody needs its outcome.
-    pub(crate) fn keep_unresolved(&mut self, seq: u64, mut job: Job) {
+    pub(crate) fn keep_unresolved(&mut self, seq: u64, mut job: Box<Job>) {
         debug_assert!(job.request.op.is_write());
         self.fail_overtaken(seq, &job);
         if job.keep_if_needed() {
@@ -385,7 +385,7 @@ impl Calls {
     }
 
     /// Returns the unresolved writes whose outcome is still needed, and forgets the others.
-    pub(crate) fn prune_unresolved(&mut self) -> &BTreeMap<u64, Job> {
+    pub(crate) fn prune_unresolved(&mut self) -> &BTreeMap<u64, Box<Job>> {
         self.unresolved.retain(|_, job| job.keep_if_needed());
         &self.unresolved
     }
@@ -396,23 +396,23 @@ impl Calls {
     }
 
     /// Removes an unresolved write. The caller completes it, or gives it back.
-    pub(crate) fn resolved(&mut self, seq: u64) -> Option<Job> {
+    pub(crate) fn resolved(&mut self, seq: u64) -> Option<Box<Job>> {
         self.unresolved.remove(&seq)
     }
 
     /// The calls before the call `seq` that may be sent again.
     pub(crate) fn waiting_before(&mut self, seq: u64) -> impl Iterator<Item = &mut Job> {
-        self.unresolved.range_mut(..seq).map(|(_, job)| job).chain(self.unsent.before(seq))
+        self.unresolved.range_mut(..seq).map(|(_, job)| &mut **job).chain(self.unsent.before(seq))
     }
 
-    pub(crate) fn take_unresolved(&mut self) -> BTreeMap<u64, Job> {
+    pub(crate) fn take_unresolved(&mut self) -> BTreeMap<u64, Box<Job>> {
         std::mem::take(&mut self.unresolved)
     }
 
     // --- pending ------------------------------------------------------------------------------
 
     pub(crate) fn pending(&self) -> impl Iterator<Item = &Job> {
-        self.in_flight.values().chain(self.unresolved.values())
+        self.in_flight.values().chain(self.unresolved.values()).map(Box::as_ref)
     }
 
     pub(crate) fn has_pending(&self) -> bool {
@@ -425,7 +425,7 @@ impl Calls {
     /// deadline does not hasten the reconnect: the result is at least that time, up to half of the default timeout.
     pub(crate) fn time_left(&self) -> Option<Duration> {
         let left = |job: &Job| job.request.deadline().remaining();
-        let writes = self.in_flight.values().filter(|job| needs_its_reply(job));
+        let writes = self.in_flight.values().map(Box::as_ref).filter(|job| needs_its_reply(job));
         let for_writes = writes.map(left).max().unwrap_or_default().min(DEFAULT_TIMEOUT / 2);
         Some(self.pending().map(left).min()?.max(for_writes))
     }
@@ -450,7 +450,7 @@ impl Calls {
     pub(crate) fn are_done(&self) -> bool {
         self.unsent.is_empty()
             && !self.has_unresolved()
-            && self.in_flight.values().all(Job::is_withdrawn)
+            && self.in_flight.values().all(|job| job.is_withdrawn())
     }
 }
 

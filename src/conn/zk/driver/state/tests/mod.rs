@@ -29,7 +29,11 @@ const NODE: &str = "/dir/node";
 const UNRELATED_NODE: &str = "/unrelated/node";
 
 /// Turns `request` into a job, as a connection does.
-fn start(order: &WriteOrder, request: Request, deletes_own_node: bool) -> (Job, Pending<Reply>) {
+fn start(
+    order: &WriteOrder,
+    request: Request,
+    deletes_own_node: bool,
+) -> (Box<Job>, Pending<Reply>) {
     let mut started = None;
     let reply = order.call(request, |request| {
         let ignore = |_| Pending::ready(Ok(Reply::Done));
@@ -42,7 +46,7 @@ fn start(order: &WriteOrder, request: Request, deletes_own_node: bool) -> (Job, 
     (started.unwrap(), reply)
 }
 
-fn start_alone(case: &Case) -> (Job, Pending<Reply>) {
+fn start_alone(case: &Case) -> (Box<Job>, Pending<Reply>) {
     start(&WriteOrder::default(), case.request(NODE, SESSION), case.is_in("own"))
 }
 
@@ -61,7 +65,7 @@ fn next_attempt(job: &Job) -> String {
     sent_or_error(job.check_sendable(SESSION).err().map(|err| err.kind()))
 }
 
-fn send(calls: &mut Calls, seq: u64, job: Job) {
+fn send(calls: &mut Calls, seq: u64, job: Box<Job>) {
     calls.sent(seq, job, Load::default(), Moment::now());
 }
 
@@ -81,7 +85,7 @@ fn check_each(name: &str, answer: impl Fn(&Case) -> String) {
 }
 
 /// Checks the table `name`. `answer` gets the earlier job, the later job, and the reply to the earlier one.
-fn check_pairs(name: &str, answer: impl Fn(Job, Job, &mut Pending<Reply>) -> String) {
+fn check_pairs(name: &str, answer: impl Fn(Box<Job>, Box<Job>, &mut Pending<Reply>) -> String) {
     let cases = Case::all();
     let table = Table::read(name, &cases);
     let other_task = std::thread::spawn(Caller::current).join().unwrap();
@@ -107,7 +111,7 @@ fn check_pairs(name: &str, answer: impl Fn(Job, Job, &mut Pending<Reply>) -> Str
 }
 
 /// Whether `later` waits while `earlier` is in flight in `calls`.
-fn waits(mut calls: Calls, earlier: Job, later: Job) -> bool {
+fn waits(mut calls: Calls, earlier: Box<Job>, later: Box<Job>) -> bool {
     send(&mut calls, 1, earlier);
     calls.put_back(2, later);
     calls.first_single(Moment::now()).is_none()
@@ -197,9 +201,9 @@ fn a_successful_write_forbids_a_resend_only_as_listed() {
 }
 
 /// Returns what happens to `earlier` if both replies are lost, and the check of `later` finds `outcome`.
-fn lose_both(mut earlier: Job, later: Job, outcome: WriteOutcome) -> String {
-    later.mark_overwritten(once(&mut earlier));
-    later.resolved(Ok(outcome), once(&mut earlier));
+fn lose_both(mut earlier: Box<Job>, later: Box<Job>, outcome: WriteOutcome) -> String {
+    later.mark_overwritten(once(&mut *earlier));
+    later.resolved(Ok(outcome), once(&mut *earlier));
     next_attempt(&earlier)
 }
 
