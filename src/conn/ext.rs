@@ -58,7 +58,8 @@ pub trait ConnExt: Conn {
     ///
     /// # Errors
     ///
-    /// `NoNode`, `NoAuth` without `READ`. As for every call, `NotSent` if 65,536 calls of the session wait to be sent.
+    /// `NoNode`, `NoAuth` without `READ`. As for every call, `NotSent` if 65,536 calls or 256 MiB of requests wait to be
+    /// sent in the session.
     fn get(&self, path: impl IntoPath) -> Call<'_, Node> {
         send(self, Op::Get(LeaveWatch::No), path.into_path(), expect!(Reply::Node(node, _) => node))
     }

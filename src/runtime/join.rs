@@ -20,7 +20,7 @@ pub(crate) fn join_all<'a, T: Send + 'a>(
     collect(boxed).map(Result::unwrap_or_default).boxed()
 }
 
-/// Like [`join_all`], but an error drops the other futures.
+/// Like [`join_all`], but an error drops the other futures. With more than 30, it first waits for the earlier ones.
 pub(crate) fn try_join_all<'a, T: Send + 'a>(
     futures: impl IntoIterator<Item = impl Future<Output = Result<T>> + Send + 'a>,
 ) -> BoxFuture<'a, Result<Vec<T>>> {

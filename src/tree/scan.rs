@@ -277,7 +277,7 @@ fn scan_cells(
             window: if options.only_stats || options.acl || round_divisor == 1 {
                 max_nodes
             } else {
-                NODES_PER_ROUND_TRIP / round_divisor
+                max_nodes.min(NODES_PER_ROUND_TRIP / round_divisor)
             },
             max_nodes,
         };

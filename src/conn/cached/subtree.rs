@@ -273,8 +273,12 @@ impl Subtrees {
         Some(self.start(cell_root(path)?))
     }
 
-    /// Adds the subtree at `root` and starts its watch in the background, unless another thread has just done so.
+    /// Adds the subtree at `root` and starts its watch in the background, unless it exists.
     fn start(&self, root: &str) -> Arc<WatchedSubtree> {
+        // A path outside all cells comes here at each call, and the write lock would stall other threads' hits.
+        if let Some(subtree) = self.table.known.read().get(root) {
+            return subtree.clone();
+        }
         let mut known = self.table.known.write();
         if let Some(subtree) = known.get(root) {
             return subtree.clone();

@@ -269,9 +269,9 @@ impl Driver {
     fn end_session(&mut self) {
         self.drain();
         if let Some(transport) = self.link.take() {
-            spawn_here(async {
-                _ = tokio::time::timeout(DEFAULT_TIMEOUT, transport.close()).await
-            });
+            // The close is queued now, before the watchers are dropped.
+            let closing = tokio::time::timeout(DEFAULT_TIMEOUT, transport.close());
+            spawn_here(async { _ = closing.await });
         }
         self.disconnected();
         self.on_session_end();
