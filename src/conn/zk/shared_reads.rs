@@ -127,14 +127,16 @@ mod tests {
     use crate::spy::Spy;
 
     async fn with_node() -> (Arc<Spy>, Arc<SharedReads>) {
-        let spy = Arc::new(Spy::new(MemoryConn::new()));
+        let conn = MemoryConn::new();
+        conn.delay(std::time::Duration::from_millis(10));
+        let spy = Arc::new(Spy::new(conn));
         spy.create("/a", "old", Mode::Persistent).await.unwrap();
         spy.take();
         let inner = spy.clone();
         (spy, SharedReads::new(Arc::new(move |request| inner.call(request))))
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn checks_that_advance_together_share_each_request() {
         let (spy, shared) = with_node().await;
         let check = async || {
@@ -148,7 +150,7 @@ mod tests {
         assert!(shared.flights.lock().is_empty());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn checks_share_again_after_a_read_of_their_own() {
         let (spy, shared) = with_node().await;
         let check = async |number: usize| {
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(spy.count("get"), 2);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_read_outlives_the_check_that_has_started_it() {
         let (spy, shared) = with_node().await;
         let mut first = shared.conn().get("/a").start();
@@ -171,7 +173,7 @@ mod tests {
         assert_eq!(spy.take(), ["get /a"]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_check_joins_no_read_that_is_older_than_its_last_reply() {
         let (spy, shared) = with_node().await;
         let mut early = shared.conn().get("/a").start();

@@ -250,7 +250,7 @@ async fn only_a_call_that_may_wait_campaigns_again_after_a_failed_announcement()
         let mut is_first = true;
         // The session and the candidate survive, as they can after `Loss::Unproven`.
         let spy = Spy::meddling(MemoryConn::new(), move |request, _| {
-            let fails = request.path.name() == "leader" && std::mem::take(&mut is_first);
+            let fails = request.op.name() == "multi" && std::mem::take(&mut is_first);
             fails.then(|| request.error(ErrorKind::SessionExpired))
         });
         Election::new(spy, "/app/election")
