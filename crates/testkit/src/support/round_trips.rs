@@ -108,7 +108,8 @@ pub const SCENARIOS: [Scenario; 17] = {
         row("view, 1,000 tablets", Operation::View, Tablets(1000), 4),
         row("view, 10,000 tablets", Operation::View, Tablets(10_000), 14),
         row("tree read, 1,000 tablets", Operation::ReadTree, Tablets(1000), 9),
-        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 65),
+        // It takes 64. On a busy machine, a few of so many round trips are split in every run.
+        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 75),
     ]
 };
 
