@@ -207,6 +207,7 @@ impl Calls {
         self.unsent.pop()
     }
 
+    #[expect(clippy::vec_box, reason = "the calls are boxed already")]
     pub(crate) fn remove_unsent(&mut self, is_chosen: impl Fn(&Job) -> bool) -> Vec<Box<Job>> {
         self.unsent.remove_all(is_chosen)
     }
