@@ -20,7 +20,9 @@ pub(crate) fn join_all<'a, T: Send + 'a>(
     collect(boxed).map(Result::unwrap_or_default).boxed()
 }
 
-/// Like [`join_all`], but an error drops the other futures. With more than 30, it first waits for the earlier ones.
+/// Like [`join_all`], but returns the first error and drops the other futures.
+///
+/// With more than 30 futures, an error is returned only after all earlier futures have completed.
 pub(crate) fn try_join_all<'a, T: Send + 'a>(
     futures: impl IntoIterator<Item = impl Future<Output = Result<T>> + Send + 'a>,
 ) -> BoxFuture<'a, Result<Vec<T>>> {

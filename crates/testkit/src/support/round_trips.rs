@@ -108,7 +108,7 @@ pub const SCENARIOS: [Scenario; 17] = {
         row("view, 1,000 tablets", Operation::View, Tablets(1000), 4),
         row("view, 10,000 tablets", Operation::View, Tablets(10_000), 14),
         row("tree read, 1,000 tablets", Operation::ReadTree, Tablets(1000), 9),
-        // It takes 64. On a busy machine, a few of so many round trips are split in every run.
+        // The exact count is 64. On a busy machine, the proxy counts a few round trips twice.
         row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 75),
     ]
 };
