@@ -5,6 +5,8 @@
 //! The server is the cell `nyc` in `ZK_CLIENT_CONFIG`, or else a local server. A proxy adds the distance. The rounds of
 //! both clients alternate, and the table has their medians. Each round has a new session, because chance decides for each
 //! connection whether the client crate batches its writes.
+//!
+//! CPU is the time of the whole process for each call. Distant rows leave it out, because the proxy runs in this process.
 
 #[path = "support/cells.rs"]
 mod cells;
@@ -14,7 +16,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::{Either, TryFutureExt as _};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use zkcells::{Cells, Conn as _, ConnExt as _, MetaConn, Mode, Version, ZkPath, tree};
+use rustix::time::{ClockId, clock_gettime};
+use zkcells::{
+    CacheOptions, CachedConn, Cells, Conn as _, ConnExt as _, MetaConn, Mode, Version, ZkPath, tree,
+};
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
 
@@ -40,9 +45,21 @@ impl Row {
     }
 }
 
-const ROWS: [Row; 6] = [
+/// The calls of one round, or the medians of several.
+#[derive(Clone, Copy)]
+struct Cost {
+    calls_per_second: f64,
+    cpu_micros: f64,
+}
+
+/// The bare crate has no cache, so this row stands alone.
+const CACHE_HITS: Row = Row { name: "get-cached", in_flight: 1, calls: 500_000 };
+const CACHED_NODES: usize = 2000;
+
+const ROWS: [Row; 7] = [
     Row { name: "get-local-64", in_flight: 64, calls: 40_000 },
     Row { name: "get-local-1", in_flight: 1, calls: 3000 },
+    Row { name: "set-local-64", in_flight: 64, calls: 10_000 },
     Row { name: "get-far-2000", in_flight: 2000, calls: 40_000 },
     Row { name: "get-far-64", in_flight: 64, calls: 1280 },
     Row { name: "set-far-2000", in_flight: 2000, calls: 20_000 },
@@ -68,12 +85,11 @@ async fn compare(server: &str, paths: &Arc<[String]>) -> Result<(), Failure> {
     let chosen: Vec<String> = std::env::args().skip(1).filter(|it| !it.starts_with('-')).collect();
     let proxy = FaultProxy::start(server).await?;
     proxy.round_trip(ROUND_TRIP);
-    println!("calls a second             zkcells  zookeeper-client   ratio");
-    for row in ROWS {
-        if !chosen.is_empty() && !chosen.iter().any(|name| row.name.contains(name)) {
-            continue;
-        }
-        let address = if row.name.contains("far") { proxy.addr() } else { server.to_string() };
+    let is_chosen = |row: &Row| chosen.is_empty() || chosen.iter().any(|it| row.name.contains(it));
+    println!("calls a second             zkcells  zookeeper-client   ratio   CPU in µs");
+    for row in ROWS.into_iter().filter(is_chosen) {
+        let is_far = row.name.contains("far");
+        let address = if is_far { proxy.addr() } else { server.to_string() };
         let mut ours = Vec::new();
         let mut bare = Vec::new();
         for _ in 0..=ROUNDS {
@@ -82,9 +98,24 @@ async fn compare(server: &str, paths: &Arc<[String]>) -> Result<(), Failure> {
             bare.push(tokio::spawn(with_bare_crate(row, address.clone(), paths.clone())).await??);
         }
         // The first round has warmed up the server's JVM.
-        let ours = median(&mut ours[1..]);
-        let bare = median(&mut bare[1..]);
-        println!("{:24} {ours:9.0} {bare:17.0} {:7.2}", row.name, ours / bare);
+        let ours = median(&ours[1..]);
+        let bare = median(&bare[1..]);
+        let ratio = ours.calls_per_second / bare.calls_per_second;
+        print!(
+            "{:24} {:9.0} {:17.0} {ratio:7.2}",
+            row.name, ours.calls_per_second, bare.calls_per_second
+        );
+        if !is_far {
+            print!("   {:.1}, against {:.1}", ours.cpu_micros, bare.cpu_micros);
+        }
+        println!();
+    }
+    if is_chosen(&CACHE_HITS) {
+        let hits = with_cache(server, &paths[..CACHED_NODES]).await?;
+        println!(
+            "{:24} {:9.0} {:25}   {:.1}",
+            CACHE_HITS.name, hits.calls_per_second, "", hits.cpu_micros
+        );
     }
     Ok(())
 }
@@ -95,38 +126,63 @@ async fn connect(address: &str) -> Result<MetaConn, Failure> {
     Ok(conn)
 }
 
-async fn with_zkcells(row: Row, address: String, paths: Arc<[String]>) -> Result<f64, Failure> {
+async fn with_zkcells(row: Row, address: String, paths: Arc<[String]>) -> Result<Cost, Failure> {
     let conn = connect(&address).await?;
     let set = |n: usize| conn.set(&paths[n], DATA, Version::Any).map_ok(drop);
-    let rate = rate(row, |n| conn.get(&paths[n]).map_ok(drop), set).await?;
+    let cost = measure(row, |n| conn.get(&paths[n]).map_ok(drop), set).await?;
     conn.close().await?;
-    Ok(rate)
+    Ok(cost)
 }
 
-async fn with_bare_crate(row: Row, address: String, paths: Arc<[String]>) -> Result<f64, Failure> {
+async fn with_cache(address: &str, paths: &[String]) -> Result<Cost, Failure> {
+    let cache = CachedConn::new(connect(address).await?, CacheOptions::default());
+    let get = |n: usize| cache.get(&paths[n % paths.len()]).map_ok(drop);
+    let mut rounds = Vec::new();
+    for _ in 0..=ROUNDS {
+        rounds.push(measure(CACHE_HITS, get, get).await?);
+    }
+    cache.close().await?;
+    // The first round has filled the cache.
+    Ok(median(&rounds[1..]))
+}
+
+async fn with_bare_crate(row: Row, address: String, paths: Arc<[String]>) -> Result<Cost, Failure> {
     let client = zookeeper_client::Client::connect(&address).await?;
     let set = |n: usize| client.set_data(&paths[n], DATA.as_bytes(), None).map_ok(drop);
-    Ok(rate(row, |n| client.get_data(&paths[n]).map_ok(drop), set).await?)
+    Ok(measure(row, |n| client.get_data(&paths[n]).map_ok(drop), set).await?)
 }
 
-/// Returns the calls per second. `get` and `set` take the number of a node.
-async fn rate<E, G, S>(
+/// Makes the calls of `row`. `get` and `set` take the number of a node.
+async fn measure<E, G, S>(
     row: Row,
     get: impl Fn(usize) -> G,
     set: impl Fn(usize) -> S,
-) -> Result<f64, E>
+) -> Result<Cost, E>
 where
     G: Future<Output = Result<(), E>>,
     S: Future<Output = Result<(), E>>,
 {
     let call = |n| if row.sets(n) { Either::Left(set(n)) } else { Either::Right(get(n)) };
     let start = Instant::now();
+    let cpu_before = cpu_micros();
     let mut replies = stream::iter(0..row.calls).map(|n| call(n % NODES)).buffered(row.in_flight);
     while replies.try_next().await?.is_some() {}
-    Ok(row.calls as f64 / start.elapsed().as_secs_f64())
+    Ok(Cost {
+        calls_per_second: row.calls as f64 / start.elapsed().as_secs_f64(),
+        cpu_micros: (cpu_micros() - cpu_before) / row.calls as f64,
+    })
 }
 
-fn median(values: &mut [f64]) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+fn cpu_micros() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
+}
+
+fn median(rounds: &[Cost]) -> Cost {
+    let of = |figure: fn(&Cost) -> f64| {
+        let mut values: Vec<f64> = rounds.iter().map(figure).collect();
+        values.sort_by(f64::total_cmp);
+        values[values.len() / 2]
+    };
+    Cost { calls_per_second: of(|it| it.calls_per_second), cpu_micros: of(|it| it.cpu_micros) }
 }
