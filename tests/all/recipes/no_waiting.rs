@@ -516,6 +516,20 @@ async fn a_call_ends_if_its_replies_keep_getting_lost() {
     }
 }
 
+/// The create of a party's node can outlast an outage in which the reads behind it fail.
+#[tokio::test(start_paused = true)]
+async fn a_party_reads_again_if_the_reads_behind_its_create_have_failed() {
+    let mut is_first = true;
+    let conn = Intercept::new(Arc::new(MemoryConn::new()));
+    conn.create(PATH, "", Mode::Persistent).await.unwrap();
+    conn.on(move |request| {
+        let fails = matches!(request.op, Op::Children(_)) && std::mem::take(&mut is_first);
+        fails.then(|| Pending::ready(Err(request.error(ErrorKind::NotSent))))
+    });
+    let entered = at_once(DoubleBarrier::new(conn, PATH, "own", 1).enter()).await;
+    assert_eq!(entered.unwrap(), Found::Free);
+}
+
 mod real_time {
     use super::*;
 
