@@ -58,6 +58,8 @@ const SIZE_ROUND_TRIPS: u32 = 4;
 const SIZE_GRACE: Duration = Duration::from_millis(250);
 /// A node of a bulk read has room to grow by this fraction of the largest size.
 const MARGIN_DIVISOR: usize = 128;
+/// The reads of unknown size that a scan has in flight at a distant gateway. Its allowance stops only later reads.
+const MAX_GATEWAY_SCAN_REQUESTS: usize = 256;
 /// Nodes are presumed to be small below this excess; see `Reads::excess_bytes`.
 const SMALL_EXCESS: usize = 8 * LARGE_NODE_BYTES;
 /// The excess on a new connection and after a timeout. It takes 32 empty nodes to lower it to `SMALL_EXCESS`.
@@ -283,9 +285,8 @@ impl Reads {
             job.state.size
         } else if self.multi_reads == MultiReads::BypassCache
             && !matches!(job.request.op, Op::ReadMany(_))
-            && job.request.allowance.is_none()
         {
-            // A gateway bounds the replies to single reads itself, but not what their reader keeps.
+            // A gateway bounds the replies to single reads itself. It would also cache each node whose size is asked first.
             ReplySize::Known(SizeEstimate { bytes: 0, at: now })
         } else {
             ReplySize::Unknown
@@ -366,7 +367,15 @@ impl Reads {
         if line == Line::Scan && self.round_trip.is_probing(now) {
             return requests(line) == 0;
         }
-        let limit = if self.round_trip.is_near() { MAX_NEAR_REQUESTS } else { MAX_IN_FLIGHT };
+        let head = calls.unsent().first_in(line).and_then(|seq| calls.unsent().get(seq));
+        let has_allowance = head.is_some_and(|job| job.request.allowance.is_some());
+        let limit = if self.round_trip.is_near() {
+            MAX_NEAR_REQUESTS
+        } else if has_allowance && self.multi_reads == MultiReads::BypassCache {
+            MAX_GATEWAY_SCAN_REQUESTS
+        } else {
+            MAX_IN_FLIGHT
+        };
         requests(line) < MIN_LINE_REQUESTS
             || Line::BULK.into_iter().map(requests).sum::<usize>() < limit
     }
@@ -924,12 +933,12 @@ mod tests {
 
     /// An allowance is spent only by replies, so it cannot stop the reads that are sent before the first one.
     #[test]
-    fn reads_with_an_allowance_stay_within_the_budget_at_a_gateway() {
+    fn reads_with_an_allowance_are_limited_at_a_gateway_but_ask_for_no_sizes() {
         let mut rig = Rig::new(FAR).with_fast_link();
         rig.reads.multi_reads = MultiReads::BypassCache;
         let allowance = Some(crate::model::Allowance::new(1));
         rig.push(Request { allowance, ..bulk(GET) }, 1000);
-        assert_eq!(rig.send().len(), rig.reads.limits.nodes());
+        assert_eq!(rig.send().len(), MAX_GATEWAY_SCAN_REQUESTS);
     }
 
     #[test]
