@@ -304,8 +304,8 @@ impl ContenderQueue {
                     }
                 }
                 Err(err) if err.kind() == ErrorKind::NoNode => {
-                    // If the directory was made in this attempt, that has probably ended after the node's create.
-                    is_dir_missing = made.transpose()?.is_none();
+                    made.transpose()?;
+                    is_dir_missing = true;
                     self.refuse_shard_lock(limit, turn_reads).await?;
                 }
                 // The cached session has ended; the next attempt opens another one.

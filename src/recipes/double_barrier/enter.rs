@@ -177,8 +177,10 @@ impl<'a> Entrant<'a> {
                 Err(err) => err,
             };
             match err.kind() {
-                // If the directory was made in this attempt, that has probably ended after the node's create.
-                ErrorKind::NoNode => is_dir_missing = made.transpose()?.is_none(),
+                ErrorKind::NoNode => {
+                    made.transpose()?;
+                    is_dir_missing = true;
+                }
                 // Before the deadline of the create, this means that the node is absent or the session over.
                 // After it, the connection deletes a node that others may have counted.
                 ErrorKind::OutcomeUnknown if !retry_until.is_past() => {}

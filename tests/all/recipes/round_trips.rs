@@ -91,7 +91,7 @@ async fn a_lock_whose_parent_is_missing_takes_five_round_trips() {
     let enter = "create a/l/lock-, children a/l";
     let retry = format!("create a/l, {enter}");
     let _guard = client
-        .check(lock.acquire(), &[enter, &retry, "read_many a", "create a, create a/l", enter])
+        .check(lock.acquire(), &[enter, &retry, "read_many a", "create a, create a/l", &retry])
         .await;
 }
 
