@@ -236,7 +236,7 @@ fn scan_owned(conn: Box<dyn Conn>, path: Result<ZkPath>, options: ScanOptions) -
 /// the first round, and if later nodes are larger, no read is sent after 8 MiB have arrived.
 ///
 /// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
-/// they read before their turn.
+/// they read before their turn. Each can exceed its share by one round, so 32 cells with large nodes took 450 MB.
 pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
     scan_cells(conn, roots, 0, options)
 }
