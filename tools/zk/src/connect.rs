@@ -20,11 +20,16 @@ pub(super) fn open(
     is_single_ensemble: bool,
     give_up_after: Option<Duration>,
 ) -> Result<Arc<dyn Conn>, Error> {
-    let dialer = Arc::new(DirectDialer(default_dialer(give_up_after)));
+    let dialer = default_dialer(give_up_after);
     Ok(Arc::new(CopyAdvice::new(open_with(cells, is_single_ensemble, dialer)?)))
 }
 
-/// A dialer that allows no read servers, whose stale replies must not decide a change.
+/// Returns a connection to all `cells`, which uses no read servers.
+pub(super) fn all_cells(cells: Cells, dialer: Arc<dyn Dialer>) -> MetaConn {
+    MetaConn::from_cache(ConnCache::with_dialer(cells, Arc::new(DirectDialer(dialer))))
+}
+
+/// A dialer that allows no read servers, whose stale replies would look live.
 #[derive(Debug)]
 struct DirectDialer(Arc<dyn Dialer>);
 
@@ -41,7 +46,7 @@ pub(super) fn open_with(
     dialer: Arc<dyn Dialer>,
 ) -> Result<Arc<dyn Conn>, Error> {
     if !is_single_ensemble {
-        return Ok(Arc::new(MetaConn::from_cache(ConnCache::with_dialer(cells, dialer))));
+        return Ok(Arc::new(all_cells(cells, dialer)));
     }
     let cell = cells.cell(&CellName::local())?;
     let conn = ConnCache::with_dialer(cells, dialer).conn(&CellName::local())?;

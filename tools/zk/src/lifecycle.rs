@@ -126,10 +126,6 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     let RunMode { give_up_after, is_single_ensemble, waits, .. } = mode;
     let tree = match &offline {
         Some(offline) => Arc::new(offline.clone()),
-        None if args.subcommand.only_reads() => {
-            let dialer = zkcells::internal::default_dialer(give_up_after);
-            connect::open_with(cells.clone(), is_single_ensemble, dialer)?
-        }
         None => connect::open(cells.clone(), is_single_ensemble, give_up_after)?,
     };
     let timeout = args.options.operation_timeout.unwrap_or(DEFAULT_TIMEOUT);

@@ -58,17 +58,19 @@ async fn zk_load_sends_one_request_for_each_call() {
 }
 
 #[tokio::test]
-async fn zk_plans_no_change_from_the_read_server() {
+async fn zk_does_not_use_the_read_server() {
     let serve = |tree| Server::memory().with_tree(tree).unwrap().bind("127.0.0.1:0");
     let cell = serve(r#"{"/zk/nyc/jobs/new": ""}"#).await.unwrap();
     let stale = serve(r#"{"/zk/nyc/jobs/old": ""}"#).await.unwrap();
     let config = json!({ "nyc": cell.connect_string(), "nyc:_zkocc": stale.connect_string() });
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, config.to_string()).unwrap();
-    let mut zk = tokio::process::Command::new(env!("CARGO_BIN_EXE_zk"));
-    zk.env("ZK_CLIENT_CONFIG", file.path()).args(["rm", "-n", "/zk/nyc/jobs/*"]);
-    let output = zk.output().await.unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "delete  /zk/nyc/jobs/new\n", "{output:?}");
+    for words in ["rm -n /zk/nyc/jobs/*", "ls /zk/nyc/jobs", "find /zk/nyc/jobs"] {
+        let mut zk = tokio::process::Command::new(env!("CARGO_BIN_EXE_zk"));
+        zk.env("ZK_CLIENT_CONFIG", file.path()).args(words.split(' '));
+        let output = zk.output().await.unwrap();
+        assert!(output.stdout.ends_with(b"new\n"), "{words}: {output:?}");
+    }
 }
 
 #[tokio::test]

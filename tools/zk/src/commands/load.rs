@@ -141,10 +141,6 @@ impl Dialer for Unmerged {
         cell.merge_reads = false;
         self.0.dial(&cell)
     }
-
-    fn allows_read_servers(&self) -> bool {
-        self.0.allows_read_servers()
-    }
 }
 
 pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Stop> {
