@@ -84,7 +84,7 @@ pub use self::planning::{
 use self::progress::CellProgress;
 pub(crate) use self::progress::is_placeholder;
 pub use self::progress::{EditState, RolloutEvent};
-pub use self::reverse::{Reversal, needs_second_round};
+pub use self::reverse::{Reversal, Rollback};
 pub(crate) use self::send::{operations, send_ops};
 pub use self::unreverted::MAX_PROBLEMS;
 use self::unreverted::{Copies, UnrevertedNodes};
@@ -260,15 +260,15 @@ impl Rollout {
     ) -> impl Iterator<Item = Result<(Edit, CellOutcome)>> {
         let cells = self.plan.cells().iter().zip(&self.progress).zip(cells);
         cells.flat_map(|((plan, progress), report)| {
-            let unreverted: HashSet<&str> = report.problems.iter().map(Error::path).collect();
             plan.edits.iter().zip(&progress.states).map(move |(edit, state)| {
                 let edit = edit?;
-                let is_unreverted = unreverted.contains(edit.path().as_str());
+                let is_reverted =
+                    progress.stayed.as_ref().is_some_and(|it| !it.contains(edit.path()));
                 let outcome = match (state, report.outcome) {
                     (EditState::Pending | EditState::Skipped, _) => CellOutcome::Unchanged,
-                    (EditState::RolledBack, _) => CellOutcome::RolledBack,
+                    (EditState::Applied, _) if is_reverted => CellOutcome::RolledBack,
                     // The rollback has read this node, and has found nothing to revert.
-                    (EditState::Unknown, CellOutcome::Changed) if !is_unreverted => {
+                    (EditState::Unknown, CellOutcome::Changed) if is_reverted => {
                         CellOutcome::Unchanged
                     }
                     (_, outcome) => outcome,
@@ -278,7 +278,7 @@ impl Rollout {
         })
     }
 
-    /// Whether it has begun to roll back.
+    /// Whether it has begun to roll back, in this process or in a [replayed](Self::replay) one.
     pub fn is_rolling_back(&self) -> bool {
         self.is_rolling_back
     }
@@ -309,7 +309,8 @@ impl Rollout {
             RolloutEvent::Named { cell, edit, path } => {
                 self.plan.set_created_path(*cell, *edit, path)
             }
-            RolloutEvent::Restored { .. } | RolloutEvent::RollingBack => {}
+            RolloutEvent::RollingBack => self.is_rolling_back = true,
+            RolloutEvent::Restored { .. } => {}
         }
     }
 
@@ -481,27 +482,26 @@ impl Rollout {
         let mut all = Reversal::default();
         all.plan.is_move = self.plan.is_move;
         let mut copies = self.copies();
-        let mut cells: Vec<_> = self.plan.cells().iter().zip(&self.progress).enumerate().collect();
+        let mut cells: Vec<_> = self.plan.cells().iter().zip(&self.progress).collect();
         while !cells.is_empty() {
             let wave = cells.split_off(rollback_wave_start(&self.plan, cells.len()));
             let mut tasks = Vec::new();
-            for (_, (plan, progress)) in &wave {
+            for (plan, progress) in wave {
                 tasks.push(reverse::plan(conn, &plan.edits, progress, copies));
             }
-            let found = future::join_all(tasks).await;
-            for ((cell, (plan, progress)), found) in wave.into_iter().zip(found) {
-                copies =
-                    found.as_ref().map_or(copies.after_failure(), |found| found.unreverted.copies);
-                let added = found.and_then(|found| {
-                    let edits = found.finished(&plan.edits, progress)?;
-                    let state = EditState::RolledBack;
-                    all.finished.push(RolloutEvent::Edits { cell, edits, state });
-                    all.plan.append(found.plan);
-                    all.emptied.append(found.emptied);
-                    all.unreverted.extend(found.unreverted.errors);
-                    Ok(())
-                });
-                all.unreachable.extend(added.err());
+            for found in future::join_all(tasks).await {
+                match found {
+                    Ok(found) => {
+                        copies = found.unreverted.copies;
+                        all.plan.append(found.plan);
+                        all.emptied.append(found.emptied);
+                        all.unreverted.extend(found.unreverted.errors);
+                    }
+                    Err(err) => {
+                        copies = copies.after_failure();
+                        all.unreachable.push(err);
+                    }
+                }
             }
         }
         all
@@ -515,7 +515,8 @@ impl Rollout {
     /// | as the plan, or an interrupted rollback, left it | reverts it, at the version that it has read |
     /// | anything else | leaves it, and reports it |
     ///
-    /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client.
+    /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client. So a
+    /// second rollback restores the nodes that were deleted after the first.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
     /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
@@ -530,6 +531,7 @@ impl Rollout {
         supervisor: &dyn Supervisor,
     ) -> Vec<CellReport> {
         self.is_rolling_back = true;
+        supervisor.record(&RolloutEvent::RollingBack);
         let mut reports = Vec::new();
         let mut copies = self.copies();
         let mut cells: Vec<_> = self.plan.cells().iter().zip(&mut self.progress).collect();

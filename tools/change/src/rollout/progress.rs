@@ -24,7 +24,8 @@ use crate::openness::admits_others;
 /// | `Unknown` | `Pending` | it was refused, and no earlier request for it was lost |
 /// | `Pending` | `Applied` | it deletes an ephemeral node that is already gone |
 /// | `Pending`, `Unknown` | `Skipped` | an undo or a rollback cannot write it |
-/// | `Applied`, `Unknown` | `RolledBack` | it was reverted |
+///
+/// A rollback is not recorded here, so each attempt looks at the nodes of all sent edits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EditState {
@@ -34,8 +35,6 @@ pub enum EditState {
     Unknown,
     /// It was applied.
     Applied,
-    /// It was applied and rolled back. Later attempts leave its node alone.
-    RolledBack,
     /// It belongs to an undo or a rollback, which continues without it. It is recorded as `Pending`.
     Skipped,
 }
@@ -72,7 +71,7 @@ pub enum RolloutEvent {
         /// The path with its number.
         path: String,
     },
-    /// An undo has begun, so the ending that the journal has for the rollout no longer holds.
+    /// A rollback or an undo has begun, so the ending that the journal has for the rollout no longer holds.
     RollingBack,
 }
 
@@ -94,6 +93,8 @@ pub(super) struct CellProgress {
     pub(super) default_acl: Option<Vec<Acl>>,
     /// Set in an undo or a rollback, which notes and skips an edit that cannot be written. Other rollouts fail then.
     pub(super) unreverted: Option<UnrevertedNodes>,
+    /// The nodes that stayed in the last [rollback](super::Rollout::roll_back) of this process, if that has ended.
+    pub(super) stayed: Option<UnrevertedNodes>,
     /// Why the cell must not be read or written.
     pub(super) unreachable: Option<Error>,
 }
@@ -110,6 +111,7 @@ impl CellProgress {
             pin: TreePin::default(),
             default_acl: None,
             unreverted: None,
+            stayed: None,
             unreachable: None,
         }
     }

@@ -47,8 +47,40 @@ pub struct Reversal {
     pub emptied: Plan,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
-    /// What the journal of the rollout must record once `plan` is applied.
-    pub finished: Vec<RolloutEvent>,
+}
+
+/// The rounds of a rollback or an undo. In each round, the caller plans a reversal and writes it.
+///
+/// A second round follows only if the first changes ACLs, and either a node was unreadable, which may be readable now,
+/// or a write was skipped, so that a node may still have a temporary ACL.
+#[derive(Debug, Default)]
+pub struct Rollback {
+    rounds: u32,
+    /// Whether no further round is needed.
+    pub is_over: bool,
+    /// Whether a round had writes.
+    pub has_written: bool,
+    /// The nodes that stay, and why.
+    pub problems: Vec<Error>,
+}
+
+impl Rollback {
+    /// Whether another round follows the current one, which writes `plan`, leaves `problems`, and `has_skipped` writes.
+    pub fn will_repeat(&self, plan: &Plan, problems: &[Error], has_skipped: bool) -> bool {
+        self.rounds == 0
+            && (has_skipped || problems.iter().any(|err| err.kind() == ErrorKind::NoAuth))
+            && plan.cells().iter().any(|cell| cell.edits.has(EditKind::SetAcl))
+    }
+
+    /// Ends the current round. The arguments are as for [`will_repeat`](Self::will_repeat).
+    pub fn end_round(&mut self, plan: &Plan, problems: Vec<Error>, has_skipped: bool) {
+        self.is_over = !self.will_repeat(plan, &problems, has_skipped);
+        self.rounds += 1;
+        self.has_written |= !plan.is_empty();
+        // A round finds all earlier problems again, except that an ACL was widened over newer data.
+        self.problems.retain(Error::may_have_applied);
+        self.problems.extend(problems);
+    }
 }
 
 /// The reversal of one cell. Its hash maps are keyed by [`key_of`] a path.
@@ -59,6 +91,8 @@ pub(super) struct CellReversal {
     pub(super) emptied: Plan,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
+    /// The positions of the unconfirmed edits whose nodes show their results.
+    appeared: Vec<usize>,
     /// Whether some writes of `plan` were skipped.
     has_skipped: bool,
     /// The counters to raise, after the children have been created.
@@ -167,14 +201,6 @@ fn has_other_owner(node: &Entry, before: &Entry) -> bool {
         && node.stat.ephemeral_owner != before.stat.ephemeral_owner
 }
 
-/// Whether `node` is the `original` of a move, or has been restored as such. `state` belongs to its delete.
-fn is_original(node: &Entry, original: &Entry, state: EditState) -> bool {
-    node.stat.czxid == original.stat.czxid
-        || (state == EditState::RolledBack
-            && !node.stat.is_ephemeral()
-            && node.data == original.data)
-}
-
 fn has_size_of(node: &Entry, before: &Entry) -> bool {
     usize::try_from(node.stat.data_length) == Ok(before.data.len())
 }
@@ -226,26 +252,6 @@ fn without_opening(temporary: &[Acl], last: &[Acl]) -> Vec<Acl> {
 }
 
 impl CellReversal {
-    /// Returns the positions of the `edits` that need no further attempt once `plan` is applied.
-    ///
-    /// An unconfirmed edit that has not appeared may still arrive, so a later attempt looks again.
-    pub(super) fn finished(&self, edits: &Edits, progress: &CellProgress) -> Result<Vec<usize>> {
-        let is_applied = |index: &usize| progress.state(*index) == EditState::Applied;
-        if self.unreverted.is_empty() && !progress.states.contains(&EditState::Unknown) {
-            return Ok((0..edits.len()).filter(is_applied).collect());
-        }
-        let mut finished = Vec::new();
-        for (index, edit) in edits.iter().enumerate() {
-            let edit = edit?;
-            let has_appeared = progress.state(index) == EditState::Unknown
-                && self.plan.reverts_unconfirmed(edit.path());
-            if (is_applied(&index) || has_appeared) && !self.unreverted.contains(edit.path()) {
-                finished.push(index);
-            }
-        }
-        Ok(finished)
-    }
-
     /// Reads the nodes of `page`, and adds the inverses of its edits, the last edit first.
     async fn add_page(
         &mut self,
@@ -274,12 +280,11 @@ impl CellReversal {
         for ((index, edit), node) in needed.into_iter().zip(nodes) {
             let state = progress.state(index);
             match (edit, node) {
-                // Another client may have deleted an original that the move has left, or that has been restored.
+                // Another client may have deleted an original that the move has left.
                 (Edit::Delete(original), node)
                     if !matches!(state, EditState::Unknown | EditState::Applied) =>
                 {
-                    if !node.ok().flatten().is_some_and(|node| is_original(&node, original, state))
-                    {
+                    if node.ok().flatten().is_none_or(|it| it.stat.czxid != original.stat.czxid) {
                         self.unreverted.miss_original();
                     }
                 }
@@ -299,6 +304,7 @@ impl CellReversal {
                         self.has_unknown_edit |= self.unreverted.contains(edit.path());
                         if self.plan.len() > inverses {
                             self.plan.unconfirmed.insert(key_of(edit.path()));
+                            self.appeared.push(index);
                         }
                     }
                     if matches!(edit, Edit::Delete(_)) && self.unreverted.contains(edit.path()) {
@@ -680,64 +686,42 @@ pub(super) async fn roll_back(
     supervisor: &dyn Supervisor,
     copies: Copies,
 ) -> (CellReport, Copies) {
-    let mut was_changed = progress
-        .states
-        .iter()
-        .any(|state| matches!(state, EditState::Applied | EditState::RolledBack));
-    let mut round = 0;
-    let mut exposures = Vec::new();
-    let reversal = loop {
-        round += 1;
-        match attempt(conn, cell, progress, supervisor, copies).await {
-            Ok(done)
-                if round == 1
-                    && needs_second_round(
-                        &done.plan,
-                        &done.unreverted.errors,
-                        done.has_skipped,
-                    ) =>
-            {
-                was_changed = true;
-                // The next round cannot see that an ACL was widened over newer data.
-                exposures
-                    .extend(done.unreverted.errors.into_iter().filter(Error::may_have_applied));
-            }
+    let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
+    let mut rollback = Rollback::default();
+    let mut last = CellReversal::default();
+    let mut failures = 0;
+    progress.stayed = None;
+    while !rollback.is_over {
+        last = match attempt(conn, cell, progress, supervisor, copies).await {
+            Ok(done) => done,
             // A timeout is not retried, because the deadline has passed.
             Err(err)
-                if round < MAX_ROUNDS
+                if failures + 1 < MAX_ROUNDS
                     && err.is_transient()
-                    && !matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout) => {}
-            result => break result,
-        }
-    };
-    let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
-    let reversal = match reversal {
-        Ok(reversal) => reversal,
-        Err(err) => return (report(CellOutcome::Unknown, vec![err]), copies.after_failure()),
-    };
-    // If the edits cannot be read, the next attempt looks at all their nodes again.
-    let finished = reversal.finished(&cell.edits, progress).unwrap_or_default();
-    progress.advance(finished, EditState::RolledBack, supervisor);
-    let CellReversal { plan, mut unreverted, has_unknown_edit, .. } = reversal;
-    unreverted.errors.extend(exposures);
-    let outcome = if has_unknown_edit {
+                    && !matches!(err.kind(), ErrorKind::NotSent | ErrorKind::Timeout) =>
+            {
+                failures += 1;
+                continue;
+            }
+            Err(err) => return (report(CellOutcome::Unknown, vec![err]), copies.after_failure()),
+        };
+        let problems = std::mem::take(&mut last.unreverted.errors);
+        rollback.end_round(&last.plan, problems, last.has_skipped);
+        // These edits can no longer arrive late.
+        progress.advance(std::mem::take(&mut last.appeared), EditState::Applied, supervisor);
+    }
+    let outcome = if last.has_unknown_edit {
         CellOutcome::Unknown
-    } else if !unreverted.errors.is_empty() {
+    } else if !rollback.problems.is_empty() {
         CellOutcome::Changed
-    } else if was_changed || !plan.is_empty() {
+    } else if rollback.has_written || progress.states.contains(&EditState::Applied) {
         CellOutcome::RolledBack
     } else {
         CellOutcome::Unchanged
     };
-    (report(outcome, unreverted.errors), unreverted.copies)
-}
-
-/// Whether a reversal must be planned again after `plan`. That is only so if `plan` changes ACLs.
-///
-/// Nodes that are `unreverted` may be readable now. If it `has_skipped` writes, a node may still have a temporary ACL.
-pub fn needs_second_round(plan: &Plan, unreverted: &[Error], has_skipped: bool) -> bool {
-    (has_skipped || unreverted.iter().any(|err| err.kind() == ErrorKind::NoAuth))
-        && plan.cells().iter().any(|cell| cell.edits.has(EditKind::SetAcl))
+    let copies = last.unreverted.copies;
+    progress.stayed = Some(last.unreverted);
+    (report(outcome, rollback.problems), copies)
 }
 
 /// Plans the reversal of `cell`, and writes it.

@@ -433,7 +433,7 @@ async fn a_deleted_node_that_is_back_with_another_acl_is_reported() {
 }
 
 #[tokio::test]
-async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_any_lost_reply() {
+async fn a_large_node_below_a_parent_that_forbids_children_returns_after_any_lost_reply() {
     for number in 0..8 {
         let conn = fleet().await;
         let large = vec![7; zkcells::internal::MAX_REQUEST - 50];
@@ -446,7 +446,8 @@ async fn a_large_node_below_a_parent_that_forbids_children_returns_once_after_an
             rollout.roll_back(&faulty(&conn, number, Fault::LostReply).0, &Unsupervised).await;
         assert!(state(&conn, "a").await == before, "{number}: {cells:?}");
         conn.delete(path("a", "jobs/kept"), Version::Any).await.unwrap();
-        assert!(rollout.reversal(&conn).await.plan.is_empty());
+        rollout.roll_back(&conn, &Unsupervised).await;
+        assert!(state(&conn, "a").await == before, "{number}: the second rollback");
     }
 }
 
@@ -591,15 +592,17 @@ async fn move_of_jobs(conn: &dyn Conn, cells: &[&str]) -> Rollout {
 }
 
 #[tokio::test]
-async fn copies_stay_if_a_restored_original_is_deleted_again() {
+async fn copies_are_deleted_only_after_a_deleted_original_is_restored_again() {
     let conn = fleet().await;
     let mut rollout = move_of_jobs(&conn, &["b"]).await;
     assert!(rollout.run(&conn, &one_by_one(), &Unsupervised).await.failure.is_none());
     conn.create(path("b", "jobs"), "other", Mode::Persistent).await.unwrap();
     rollout.roll_back(&conn, &Unsupervised).await;
+    assert!(conn.exists(path("a", "b")).await.unwrap().is_some());
     tree::remove_all(&conn, path("b", "jobs")).await.unwrap();
     rollout.roll_back(&conn, &Unsupervised).await;
-    assert!(conn.exists(path("a", "b")).await.unwrap().is_some());
+    assert_eq!(conn.get(path("b", "jobs/kept")).await.unwrap().data, "data");
+    assert!(conn.exists(path("a", "b")).await.unwrap().is_none());
 }
 
 #[tokio::test]

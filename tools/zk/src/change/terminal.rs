@@ -299,7 +299,12 @@ pub(crate) async fn write(
             format!("{change}stopped, and is partly applied{undo}{repeat}")
         }
         _ if any(CellOutcome::Changed) => {
-            format!("{change}failed, and was rolled back except for the nodes above")
+            let mut edits = rollout.outcomes(&cells).flatten();
+            if edits.any(|(_, outcome)| outcome == CellOutcome::RolledBack) {
+                format!("{change}failed, and was rolled back except for the nodes above")
+            } else {
+                format!("{change}failed, and nothing could be rolled back")
+            }
         }
         _ if any(CellOutcome::RolledBack) => format!("{change}failed, and was rolled back"),
         _ => "failed, and nothing was changed".into(),

@@ -5,16 +5,15 @@
 //! The name of a cell may lead to other servers than when the change was planned. So both subcommands first identify
 //! the tree of each cell, and then *pin* it, which keeps their writes in that tree.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use zkcells::internal::tree::Recognition;
-use zkcells::{Conn, Error, ErrorKind};
+use zkcells::{Acl, Conn, Error, ErrorKind};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
-use zkcells_change::rollout::{
-    Edit, Plan, Reversal, RolloutEvent, Unsupervised, needs_second_round,
-};
+use zkcells_change::rollout::{Edit, Plan, Reversal, Rollback, RolloutEvent, Unsupervised};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::identity::{self, Pins};
@@ -29,7 +28,8 @@ use crate::term::names::cell_depth;
 use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
 
-const SHOW_HINT: &str = "--show PATH prints the old data of a node";
+const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
+const REPEAT_NOTE: &str = "rolled back before, so this may restore nodes that were consumed since";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -40,6 +40,7 @@ terminal. An undo is a change, too, and can be undone.
 A node that is as before the change is skipped. A node that is as the change left it is
 reverted, even if another client has made the same write or delete. Any other node stays,
 and the exit code is then 3. Deleted nodes get their data, ACLs and sequence counters back.
+A repeated undo follows the same rule, so it also restores nodes that were consumed since.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in
@@ -56,7 +57,7 @@ pub(crate) struct UndoArgs {
     /// List the changes in the journal, newest first
     #[arg(short, long, conflicts_with_all = ["change", "yes", "dry_run", "partial", "other_tree"])]
     pub(super) list: bool,
-    /// Print the data that this node had before the change, unmasked; change nothing
+    /// Print the data that this node had before the change, unmasked, or its old ACL if only that changed
     #[arg(long, value_name = "PATH", conflicts_with_all = ["list", "dry_run"])]
     show: Option<String>,
     /// Leave out cells that are down; a later undo can do the rest
@@ -138,19 +139,30 @@ fn list(context: &mut Context, journal: &Journal) -> Result<(), Stop> {
     table_with_header(&mut context.out, &["CHANGE", "TIME", "STATE", "COMMAND"], &rows)
 }
 
-/// Prints the data that the node `text` had before `change`.
+/// Prints the data that the node `text` had before `change`, or else its ACL.
 fn show(context: &mut Context, change: &Change, text: &str) -> Result<(), Stop> {
     let path = target::literal(text)?;
+    let mut old_acl = None;
     for edit in change.rollout.plan().edits() {
-        if let Edit::Set { before, .. } | Edit::Delete(before) = edit?
-            && before.path == path
-        {
-            context.count_success();
-            context.out.item(|| Item::new(&path).with_data(&before.data))?;
-            return context.out.data(&before.data);
+        match edit? {
+            Edit::Set { before, .. } | Edit::Delete(before) if before.path == path => {
+                context.count_success();
+                context.out.item(|| Item::new(&path).with_data(&before.data))?;
+                return context.out.data(&before.data);
+            }
+            // The node is new, so its ACL edits only replace a temporary ACL.
+            Edit::Create(node) if node.path == path => break,
+            Edit::SetAcl { before, .. } if before.path == path => {
+                old_acl = old_acl.or(Some(before.acl))
+            }
+            _ => {}
         }
     }
-    Err(refusal("the change has no old data for this path").at(&path).into())
+    let acl =
+        old_acl.ok_or_else(|| refusal("the change has no old data for this path").at(&path))?;
+    context.count_success();
+    context.out.item(|| Item::new(&path).with("acl", &acl))?;
+    context.out.line(printable(&Vec::from_iter(acl.iter().map(Acl::notation)).join(",")))
 }
 
 fn introduce(name: &str, header: &Header) {
@@ -292,40 +304,40 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return show(context, &journal.load(listed.id)?.0, path);
     }
     check_originals(&journal, listed.id)?;
-    if let Some(next) = roll_back(context, &journal, &listed, &args, Round::First).await? {
-        roll_back(context, &journal, &listed, &args, next).await?;
+    let mut rollback = Rollback::default();
+    while !rollback.is_over {
+        if undo_round(context, &journal, &listed, &args, &mut rollback).await?.is_break() {
+            return Ok(());
+        }
+    }
+    match Ending::after_rolling_back(&rollback.problems) {
+        Ending::Unfinished => print_message(unfinished(listed.id)),
+        Ending::PartlyRolledBack if rollback.has_written => print_message(format!(
+            "not rolled back: {}; {SHOW_HINT}",
+            report::counted_problems(&rollback.problems, 0, "node")
+        )),
+        Ending::PartlyRolledBack => {
+            print_message(format!("nothing could be rolled back; {SHOW_HINT}"))
+        }
+        _ if !rollback.has_written => print_message("there was nothing to roll back"),
+        _ => {}
     }
     Ok(())
 }
 
-/// An undo that restores ACLs may be planned a second time, as when that makes more nodes readable. See
-/// [`needs_second_round`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Round {
-    First,
-    Second,
-}
-
-/// Plans and executes one `round` of the undo of the change `listed`. Returns the next round, if one is needed.
-async fn roll_back(
+/// Plans and executes one round of the undo of the change `listed`. Breaks after a dry run, or a failure that it has reported.
+async fn undo_round(
     context: &mut Context,
     journal: &Journal,
     listed: &Listed,
     args: &UndoArgs,
-    round: Round,
-) -> Result<Option<Round>, Stop> {
+    rollback: &mut Rollback,
+) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
-    // An unconfirmed write may have arrived after the last attempt.
-    if listed.ending == Some(Ending::RolledBack)
-        && !original.rollout.has_unconfirmed_writes()
-        && round == Round::First
-    {
-        return Err(refusal("it has already been rolled back").into());
-    }
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
-    let Reversal { plan, mut unreverted, unreachable, mut finished, .. } =
+    let Reversal { plan, mut unreverted, unreachable, .. } =
         original.rollout.reversal(&*conn).await;
     // An I/O error is a problem of this machine, not an outage that `--partial` may skip.
     if let Some(io_error) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
@@ -338,10 +350,9 @@ async fn roll_back(
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
-    let allows_next_round = round == Round::First && !args.confirm.dry_run;
-    let mut has_next_round = allows_next_round && needs_second_round(&plan, &unreverted, false);
     unreverted.splice(0..0, unreachable);
-    if !has_next_round {
+    // Otherwise the next round reports the nodes that still stay.
+    if args.confirm.dry_run || !rollback.will_repeat(&plan, &unreverted, false) {
         report::print_incomplete(context, &unreverted)?;
     }
     context.count_success();
@@ -352,6 +363,8 @@ async fn roll_back(
             view.notes
                 .push(format!("reverts {}", counted(plan.unconfirmed_nodes(), "unconfirmed edit")));
         }
+        let is_repeated = original.rollout.is_rolling_back() && !rollback.has_written;
+        view.notes.extend((is_repeated && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
         let plan_args = PlanArgs::confirming(args.confirm);
         let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
         change.header.no_undo = args.no_undo;
@@ -360,7 +373,7 @@ async fn roll_back(
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
-        let Some(approved) = approved.await? else { return Ok(None) };
+        let Some(approved) = approved.await? else { return Ok(ControlFlow::Break(())) };
         let plan = approved.assessed.change().rollout.plan();
         // While the user reviewed the plan, another client may have deleted an original of the move. The plan has no
         // edits for originals that existed, so only planning again shows that.
@@ -377,42 +390,27 @@ async fn roll_back(
     }
     drop(original);
     file.add_event(&RolloutEvent::RollingBack);
-    let has_plan = run.is_some();
+    let mut written = Plan::default();
+    let mut skipped = Vec::new();
     if let Some((execution, view)) = run {
-        match terminal::write(context, &conn, execution, &view).await {
-            Ok(Executed::Applied(_, skipped)) if skipped.is_empty() => {}
-            Ok(Executed::Applied(plan, skipped)) => {
-                has_next_round |= allows_next_round && needs_second_round(&plan, &[], true);
-                context.count_difference();
-                unreverted.extend(skipped);
-                // The next attempt must look at all nodes again.
-                finished.clear();
-            }
+        (written, skipped) = match terminal::write(context, &conn, execution, &view).await {
+            Ok(Executed::Applied(plan, skipped)) => (plan, skipped),
             failed => {
                 file.end(Ending::Unfinished);
                 failed?;
                 print_message(unfinished(id));
-                return Ok(None);
+                return Ok(ControlFlow::Break(()));
             }
-        }
+        };
     }
-    finished.iter().for_each(|event| file.add_event(event));
-    let ending = Ending::after_rolling_back(&unreverted);
-    file.end(ending);
-    match ending {
-        _ if has_next_round => return Ok(Some(Round::Second)),
-        Ending::Unfinished => print_message(unfinished(id)),
-        Ending::PartlyRolledBack if has_plan || round == Round::Second => print_message(format!(
-            "not rolled back: {}; {SHOW_HINT}",
-            report::counted_problems(&unreverted, 0, "node")
-        )),
-        Ending::PartlyRolledBack => {
-            print_message(format!("nothing could be rolled back; {SHOW_HINT}"))
-        }
-        _ if !has_plan && round == Round::First => print_message("there was nothing to roll back"),
-        _ => {}
+    let has_skipped = !skipped.is_empty();
+    if has_skipped {
+        context.count_difference();
     }
-    Ok(None)
+    unreverted.extend(skipped);
+    rollback.end_round(&written, unreverted, has_skipped);
+    file.end(Ending::after_rolling_back(&rollback.problems));
+    Ok(ControlFlow::Continue(()))
 }
 
 fn unfinished(id: ChangeId) -> String {
