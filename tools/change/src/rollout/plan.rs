@@ -192,7 +192,7 @@ impl Edit {
     }
 
     /// Whether this is a [`later_acl`](Self::later_acl).
-    pub(crate) fn is_later_acl(&self) -> bool {
+    pub fn is_later_acl(&self) -> bool {
         matches!(self, Edit::SetAcl { before, .. } if before.stat.czxid == PREDICTED_CZXID)
     }
 

@@ -615,7 +615,10 @@ async fn each_subtree_is_restored_as_it_was_before_its_first_deletion_since_a_ti
         "zk restore {} /zk/a/app --yes --deleted --at {zxid}",
         server.data_dir(1).display()
     );
-    fleet.fails(&restore, 0, "/zk/a/app/x/second");
+    fleet.fails(&restore, 3, "/zk/a/app/x/second");
+    // Tab completion writes the slash.
+    let late = format!("zk restore {} /zk/a/app/ --deleted --at 0s", server.data_dir(1).display());
+    fleet.fails(&late, 0, "an earlier --at");
     assert_eq!(
         fleet.ok("zk diff x.zst /zk/a/app/x; zk ls /zk/a/app; zk cat /zk/a/app/y"),
         "x\ny\nlater"

@@ -727,15 +727,85 @@ async fn undo_fails_if_a_power_loss_has_cut_the_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undo_looks_again_for_an_unconfirmed_write_until_it_has_appeared() {
+async fn undo_looks_again_for_an_unconfirmed_write() {
     let fleet = Fleet::start().await;
     let write = "ZK_JOURNAL=off zk set /zk/a/app/config []";
     fleet.ok(&format!(
         "mkdir -m 700 journal; cp plan journal/1.jsonl; zk undo 1 --yes; {write}; zk undo 1 --yes"
     ));
     assert!(fleet.is_unchanged());
-    let (code, _, stderr) = fleet.sh(&format!("{write}; zk undo 1 --yes"));
-    assert!(code == Some(1) && stderr.contains("already been rolled back"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_undo_looks_at_every_node_again() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        "export ZK_JOURNAL=off; zk create -p /zk/a/app/shard/tablet 1; zk set /zk/a/app/shard keys",
+    );
+    let (code, ..) = fleet.sh(
+        "zk rm -r /zk/a/app/shard --yes; ZK_JOURNAL=off zk touch /zk/a/app/shard; zk undo 1 --yes",
+    );
+    assert_eq!(code, Some(3));
+    // The first undo is partial, and the second one complete.
+    for _ in 0..2 {
+        let (code, _, stderr) =
+            fleet.sh("ZK_JOURNAL=off zk rm -r /zk/a/app/shard --yes; zk undo 1 --yes");
+        assert!(code == Some(0) && stderr.contains("rolled back before"), "{stderr}");
+        fleet
+            .ok("zk cat /zk/a/app/shard | grep -x keys; zk cat /zk/a/app/shard/tablet | grep -x 1");
+    }
+    let (code, _, stderr) = fleet.sh("zk undo 1 --yes");
+    assert!(code == Some(0) && stderr.contains("nothing to roll back"), "{stderr}");
+    let (code, _, stderr) = fleet.sh("zk undo");
+    assert!(code == Some(1) && stderr.contains("no change to undo"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_undo_of_a_move_leaves_the_data_in_one_place() {
+    for meanwhile in ["true", "zk rm /zk/a/old", "zk mv /zk/a/old /zk/b/new --yes"] {
+        let fleet = Fleet::start().await;
+        fleet.ok("ZK_JOURNAL=off zk create /zk/a/old data; zk mv /zk/a/old /zk/b/new --yes");
+        fleet.ok(&format!("zk undo 1 --yes; ZK_JOURNAL=off {meanwhile}; zk undo 1 --yes"));
+        fleet.ok("zk cat /zk/a/old | grep -x data; ! zk cat /zk/b/new");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn show_prints_the_old_acl_if_only_the_acl_has_changed() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk acl set world:anyone:rwa /zk/a/app/config --yes");
+    let (code, stdout, stderr) = fleet.sh("zk undo 1 --show /zk/a/app/config");
+    assert_eq!((code, stdout.as_str()), (Some(0), "world:anyone:cdrwa\n"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exclude_that_matches_nothing_does_not_pass_for_a_deeper_path() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk create -p /zk/a/app/drill/orders/1 old; zk backup /zk/a -o a.zst
+        zk sync /zk/a/app /zk/b/copy --yes; zk set /zk/b/copy/drill/orders/1 new
+        zk create /zk/a/app/drill/orders/2 new");
+    for (command, meant, exclude) in [
+        ("restore a.zst --exclude drill/orders", "/zk/a/app/drill/orders", "app/drill/orders"),
+        ("sync /zk/a/app /zk/b/copy --exclude orders", "/zk/b/copy/drill/orders", "drill/orders"),
+        ("sync /zk/a/app /zk/b/copy --exclude copy/drill", "/zk/b/copy/drill", "drill"),
+    ] {
+        let (code, _, stderr) = fleet.sh(&format!("zk {command} --yes"));
+        let advice = format!("use --exclude {exclude}\n");
+        assert!(code == Some(2) && stderr.contains(meant) && stderr.contains(&advice), "{stderr}");
+    }
+    let (code, _, stderr) = fleet.sh("zk restore a.zst --exclude app/drill --exclude rill --yes");
+    assert!(code == Some(0) && stderr.contains("--exclude rill matches nothing"), "{stderr}");
+    assert!(!stderr.contains("app/drill matches"), "{stderr}");
+    fleet.ok("zk cat /zk/a/app/drill/orders/2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_that_reverts_nothing_says_so() {
+    let fleet = Fleet::start().await;
+    let rival = "ZK_JOURNAL=off zk set /zk/a/app/config [7]; false";
+    let (code, _, stderr) =
+        fleet.sh(&format!("zk set /zk/a/app/config [] --yes --check '{rival}'"));
+    assert!(code == Some(1) && stderr.contains("nothing could be rolled back"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

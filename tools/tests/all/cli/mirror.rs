@@ -340,11 +340,9 @@ async fn a_backup_has_the_copy_and_needs_no_credentials_of_the_mirror() {
     sites.run("backup -o nyc.zst /zk/nyc");
     let new = Site::start().await;
     let restore = format!("restore --yes nyc.zst zk://{}/restored", new.server.address());
-    let (_, _, errors) = sites.run(&restore);
-    assert!(errors.contains("--exclude both"), "{errors}");
-    let (code, _, errors) =
-        sites.run(&format!("{restore} --exclude config --exclude config.mirror"));
-    assert_eq!(code, Some(0), "{errors}");
+    let (code, _, errors) = sites.run(&restore);
+    assert!(code == Some(0) && errors.contains("left out"), "{errors}");
+    assert_eq!(new.conn.children("/restored").await.unwrap().names, [""; 0]);
 
     // Nodes that are only named like a copy still need their hashes.
     let acl = vec![Acl::world(Perms::READ), Acl::digest(Perms::ALL, "app", "secret")];
@@ -355,6 +353,34 @@ async fn a_backup_has_the_copy_and_needs_no_credentials_of_the_mirror() {
     let (code, _, errors) = sites.run("backup --format jsonl -o - /zk/nyc");
     assert_eq!(code, Some(3), "{errors}");
     assert!(errors.contains("/app") && !errors.contains("/config"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_leaves_out_copies_whether_they_are_live_or_saved() {
+    let sites = Sites::start().await;
+    let app = &sites.nyc.conn;
+    // They are created together, as a restore would, but by no mirror.
+    let lookalikes = zkcells::Multi::new().create("/app", "old", Mode::Persistent);
+    app.multi(lookalikes.create("/app.mirror", "", Mode::Persistent)).await.unwrap();
+    sites.run("backup -o before.zst /zk/nyc");
+    let follower = sites.follow(PROTECTED);
+    follower.logs("following copy=").await;
+    sites.run("backup -o site.zst /zk/nyc");
+    sites.run("backup -o all.zst /zk");
+    sites.global.conn.set("/config", "two", zkcells::Version::Any).await.unwrap();
+    sites.nyc.shows("two").await;
+    let copy = app.get("/config").await.unwrap().stat.czxid;
+    for file in ["before.zst", "site.zst", "all.zst"] {
+        app.set("/app", "new", zkcells::Version::Any).await.unwrap();
+        let (code, _, errors) = sites.run(&format!("restore --yes {file}"));
+        assert!(code == Some(0) && errors.contains("copies: /zk/nyc/config\n"), "{file}: {errors}");
+        assert_eq!(app.get("/app").await.unwrap().data, "old", "{file}");
+        assert_eq!(app.get("/config").await.unwrap().stat.czxid, copy, "{file}");
+    }
+    let (code, _, errors) =
+        sites.run("restore --yes --no-acl site.zst --only /zk/nyc/config /zk/global/recovered");
+    assert_eq!(code, Some(0), "{errors}");
+    assert_eq!(sites.global.conn.get("/recovered").await.unwrap().data, "one");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -114,6 +114,10 @@ pub(crate) async fn restore(
             counted(reversal.unreverted.len(), "node")
         ));
     }
+    if has_start_point && reversal.plan.is_empty() && reversal.unreverted.is_empty() {
+        planner
+            .note("no missing node was deleted since then; an earlier --at may find some".into());
+    }
     planner.accept(&top, Ok(()));
     planner.plan().append(reversal.plan);
     planner.run(context).await.map(drop)
@@ -163,6 +167,7 @@ impl ServerFiles<'_> {
                 "not included: the later deletions of {}; to get those instead, undo this restore, and use a later --at",
                 printable(&some_of(&paths))
             ));
+            context.count_difference();
         }
         let nodes = recovery.into_nodes();
         if nodes.is_empty() {

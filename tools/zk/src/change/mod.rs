@@ -6,6 +6,7 @@
 
 pub(crate) mod data;
 pub(crate) mod deleted;
+pub(crate) mod excludes;
 pub(crate) mod guards;
 pub(crate) mod identity;
 mod planner;

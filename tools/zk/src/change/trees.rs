@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::Scope;
+use zkcells::internal::MIRROR_SUFFIX;
+use zkcells::internal::tree::{Scope, some_of};
 use zkcells::tree::{Pair, Versions};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_private;
@@ -14,13 +15,14 @@ use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
 
+use super::excludes::copy_beside;
 use super::guards::{GuardArgs, zxids_text};
 use super::{JsonArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::directory::{Directory, is_git};
 use crate::input::location::{Location, no_versions, places_of};
-use crate::term::describe::counted;
+use crate::term::describe::{counted, printable};
 use crate::term::names::{display_name, is_cell_list};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
@@ -38,6 +40,8 @@ pub(crate) struct TreeCopy<'a> {
     pub(crate) prune: bool,
     /// Whether a directory without files may delete nodes.
     pub(crate) allows_empty: bool,
+    /// Whether mirrors' copies are left out, with their `.mirror` nodes.
+    pub(crate) skips_mirrors: bool,
 }
 
 impl TreeCopy<'_> {
@@ -126,14 +130,33 @@ impl TreeCopy<'_> {
     async fn plan_tree(
         &self,
         source: &dyn Source,
-        target: Subtree<'_>,
+        mut target: Subtree<'_>,
         progress: &Progress,
     ) -> Result<PlannedSync, Error> {
-        let mut count = |_: &Pair| {
+        let mut mirror_dirs = Vec::new();
+        let mut visit = |pair: &Pair| {
             progress.add(1);
+            if self.skips_mirrors && pair.path.name().ends_with(MIRROR_SUFFIX) {
+                mirror_dirs.push(pair.path.clone());
+            }
             Ok(())
         };
-        plan_sync(source, &target, self.options, &mut count).await
+        let planned = plan_sync(source, &target, self.options, &mut visit).await;
+        let mut copies = Vec::new();
+        for dir in mirror_dirs {
+            if let Some(copy) = copy_beside(source, &target, &dir).await {
+                target.scope.excluded.extend([copy.clone(), dir]);
+                copies.push(copy);
+            }
+        }
+        if copies.is_empty() {
+            return planned;
+        }
+        // A copy comes before the node that identifies it, so it is planned already.
+        drop(planned);
+        let copies = printable(&some_of(&copies));
+        print_message(format!("left out, because only mirrors can write their copies: {copies}"));
+        plan_sync(source, &target, self.options, &mut |_| Ok(())).await
     }
 
     async fn plan_directories(

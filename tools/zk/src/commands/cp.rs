@@ -269,6 +269,7 @@ async fn plan_tree(
         json: args.json_check,
         prune: false,
         allows_empty: false,
+        skips_mirrors: false,
     };
     let paths: Vec<_> = to.iter().filter_map(Endpoint::path).cloned().collect();
     copy.plan(context, planner, &paths).await

@@ -21,6 +21,7 @@ use zkcells_data::archive::SnapshotOptions;
 use zkcells_data::sources::{CaptureInfo, Place, Source as _, compared_scope, is_above_cells};
 
 use super::follow::FollowArgs;
+use crate::change::excludes::check_excludes;
 use crate::change::guards::GuardArgs;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::trees::TreeCopy;
@@ -119,13 +120,17 @@ Examples:
 as they were before it began. If there are several, or the logs have a gap, it lists them.
 With --at, each node is restored as it was just before its first deletion after that time.
 Existing nodes stay as they are, unless they were created again without data and with the
-same ACL. It can miss that the files come from a clone of the ensemble.
+same ACL. It can miss that the files come from a clone of the ensemble. If it leaves out
+later writes or deletions, it says so, and the exit code is 3.
 
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
 not in the backup are deleted. A partial backup needs --partial, and deletes nothing.
 With --no-acl, new nodes get their cell's default ACL. A backup without ACLs needs
 that option.
+
+Mirrors' copies below PATH are left out with their .mirror nodes, whether they are in
+the backup or in the target, because only a mirror can write them.
 
 The plan shows where and when the backup was made. If the saved paths now have another
 chroot or root, PATH is required. A missing root is created only on an empty ensemble.
@@ -230,6 +235,7 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
         json: args.json_check,
         prune: args.prune,
         allows_empty: args.allow_empty,
+        skips_mirrors: false,
     };
     apply(context, copy, &target, &args.target, &args.flags).await
 }
@@ -272,6 +278,7 @@ async fn apply(
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
     }
     copy.plan(context, &mut planner, &paths).await?;
+    check_excludes(&mut planner, copy.source, &paths, &flags.filter.exclude).await?;
     if flags.plan.confirm.dry_run && !planner.plan().is_empty() {
         context.count_difference();
     }
@@ -279,10 +286,10 @@ async fn apply(
 }
 
 pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<(), Stop> {
-    args.target.as_deref().map_or(Ok(()), check_slash)?;
     if let Some((path, chosen)) = args.target.as_deref().zip(args.deleted) {
         return restore_deleted(context, &args, path, chosen).await;
     }
+    args.target.as_deref().map_or(Ok(()), check_slash)?;
     let check = if args.data_dir.is_some() { Check::WhileRead } else { Check::First };
     let mut source = Location::file(context, &args.file, args.only.as_deref(), check)?;
     if (!args.flags.plan.confirm.yes || args.data_dir.is_some())
@@ -322,6 +329,7 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
         json: JsonArgs::default(),
         prune: false,
         allows_empty: false,
+        skips_mirrors: true,
     };
     apply(context, copy, &target, &text, &args.flags).await
 }
