@@ -787,3 +787,27 @@ async fn the_root_is_checked_again_after_the_servers_were_wiped() {
     wipe().await;
     until("a failed probe", || async { http(&address, probe, "\r\n\r\n").await.0 == 503 }).await;
 }
+
+mod real_time {
+    use super::*;
+
+    /// The gateway disconnects the library once, to announce its read-only mode.
+    #[tokio::test]
+    async fn cached_reads_at_a_read_server_do_not_fail_when_its_cell_does() {
+        let (gateway, cell, _direct, root) = rig().await;
+        let config = json!({
+            "nyc": { "addrs": cell.addr(), "root": "/" },
+            "nyc:_zkocc": gateway.address().to_string(),
+        });
+        let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
+        let path = format!("/zk/nyc{root}");
+        let watcher = client(&gateway).await;
+        let _cached = watcher.get_watch(&path).await.unwrap();
+        conn.get(&path).await.unwrap();
+        cell.down();
+        for _ in 0..400 {
+            conn.get(&path).within(Duration::from_secs(3)).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}

@@ -138,6 +138,31 @@ async fn a_gateway_without_its_cells_is_read_only_while_it_has_a_cache() {
     running.until_isro("rw").await;
 }
 
+/// Kazoo 2.11 learns of read-only mode only from a handshake, and sends no pings while it keeps reading.
+#[tokio::test]
+async fn a_client_that_allows_read_only_mode_reconnects_once_to_learn_of_it() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut lenient = RawClient::connect(&running.read_port).await.session.clone();
+    lenient.session_id = 0;
+    lenient.read_only = Some(true);
+    let mut client = RawClient::handshake(&running.read_port, &lenient).await.unwrap();
+    let watch = zkcells_wire::Request::GetData { path: "/zk/nyc/a".into(), watch: true };
+    client.call(watch).await.unwrap();
+    proxy.down();
+    running.until_isro("ro").await;
+    // A silent client would be disconnected, too, but much later.
+    let limit = client.timeout() / 2;
+    let closed = async { while client.frame().await.is_some() {} };
+    tokio::time::timeout(limit, closed).await.expect("it stays connected");
+
+    let mut client = RawClient::handshake(&running.read_port, &lenient).await.unwrap();
+    for _ in 0..3 {
+        client.call(get("/zk/nyc/a")).await.unwrap();
+        client.call(get("/zk/nyc/missed")).await.unwrap_err();
+    }
+}
+
 /// HAProxy 2.6 takes a server out by these replies. A server without a quorum gives the same.
 #[tokio::test]
 async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {

@@ -26,6 +26,9 @@ use crate::gateway::cache::peer::{PeerMessage, SessionKind};
 use crate::gateway::ports::relay::{Incoming, Relay, Sent};
 use crate::gateway::upstream::link::handshake;
 
+/// How often a client with stale reads checks whether the gateway has become read-only.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// A dedicated session that a client has only for reading much is closed after this time without a request.
 const IDLE_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -101,6 +104,7 @@ impl Machine {
         self.tend_routes();
         let watches = self.dispatcher.own_watches(&self.cx).paths;
         self.cx.client.peer.watches.store(watches, Ordering::Relaxed);
+        self.announce_read_only();
         self.check_departure()
     }
 
@@ -195,6 +199,25 @@ impl Machine {
         if client.peer.is_cut() || is_silent { Err(Stop::Abort) } else { Ok(()) }
     }
 
+    /// Makes a client reconnect that would get stale reads without knowing it. Only a handshake can announce them.
+    fn announce_read_only(&mut self) {
+        if self.cx.client.read_only != ReadOnly::Allowed || self.has_link() {
+            return;
+        }
+        let Context { client, routes, clock, .. } = &mut self.cx;
+        if client.core.health(clock.now) == Health::ReadOnly {
+            clock.leave_within(Duration::ZERO);
+        } else if routes.indexes().any(|index| routes[index].watch_deadline.is_some()) {
+            // One of its cells is down. No message says when that cell's failover time ends, or the last other cell fails.
+            clock.has_reached(clock.now.plus(HEALTH_CHECK_INTERVAL));
+        }
+    }
+
+    /// Whether the client has a dedicated session with a server that has a quorum.
+    fn has_link(&self) -> bool {
+        self.cx.routes.sessions().any(|session| session.stage != Stage::ReadOnly)
+    }
+
     /// Disconnects a client that must reconnect, once its requests have replies, or T/12 later.
     fn check_departure(&mut self) -> Result<(), Stop> {
         let is_quiet = self.is_quiet();
@@ -215,14 +238,13 @@ impl Machine {
         request: Result<Request, ErrorCode>,
         bytes: usize,
     ) -> Result<(), Stop> {
-        let cx = &mut self.cx;
-        cx.clock.last_heard = cx.clock.now;
+        self.cx.clock.last_heard = self.cx.clock.now;
+        let cx = &self.cx;
         let work = match request {
             Ok(Request::Ping {}) => {
                 // A client without a working dedicated session is disconnected if this gateway no longer suits it, for
                 // example because all cells are down. Another gateway may still reach them.
-                let has_link = cx.routes.sessions().any(|session| session.stage != Stage::ReadOnly);
-                if !has_link && cx.client.should_leave(cx.clock.now) {
+                if !self.has_link() && cx.client.should_leave(cx.clock.now) {
                     return Err(Stop::Disconnect);
                 }
                 // Pings bypass the queue, so that a request that waits for its cell does not time the client
