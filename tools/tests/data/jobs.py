@@ -217,16 +217,18 @@ def a_command_that_handles_term_can_wait_for_its_worker(runner):
             script.exits_with(0)
 
 
-def an_item_is_kept_unless_only_the_command_was_signalled(job, send, sent, left):
+def an_item_is_given_back_after_a_signal(job, send, sent, attempts):
     serve = """zk test-server --port 0 -- sh -c 'echo $ZK_SERVER >address; exec sleep 1000' &
         until [ -s address ]; do sleep 0.02; done; export ZK_SERVER=$(cat address)"""
-    worker = "setsid --wait sh -c 'echo worker $$.; exec zk queue work --kill-after 1000s /q -- bash job'"
-    line = f"{serve}; zk queue put /q x; {worker}; zk queue ls /q >items && echo left $(grep -c . items)."
+    worker = "setsid --wait sh -c 'echo worker $$.; export WORKER=$$; exec zk queue work --kill-after 1000s /q -- bash job'"
+    line = f"{serve}; zk queue put /q x; {worker}; zk queue ls /q >items && echo left $(grep -c . items): $(cat items)."
     with Script(line, job) as script:
         script.up()
         send(int(script.expect(r"worker (\d+)\.")[1]), sent)
-        found = int(script.expect(r"left (\d+)\.")[1])
-        assert found == left, f"expected {left} items, found {found}: {script.shown!r}"
+        found = script.expect(r"left (\d+):(.*)\.")
+        assert found[1] == "1", f"expected 1 item: {script.shown!r}"
+        assert "given back" in script.shown, f"expected a message: {script.shown!r}"
+        assert attempts in (None, int(found[2].split()[2])), f"expected {attempts} attempts: {script.shown!r}"
 
 
 def usr1_reaches_the_command(runner):
@@ -287,11 +289,15 @@ def signals():
     for runner in [FLOCK.replace("flock", "flock --no-fork"), *FORWARDERS]:
         yield a_command_that_handles_term_can_wait_for_its_worker, runner
     yield term_ends_all_processes, LOCK, "trap 'exit 0' TERM; sh work & wait"
-    check = an_item_is_kept_unless_only_the_command_was_signalled
+    check = an_item_is_given_back_after_a_signal
     for job in ["trap 'exit 0' HUP TERM; sh work", "trap 'wait; exit 0' HUP TERM; sh work & wait"]:
         for send, sent in [(os.killpg, signal.SIGTERM), (os.killpg, signal.SIGHUP), (os.kill, signal.SIGHUP)]:
-            yield check, job, send, sent, 1
-    yield check, "trap 'exit 0' TERM; echo up 0 0.; while :; do sleep 0.02; done", os.kill, signal.SIGTERM, 0
+            yield check, job, send, sent, None
+    for code, attempts in [(0, 0), (75, 0), (1, 1)]:
+        yield check, f"trap 'exit {code}' TERM; echo up 0 0.; while :; do sleep 0.02; done", os.kill, signal.SIGTERM, attempts
+    # These jobs signal the worker themselves, just before they end.
+    for name in ["HUP", "INT", "TERM"]:
+        yield check, f"trap '' {name}; echo up 0 0.; kill -{name} $WORKER", lambda *_: None, name, None
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for sent in [signal.SIGHUP, signal.SIGTERM]:

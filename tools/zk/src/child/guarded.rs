@@ -23,7 +23,7 @@ use zkcells_data::inspect::who::Finding;
 
 use super::job::{Job, MAX_TICK, MIN_TICK};
 use super::signals::Signals;
-use super::supervisor::{self, AfterStop, Feed, Message};
+use super::supervisor::{self, Feed, Message};
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::args::RunArgs;
@@ -74,7 +74,7 @@ pub(crate) async fn run_and_report(
     };
     let mut signals = context.claim_signals().await?;
     let environment = vec![("ZK_LOCK_PATH", display_name(path))];
-    let job = JobSpec { args, environment, input: None, after_stop: AfterStop::Succeed };
+    let job = JobSpec { args, environment, input: None };
     // The first poll of `supervise` starts the command, or fails.
     let supervised = supervise(context, path, &guard, job, &mut signals);
     let (Ended { code, lost, .. }, ()) = try_join(supervised, on_start(&guard).map(Ok)).await?;
@@ -136,7 +136,6 @@ pub(crate) struct JobSpec<'a> {
     pub(crate) environment: Vec<(&'static str, String)>,
     /// The command's standard input; `None` to inherit it.
     pub(crate) input: Option<File>,
-    pub(crate) after_stop: AfterStop,
 }
 
 /// How a command has exited.
@@ -161,12 +160,11 @@ pub(crate) async fn supervise(
     job: JobSpec<'_>,
     signals: &mut Signals,
 ) -> Result<Ended, Error> {
-    let JobSpec { args, mut environment, input, after_stop } = job;
+    let JobSpec { args, mut environment, input } = job;
     environment.push(("ZK_TOKEN", guard.token().to_string()));
     environment.push(("ZK_TOKEN_NUMBER", guard.token().zxid().to_string()));
     let lease_end = guard.valid_until();
-    let (mut command, feed) =
-        supervisor::prepare(args, after_stop).map_err(|err| start_error(path, err))?;
+    let (mut command, feed) = supervisor::prepare(args).map_err(|err| start_error(path, err))?;
     command.envs(environment);
     if let Some(input) = input {
         command.stdin(input);

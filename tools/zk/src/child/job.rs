@@ -207,17 +207,6 @@ impl Job {
         self.failure_code.or(signal_to_orphan.map(signals::exit_code)).unwrap_or(0)
     }
 
-    /// Prepares for [`job_wide_stop_signal`](Self::job_wide_stop_signal). The end of the job then also waits for the
-    /// last reports of its witnesses.
-    pub(super) fn track_job_wide_stop(&mut self) {
-        self.processes.track_job_wide_stop();
-    }
-
-    /// Returns a signal that asked all processes of this ended job to stop, and not only its command.
-    pub(super) fn job_wide_stop_signal(&mut self) -> Option<Signal> {
-        self.processes.job_wide_stop_signal()
-    }
-
     /// Whether a signal that has not been forwarded yet may have stopped processes that outlived the command.
     pub(super) fn may_be_cut_short(&self) -> bool {
         self.stop_signal.is_none() && self.had_background_work()

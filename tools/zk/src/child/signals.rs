@@ -31,6 +31,11 @@ pub(crate) fn exit_code(signal: Signal) -> u8 {
     128 + signal as u8
 }
 
+/// Returns a signal that has asked this process to stop, even if no task has received it yet.
+pub(crate) fn arrived_stop_signal() -> Option<Signal> {
+    STOP_SIGNALS.iter().copied().find(|signal| last_source(*signal).is_some())
+}
+
 /// Kills this process with INT if Ctrl-C was pressed, or if INT has caused the exit `code`.
 ///
 /// Bash continues a script after Ctrl-C if its step exits normally, whatever the exit code is.

@@ -15,7 +15,6 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -23,7 +22,7 @@ use zkcells::{Error, ErrorKind, Moment};
 use zkcells_os::since_boot;
 
 use super::job::{Awaited, Job, MAX_TICK};
-use super::signals::{self, Signals};
+use super::signals::Signals;
 use crate::exit::{FAILED, NOT_EXECUTABLE, NOT_FOUND};
 use crate::input::args::RunArgs;
 use crate::sys::signals::{Signal, SignalSource};
@@ -44,20 +43,8 @@ pub(crate) struct SuperviseArgs {
     kill_after: Duration,
     #[arg(long)]
     leave_daemons: bool,
-    /// See `AfterStop::Fail`
-    #[arg(long)]
-    fail_after_stop: bool,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
-}
-
-/// What the exit code 0 means after all processes of a job were asked to stop.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AfterStop {
-    /// A clean shutdown.
-    Succeed,
-    /// It proves nothing, so the job fails: a script's trap may exit with 0 although the signal has killed its worker.
-    Fail,
 }
 
 /// A line of JSON in the pipe.
@@ -88,13 +75,12 @@ impl Feed {
 }
 
 /// Returns the command that supervises the job of `args`. The job starts when it has been sent a deadline.
-pub(super) fn prepare(args: &RunArgs, after_stop: AfterStop) -> io::Result<(Command, Feed)> {
+pub(super) fn prepare(args: &RunArgs) -> io::Result<(Command, Feed)> {
     let (reader, writer) = io::pipe()?;
     let mut command = supervisor::command(&reader, &writer)?;
     command.arg(format!("--parent={}", std::process::id()));
     command.arg(format!("--kill-after={}", humantime::format_duration(args.kill_after)));
     command.args(args.leave_daemons.then_some("--leave-daemons"));
-    command.args((after_stop == AfterStop::Fail).then_some("--fail-after-stop"));
     command.args(log::is_json().then_some("--log-format=json"));
     command.arg("--").args(&args.command);
     Ok((command, Feed { writer, _reader: reader }))
@@ -111,7 +97,7 @@ pub(crate) fn run(args: SuperviseArgs) -> u8 {
 
 async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
     // A service manager signals every process, but this one must exit last.
-    let mut own_signals = Signals::for_jobs()?;
+    let _own_signals = Signals::for_jobs()?;
     let mut messages = read_messages(File::open(&args.feed)?)?;
     let mut deadline = Duration::ZERO;
     // The command starts only with a deadline in the future, which shows that the lease is still valid.
@@ -132,21 +118,8 @@ async fn supervise(args: SuperviseArgs) -> io::Result<u8> {
         Err(err) => return Ok(report_spawn_error(program, err)),
     };
     job.detach();
-    if !args.fail_after_stop {
-        let status = wait(&mut job, deadline, &mut messages).await;
-        return Ok(job.exit_code(status));
-    }
-    job.track_job_wide_stop();
-    // The job's witnesses (see `job.rs`) miss a signal to its process group that arrives before they have started. This
-    // process was in that group until then, so it got such a signal itself.
-    // The runtime delivers signals only while this task waits.
-    tokio::task::yield_now().await;
-    let early_stop = own_signals.recv().now_or_never();
     let status = wait(&mut job, deadline, &mut messages).await;
-    Ok(match early_stop.or(job.job_wide_stop_signal()) {
-        Some(signal) if status.success() => signals::exit_code(signal),
-        _ => job.exit_code(status),
-    })
+    Ok(job.exit_code(status))
 }
 
 /// Waits until `job` has ended. Kills it when `messages` end, or do not extend `deadline` in time.

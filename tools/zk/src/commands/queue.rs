@@ -12,7 +12,6 @@ use zkcells_data::inspect::item::Item;
 use crate::child::guarded::{Ended, JobSpec};
 use crate::child::job::between_jobs;
 use crate::child::signals::Signals;
-use crate::child::supervisor::AfterStop;
 use crate::child::supervisor::report_spawn_error;
 use crate::child::{guarded, signals};
 use crate::context::Context;
@@ -176,13 +175,13 @@ That item is delivered again, as it is if zk is killed. So the command can run
 more than once for an item, even after it has succeeded.
 
 As under `zk lock`, the claim is held until all processes of the command have exited,
-and signals are forwarded. After HUP, INT or TERM, zk exits when the job has ended.
+and signals are forwarded.
 
-For a graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The
-command gets TERM, and has --kill-after to finish. The item is removed if the command
-exits with 0 and leaves no process behind, so a trap must not exit with 0 unless the
-item is done. HUP, INT, and TERM to the process group reach all processes of the job.
-After them, the item is released whatever the exit code.
+After HUP, INT or TERM, zk waits for the job, gives the item back, and exits. So even a
+graceful stop repeats the item, because the exit code 0 from a trap does not show that
+the work is done. The attempt does not count if the exit code is 0 or 75. For a
+graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The command
+then gets TERM, and has --kill-after to exit.
 
 Exit codes:
   0    --until-empty or --count was reached
@@ -564,20 +563,29 @@ async fn process(
         ("ZK_ATTEMPT", claim.attempt().map(|attempt| attempt.to_string()).unwrap_or_default()),
     ];
     let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;
-    let job =
-        JobSpec { args: &args.run, environment, input: Some(input), after_stop: AfterStop::Fail };
+    let job = JobSpec { args: &args.run, environment, input: Some(input) };
     let Ended { code, lost, mut signal } =
         guarded::supervise(context, claim.path(), &claim, job, signals).await?;
+    // A signal to the process group can end the job before this process has noticed that signal.
+    signal = signal.or_else(signals::arrived_stop_signal);
     let name = display_name(claim.name());
     let report = |consequence: &str| {
         let path = display_name(path);
         print_message(format_args!("queue work {path}: {name}: exit code {code}; {consequence}"));
     };
     let last_attempt = claim.attempt().filter(|n| args.max_attempts.is_some_and(|max| *n >= max));
-    let was_interrupted = code != 0 && signal.is_some();
-    let done = if lost.is_some() || was_interrupted {
+    let done = if lost.is_some() {
         claim.release().await;
         Ok(Next::Again)
+    } else if signal.is_some() {
+        // Even the code 0 proves nothing, because a trap can exit with it halfway through the work.
+        report("zk was asked to stop, so the item is given back");
+        if matches!(code, 0 | TEMPORARY_FAILURE) && claim.attempt().is_some() {
+            claim.postpone(Duration::ZERO).await.map(|()| Next::Again)
+        } else {
+            claim.release().await;
+            Ok(Next::Again)
+        }
     } else if code == 0 {
         claim.ack().await.map(|()| Next::Finished)
     } else if code == NOT_EXECUTABLE || code == NOT_FOUND {

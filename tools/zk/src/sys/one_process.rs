@@ -32,12 +32,6 @@ impl Processes {
         false
     }
 
-    pub(crate) fn track_job_wide_stop(&mut self) {}
-
-    pub(crate) fn job_wide_stop_signal(&mut self) -> Option<Signal> {
-        None
-    }
-
     pub(crate) fn have_exited(&mut self) -> bool {
         self.reap().is_some()
     }

@@ -55,9 +55,6 @@ pub(crate) struct Processes {
     has_children: bool,
     had_orphans: bool,
     has_stopped_orphan: bool,
-    /// A request to stop that went to all processes at once.
-    job_wide_stop_signal: Option<signals::Signal>,
-    tracks_job_wide_stop: bool,
     /// Receives SIGCHLD.
     exits: unix::Signal,
     witnesses: Vec<Witness>,
@@ -110,8 +107,6 @@ impl Processes {
             has_children: true,
             had_orphans: false,
             has_stopped_orphan: false,
-            job_wide_stop_signal: None,
-            tracks_job_wide_stop: false,
             exits,
             witnesses: Vec::new(),
             pending: Vec::new(),
@@ -157,7 +152,7 @@ impl Processes {
                 }
                 Ok(Some((pid, status))) => {
                     match self.witnesses.iter_mut().find(|it| it.has_pid(pid)) {
-                        Some(witness) => witness.mark_reaped(ExitStatus::from_raw(status.as_raw())),
+                        Some(witness) => witness.mark_reaped(),
                         // A signal to the whole group can end an orphan before `zk` reports that signal.
                         None => self.had_orphans |= self.status.is_some() || was_signalled(status),
                     }
@@ -181,25 +176,6 @@ impl Processes {
         self.has_stopped_orphan
     }
 
-    /// Makes the witnesses send their last reports before they go, which [`Self::job_wide_stop_signal`] needs.
-    pub(crate) fn track_job_wide_stop(&mut self) {
-        self.tracks_job_wide_stop = true;
-    }
-
-    /// Returns a request to stop that went to all processes at once, from any sender. The job must have ended.
-    pub(crate) fn job_wide_stop_signal(&mut self) -> Option<signals::Signal> {
-        self.finish_witnesses();
-        self.job_wide_stop_signal
-    }
-
-    fn finish_witnesses(&mut self) {
-        for witness in self.witnesses.drain(..) {
-            if self.tracks_job_wide_stop {
-                self.job_wide_stop_signal = self.job_wide_stop_signal.or(witness.finish());
-            }
-        }
-    }
-
     /// Whether all processes have exited, including those that may not be signalled.
     pub(crate) fn have_exited(&mut self) -> bool {
         // Witnesses are children, too. So they must go before the kernel can confirm that no child is left.
@@ -207,7 +183,7 @@ impl Processes {
             if self.reap().is_none() || !self.list().is_empty() {
                 return false;
             }
-            self.finish_witnesses();
+            self.witnesses.clear();
         }
         if self.reap().is_none() {
             false
@@ -263,9 +239,6 @@ impl Processes {
             let all = self.list();
             let targets = if next.reach == Reach::Command { self.running_command() } else { all };
             let spares_others = next.reach == Reach::CommandFirst && self.status.is_none();
-            if next.reach == Reach::All {
-                self.job_wide_stop_signal = Some(next.signal);
-            }
             let orphans = self.orphans();
             let reached = self.already_reached(&next);
             for pid in targets {
