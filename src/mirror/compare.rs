@@ -3,7 +3,7 @@
 //! A comparison only names paths. A round reads them again, so what a comparison has seen is never written.
 //! Only the first comparison of an attempt reads data. Later ones compare ACLs, and stats with the `Ledger`.
 //!
-//! [`inbox`](super::inbox) defines rounds and catch-ups. An *attempt* lasts from taking the lock until the first error.
+//! [`inbox`](super::inbox) defines rounds and resyncs. An *attempt* lasts from taking the lock until the first error.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -43,17 +43,17 @@ fn side<'a>(conn: &'a dyn Conn, scope: &'a Scope, depth: Depth) -> ComparedTree<
     ComparedTree { conn: Some(conn), scope, missing: &[], read: Box::new(read) }
 }
 
-/// Compares the trees for each catch-up and periodically, until an error.
+/// Compares the trees for each resync and periodically, until an error.
 pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<Infallible> {
     let mut pause = MIN_PAUSE;
     let mut depth = Depth::Data;
     loop {
         inbox.begin_comparison(pause).await;
-        let is_catch_up = !inbox.knows_all_differences();
+        let is_resync = inbox.is_resyncing();
         let read_time = compare(trees, acls, inbox, depth).await?;
         pause = backoff::about(MIN_PAUSE);
-        // The reads of a catch-up queue behind its writes, so they say nothing about the next comparison.
-        if !is_catch_up {
+        // The reads of a resync queue behind its writes, so they say nothing about the next comparison.
+        if !is_resync {
             pause = pause.max(read_time * PAUSE_FACTOR);
         }
         depth = Depth::Stats;
@@ -81,7 +81,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
                 pair.source.take_if(|entry| trees.leaves_out(entry));
                 if may_differ(&pair, acls, inbox, depth)
                     && let Some(path) = to_source.apply(&pair.path)
-                    // A subtree that is no longer skipped gets its own catch-up.
+                    // A subtree that is no longer skipped gets its own resync.
                     && path.parent().is_none_or(|parent| !inbox.is_skipped(&parent))
                 {
                     unvisited_skipped.remove(&path);
@@ -93,7 +93,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
                 let path = ZkPath::new(err.path())?;
                 let original = to_source.apply(&path).filter(|original| *original != path);
                 match original {
-                    // Either path may be meant. A wrong guess in `add_unreadable` would repeat the catch-up forever.
+                    // Either path may be meant. A wrong guess in `add_unreadable` would repeat the resync forever.
                     Some(original) => {
                         inbox.add_difference(original, 0).await;
                         inbox.add_difference(path, 0).await;

@@ -1,7 +1,7 @@
 //! `Inbox`: the work for the next round, from events, comparisons and requests.
 //!
 //! A *round* copies changed nodes from the source. A *comparison* reads both trees, to find differences that no event
-//! has reported. It is a *catch-up* if such differences are expected: at the start, and when a skipped subtree can be
+//! has reported. It is a *resync* if such differences are expected: at the start, and when a skipped subtree can be
 //! copied again. Other comparisons are periodic checks. A *request* comes from a `GlobalConn` that waits for its
 //! writes.
 
@@ -46,7 +46,7 @@ pub(super) struct Work {
     pub(super) requests: Vec<WaitRequest>,
     /// The newest zxid of the source, if a comparison has ended.
     pub(super) newest: Option<i64>,
-    /// Whether a round should start as soon as the catch-up is done.
+    /// Whether a round should start as soon as the resync is done.
     is_due: bool,
 }
 
@@ -58,11 +58,11 @@ impl Work {
 
 /// Whether all differences between the trees are known. A periodic comparison does not change this state.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum CatchUp {
-    /// The next comparison starts at once. `need_catch_up` enters this state from any other.
+enum Resync {
+    /// The next comparison starts at once. `request_resync` enters this state from any other.
     #[default]
     Needed,
-    /// A catch-up is running. `begin_comparison` enters this state from `Needed`.
+    /// A resync is running. `begin_comparison` enters this state from `Needed`.
     Comparing,
     /// Events are enough to follow the source. `end_comparison` enters this state from `Comparing`.
     Done,
@@ -71,7 +71,7 @@ enum CatchUp {
 #[derive(Default)]
 struct InboxState {
     work: Work,
-    catch_up: CatchUp,
+    resync: Resync,
 }
 
 /// What the loops of one mirror share.
@@ -117,7 +117,7 @@ impl Inbox {
 
     /// Adds `request`, once there is room and the trees have been compared.
     pub(super) async fn add_request(&self, request: WaitRequest) {
-        self.until(|state| !state.work.is_full() && state.catch_up == CatchUp::Done).await;
+        self.until(|state| !state.work.is_full() && state.resync == Resync::Done).await;
         self.state.send_modify(|state| {
             state.work.paths.extend(request.paths.iter().flatten().cloned());
             state.work.requests.push(request);
@@ -127,9 +127,9 @@ impl Inbox {
 
     /// Waits until a round is due, and takes its work.
     pub(super) async fn next_round(&self) -> Work {
-        // Events wait for the end of a catch-up, so that a small one takes one atomic round.
+        // Events wait for the end of a resync, so that a small one takes one atomic round.
         let is_due = |state: &InboxState| {
-            state.work.is_full() || (state.work.is_due && state.catch_up == CatchUp::Done)
+            state.work.is_full() || (state.work.is_due && state.resync == Resync::Done)
         };
         tokio::select! {
             biased;
@@ -143,23 +143,23 @@ impl Inbox {
         work
     }
 
-    /// Whether the catch-up is done, so that every node that differs was reported by a comparison or an event.
-    pub(super) fn knows_all_differences(&self) -> bool {
-        self.state.borrow().catch_up == CatchUp::Done
+    /// Whether a resync is needed or running, so that nodes may differ that no comparison or event has reported.
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.state.borrow().resync != Resync::Done
     }
 
     /// Asks for a comparison that starts after this call.
-    pub(super) fn need_catch_up(&self) {
-        self.state.send_modify(|state| state.catch_up = CatchUp::Needed);
+    pub(super) fn request_resync(&self) {
+        self.state.send_modify(|state| state.resync = Resync::Needed);
     }
 
-    /// Waits until a comparison should start: after `pause`, or when a catch-up is needed, which then becomes
+    /// Waits until a comparison should start: after `pause`, or when a resync is needed, which then becomes
     /// `Comparing`.
     pub(super) async fn begin_comparison(&self, pause: Duration) {
         tokio::select! {
             biased;
-            () = self.until(|state| state.catch_up == CatchUp::Needed) => {
-                self.state.send_modify(|state| state.catch_up = CatchUp::Comparing);
+            () = self.until(|state| state.resync == Resync::Needed) => {
+                self.state.send_modify(|state| state.resync = Resync::Comparing);
             }
             () = sleep(pause) => {}
         }
@@ -169,8 +169,8 @@ impl Inbox {
     pub(super) fn end_comparison(&self, newest: i64) {
         self.state.send_modify(|state| {
             // `Needed` stays, because this comparison may have passed the subtree for which it was set.
-            if state.catch_up == CatchUp::Comparing {
-                state.catch_up = CatchUp::Done;
+            if state.resync == Resync::Comparing {
+                state.resync = Resync::Done;
             }
             state.work.newest = Some(newest);
             state.work.is_due = true;

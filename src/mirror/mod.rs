@@ -14,9 +14,10 @@
 //! # What a copy shows
 //!
 //! - **States, not each write.** A *round* reads the changed nodes as they were at one zxid. It is atomic on the copy if
-//!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do catch-ups and the rounds
+//!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do resyncs and the rounds
 //!   of a source that is too busy to be read at one zxid. [`Status::is_consistent`] is then `false`.
-//!   No node goes back in time, unless the source does.
+//!   No node goes back in time, unless the source does. A *resync* compares both trees and copies their differences:
+//!   after a start or an error, and when a skipped subtree can be copied again.
 //! - **Names and data.** Versions, sequence counters and quotas are not copied, and ephemeral nodes only
 //!   [on request](MirrorOptions). All copied nodes are persistent, and a recreated node is an update.
 //! - **Data only under an ACL that it had at the source.** The source's readers get `READ`, and only the mirror's
@@ -42,7 +43,7 @@
 //!
 //! - A new ACL has no event, so it waits for the node's next change or the next comparison.
 //! - Since ZooKeeper 3.8.4 and 3.9.2, an unreadable node has no events, so it may go unnoticed until the next comparison.
-//! - During a catch-up, a node that has become readable can still list children that were deleted while it was private.
+//! - During a resync, a node that has become readable can still list children that were deleted while it was private.
 //!
 //! ## Operations
 //!

@@ -1,14 +1,14 @@
 //! The round, which takes a copy from one state of the source to a later one.
 //!
 //! ```text
-//! source   sync ─▶ cut of the changed nodes
-//! target                                   ─▶ read those nodes ─▶ one multi with `state` ─▶ reply to requests
+//! source   sync ─▶ snapshot of the dirty paths
+//! target                                      ─▶ read those nodes ─▶ one multi with `state` ─▶ reply to requests
 //! ```
 //!
 //! Rounds do not overlap, and read the source in one session, so no node goes back in time.
 //!
-//! A [*cut*](crate::tree::cut) has the values of the changed nodes at one zxid. The `Tracker` reads it for the paths
-//! that had events or were *marked*. [`inbox`](super::inbox) defines comparisons, catch-ups and requests.
+//! A path is *dirty* if it must be read again, because an event, a comparison, a request or an earlier round has named
+//! it. The [`Tracker`] reads the dirty paths. [`inbox`](super::inbox) defines comparisons, resyncs and requests.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,9 +30,9 @@ use crate::recipes::common::Json as _;
 use crate::runtime::reports;
 use crate::tree::cut::{Changes, Tracker, Value, some_of};
 
-/// How often a round tries to read a cut, before it copies the nodes as they are.
-const MAX_CUT_TRIES: usize = 10;
-/// How many ACLs are remembered from one cut to the next. Reading one costs a request.
+/// How often a round tries to read a consistent snapshot, before it accepts a fuzzy one.
+const MAX_SNAPSHOT_TRIES: usize = 10;
+/// How many ACLs are remembered from one round to the next. Reading one costs a request.
 const MAX_REMEMBERED_ACLS: usize = 10_000;
 /// How often a busy mirror syncs, which costs the source a transaction.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ impl<'a> Rounds<'a> {
     ) -> Result<Self> {
         let with_acl = true;
         let mut tracker = Tracker::new(trees.settings.scope.clone(), with_acl);
-        tracker.limit_rounds(MAX_CUT_TRIES);
+        tracker.limit_rounds(MAX_SNAPSHOT_TRIES);
         tracker.keep_acls(MAX_REMEMBERED_ACLS);
         tracker.mark(trees.top().clone());
         let mut record_event = tracker.recorder();
@@ -110,8 +110,8 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Makes the next cut read `paths`. Their ancestors are read, too, because those may be missing or unreadable.
-    fn mark(&mut self, paths: &[ZkPath]) {
+    /// Makes the next snapshot include `paths`. Their ancestors are read, too, because those may be missing or unreadable.
+    fn mark_dirty(&mut self, paths: &[ZkPath]) {
         let scope = &self.trees.settings.scope;
         for path in paths.iter().filter(|path| scope.contains(path)).flat_map(with_ancestors) {
             if path.is_in(self.trees.top()) {
@@ -122,42 +122,43 @@ impl<'a> Rounds<'a> {
 
     /// Runs a round. Returns whether the copy now has all writes from before the last `sync`.
     async fn round(&mut self, work: Work) -> Result<bool> {
-        self.mark(&work.paths);
+        self.mark_dirty(&work.paths);
         self.requests.extend(work.requests);
         let Rounds { trees, claim, inbox, .. } = *self;
         // This is read before any await, because a comparison that ends later has added paths for the next round.
-        let knew_all_differences = inbox.knows_all_differences();
+        let was_resyncing = inbox.is_resyncing();
         let as_of = self.sync().await?;
         if self.tracker.check_events().is_err() {
             return Err(trees.error(ErrorKind::ConnectionLoss, "events of the source were missed"));
         }
-        let (Changes { zxid, mut nodes }, is_cut) = match self.tracker.cut(&trees.source).await {
-            // A busy source must not stall the copy, which is marked as inconsistent instead.
-            Err(err) if err.kind() == ErrorKind::Contended => {
-                (self.tracker.read_without_cut(&trees.source).await?, false)
-            }
-            cut => (cut?, true),
-        };
-        // A path that is still marked has not been read. Only the top node shows whether the source was replaced.
-        if self.tracker.marked().contains(trees.top()) {
+        let (Changes { zxid, mut nodes }, is_consistent) =
+            match self.tracker.cut(&trees.source).await {
+                // A busy source must not stall the copy, which is marked as inconsistent instead.
+                Err(err) if err.kind() == ErrorKind::Contended => {
+                    (self.tracker.read_without_cut(&trees.source).await?, false)
+                }
+                cut => (cut?, true),
+            };
+        // A path that is still dirty has not been read. Only the top node shows whether the source was replaced.
+        if self.tracker.dirty_paths().contains(trees.top()) {
             let why = "the source's top node changed whenever it was read";
             return Err(trees.error(ErrorKind::Contended, why));
         }
-        self.check_source(&nodes).await?;
+        self.stop_if_wrong_source(&nodes).await?;
         self.apply_selection(&mut nodes, &work.paths);
 
         let position = self.writer.record.position;
         let planner = Planner { trees, claim, inbox, position };
         let mut plan = planner.plan(&nodes).await?;
-        self.mark(&plan.postponed);
-        if !self.tracker.marked().is_empty() {
+        self.mark_dirty(&plan.postponed);
+        if !self.tracker.dirty_paths().is_empty() {
             inbox.wake();
         }
         // The descendants of a node that was skipped or unreadable get no new events, so only a comparison finds them.
         let exists = |path: &&ZkPath| matches!(nodes.get(*path), Some(Ok(Some(_))));
         let uncompared_subtrees: Vec<_> =
             plan.retried.iter().chain(&work.unreadable).filter(exists).cloned().collect();
-        let is_complete = knew_all_differences && self.tracker.marked().is_empty();
+        let is_complete = !was_resyncing && self.tracker.dirty_paths().is_empty();
         let resumes_subtree =
             |plan: &Plan| uncompared_subtrees.iter().any(|path| !plan.is_skipped(path));
 
@@ -168,10 +169,10 @@ impl<'a> Rounds<'a> {
             let skipped = skipped_elsewhere + plan.skipped.len();
             if is_complete && !resumes_subtree(plan) && !plan.is_skipped(trees.top()) {
                 record.as_of_ms = as_of.as_millis().try_into().ok();
-                record.consistent = is_cut;
+                record.consistent = is_consistent;
                 record.skipped = skipped;
             } else {
-                // An unfinished catch-up has not found all skipped nodes again, so it must not lower their count.
+                // An unfinished resync has not found all skipped nodes again, so it must not lower their count.
                 record.skipped = record.skipped.max(skipped);
             }
         };
@@ -189,7 +190,7 @@ impl<'a> Rounds<'a> {
         let public = revoke::apply(trees, &claim.acls, &mut self.writer, &skipped).await?;
         self.public_skipped.extend(public);
         if resumes_subtree(&plan) {
-            inbox.need_catch_up();
+            inbox.request_resync();
             return Ok(false);
         }
         if is_complete {
@@ -223,7 +224,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Stops all mirrors of the copy if `nodes` are from a replaced source, or from one that contains the copy.
-    async fn check_source(&mut self, nodes: &BTreeMap<ZkPath, Value>) -> Result<()> {
+    async fn stop_if_wrong_source(&mut self, nodes: &BTreeMap<ZkPath, Value>) -> Result<()> {
         let record = &mut self.writer.record;
         // The top node is in each round that follows its deletion, and in the first round.
         let top = nodes.get(self.trees.top()).cloned().transpose()?;

@@ -438,7 +438,7 @@ impl Tracker {
     }
 
     /// Returns the paths that the next cut reads even without another event.
-    pub(crate) fn marked(&self) -> &BTreeSet<ZkPath> {
+    pub(crate) fn dirty_paths(&self) -> &BTreeSet<ZkPath> {
         &self.known.marked
     }
 

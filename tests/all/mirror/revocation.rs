@@ -127,7 +127,7 @@ async fn a_standby_survives_a_denial_of_the_top_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_during_a_catch_up_does_not_open_a_closed_descendant() {
+async fn an_event_during_a_resync_does_not_open_a_closed_descendant() {
     let sites = sites();
     let mirror = sites.mirror().await;
     sites.set_acl("/config/a", denied());
