@@ -37,6 +37,73 @@ const MAX_REMEMBERED_ACLS: usize = 10_000;
 /// How often a busy mirror syncs, which costs the source a transaction.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How the dirty paths were read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Snapshot {
+    /// All at one zxid.
+    Consistent,
+    /// Each at its own time, because the source was too busy.
+    Fuzzy,
+}
+
+/// What a round has achieved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// The copy has all writes from before the last `sync`, apart from skipped nodes.
+    Complete,
+    /// Later rounds will copy the rest, which is dirty or which the pending resync will report.
+    Incomplete,
+    /// A subtree can be copied again. Its descendants get no new events, so only a new resync finds them.
+    NeedsResync,
+}
+
+/// What a round knows before it writes the copy.
+struct RoundFacts<'a> {
+    top: &'a ZkPath,
+    /// When the last `sync` was sent, since 1970.
+    synced_at: Duration,
+    snapshot: Snapshot,
+    /// Whether a resync was needed or running when the round began.
+    was_resyncing: bool,
+    /// Whether paths are left for the next round, because they could not be read or were postponed.
+    has_dirty_paths: bool,
+    /// The readable nodes of the snapshot that were skipped or unreadable before, so no comparison has entered them.
+    uncompared_subtrees: Vec<ZkPath>,
+    /// The number of skipped nodes that this round does not retry.
+    skipped_elsewhere: usize,
+}
+
+impl RoundFacts<'_> {
+    /// Returns the outcome of the round once `plan` is written, or the reason why the top node cannot be copied.
+    ///
+    /// A round is complete if every difference between the trees was known, and was either copied or skipped.
+    /// Differences are unknown during a resync and in an uncompared subtree. A dirty path is known, but not copied.
+    fn outcome<'p>(&self, plan: &'p Plan) -> Result<Outcome, &'p str> {
+        if let Some(why) = plan.skipped.get(self.top) {
+            Err(why.as_str())
+        } else if self.uncompared_subtrees.iter().any(|path| !plan.is_skipped(path)) {
+            Ok(Outcome::NeedsResync)
+        } else if self.was_resyncing || self.has_dirty_paths {
+            Ok(Outcome::Incomplete)
+        } else {
+            Ok(Outcome::Complete)
+        }
+    }
+
+    /// Writes the outcome into `record`, for the last transaction of `plan`.
+    fn finish_record(&self, plan: &Plan, record: &mut Record) {
+        let skipped = self.skipped_elsewhere + plan.skipped.len();
+        if self.outcome(plan) == Ok(Outcome::Complete) {
+            record.as_of_ms = self.synced_at.as_millis().try_into().ok();
+            record.consistent = self.snapshot == Snapshot::Consistent;
+            record.skipped = skipped;
+        } else {
+            // An unfinished resync has not found all skipped nodes again, so it must not lower their count.
+            record.skipped = record.skipped.max(skipped);
+        }
+    }
+}
+
 /// The rounds of a mirror while it holds the lock.
 pub(super) struct Rounds<'a> {
     trees: &'a Trees,
@@ -91,7 +158,7 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// Runs rounds until an error. Calls `on_complete` after each round that leaves nothing older to copy.
+    /// Runs rounds until an error. Calls `on_complete` after each complete round.
     pub(super) async fn run(&mut self, on_complete: impl Fn()) -> Result<Infallible> {
         loop {
             let work = tokio::select! {
@@ -103,14 +170,20 @@ impl<'a> Rounds<'a> {
                 }
                 work = self.inbox.next_round() => work,
             };
-            if self.round(work).await? {
-                on_complete();
-                requests::reply(self.trees, self.inbox, std::mem::take(&mut self.requests)).await?;
+            match self.round(work).await? {
+                Outcome::Complete => {
+                    export_as_of(&self.trees.paths.copy, self.synced_at);
+                    on_complete();
+                    let waiting = std::mem::take(&mut self.requests);
+                    requests::reply(self.trees, self.inbox, waiting).await?;
+                }
+                Outcome::Incomplete => {}
+                Outcome::NeedsResync => self.inbox.request_resync(),
             }
         }
     }
 
-    /// Makes the next snapshot include `paths`. Their ancestors are read, too, because those may be missing or unreadable.
+    /// Makes `paths` dirty with their ancestors, because those may be missing or unreadable.
     fn mark_dirty(&mut self, paths: &[ZkPath]) {
         let scope = &self.trees.settings.scope;
         for path in paths.iter().filter(|path| scope.contains(path)).flat_map(with_ancestors) {
@@ -120,25 +193,15 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Runs a round. Returns whether the copy now has all writes from before the last `sync`.
-    async fn round(&mut self, work: Work) -> Result<bool> {
+    /// Copies the dirty paths, including those of `work`.
+    async fn round(&mut self, work: Work) -> Result<Outcome> {
         self.mark_dirty(&work.paths);
         self.requests.extend(work.requests);
         let Rounds { trees, claim, inbox, .. } = *self;
         // This is read before any await, because a comparison that ends later has added paths for the next round.
         let was_resyncing = inbox.is_resyncing();
-        let as_of = self.sync().await?;
-        if self.tracker.check_events().is_err() {
-            return Err(trees.error(ErrorKind::ConnectionLoss, "events of the source were missed"));
-        }
-        let (Changes { zxid, mut nodes }, is_consistent) =
-            match self.tracker.cut(&trees.source).await {
-                // A busy source must not stall the copy, which is marked as inconsistent instead.
-                Err(err) if err.kind() == ErrorKind::Contended => {
-                    (self.tracker.read_without_cut(&trees.source).await?, false)
-                }
-                cut => (cut?, true),
-            };
+        self.sync().await?;
+        let (Changes { zxid, mut nodes }, snapshot) = self.read_snapshot().await?;
         // A path that is still dirty has not been read. Only the top node shows whether the source was replaced.
         if self.tracker.dirty_paths().contains(trees.top()) {
             let why = "the source's top node changed whenever it was read";
@@ -151,35 +214,29 @@ impl<'a> Rounds<'a> {
         let planner = Planner { trees, claim, inbox, position };
         let mut plan = planner.plan(&nodes).await?;
         self.mark_dirty(&plan.postponed);
-        if !self.tracker.dirty_paths().is_empty() {
+        let has_dirty_paths = !self.tracker.dirty_paths().is_empty();
+        if has_dirty_paths {
             inbox.wake();
         }
-        // The descendants of a node that was skipped or unreadable get no new events, so only a comparison finds them.
         let exists = |path: &&ZkPath| matches!(nodes.get(*path), Some(Ok(Some(_))));
-        let uncompared_subtrees: Vec<_> =
+        let uncompared_subtrees =
             plan.retried.iter().chain(&work.unreadable).filter(exists).cloned().collect();
-        let is_complete = !was_resyncing && self.tracker.dirty_paths().is_empty();
-        let resumes_subtree =
-            |plan: &Plan| uncompared_subtrees.iter().any(|path| !plan.is_skipped(path));
+        let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
+        let facts = RoundFacts {
+            top: trees.top(),
+            synced_at: self.synced_at,
+            snapshot,
+            was_resyncing,
+            has_dirty_paths,
+            uncompared_subtrees,
+            skipped_elsewhere,
+        };
 
         self.writer.record.position = position.max(zxid).max(work.newest.unwrap_or_default());
-        let skipped_elsewhere = inbox.skipped.lock().len() - plan.retried.len();
-        // The target can reject nodes during the write, so only then is it known whether the round is complete.
-        let finish = |plan: &Plan, record: &mut Record| {
-            let skipped = skipped_elsewhere + plan.skipped.len();
-            if is_complete && !resumes_subtree(plan) && !plan.is_skipped(trees.top()) {
-                record.as_of_ms = as_of.as_millis().try_into().ok();
-                record.consistent = is_consistent;
-                record.skipped = skipped;
-            } else {
-                // An unfinished resync has not found all skipped nodes again, so it must not lower their count.
-                record.skipped = record.skipped.max(skipped);
-            }
-        };
-        self.writer.apply(&mut plan, finish).await?;
-        if let Some(why) = plan.skipped.get(trees.top()) {
-            return Err(trees.uncopyable(why));
-        }
+        // The target can reject nodes during the write, so the outcome is known only with the last transaction.
+        self.writer.apply(&mut plan, |plan, record| facts.finish_record(plan, record)).await?;
+        let outcome = facts.outcome(&plan).map_err(|why| trees.uncopyable(why))?;
+
         self.note_copied(&plan);
         let mut skipped = self.note_skipped(&plan);
         let has_comparison_ended = work.newest.is_some();
@@ -189,14 +246,22 @@ impl<'a> Rounds<'a> {
         }
         let public = revoke::apply(trees, &claim.acls, &mut self.writer, &skipped).await?;
         self.public_skipped.extend(public);
-        if resumes_subtree(&plan) {
-            inbox.request_resync();
-            return Ok(false);
+        Ok(outcome)
+    }
+
+    /// Reads the dirty paths of the source, at one zxid if possible.
+    async fn read_snapshot(&mut self) -> Result<(Changes, Snapshot)> {
+        let trees = self.trees;
+        if self.tracker.check_events().is_err() {
+            return Err(trees.error(ErrorKind::ConnectionLoss, "events of the source were missed"));
         }
-        if is_complete {
-            export_as_of(&trees.paths.copy, as_of);
+        match self.tracker.cut(&trees.source).await {
+            // A busy source must not stall the copy, which is reported as inconsistent instead.
+            Err(err) if err.kind() == ErrorKind::Contended => {
+                Ok((self.tracker.read_without_cut(&trees.source).await?, Snapshot::Fuzzy))
+            }
+            changes => Ok((changes?, Snapshot::Consistent)),
         }
-        Ok(is_complete)
     }
 
     /// Makes the nodes that the options leave out look deleted, including the excluded ones among `requested`.
@@ -211,8 +276,8 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Returns a recent time since 1970, such that the source's server has all earlier and all requested writes.
-    async fn sync(&mut self) -> Result<Duration> {
+    /// Ensures that `synced_at` is recent, and that the source's server has all earlier and all requested writes.
+    async fn sync(&mut self) -> Result<()> {
         let now = wall_clock();
         if !self.requests.is_empty()
             || now.checked_sub(self.synced_at).is_none_or(|age| age >= SYNC_INTERVAL)
@@ -220,7 +285,7 @@ impl<'a> Rounds<'a> {
             self.trees.source.sync(self.trees.top()).await?;
             self.synced_at = now;
         }
-        Ok(self.synced_at)
+        Ok(())
     }
 
     /// Stops all mirrors of the copy if `nodes` are from a replaced source, or from one that contains the copy.
@@ -291,4 +356,94 @@ fn export_as_of(copy: &ZkPath, as_of: Duration) {
     contain(|| {
         metrics::gauge!("zkcells_mirror_as_of_timestamp_seconds", "copy" => copy).set(as_of);
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mirror::nodes::{Selection, SourceId};
+    use crate::model::Stat;
+
+    fn path(text: &str) -> ZkPath {
+        ZkPath::new(text).unwrap()
+    }
+
+    /// Returns the facts of a complete round.
+    fn complete(top: &ZkPath) -> RoundFacts<'_> {
+        RoundFacts {
+            top,
+            synced_at: Duration::from_millis(2000),
+            snapshot: Snapshot::Consistent,
+            was_resyncing: false,
+            has_dirty_paths: false,
+            uncompared_subtrees: Vec::new(),
+            skipped_elsewhere: 0,
+        }
+    }
+
+    fn plan_that_skips(paths: &[&str]) -> Plan {
+        let skipped = paths.iter().map(|it| (path(it), "denied".to_owned())).collect();
+        Plan { skipped, ..Plan::default() }
+    }
+
+    #[test]
+    fn a_round_is_complete_only_if_nothing_older_is_left_to_copy() {
+        use Outcome::{Complete, Incomplete, NeedsResync};
+        let top = path("/t");
+        let plain = complete(&top);
+        let fuzzy = RoundFacts { snapshot: Snapshot::Fuzzy, ..complete(&top) };
+        let resyncing = RoundFacts { was_resyncing: true, ..complete(&top) };
+        let dirty = RoundFacts { has_dirty_paths: true, ..complete(&top) };
+        let subtrees = vec![path("/t/a/x"), path("/t/b")];
+        let uncompared = RoundFacts { uncompared_subtrees: subtrees.clone(), ..complete(&top) };
+        let all = RoundFacts {
+            was_resyncing: true,
+            has_dirty_paths: true,
+            uncompared_subtrees: subtrees,
+            ..complete(&top)
+        };
+        let rows = [
+            ("nothing is left", &plain, vec![], Ok(Complete)),
+            ("a fuzzy snapshot", &fuzzy, vec![], Ok(Complete)),
+            ("a skipped node", &plain, vec!["/t/a"], Ok(Complete)),
+            ("a skipped top node", &plain, vec!["/t"], Err("denied")),
+            ("during a resync", &resyncing, vec![], Ok(Incomplete)),
+            ("a dirty path", &dirty, vec![], Ok(Incomplete)),
+            ("one subtree is copied again", &uncompared, vec!["/t/b"], Ok(NeedsResync)),
+            ("both subtrees stay skipped", &uncompared, vec!["/t/a", "/t/b"], Ok(Complete)),
+            ("a running resync may have passed the subtree", &all, vec![], Ok(NeedsResync)),
+            ("the top node comes first", &all, vec!["/t"], Err("denied")),
+        ];
+        for (name, facts, skipped, expected) in rows {
+            let plan = plan_that_skips(&skipped);
+            assert_eq!(facts.outcome(&plan), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_complete_round_renews_the_age_or_lowers_the_skipped_count() {
+        let top = path("/t");
+        let plain = RoundFacts { skipped_elsewhere: 1, ..complete(&top) };
+        let fuzzy = RoundFacts { snapshot: Snapshot::Fuzzy, ..complete(&top) };
+        let dirty = RoundFacts { has_dirty_paths: true, ..complete(&top) };
+        let many = RoundFacts { has_dirty_paths: true, skipped_elsewhere: 5, ..complete(&top) };
+        let uncompared = RoundFacts { uncompared_subtrees: vec![path("/t/b")], ..complete(&top) };
+        // The last column is `as_of_ms`, `consistent` and `skipped`.
+        let rows = [
+            ("complete", &plain, "/t/a", (Some(2000), true, 2)),
+            ("complete but fuzzy", &fuzzy, "/t/a", (Some(2000), false, 1)),
+            ("incomplete", &dirty, "/t/a", (Some(1000), false, 3)),
+            ("incomplete with more skipped nodes", &many, "/t/a", (Some(1000), false, 6)),
+            ("a resync is needed", &uncompared, "/t/a", (Some(1000), false, 3)),
+            ("a skipped top node", &plain, "/t", (Some(1000), false, 3)),
+        ];
+        for (name, facts, skipped, expected) in rows {
+            let source = SourceId::of(&top, &Stat::default());
+            let mut record = Record::new(source, String::new(), Selection::default());
+            record.as_of_ms = Some(1000);
+            record.skipped = 3;
+            facts.finish_record(&plan_that_skips(&[skipped]), &mut record);
+            assert_eq!((record.as_of_ms, record.consistent, record.skipped), expected, "{name}");
+        }
+    }
 }
