@@ -7,6 +7,7 @@ use zkcells_wire::membership::{Member, Membership};
 
 use super::observed::{Observed, Resumption, Source, Survey, WriteTest, has_opened, opener_of};
 use super::words::{FLUSHES, QUEUED, WordReply};
+use crate::model::MemberState::{DiskStalled, Down, Foreign, Lagging, NotServing, Slow, Unchecked};
 use crate::model::text::{counted, exact, printable};
 use crate::model::{MemberState, MemberStatus, Role};
 
@@ -57,8 +58,11 @@ impl<'a> Row<'a> {
 
     /// Whether it has committed a transaction in this ensemble.
     pub(crate) fn commits(&self) -> bool {
-        self.status.state != MemberState::Foreign
-            && self.observed().is_some_and(|it| it.session().is_some())
+        !self.is_foreign() && self.observed().is_some_and(|it| it.session().is_some())
+    }
+
+    fn is_foreign(&self) -> bool {
+        self.status.state == Foreign
     }
 }
 
@@ -73,8 +77,7 @@ impl<'a> Roster<'a> {
                 && survey.may_be_balancer(server)
                 && survey.reference().is_some()
             {
-                let mut status =
-                    MemberStatus::new(None, Some(server.host.clone()), MemberState::Unchecked);
+                let mut status = MemberStatus::new(None, Some(server.host.clone()), Unchecked);
                 status.problem = state_of(server, survey).1;
                 unattributed.push(Row { status, seen: None, is_listed: true });
             } else if has_mixed_replies(server) {
@@ -138,12 +141,11 @@ impl<'a> Roster<'a> {
         if is_inconclusive(server, survey) {
             return;
         }
-        let is_own = |row: &Row<'_>| row.status.state != MemberState::Foreign;
         let has_same_id =
             |other: &Row<'_>| row.status.id.is_some() && other.status.id == row.status.id;
         let is_same = |other: &&mut Row<'_>| match &self.membership {
             // A server of another ensemble may have the id of a member without being that member.
-            Some(_) => has_same_id(other) && is_own(other) && is_own(&row),
+            Some(_) => has_same_id(other) && !other.is_foreign() && !row.is_foreign(),
             // Two addresses of one standalone server know each other's sessions.
             None => other.commits() && row.commits() && is_standalone(other) && is_standalone(&row),
         };
@@ -205,16 +207,11 @@ impl<'a> Roster<'a> {
     /// Adds a row for each member that no address has led to.
     fn add_missing_members(&mut self, survey: &Survey) {
         let Some(membership) = &self.membership else { return };
-        let has_row = |id| {
-            self.rows
-                .iter()
-                .any(|it| it.status.id == Some(id) && it.status.state != MemberState::Foreign)
-        };
+        let has_row = |id| self.rows.iter().any(|it| it.status.id == Some(id) && !it.is_foreign());
         let missing: Vec<_> =
             membership.members.iter().map(|it| it.id).filter(|id| !has_row(*id)).collect();
-        let is_nameless = |row: &&mut Row<'_>| {
-            row.status.id.is_none() && !row.commits() && row.status.state != MemberState::Foreign
-        };
+        let is_nameless =
+            |it: &&mut Row<'_>| it.status.id.is_none() && !it.commits() && !it.is_foreign();
         let mut nameless: Vec<_> = self.rows.iter_mut().filter(is_nameless).collect();
         // Without client ports in the configuration, a server that is down cannot report which member it is.
         if let ([id], [row]) = (&missing[..], &mut nameless[..]) {
@@ -222,7 +219,7 @@ impl<'a> Roster<'a> {
             return;
         }
         for id in missing {
-            let mut status = MemberStatus::new(Some(id), None, MemberState::Unchecked);
+            let mut status = MemberStatus::new(Some(id), None, Unchecked);
             let tried = survey
                 .servers
                 .iter()
@@ -251,9 +248,9 @@ impl<'a> Roster<'a> {
         // The voters that seem to be up are too few for that commit, so some of the others must be up, too. With
         // groups, a quorum need not be a majority.
         let is_quorum_missing =
-            !membership.has_groups && voters - count(&[MemberState::Down]) < membership.majority();
+            !membership.has_groups && voters - count(&[Down]) < membership.majority();
         let lost = self.lost_followers();
-        let suspects = count(&[MemberState::Down, MemberState::Unchecked]);
+        let suspects = count(&[Down, Unchecked]);
         // The leader lacks as many followers as there are suspects, and all other voters are healthy. So the suspects
         // are the voters that it has lost.
         let is_explained = suspects + count(&[MemberState::Ok]) == voters && lost == Some(suspects);
@@ -262,14 +259,12 @@ impl<'a> Roster<'a> {
                 matches!(it.observed.srvr, WordReply::Text(_) | WordReply::HungUp)
             });
             let (state, evidence) = match status.state {
-                MemberState::Down if lost == Some(0) => {
-                    (MemberState::Unchecked, "but the leader counts it as a follower")
+                Down if lost == Some(0) => (Unchecked, "but the leader counts it as a follower"),
+                Down if is_quorum_missing && !is_explained => {
+                    (Unchecked, "but a majority of the voters commits transactions")
                 }
-                MemberState::Down if is_quorum_missing && !is_explained => {
-                    (MemberState::Unchecked, "but a majority of the voters commits transactions")
-                }
-                MemberState::Unchecked if is_explained => {
-                    let state = if listens { MemberState::NotServing } else { MemberState::Down };
+                Unchecked if is_explained => {
+                    let state = if listens { NotServing } else { Down };
                     (state, "and the leader has lost it")
                 }
                 _ => continue,
@@ -333,12 +328,12 @@ impl<'a> Roster<'a> {
         let (Some(row), None) = (others.next(), others.next()) else { return };
         let problem = if row.observed().is_some_and(|it| it.first().is_not_serving) {
             "it serves no clients, but seems to lead, as with leaderServes=no"
-        } else if row.status.state == MemberState::Down {
+        } else if row.status.state == Down {
             "its address refuses connections, but it seems to lead, because all other voters follow"
         } else {
             return;
         };
-        row.status.state = MemberState::Unchecked;
+        row.status.state = Unchecked;
         row.status.problem = Some(problem.into());
     }
 
@@ -427,7 +422,7 @@ fn role_of(row: &Row<'_>, membership: Option<&Membership>) -> Option<Role> {
         _ => None,
     };
     let Some(membership) = membership else { return by_mode };
-    if row.status.state == MemberState::Foreign {
+    if row.is_foreign() {
         return Some(Role::NonMember);
     }
     Some(match (membership.member(row.status.id?), by_mode) {
@@ -454,7 +449,7 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
         version: latest.version.map(printable),
         certificate_expiry: server.certificate_expiry,
         zxid: latest.zxid.map(|zxid| format!("{zxid:#x}")),
-        lag: server.lag.filter(|_| state != MemberState::Foreign),
+        lag: server.lag.filter(|_| state != Foreign),
         nodes: latest.nodes,
         // The reply to `srvr` counts the connection that has asked for it.
         connections: server.first().connections.map(|all| all.saturating_sub(1)),
@@ -472,53 +467,47 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
     let is_log_idle = server.growth(FLUSHES) == Some(0) && server.growth(QUEUED) > Some(0);
     let lag = server.lag.filter(|lag| lag.millis.is_none());
     let (state, problem) = match (&server.srvr, &server.write) {
-        (WordReply::Refused(why), _) => (MemberState::Down, why.clone()),
-        (WordReply::Unreachable(why), _) => (MemberState::Unchecked, why.clone()),
-        (WordReply::NoConnection, _) => {
-            (MemberState::Unchecked, format!("no connection within {wait}"))
-        }
-        (WordReply::Silent, _) => (MemberState::Slow, format!("no reply within {wait}")),
-        (WordReply::TooLong, _) => {
-            (MemberState::Unchecked, "its reply is not a ZooKeeper reply".into())
-        }
+        (WordReply::Refused(why), _) => (Down, why.clone()),
+        (WordReply::Unreachable(why), _) => (Unchecked, why.clone()),
+        (WordReply::NoConnection, _) => (Unchecked, format!("no connection within {wait}")),
+        (WordReply::Silent, _) => (Slow, format!("no reply within {wait}")),
+        (WordReply::TooLong, _) => (Unchecked, "its reply is not a ZooKeeper reply".into()),
         // The survey skips the write test if `srvr` reports that the server is not serving.
-        (_, None) => (MemberState::NotServing, "it is starting, or is not part of a quorum".into()),
+        (_, None) => (NotServing, "it is starting, or is not part of a quorum".into()),
         _ if server.resumption == Some(Resumption::Unknown) => {
-            (MemberState::Foreign, "the other servers do not know its sessions".into())
+            (Foreign, "the other servers do not know its sessions".into())
         }
-        (_, Some(WriteTest::Rejected(why))) => (MemberState::Unchecked, why.clone()),
+        (_, Some(WriteTest::Rejected(why))) => (Unchecked, why.clone()),
         _ if server.first().mode == Some("read-only") => {
-            (MemberState::NotServing, "it has no quorum, and is in read-only mode".into())
+            (NotServing, "it has no quorum, and is in read-only mode".into())
         }
         // Reads and pings are queued for the log, too. Only a commit proves that there was something to write.
         (_, Some(WriteTest::Committed { .. })) if is_log_idle => {
             let queued = counted(server.growth(QUEUED).unwrap_or_default(), "request");
-            (
-                MemberState::DiskStalled,
-                format!("it has queued {queued} for its log, and written none within {wait}"),
-            )
+            let why = format!("it has queued {queued} for its log, and written none within {wait}");
+            (DiskStalled, why)
         }
         _ if lag.is_some() => {
             let behind = lag.and_then(|lag| lag.transactions);
             let behind = behind.map_or("an epoch".into(), |it| counted(it, "transaction"));
-            (MemberState::Lagging, format!("it is {behind} and more than {wait} behind the leader"))
+            (Lagging, format!("it is {behind} and more than {wait} behind the leader"))
         }
         (WordReply::HungUp, _) if server.has_failed_write() => (
-            MemberState::Unchecked,
+            Unchecked,
             "it closes connections at once, as at maxClientCnxns or maxCnxns, or on a port for TLS"
                 .into(),
         ),
         _ if server.has_failed_write() && server.first().mode.is_none() => {
-            (MemberState::Unchecked, "its reply is not a ZooKeeper reply".into())
+            (Unchecked, "its reply is not a ZooKeeper reply".into())
         }
         (_, Some(WriteTest::Failed(why))) => {
-            (MemberState::Unchecked, format!("it replies to srvr, but a new session fails: {why}"))
+            (Unchecked, format!("it replies to srvr, but a new session fails: {why}"))
         }
         (_, Some(WriteTest::TimedOut)) => {
             let log = if is_log_idle { ", and its log was not written" } else { "" };
             let seen =
                 format!("it replies to srvr, but a new session did not commit within {wait}{log}");
-            (MemberState::Slow, seen)
+            (Slow, seen)
         }
         (_, Some(WriteTest::Committed { .. })) => return (MemberState::Ok, None),
     };
