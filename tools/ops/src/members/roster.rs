@@ -461,7 +461,8 @@ fn status_of(server: &Observed, id: Option<u64>, survey: &Survey) -> MemberStatu
 
 /// Returns the state of `server` as seen from this machine, and its problem. `Roster::reconcile` may correct both.
 ///
-/// A timeout or a failed session shows no cause, so it gives `Slow` or `Unchecked`.
+/// The first fault decides, in this order: no usable reply to `srvr`, no service for this client, a stalled log, lag,
+/// and a failed write test. A timeout or a failed session shows no cause, so it gives `Slow` or `Unchecked`.
 fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>) {
     let wait = exact(survey.probe_timeout);
     let is_log_idle = server.growth(FLUSHES) == Some(0) && server.growth(QUEUED) > Some(0);
@@ -512,4 +513,73 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
         (_, Some(WriteTest::Committed { .. })) => return (MemberState::Ok, None),
     };
     (state, Some(problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::words::Numbers;
+    use super::*;
+    use crate::model::Lag;
+
+    /// Changes what was observed at a server.
+    type Change = fn(&mut Observed);
+
+    /// Returns a write test that has committed through the server `id`.
+    fn committed(id: i64) -> Option<WriteTest> {
+        Some(WriteTest::Committed { session: id << 56, timeout: Duration::from_secs(10) })
+    }
+
+    /// Returns member 1 as a follower that commits, at a listed address that no server line has.
+    fn follower() -> Observed {
+        let srvr = WordReply::Text("Mode: follower".into());
+        Observed {
+            write: committed(1),
+            ..Observed::new("zk1:2181".into(), Source::ConnectString, srvr)
+        }
+    }
+
+    fn stall_log(server: &mut Observed) {
+        let metrics = |queued: u64| Numbers::from([(FLUSHES.into(), 0), (QUEUED.into(), queued)]);
+        server.metrics = Some((metrics(0), metrics(5)));
+    }
+
+    #[test]
+    fn the_first_fault_of_a_server_decides_its_state() {
+        // Each row adds a fault to those of the rows above it, and must take precedence over them.
+        let rows: [(Change, MemberState, &str); 16] = [
+            (|_| (), MemberState::Ok, ""),
+            (|it| it.write = Some(WriteTest::TimedOut), Slow, "did not commit"),
+            (|it| it.write = Some(WriteTest::Failed("reset".into())), Unchecked, "fails: reset"),
+            (|it| it.srvr = WordReply::Text("HTTP".into()), Unchecked, "not a ZooKeeper reply"),
+            (|it| it.srvr = WordReply::HungUp, Unchecked, "closes connections"),
+            (|it| it.lag = Some(Lag { transactions: None, millis: None }), Lagging, "an epoch"),
+            (
+                |it| {
+                    it.write = committed(1);
+                    stall_log(it);
+                },
+                DiskStalled,
+                "queued 5 requests",
+            ),
+            (|it| it.srvr = WordReply::Text("Mode: read-only".into()), NotServing, "read-only"),
+            (|it| it.write = Some(WriteTest::Rejected("no auth".into())), Unchecked, "no auth"),
+            (|it| it.resumption = Some(Resumption::Unknown), Foreign, "its sessions"),
+            (|it| it.write = None, NotServing, "it is starting"),
+            (|it| it.srvr = WordReply::TooLong, Unchecked, "not a ZooKeeper reply"),
+            (|it| it.srvr = WordReply::Silent, Slow, "no reply"),
+            (|it| it.srvr = WordReply::NoConnection, Unchecked, "no connection"),
+            (|it| it.srvr = WordReply::Unreachable("no route".into()), Unchecked, "no route"),
+            (|it| it.srvr = WordReply::Refused("refused".into()), Down, "refused"),
+        ];
+        let mut server = follower();
+        for (change, expected, text) in rows {
+            change(&mut server);
+            let (state, problem) = state_of(&server, &Survey::default());
+            let problem = problem.unwrap_or_default();
+            assert_eq!(state, expected, "{text}");
+            assert!(problem.contains(text), "{text}: {problem}");
+        }
+    }
 }
