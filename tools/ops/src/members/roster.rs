@@ -132,52 +132,36 @@ impl<'a> Roster<'a> {
         is_discovered && !is_own && (!is_named || (may_be_outdated && is_foreign))
     }
 
-    /// Adds a row for `server`. If another address has led to the same server, keeps the better of the two.
+    /// Adds a row for `server`, or merges it with the row of an earlier address of the same server.
     fn add(&mut self, index: usize, server: &'a Observed, survey: &Survey) {
-        let status = status_of(server, self.id_of(server), survey);
-        let is_listed = server.source == Source::ConnectString;
-        let mut row =
-            Row { status, seen: Some(SurveyEntry { index, observed: server }), is_listed };
         if is_inconclusive(server, survey) {
             return;
         }
-        let has_same_id =
-            |other: &Row<'_>| row.status.id.is_some() && other.status.id == row.status.id;
-        let is_same = |other: &&mut Row<'_>| match &self.membership {
-            // A server of another ensemble may have the id of a member without being that member.
-            Some(_) => has_same_id(other) && !other.is_foreign() && !row.is_foreign(),
+        let mut new = Row {
+            status: status_of(server, self.id_of(server), survey),
+            seen: Some(SurveyEntry { index, observed: server }),
+            is_listed: server.source == Source::ConnectString,
+        };
+        // A server of another ensemble may have the id of a member without being that member.
+        let id = new.status.id.filter(|_| !new.is_foreign());
+        let is_same = |old: &&mut Row<'_>| match &self.membership {
+            Some(_) => id.is_some() && old.status.id == id && !old.is_foreign(),
             // Two addresses of one standalone server know each other's sessions.
-            None => other.commits() && row.commits() && is_standalone(other) && is_standalone(&row),
+            None => old.commits() && new.commits() && is_standalone(old) && is_standalone(&new),
         };
-        // The address in the configuration leads to the member alone. Any other may be a load balancer's.
-        let is_direct = |row: &Row<'_>| {
-            row.observed().is_some_and(|it| {
-                it.expected_id == row.status.id && matches!(it.srvr, WordReply::Text(_))
-            })
-        };
-        match self.rows.iter_mut().find(is_same) {
-            None => self.rows.push(row),
-            // The earlier address is an alias, such as a load balancer or a forwarded port. The member's own address
-            // replaces it.
-            Some(other) if is_direct(&row) && !is_direct(other) && other.commits() => {
-                *other = Row { is_listed: is_listed || other.is_listed, ..row };
+        let Some(old) = self.rows.iter_mut().find(is_same) else { return self.rows.push(new) };
+        let is_listed = old.is_listed || new.is_listed;
+        match merge_of(old, &new) {
+            Merge::KeepOld => old.is_listed = is_listed,
+            Merge::KeepNew => *old = Row { is_listed, ..new },
+            Merge::DetachOld => {
+                old.status.id = None;
+                self.rows.push(new);
             }
-            // Clients fail at the new address, so another address of the same member must not hide it.
-            Some(other) if is_listed && server.has_failed_write() && other.commits() => {
-                row.status.id = None;
-                self.rows.push(row);
+            Merge::DetachNew => {
+                new.status.id = None;
+                self.rows.push(new);
             }
-            // The new address is the alias.
-            Some(other) if is_direct(other) && !is_direct(&row) => other.is_listed |= is_listed,
-            // The earlier address does not work. That is no problem for clients, because the connect string lacks it.
-            Some(other) if row.commits() && !other.commits() && !other.is_listed => *other = row,
-            // A listed address that no longer leads to its member is reported by itself.
-            Some(other) if row.commits() && !other.commits() => {
-                other.status.id = None;
-                self.rows.push(row);
-            }
-            // The new address is no better, as with a second IP address of the same server.
-            Some(other) => other.is_listed |= is_listed,
         }
     }
 
@@ -353,6 +337,34 @@ impl<'a> Roster<'a> {
     /// Returns the leader or the standalone server, if it commits.
     pub(crate) fn leader(&self) -> Option<&Row<'a>> {
         self.rows.iter().find(|row| row.commits() && row.observed().is_some_and(Observed::leads))
+    }
+}
+
+/// What becomes of two rows of one server. A *detached* row stays, but without an id.
+#[derive(Debug, PartialEq)]
+enum Merge {
+    KeepOld,
+    KeepNew,
+    DetachOld,
+    DetachNew,
+}
+
+/// Decides which of two addresses represents their server, and whether the other is still reported.
+///
+/// The address in the configuration beats an alias, such as a load balancer or a forwarded port. Between equals, the
+/// address that commits wins. `old` wins a tie, and if neither commits. The loser is dropped, unless it is listed and
+/// fails while the winner commits: clients fail there, so the winner must not hide it.
+fn merge_of(old: &Row<'_>, new: &Row<'_>) -> Merge {
+    let is_direct =
+        |it: &Observed| it.expected_id == old.status.id && matches!(it.srvr, WordReply::Text(_));
+    let rank = |row: &Row<'_>| (row.observed().is_some_and(is_direct), row.commits());
+    let has_new_failed = new.observed().is_some_and(Observed::has_failed_write);
+    if rank(new) > rank(old) && (old.commits() || new.commits()) {
+        if old.is_listed && !old.commits() { Merge::DetachOld } else { Merge::KeepNew }
+    } else if new.is_listed && has_new_failed && old.commits() {
+        Merge::DetachNew
+    } else {
+        Merge::KeepOld
     }
 }
 
@@ -580,6 +592,54 @@ mod tests {
             let problem = problem.unwrap_or_default();
             assert_eq!(state, expected, "{text}");
             assert!(problem.contains(text), "{text}: {problem}");
+        }
+    }
+
+    fn row_of(server: &Observed) -> Row<'_> {
+        Row {
+            status: status_of(server, Some(1), &Survey::default()),
+            seen: Some(SurveyEntry { index: 0, observed: server }),
+            is_listed: server.source == Source::ConnectString,
+        }
+    }
+
+    /// Returns an address of member 1. It is a discovered alias that commits, unless `words` say otherwise.
+    fn address(words: &str) -> Observed {
+        let mut server = Observed { source: Source::Membership, ..follower() };
+        for word in words.split(' ') {
+            match word {
+                "alias" => {}
+                "direct" => server.expected_id = Some(1),
+                "listed" => server.source = Source::ConnectString,
+                "failing" => server.write = Some(WriteTest::TimedOut),
+                "looking" => server.write = None,
+                "closing" => server.srvr = WordReply::HungUp,
+                _ => panic!("unknown word {word}"),
+            }
+        }
+        server
+    }
+
+    #[test]
+    fn the_better_address_represents_a_server_and_hides_no_listed_one_that_fails() {
+        for (old, new, expected) in [
+            ("listed alias", "direct", Merge::KeepNew),
+            ("listed alias", "listed direct failing", Merge::KeepNew),
+            ("listed alias", "direct closing", Merge::KeepOld),
+            ("direct", "listed alias", Merge::KeepOld),
+            ("direct failing", "listed alias", Merge::KeepOld),
+            ("direct", "direct", Merge::KeepOld),
+            ("alias failing", "alias", Merge::KeepNew),
+            ("listed alias failing", "direct failing", Merge::KeepOld),
+            ("listed alias failing", "direct", Merge::DetachOld),
+            ("listed alias looking", "alias", Merge::DetachOld),
+            ("direct", "listed alias failing", Merge::DetachNew),
+            ("direct", "listed alias looking", Merge::KeepOld),
+            ("direct", "alias failing", Merge::KeepOld),
+            ("direct failing", "listed alias failing", Merge::KeepOld),
+        ] {
+            let merge = merge_of(&row_of(&address(old)), &row_of(&address(new)));
+            assert_eq!(merge, expected, "{old}, then {new}");
         }
     }
 }
