@@ -11,6 +11,11 @@ use crate::model::MemberState::{DiskStalled, Down, Foreign, Lagging, NotServing,
 use crate::model::text::{counted, exact, printable};
 use crate::model::{MemberState, MemberStatus, Role};
 
+/// The problems of a voter that must be the leader, although it has not reported that.
+const IDLE_LEADER: &str = "it serves no clients, but seems to lead, as with leaderServes=no";
+const REFUSING_LEADER: &str =
+    "its address refuses connections, but it seems to lead, because all other voters follow";
+
 /// The servers of a survey, each once.
 pub(crate) struct Roster<'a> {
     pub(crate) membership: Option<Membership>,
@@ -100,7 +105,6 @@ impl<'a> Roster<'a> {
             row.status.role = role_of(row, roster.membership.as_ref());
             row.status.real_host = real_host(row, roster.membership.as_ref());
         }
-        roster.find_silent_leader();
         roster.reconcile();
         let is_outside =
             |row: &Row<'_>| row.status.id.is_none() || row.status.role == Some(Role::NonMember);
@@ -219,43 +223,55 @@ impl<'a> Roster<'a> {
 
     /// Corrects the states of voters by what the ensemble itself shows. This machine sees only its own route to each.
     fn reconcile(&mut self) {
+        let corrections: Vec<_> = self.rows.iter().map(|row| self.correction_of(row)).collect();
+        for (row, correction) in self.rows.iter_mut().zip(corrections) {
+            if let Some((state, problem)) = correction {
+                row.status.state = state;
+                row.status.problem = Some(problem);
+            }
+        }
+    }
+
+    /// Returns the state and the problem of `row`, if it is a voter about which the ensemble shows more.
+    ///
+    /// The strongest evidence decides. First, the only voter that does not follow must be the leader. Second, the
+    /// leader counts its followers. Third, no voter counts as down if the others would be too few for a quorum.
+    fn correction_of(&self, row: &Row<'_>) -> Option<(MemberState, String)> {
         // Only a commit proves that the ensemble has a quorum, which all evidence below relies on.
-        let Some(membership) =
-            self.membership.as_ref().filter(|_| self.committing().next().is_some())
-        else {
-            return;
-        };
-        let count = |states: &[MemberState]| {
-            self.voters().filter(|row| states.contains(&row.status.state)).count()
-        };
+        let membership = self.membership.as_ref().filter(|_| self.rows.iter().any(Row::commits))?;
+        // `Role::Voter` is a voter that has reported neither leading nor following.
+        let must_lead = row.status.role == Some(Role::Voter)
+            && self.voters().filter(|it| it.status.role != Some(Role::Follower)).count() == 1
+            && self.leader().is_none();
+        let count = |state| self.voters().filter(|it| it.status.state == state).count();
         let voters = self.voters().count();
-        // The voters that seem to be up are too few for that commit, so some of the others must be up, too. With
-        // groups, a quorum need not be a majority.
-        let is_quorum_missing =
-            !membership.has_groups && voters - count(&[Down]) < membership.majority();
         let lost = self.lost_followers();
-        let suspects = count(&[Down, Unchecked]);
+        let suspects = count(Down) + count(Unchecked);
         // The leader lacks as many followers as there are suspects, and all other voters are healthy. So the suspects
         // are the voters that it has lost.
-        let is_explained = suspects + count(&[MemberState::Ok]) == voters && lost == Some(suspects);
-        for Row { status, seen, .. } in self.rows.iter_mut().filter(|row| row.is_voter()) {
-            let listens = seen.is_some_and(|it| {
-                matches!(it.observed.srvr, WordReply::Text(_) | WordReply::HungUp)
-            });
-            let (state, evidence) = match status.state {
-                Down if lost == Some(0) => (Unchecked, "but the leader counts it as a follower"),
-                Down if is_quorum_missing && !is_explained => {
-                    (Unchecked, "but a majority of the voters commits transactions")
-                }
-                Unchecked if is_explained => {
-                    let state = if listens { NotServing } else { Down };
-                    (state, "and the leader has lost it")
-                }
-                _ => continue,
-            };
-            status.state = state;
-            status.problem = status.problem.take().map(|problem| format!("{problem}, {evidence}"));
-        }
+        let is_explained = suspects + count(MemberState::Ok) == voters && lost == Some(suspects);
+        // With groups, a quorum need not be a majority.
+        let are_too_few = !membership.has_groups && voters - count(Down) < membership.majority();
+        let listens = |it: &Observed| matches!(it.srvr, WordReply::Text(_) | WordReply::HungUp);
+        let problem = row.status.problem.as_deref().unwrap_or_default();
+        Some(match row.status.state {
+            _ if !row.is_voter() => return None,
+            _ if must_lead && row.observed().is_some_and(|it| it.first().is_not_serving) => {
+                (Unchecked, IDLE_LEADER.into())
+            }
+            Down if must_lead => (Unchecked, REFUSING_LEADER.into()),
+            Down if lost == Some(0) => {
+                (Unchecked, format!("{problem}, but the leader counts it as a follower"))
+            }
+            Unchecked if is_explained => {
+                let state = if row.observed().is_some_and(listens) { NotServing } else { Down };
+                (state, format!("{problem}, and the leader has lost it"))
+            }
+            Down if are_too_few && !is_explained => {
+                (Unchecked, format!("{problem}, but a majority of the voters commits transactions"))
+            }
+            _ => return None,
+        })
     }
 
     /// Returns what to do if it is unknown which members are behind an address.
@@ -296,29 +312,6 @@ impl<'a> Roster<'a> {
     /// Whether each member has its own address, so that a listed address without an id is no member's.
     pub(crate) fn knows_all_members(&self) -> bool {
         self.membership.is_some() && self.rows.iter().all(|row| row.seen.is_some())
-    }
-
-    /// Marks the only voter that can be the leader, if it serves no clients although its followers commit.
-    fn find_silent_leader(&mut self) {
-        let says_it_leads = |row: &Row<'_>| row.status.role == Some(Role::Leader);
-        if self.leader().is_some()
-            || self.rows.iter().any(says_it_leads)
-            || self.committing().next().is_none()
-        {
-            return;
-        }
-        // `Role::Voter` is a voter that has reported neither leading nor following.
-        let mut others = self.rows.iter_mut().filter(|row| row.status.role == Some(Role::Voter));
-        let (Some(row), None) = (others.next(), others.next()) else { return };
-        let problem = if row.observed().is_some_and(|it| it.first().is_not_serving) {
-            "it serves no clients, but seems to lead, as with leaderServes=no"
-        } else if row.status.state == Down {
-            "its address refuses connections, but it seems to lead, because all other voters follow"
-        } else {
-            return;
-        };
-        row.status.state = Unchecked;
-        row.status.problem = Some(problem.into());
     }
 
     /// Returns the rows of the configured voters.
@@ -531,6 +524,7 @@ fn state_of(server: &Observed, survey: &Survey) -> (MemberState, Option<String>)
 mod tests {
     use std::time::Duration;
 
+    use super::super::tests::with_faults;
     use super::super::words::Numbers;
     use super::*;
     use crate::model::Lag;
@@ -640,6 +634,53 @@ mod tests {
         ] {
             let merge = merge_of(&row_of(&address(old)), &row_of(&address(new)));
             assert_eq!(merge, expected, "{old}, then {new}");
+        }
+    }
+
+    #[test]
+    fn the_strongest_evidence_corrects_a_voter() {
+        // Member 3 leads. The columns after the faults are its followers, and the member that is examined.
+        for (faults, synced, id, expected, ending) in [
+            (["ok", "ok", "looking"], None, 3, Unchecked, IDLE_LEADER),
+            (["ok", "ok", "stopped"], None, 3, Unchecked, REFUSING_LEADER),
+            (["ok", "ok", "silent"], None, 3, Slow, "within 2s"),
+            (["ok", "looking", "looking"], None, 2, NotServing, "of a quorum"),
+            (["slow", "slow", "looking"], None, 3, NotServing, "of a quorum"),
+            (["looking", "ok", "slow"], None, 1, NotServing, "of a quorum"),
+            (["stopped", "ok", "ok"], Some(2), 1, Unchecked, "counts it as a follower"),
+            (["stopped", "ok", "ok"], Some(1), 1, Down, "refused"),
+            (["stopped", "ok", "ok"], None, 1, Down, "refused"),
+            (["off", "ok", "ok"], Some(1), 1, Down, "has lost it"),
+            (["throttled", "ok", "ok"], Some(1), 1, NotServing, "has lost it"),
+            (["off", "stopped", "ok"], Some(1), 1, Unchecked, "within 2s"),
+            (["off", "silent", "ok"], Some(1), 1, Unchecked, "within 2s"),
+            (["stopped", "stopped", "ok"], Some(2), 1, Unchecked, "counts it as a follower"),
+            (["stopped", "stopped", "ok"], Some(1), 1, Unchecked, "commits transactions"),
+            (["stopped", "stopped", "ok"], Some(0), 1, Down, "refused"),
+        ] {
+            let mut survey = with_faults(faults);
+            if let Some((_, metrics)) = &mut survey.servers[2].metrics {
+                metrics.remove("synced_followers");
+                metrics.extend(synced.map(|count: u64| ("synced_followers".to_owned(), count)));
+            }
+            let status = Roster::of(&survey).rows.remove(id - 1).status;
+            assert_eq!(status.state, expected, "{faults:?}, {synced:?}");
+            assert!(status.problem.unwrap().ends_with(ending), "{faults:?}, {synced:?}");
+        }
+    }
+
+    #[test]
+    fn an_observer_or_a_voter_with_groups_stays_down() {
+        for (lines, expected) in [
+            ("server.1=a:1:2", Unchecked),
+            ("server.1=a:1:2\ngroup.1=1:2:3", Down),
+            ("server.1=a:1:2:observer", Down),
+        ] {
+            let mut survey = with_faults(["stopped", "stopped", "ok"]);
+            let leader = &mut survey.servers[2];
+            leader.conf_members = Some(format!("{lines}\nserver.2=b:1:2\nserver.3=c:1:2"));
+            leader.metrics = None;
+            assert_eq!(Roster::of(&survey).rows[0].status.state, expected, "{lines}");
         }
     }
 }
