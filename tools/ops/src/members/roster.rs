@@ -77,29 +77,22 @@ impl<'a> Roster<'a> {
         let mut roster = Roster { membership, rows: Vec::new(), balancer: None };
         let mut unattributed = Vec::new();
         for (index, server) in survey.servers.iter().enumerate() {
-            // Behind a load balancer, the leader's words and another member's timeout would pass for a second leader.
-            if server.has_failed_write()
-                && survey.may_be_balancer(server)
-                && survey.reference().is_some()
-            {
-                let mut status = MemberStatus::new(None, Some(server.host.clone()), Unchecked);
-                status.problem = state_of(server, survey).1;
-                unattributed.push(Row { status, seen: None, is_listed: true });
-            } else if has_mixed_replies(server) {
-                roster.balancer = Some(server);
-            } else if !is_unused_family(server, survey)
-                && !roster.is_wrongly_discovered(server, survey)
-            {
-                roster.add(index, server, survey);
+            match attribution_of(server, survey, roster.membership.as_ref()) {
+                Attribution::OneServer => roster.add(index, server, survey),
+                Attribution::SeveralServers => roster.balancer = Some(server),
+                Attribution::Unknown => {
+                    let mut status = MemberStatus::new(None, Some(server.host.clone()), Unchecked);
+                    status.problem = state_of(server, survey).1;
+                    unattributed.push(Row { status, seen: None, is_listed: true });
+                }
+                Attribution::Irrelevant => {}
             }
         }
         roster.add_missing_members(survey);
         roster.rows.extend(unattributed);
-        if roster.knows_all_members() {
-            roster.balancer = None;
-        }
+        let mixed = roster.balancer.filter(|_| !roster.knows_all_members());
         let unconfirmed = roster.committing().find(|(_, it)| survey.may_be_balancer(it));
-        roster.balancer = roster.balancer.or(unconfirmed.map(|(_, it)| it));
+        roster.balancer = mixed.or(unconfirmed.map(|(_, it)| it));
         // The order matters: a role needs the final id of its row, and the corrections below need the roles.
         for row in &mut roster.rows {
             row.status.role = role_of(row, roster.membership.as_ref());
@@ -112,35 +105,8 @@ impl<'a> Roster<'a> {
         roster
     }
 
-    /// Whether `server` was tried only because an outdated or foreign list of members names it.
-    fn is_wrongly_discovered(&self, server: &Observed, survey: &Survey) -> bool {
-        let is_there = |membership: &Membership, member: &Member| match server.source {
-            Source::Guess => server.host.rsplit_once(':').is_some_and(|(host, _)| {
-                [membership.host_of(member), &member.host].contains(&host)
-                    || member.tls_host.as_deref() == Some(host)
-            }),
-            _ => member.client_address().as_ref() == Some(&server.host),
-        };
-        let is_named =
-            self.membership.iter().any(|all| all.members.iter().any(|it| is_there(all, it)));
-        let confirms = |it: &Observed| {
-            it.resumption == Some(Resumption::Known) && it.membership() == self.membership
-        };
-        // An outdated list may name an address at which a server of another ensemble runs by now.
-        let may_be_outdated = survey.authority().is_some_and(Observed::may_list_old_members)
-            && !survey.servers.iter().any(confirms);
-        let is_foreign = server.resumption == Some(Resumption::Unknown);
-        let is_own = server.session().is_some() && !is_foreign;
-        let is_discovered = matches!(server.source, Source::Membership | Source::Guess);
-        // An address that the user gave, or whose server commits in this ensemble, does not depend on any list.
-        is_discovered && !is_own && (!is_named || (may_be_outdated && is_foreign))
-    }
-
     /// Adds a row for `server`, or merges it with the row of an earlier address of the same server.
     fn add(&mut self, index: usize, server: &'a Observed, survey: &Survey) {
-        if is_inconclusive(server, survey) {
-            return;
-        }
         let mut new = Row {
             status: status_of(server, self.id_of(server), survey),
             seen: Some(SurveyEntry { index, observed: server }),
@@ -333,6 +299,75 @@ impl<'a> Roster<'a> {
     }
 }
 
+/// Whose replies were received at an address. An `Irrelevant` address gets no row.
+#[derive(Debug, PartialEq)]
+enum Attribution {
+    OneServer,
+    SeveralServers,
+    Unknown,
+    Irrelevant,
+}
+
+/// Decides whose replies `server` has.
+///
+/// An address stands for one server, unless it shows signs of a load balancer, or clients have no reason to use it.
+fn attribution_of(server: &Observed, survey: &Survey, members: Option<&Membership>) -> Attribution {
+    let stated = server.setting("serverId").filter(|_| server.membership().is_some());
+    // Behind a load balancer, the leader's words and another member's timeout would pass for a second leader.
+    if server.has_failed_write() && survey.may_be_balancer(server) && survey.reference().is_some() {
+        Attribution::Unknown
+    } else if stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session)) {
+        Attribution::SeveralServers
+    } else if is_unused_family(server, survey)
+        || is_wrongly_discovered(server, survey, members)
+        || is_inconclusive(server, survey)
+    {
+        Attribution::Irrelevant
+    } else {
+        Attribution::OneServer
+    }
+}
+
+/// Whether `server` was tried only because an outdated or foreign list of members names it.
+fn is_wrongly_discovered(server: &Observed, survey: &Survey, members: Option<&Membership>) -> bool {
+    let is_there = |membership: &Membership, member: &Member| match server.source {
+        Source::Guess => server.host.rsplit_once(':').is_some_and(|(host, _)| {
+            [membership.host_of(member), &member.host].contains(&host)
+                || member.tls_host.as_deref() == Some(host)
+        }),
+        _ => member.client_address().as_ref() == Some(&server.host),
+    };
+    let is_named = members.is_some_and(|all| all.members.iter().any(|it| is_there(all, it)));
+    let confirms = |it: &Observed| {
+        it.resumption == Some(Resumption::Known) && it.membership().as_ref() == members
+    };
+    // An outdated list may name an address at which a server of another ensemble runs by now.
+    let may_be_outdated = survey.authority().is_some_and(Observed::may_list_old_members)
+        && !survey.servers.iter().any(confirms);
+    let is_foreign = server.resumption == Some(Resumption::Unknown);
+    let is_own = server.session().is_some() && !is_foreign;
+    let is_listed = server.source == Source::ConnectString;
+    // An address that the user gave, or whose server commits in this ensemble, does not depend on any list.
+    !is_listed && !is_own && (!is_named || (may_be_outdated && is_foreign))
+}
+
+/// Whether `server` is an address from a configuration that leads nowhere from here, and may be fine elsewhere.
+fn is_inconclusive(server: &Observed, survey: &Survey) -> bool {
+    // The same guess leads to another member, so it is right for this one, too.
+    let is_good_guess =
+        || survey.servers.iter().any(|it| it.expected_id.is_some() && it.session().is_some());
+    let srvr = server.first();
+    let is_zookeeper = server.session().is_some() || srvr.is_not_serving || srvr.mode.is_some();
+    match (server.source, &server.srvr) {
+        (Source::ConnectString, _) => false,
+        (_, WordReply::Unreachable(_) | WordReply::NoConnection) => true,
+        (Source::Membership, _) => false,
+        (Source::Guess, WordReply::Refused(_) | WordReply::Silent) => !is_good_guess(),
+        // Something listens on the guessed port, but it may not be ZooKeeper.
+        (Source::Guess, _) => !is_zookeeper,
+    }
+}
+
 /// What becomes of two rows of one server. A *detached* row stays, but without an id.
 #[derive(Debug, PartialEq)]
 enum Merge {
@@ -365,27 +400,6 @@ fn is_standalone(row: &Row<'_>) -> bool {
     row.observed().is_some_and(|it| it.first().mode == Some("standalone") && !it.is_gateway())
 }
 
-/// Whether `server` is an address from a configuration that leads nowhere from here, and may be fine elsewhere.
-fn is_inconclusive(server: &Observed, survey: &Survey) -> bool {
-    // The same guess leads to another member, so it is right for this one, too.
-    let is_good_guess =
-        || survey.servers.iter().any(|it| it.expected_id.is_some() && it.session().is_some());
-    match (server.source, &server.srvr) {
-        (
-            Source::Membership | Source::Guess,
-            WordReply::Unreachable(_) | WordReply::NoConnection,
-        ) => true,
-        (Source::Guess, WordReply::Refused(_) | WordReply::Silent) => !is_good_guess(),
-        // Something listens on the guessed port, but it may not be ZooKeeper.
-        (Source::Guess, _) => {
-            server.session().is_none()
-                && !server.first().is_not_serving
-                && server.first().mode.is_none()
-        }
-        _ => false,
-    }
-}
-
 /// Returns the host in the server line of `row`, if the address of the row does not name the member's machine.
 fn real_host(row: &Row<'_>, membership: Option<&Membership>) -> Option<String> {
     let member = membership?.member(row.status.id?).filter(|it| !it.has_wildcard_host())?;
@@ -393,12 +407,6 @@ fn real_host(row: &Row<'_>, membership: Option<&Membership>) -> Option<String> {
         it.expected_id.is_none() && it.address.is_some_and(|address| address.ip().is_loopback())
     };
     row.observed().is_none_or(is_forwarded).then(|| member.host.clone())
-}
-
-/// Whether the four-letter words and the write test at `server` cannot be attributed to one member.
-fn has_mixed_replies(server: &Observed) -> bool {
-    let stated = server.setting("serverId").filter(|_| server.membership().is_some());
-    stated.zip(server.session()).is_some_and(|(id, session)| !has_opened(id, session))
 }
 
 /// Whether this is the IPv6 address of a host that serves on IPv4, or the reverse.
@@ -681,6 +689,46 @@ mod tests {
             leader.conf_members = Some(format!("{lines}\nserver.2=b:1:2\nserver.3=c:1:2"));
             leader.metrics = None;
             assert_eq!(Roster::of(&survey).rows[0].status.state, expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn an_address_stands_for_one_server_unless_it_is_a_balancer_or_unused() {
+        use Attribution::{Irrelevant, OneServer, SeveralServers, Unknown};
+        use Source::{ConnectString, Guess, Membership as Discovered};
+        let keep: Change = |_| ();
+        let alias: Change = |it| it.expected_id = None;
+        let mix: Change = |it| it.write = committed(2);
+        let ipv6: Change = |it| {
+            it.host = "127.0.0.1:17842".into();
+            it.address = "[::1]:17842".parse().ok();
+        };
+        let elsewhere: Change = |it| it.host = "elsewhere:2181".into();
+        let http: Change = |it| it.srvr = WordReply::Text("HTTP".into());
+        // The other two members were discovered, and member 2 is at 127.0.0.1:17842.
+        let rows = [
+            (ConnectString, "ok", alias, OneServer),
+            (ConnectString, "slow", keep, OneServer),
+            (ConnectString, "slow", alias, Unknown),
+            (ConnectString, "ok", mix, SeveralServers),
+            (ConnectString, "stopped", ipv6, Irrelevant),
+            (ConnectString, "stopped", elsewhere, OneServer),
+            (ConnectString, "off", keep, OneServer),
+            (Discovered, "ok", elsewhere, OneServer),
+            (Discovered, "stopped", elsewhere, Irrelevant),
+            (Discovered, "stopped", keep, OneServer),
+            (Discovered, "off", keep, Irrelevant),
+            (Guess, "stopped", keep, OneServer),
+            (Guess, "looking", keep, OneServer),
+            (Guess, "slow", http, Irrelevant),
+        ];
+        for (index, (source, fault, change, expected)) in rows.into_iter().enumerate() {
+            let mut survey = with_faults([fault, "ok", "ok"]);
+            survey.servers.iter_mut().for_each(|server| server.source = Discovered);
+            survey.servers[0].source = source;
+            change(&mut survey.servers[0]);
+            let found = attribution_of(&survey.servers[0], &survey, survey.membership().as_ref());
+            assert_eq!(found, expected, "row {index}");
         }
     }
 }
