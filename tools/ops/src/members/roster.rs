@@ -174,15 +174,11 @@ impl<'a> Roster<'a> {
         }
         for id in missing {
             let mut status = MemberStatus::new(Some(id), None, Unchecked);
-            let tried = survey
-                .servers
-                .iter()
-                .find(|it| it.expected_id == Some(id) && is_inconclusive(it, survey));
-            let problem = tried.and_then(|it| Some((&it.host, state_of(it, survey).1?)));
-            status.problem = Some(match problem {
-                Some((host, why)) => format!("{host}: {why}"),
-                None => "no address that was tried leads to it".into(),
-            });
+            let mut addresses = survey.servers.iter().filter(|it| it.expected_id == Some(id));
+            let tried = addresses.find(|it| is_inconclusive(it, survey));
+            let why =
+                tried.and_then(|it| Some(format!("{}: {}", it.host, state_of(it, survey).1?)));
+            status.problem = why.or_else(|| Some("no address that was tried leads to it".into()));
             self.rows.push(Row { status, seen: None, is_listed: false });
         }
     }
@@ -422,12 +418,11 @@ fn is_unused_family(server: &Observed, survey: &Survey) -> bool {
     !replies(server) && survey.servers.iter().any(is_better)
 }
 
+/// Returns the role of `row`. The configuration decides who votes, and the server's own mode decides the rest.
 fn role_of(row: &Row<'_>, membership: Option<&Membership>) -> Option<Role> {
-    let mode = row.observed().and_then(|it| it.latest().mode);
-    let by_mode = match mode {
-        Some("standalone") if row.observed().is_some_and(Observed::is_gateway) => {
-            Some(Role::Gateway)
-        }
+    let is_gateway = row.observed().is_some_and(Observed::is_gateway);
+    let by_mode = match row.observed().and_then(|it| it.latest().mode) {
+        Some("standalone") if is_gateway => Some(Role::Gateway),
         Some("standalone") => Some(Role::Standalone),
         Some("leader") => Some(Role::Leader),
         Some("follower") => Some(Role::Follower),
@@ -729,6 +724,73 @@ mod tests {
             change(&mut survey.servers[0]);
             let found = attribution_of(&survey.servers[0], &survey, survey.membership().as_ref());
             assert_eq!(found, expected, "row {index}");
+        }
+    }
+
+    fn members() -> Membership {
+        "server.1=a:1:2\nserver.2=b:1:2\nserver.258=c:1:2\nserver.3=d:1:2:observer".parse().unwrap()
+    }
+
+    #[test]
+    fn a_stated_id_beats_the_session_which_beats_the_address() {
+        let roster = Roster { membership: Some(members()), rows: Vec::new(), balancer: None };
+        for (mode, stated, opener, expected_id, id) in [
+            ("standalone", Some(1), Some(1), Some(1), None),
+            ("follower", Some(3), Some(1), Some(2), Some(3)),
+            ("follower", None, None, Some(2), Some(2)),
+            ("follower", None, Some(2), Some(258), Some(258)),
+            ("follower", None, Some(1), Some(2), Some(1)),
+            ("follower", None, Some(9), None, Some(9)),
+            ("follower", None, Some(2), None, None),
+        ] {
+            let server = Observed {
+                srvr: WordReply::Text(format!("Mode: {mode}")),
+                settings: stated.map(|id: u64| Numbers::from([("serverId".to_owned(), id)])),
+                write: opener.and_then(committed),
+                expected_id,
+                ..follower()
+            };
+            assert_eq!(
+                roster.id_of(&server),
+                id,
+                "{mode}, {stated:?}, {opener:?}, {expected_id:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_configuration_decides_who_votes_and_the_mode_decides_the_rest() {
+        let members = members();
+        let known = Some(&members);
+        for (membership, id, state, mode, expected) in [
+            (None, None, Slow, "standalone\nNode count: 0", Some(Role::Gateway)),
+            (None, None, Slow, "standalone", Some(Role::Standalone)),
+            (None, None, Slow, "observer", Some(Role::Observer)),
+            (None, None, Slow, "read-only", None),
+            (known, Some(1), Foreign, "leader", Some(Role::NonMember)),
+            (known, None, Slow, "leader", None),
+            (known, Some(9), Slow, "follower", Some(Role::NonMember)),
+            (known, Some(3), Slow, "follower", Some(Role::Observer)),
+            (known, Some(1), Slow, "leader", Some(Role::Leader)),
+            (known, Some(1), Slow, "follower", Some(Role::Follower)),
+            (known, Some(1), Slow, "observer", Some(Role::Voter)),
+        ] {
+            let server = Observed { srvr: WordReply::Text(format!("Mode: {mode}")), ..follower() };
+            let row = Row { status: MemberStatus::new(id, None, state), ..row_of(&server) };
+            assert_eq!(role_of(&row, membership), expected, "{id:?}, {state:?}, {mode}");
+        }
+    }
+
+    #[test]
+    fn a_nameless_server_is_a_missing_member_only_if_there_is_one_of_each() {
+        for (faults, expected) in [
+            (["stopped", "ok", "ok"], vec![Some(1), Some(2), Some(3)]),
+            (["stopped", "stopped", "ok"], vec![Some(1), Some(2), Some(3), None, None]),
+        ] {
+            let mut survey = with_faults(faults);
+            survey.servers.iter_mut().for_each(|server| server.expected_id = None);
+            let ids: Vec<_> = Roster::of(&survey).rows.iter().map(|row| row.status.id).collect();
+            assert_eq!(ids, expected, "{faults:?}");
         }
     }
 }
