@@ -52,7 +52,7 @@ pub(crate) async fn check(
     {
         let top = NodeRef { conn: source_conn, path: &from };
         let is_known = options.dry_run || (is_same_conn && ancestor == from);
-        if is_known || is_one_node(top, NodeRef { conn, path: &ancestor }).await? {
+        if is_known || confirm_by_acl_write(top, NodeRef { conn, path: &ancestor }).await? {
             return Ok(());
         }
     }
@@ -93,8 +93,11 @@ pub(crate) async fn check(
         suspects.push((inner, outer));
     }
     for (from, to) in suspects {
-        if is_one_node(NodeRef { conn: source_conn, path: &from }, NodeRef { conn, path: &to })
-            .await?
+        if confirm_by_acl_write(
+            NodeRef { conn: source_conn, path: &from },
+            NodeRef { conn, path: &to },
+        )
+        .await?
         {
             return Err(overlap);
         }
@@ -224,7 +227,7 @@ fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
 }
 
 /// Whether `source` and `target` are one node. It may write, so it is not for dry runs.
-async fn is_one_node(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
+async fn confirm_by_acl_write(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
     if !has_same_history(source, target).await? {
         return Ok(false);
     }
