@@ -6,6 +6,8 @@
 //! paths first. If they prove nothing, it looks for nodes with equal stats. Except in a dry run, it confirms each match
 //! by a write.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use futures::future::{join_all, try_join_all};
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::tree::{Scope, is_mount, read_batch, repeat_if_lost};
@@ -26,13 +28,6 @@ const MAX_CONCURRENT_READS: usize = 1000;
 struct NodeRef<'a> {
     conn: &'a dyn Conn,
     path: &'a ZkPath,
-}
-
-/// The top of one of the two trees, or an ancestor of it.
-struct Top<'a> {
-    conn: &'a dyn Conn,
-    path: ZkPath,
-    stat: Option<Stat>,
 }
 
 /// Fails if `source` and `target` have a node in common. It changes no data, children or permissions.
@@ -78,10 +73,9 @@ pub(crate) async fn check(
         return Ok(());
     }
     if options.dry_run {
-        let (from, to) = tokio::try_join!(Top::read(source_conn, from), Top::read(conn, to))?;
-        // Nodes that one transaction has created can look alike. Only the write of a real run distinguishes them.
-        let seems_nested = from.is_below(&to).await? || to.is_below(&from).await?;
-        return if seems_nested { Err(overlap) } else { Ok(()) };
+        let from = NodeRef { conn: source_conn, path: &from };
+        let to = NodeRef { conn, path: &to };
+        return if seem_nested(from, to).await? { Err(overlap) } else { Ok(()) };
     }
     // The paths prove nothing, so each tree is searched for the top of the other.
     let target = Subtree { conn, scope: source.scope().in_target(&target.scope, &[]) };
@@ -160,10 +154,10 @@ async fn find_inside(outer: &Subtree<'_>, inner: &Subtree<'_>) -> Result<Vec<(Zk
     let wanted = roots_and_ancestors(inner).await?;
     // The `czxid` of the newest node whose real ancestors may be hidden. The search descends into no newer node.
     let mut mount_czxid = 0;
-    for top in &wanted {
-        let has_parent = wanted.iter().any(|other| Some(&other.path) == top.path.parent().as_ref());
-        if is_mount(&top.path) || !has_parent {
-            mount_czxid = mount_czxid.max(top.stat.map_or(0, |stat| stat.czxid));
+    for (path, stat) in &wanted {
+        let has_parent = path.parent().is_some_and(|parent| wanted.contains_key(&parent));
+        if is_mount(path) || !has_parent {
+            mount_czxid = mount_czxid.max(stat.czxid);
         }
     }
     let mut unread = outer.scope.roots.clone();
@@ -174,9 +168,9 @@ async fn find_inside(outer: &Subtree<'_>, inner: &Subtree<'_>) -> Result<Vec<(Zk
         let mut parents = Vec::new();
         for (path, stat) in paths.into_iter().zip(stats) {
             let Some(stat) = if_readable(stat.await)?.flatten() else { continue };
-            for top in &wanted {
-                if top.may_be(&path, &stat) {
-                    found.push((path.clone(), top.path.clone()));
+            for (wanted_path, wanted_stat) in &wanted {
+                if creation(wanted_stat) == creation(&stat) && names_match(wanted_path, &path) {
+                    found.push((path.clone(), wanted_path.clone()));
                 }
             }
             if stat.czxid <= mount_czxid && stat.num_children > 0 {
@@ -191,20 +185,17 @@ async fn find_inside(outer: &Subtree<'_>, inner: &Subtree<'_>) -> Result<Vec<(Zk
 }
 
 /// Returns the roots of `tree` and their ancestors, as far as they exist. The cells count as roots of `/zk`.
-async fn roots_and_ancestors<'a>(tree: &Subtree<'a>) -> Result<Vec<Top<'a>>> {
-    let mut paths = Vec::new();
+async fn roots_and_ancestors(tree: &Subtree<'_>) -> Result<BTreeMap<ZkPath, Stat>> {
+    let mut paths = BTreeSet::new();
     for root in &tree.scope.roots {
         paths.extend(std::iter::successors(Some(root.clone()), ZkPath::parent));
         if *root == Cells::PREFIX {
             paths.extend(children(tree.conn, &tree.scope, root.clone()).await?);
         }
     }
-    paths.sort_unstable();
-    paths.dedup();
-    let reads: Vec<_> = paths.into_iter().map(|path| Top::read(tree.conn, path)).collect();
-    let mut tops = try_join_all(reads).await?;
-    tops.retain(|top| top.stat.is_some());
-    Ok(tops)
+    let reads: Vec<_> = paths.iter().map(|path| NodeRef { conn: tree.conn, path }.stat()).collect();
+    let stats = try_join_all(reads).await?;
+    Ok(paths.into_iter().zip(stats).filter_map(|(path, stat)| Some((path, stat?))).collect())
 }
 
 /// Returns the children of `path` that are in `scope`.
@@ -251,39 +242,6 @@ async fn confirm_by_acl_write(source: NodeRef<'_>, target: NodeRef<'_>) -> Resul
     Ok(source.stat().await?.is_some_and(|stat| stat.aversion >= written.aversion))
 }
 
-impl<'a> Top<'a> {
-    async fn read(conn: &'a dyn Conn, path: ZkPath) -> Result<Self> {
-        let stat = NodeRef { conn, path: &path }.stat().await?;
-        Ok(Top { conn, path, stat })
-    }
-
-    fn node_ref(&self) -> NodeRef<'_> {
-        NodeRef { conn: self.conn, path: &self.path }
-    }
-
-    /// Whether this node may have the name of `path`. Only the top of a mount has another name.
-    fn may_be_named(&self, path: &ZkPath) -> bool {
-        path.name() == self.path.name() || is_mount(path) || is_mount(&self.path)
-    }
-
-    /// Whether the node `path` may be this node, as far as is known without a request.
-    fn may_be(&self, path: &ZkPath, stat: &Stat) -> bool {
-        self.stat.is_some_and(|own| creation(&own) == creation(stat)) && self.may_be_named(path)
-    }
-
-    /// Whether an ancestor of this node looks like `outer`.
-    async fn is_below(&self, outer: &Top<'_>) -> Result<bool> {
-        let ancestors = std::iter::successors(self.path.parent(), ZkPath::parent);
-        let ancestors: Vec<_> =
-            ancestors.filter(|path| outer.stat.is_some() && outer.may_be_named(path)).collect();
-        let mut checks = Vec::new();
-        for path in &ancestors {
-            checks.push(look_alike(outer.node_ref(), NodeRef { conn: self.conn, path }));
-        }
-        Ok(try_join_all(checks).await?.contains(&true))
-    }
-}
-
 impl NodeRef<'_> {
     /// Returns the current stat, or `None` if the node is missing, unreadable or virtual.
     async fn stat(self) -> Result<Option<Stat>> {
@@ -292,6 +250,29 @@ impl NodeRef<'_> {
             (_, stat) => Ok(stat.ok().flatten().filter(|stat| stat.pzxid != 0)),
         }
     }
+}
+
+/// Whether one node looks like an ancestor of the other. Nodes that one transaction has created can look alike.
+async fn seem_nested(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool> {
+    let (one_stat, other_stat) = tokio::try_join!(one.stat(), other.stat())?;
+    Ok((other_stat.is_some() && seems_below(one, other).await?)
+        || (one_stat.is_some() && seems_below(other, one).await?))
+}
+
+/// Whether an ancestor of `inner` looks like `outer`.
+async fn seems_below(inner: NodeRef<'_>, outer: NodeRef<'_>) -> Result<bool> {
+    let ancestors = std::iter::successors(inner.path.parent(), ZkPath::parent);
+    let ancestors: Vec<_> = ancestors.filter(|path| names_match(outer.path, path)).collect();
+    let checks: Vec<_> = ancestors
+        .iter()
+        .map(|path| look_alike(outer, NodeRef { conn: inner.conn, path }))
+        .collect();
+    Ok(try_join_all(checks).await?.contains(&true))
+}
+
+/// Whether two paths can end at one node. Only the top of a mount has another name.
+fn names_match(one: &ZkPath, other: &ZkPath) -> bool {
+    one.name() == other.name() || is_mount(one) || is_mount(other)
 }
 
 /// Whether two nodes have the same history and, unless they have changed meanwhile, the same children.
