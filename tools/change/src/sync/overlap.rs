@@ -1,10 +1,8 @@
 //! Rejects a sync between trees that overlap: the copy would be copied again, or the source deleted.
 //!
-//! One node can be reached by several addresses and mounts, so nodes are recognized by their `Stat`.
-//!
-//! A *mount* is the top of a chroot or of a cell, which hides its real path on the servers. [`check`] compares the
-//! paths first. If they prove nothing, it looks for nodes with equal stats. Except in a dry run, it confirms each match
-//! by a write.
+//! One node can be reached by several addresses and mounts. A *mount* is the top of a chroot or of a cell, which hides
+//! its real path on the servers. So nodes are compared by path if possible, and otherwise by `Stat`. Equal stats prove
+//! nothing, so a match is confirmed by a write, except in a dry run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,85 +28,101 @@ struct NodeRef<'a> {
     path: &'a ZkPath,
 }
 
+/// The top of the source (`from`) and of the target (`to`), and how they can be compared.
+struct Facts<'a> {
+    from: &'a ZkPath,
+    to: &'a ZkPath,
+    is_one_namespace: bool,
+    dry_run: bool,
+}
+
+/// Whether two trees overlap, or how to find out.
+#[derive(Debug, PartialEq)]
+enum Decision {
+    Disjoint,
+    Overlapping,
+    CompareAncestors,
+    SearchAndConfirm,
+}
+
+/// Decides by the paths if both are in one namespace: the trees overlap if one path is a prefix of the other.
+///
+/// Otherwise any node may have a second path, so the trees must be searched. A dry run cannot confirm a match by a
+/// write, so it only compares each top with the ancestors of the other.
+fn decide(Facts { from, to, is_one_namespace, dry_run }: Facts<'_>) -> Decision {
+    if !is_one_namespace {
+        return if dry_run { Decision::CompareAncestors } else { Decision::SearchAndConfirm };
+    }
+    let skipped_names = match (Cells::cell_of(from), Cells::cell_of(to)) {
+        // `local` is an alias of the other cell, so only the components after `/zk/<cell>` are compared.
+        (Ok(one), Ok(other)) if one.is_local() || other.is_local() => 2,
+        _ => 0,
+    };
+    let mut names = from.components().zip(to.components()).skip(skipped_names);
+    if names.all(|(one, other)| one == other) { Decision::Overlapping } else { Decision::Disjoint }
+}
+
 /// Fails if `source` and `target` have a node in common. It changes no data, children or permissions.
 pub(crate) async fn check(
     source: &dyn Source,
     target: &Subtree<'_>,
     options: &SyncOptions,
 ) -> Result<()> {
-    let conn = target.conn;
-    let Some(source_conn) = source.conn() else { return Ok(()) };
-    let is_same_conn = std::ptr::addr_eq(conn, source_conn);
-    let from = source.scope().top();
-    let to = target.scope.top();
+    let Some(conn) = source.conn() else { return Ok(()) };
+    let dry_run = options.dry_run;
+    let from = NodeRef { conn, path: &source.scope().top() };
+    let to = NodeRef { conn: target.conn, path: &target.scope.top() };
     // The target may be inside the source if the source excludes it.
-    if let Some((ancestor, inside)) = locate(source_conn, &from, conn, &to).await?
+    if let Some((ancestor, inside)) = locate(from, to).await?
         && source.scope().excluded.iter().any(|excluded| inside.is_in(excluded))
+        && (dry_run
+            || confirm_by_acl_write(from, NodeRef { conn: to.conn, path: &ancestor }).await?)
     {
-        let top = NodeRef { conn: source_conn, path: &from };
-        let is_known = options.dry_run || (is_same_conn && ancestor == from);
-        if is_known || confirm_by_acl_write(top, NodeRef { conn, path: &ancestor }).await? {
-            return Ok(());
-        }
-    }
-    let mut is_same_cell = false;
-    let mut may_be_alias = !is_same_conn;
-    if is_same_conn
-        && let (Ok(one), Ok(another)) = (Cells::cell_of(&from), Cells::cell_of(&to))
-        && one != another
-    {
-        // Two cells can be mounted on the same nodes, and `local` is another name of a cell.
-        may_be_alias = !is_one_cell(conn, &from, &to).await?;
-        is_same_cell = !may_be_alias && (one.is_local() || another.is_local());
-    }
-    // Under two names of one cell, only the components after `/zk/<cell>` are compared.
-    let skipped_names = if is_same_cell { 2 } else { 0 };
-    let is_prefix =
-        from.components().zip(to.components()).skip(skipped_names).all(|(one, two)| one == two);
-    let overlap = overlap_error(&from, &to);
-    if is_same_conn && is_prefix {
-        return Err(overlap);
-    }
-    if !may_be_alias {
         return Ok(());
     }
-    if options.dry_run {
-        let from = NodeRef { conn: source_conn, path: &from };
-        let to = NodeRef { conn, path: &to };
-        return if seem_nested(from, to).await? { Err(overlap) } else { Ok(()) };
+    let is_one_namespace = is_one_namespace(from, to).await?;
+    let overlaps = match decide(Facts { from: from.path, to: to.path, is_one_namespace, dry_run }) {
+        Decision::Disjoint => false,
+        Decision::Overlapping => true,
+        Decision::CompareAncestors => seem_nested(from, to).await?,
+        Decision::SearchAndConfirm => search_and_confirm(conn, source.scope(), target).await?,
+    };
+    if overlaps { Err(overlap_error(from.path, to.path)) } else { Ok(()) }
+}
+
+/// Whether both paths use one connection and one cell. Two cells can be mounted on the same nodes.
+async fn is_one_namespace(from: NodeRef<'_>, to: NodeRef<'_>) -> Result<bool> {
+    match (Cells::cell_of(from.path), Cells::cell_of(to.path)) {
+        _ if !std::ptr::addr_eq(from.conn, to.conn) => Ok(false),
+        (Ok(one), Ok(other)) if one != other => is_one_cell(to.conn, from.path, to.path).await,
+        _ => Ok(true),
     }
-    // The paths prove nothing, so each tree is searched for the top of the other.
-    let target = Subtree { conn, scope: source.scope().in_target(&target.scope, &[]) };
-    let source = Subtree { conn: source_conn, scope: source.scope().clone() };
-    let (in_source, in_target) =
+}
+
+/// Searches the source (`scope` on `conn`) and `target` for each other's top. Returns whether a write confirms a match.
+async fn search_and_confirm(conn: &dyn Conn, scope: &Scope, target: &Subtree<'_>) -> Result<bool> {
+    let source = Subtree { conn, scope: scope.clone() };
+    let target = Subtree { conn: target.conn, scope: scope.in_target(&target.scope, &[]) };
+    let (mut suspects, in_target) =
         tokio::try_join!(find_inside(&source, &target), find_inside(&target, &source))?;
-    let mut suspects = in_source;
-    for (outer, inner) in in_target {
-        suspects.push((inner, outer));
-    }
+    suspects.extend(in_target.into_iter().map(|(to, from)| (from, to)));
     for (from, to) in suspects {
-        if confirm_by_acl_write(
-            NodeRef { conn: source_conn, path: &from },
-            NodeRef { conn, path: &to },
-        )
-        .await?
-        {
-            return Err(overlap);
+        let to = NodeRef { conn: target.conn, path: &to };
+        if confirm_by_acl_write(NodeRef { conn, path: &from }, to).await? {
+            return Ok(true);
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Returns the subtree to exclude from `source`, if that is a whole ensemble or cell with `target` inside.
 ///
 /// It includes the ancestors of `target` that hold nothing else.
 pub async fn target_inside(source: &Subtree<'_>, target: &Subtree<'_>) -> Result<Option<ZkPath>> {
-    let from = source.scope.top();
-    let to = target.scope.top();
-    let Some((_, mut inside)) = locate(source.conn, &from, target.conn, &to).await? else {
-        return Ok(None);
-    };
-    while let Some(parent) = inside.parent().filter(|parent| *parent != from) {
+    let from = NodeRef { conn: source.conn, path: &source.scope.top() };
+    let to = NodeRef { conn: target.conn, path: &target.scope.top() };
+    let Some((_, mut inside)) = locate(from, to).await? else { return Ok(None) };
+    while let Some(parent) = inside.parent().filter(|parent| parent != from.path) {
         if let Some(Children { names, stat }) = if_exists(source.conn.children(&parent).await)?
             && (stat.data_length > 0 || names.iter().any(|name| name != inside.name()))
         {
@@ -120,26 +134,19 @@ pub async fn target_inside(source: &Subtree<'_>, target: &Subtree<'_>) -> Result
 }
 
 /// Returns the ancestor of `to` that seems to be the mount `from`, and the path of `to` below `from`.
-async fn locate(
-    source: &dyn Conn,
-    from: &ZkPath,
-    target: &dyn Conn,
-    to: &ZkPath,
-) -> Result<Option<(ZkPath, ZkPath)>> {
-    if !is_mount(from) {
+async fn locate(from: NodeRef<'_>, to: NodeRef<'_>) -> Result<Option<(ZkPath, ZkPath)>> {
+    if !is_mount(from.path) {
         return Ok(None);
     }
-    let is_same_conn = std::ptr::addr_eq(source, target);
-    let top = NodeRef { conn: source, path: from };
-    let ancestors: Vec<_> = std::iter::successors(to.parent(), ZkPath::parent).collect();
+    let ancestors: Vec<_> = std::iter::successors(to.path.parent(), ZkPath::parent).collect();
     for ancestor in ancestors {
-        let is_top = if is_same_conn && to.is_in(from) {
-            ancestor == *from
+        let is_top = if std::ptr::addr_eq(from.conn, to.conn) && to.path.is_in(from.path) {
+            ancestor == *from.path
         } else {
-            has_same_history(top, NodeRef { conn: target, path: &ancestor }).await?
+            has_same_history(from, NodeRef { conn: to.conn, path: &ancestor }).await?
         };
         if is_top {
-            let inside = Rebase::new(ancestor.clone(), from.clone()).apply(to);
+            let inside = Rebase::new(ancestor.clone(), from.path.clone()).apply(to.path);
             return Ok(inside.map(|inside| (ancestor, inside)));
         }
     }
@@ -217,8 +224,11 @@ fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Whether `source` and `target` are one node. It may write, so it is not for dry runs.
+/// Confirms that `source` and `target` are one node. It writes the ACL of `target` unless paths or stats decide.
 async fn confirm_by_acl_write(source: NodeRef<'_>, target: NodeRef<'_>) -> Result<bool> {
+    if std::ptr::addr_eq(source.conn, target.conn) && source.path == target.path {
+        return Ok(true);
+    }
     if !has_same_history(source, target).await? {
         return Ok(false);
     }
@@ -311,4 +321,38 @@ fn creation(stat: &Stat) -> (i64, i64) {
 fn overlap_error(from: &ZkPath, to: &ZkPath) -> Error {
     let why = format!("it overlaps with {from}; choose a place outside of the source");
     Error::new(OPERATION, to, ErrorKind::BadArguments).with_detail(why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Decision::{CompareAncestors, Disjoint, Overlapping, SearchAndConfirm};
+    use super::*;
+
+    #[test]
+    fn paths_decide_only_in_one_namespace() {
+        // from, to, is_one_namespace, dry_run, decision
+        let rows = [
+            ("/a", "/a", false, false, SearchAndConfirm),
+            ("/a", "/b", false, false, SearchAndConfirm),
+            ("/zk/local/a", "/zk/nyc/a", false, false, SearchAndConfirm),
+            ("/a", "/a", false, true, CompareAncestors),
+            ("/a", "/a", true, false, Overlapping),
+            ("/a", "/a/b", true, false, Overlapping),
+            ("/a/b", "/a", true, true, Overlapping),
+            ("/a", "/ab", true, false, Disjoint),
+            ("/a/b", "/a/c", true, true, Disjoint),
+            ("/zk", "/zk/local/a", true, false, Overlapping),
+            ("/a", "/zk/local/a", true, false, Disjoint),
+            ("/zk/local/a", "/zk/nyc/a/b", true, false, Overlapping),
+            ("/zk/nyc/a/b", "/zk/local/a", true, false, Overlapping),
+            ("/zk/local/a", "/zk/nyc/b", true, false, Disjoint),
+            ("/zk/sfo/a", "/zk/nyc/a", true, false, Disjoint),
+        ];
+        for (row, (from, to, is_one_namespace, dry_run, expected)) in rows.into_iter().enumerate() {
+            let from = &ZkPath::new(from).unwrap();
+            let to = &ZkPath::new(to).unwrap();
+            let decision = decide(Facts { from, to, is_one_namespace, dry_run });
+            assert_eq!(decision, expected, "row {row}: {from} to {to}");
+        }
+    }
 }
