@@ -297,20 +297,21 @@ async fn look_alike(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool> {
 }
 
 /// Whether the stats of two nodes are what one node would show, even while other clients change it.
-///
-/// `other` is read between two reads of `one`, so each of its counters must lie between theirs.
 async fn has_same_history(one: NodeRef<'_>, other: NodeRef<'_>) -> Result<bool> {
     let Some(before) = one.stat().await? else { return Ok(false) };
     let between = other.stat().await?.filter(|stat| creation(stat) == creation(&before));
     let Some(between) = between else { return Ok(false) };
     let Some(after) = one.stat().await? else { return Ok(false) };
-    let is_between = |counter: fn(&Stat) -> i64| {
-        (counter(&before)..=counter(&after)).contains(&counter(&between))
-    };
-    Ok(is_between(|stat| stat.mzxid)
-        && is_between(|stat| stat.pzxid)
-        && is_between(|stat| stat.aversion.into())
-        && is_between(|stat| stat.next_sequence().into()))
+    Ok(counters_are_in_order([before, between, after]))
+}
+
+/// Whether three consecutive reads can be of one node: its counters never decrease.
+fn counters_are_in_order(reads: [Stat; 3]) -> bool {
+    let is_monotonic = |counter: fn(&Stat) -> i64| reads.iter().map(counter).is_sorted();
+    is_monotonic(|stat| stat.mzxid)
+        && is_monotonic(|stat| stat.pzxid)
+        && is_monotonic(|stat| stat.aversion.into())
+        && is_monotonic(|stat| stat.next_sequence().into())
 }
 
 /// Returns the part of `stat` that never changes.
@@ -353,6 +354,23 @@ mod tests {
             let to = &ZkPath::new(to).unwrap();
             let decision = decide(Facts { from, to, is_one_namespace, dry_run });
             assert_eq!(decision, expected, "row {row}: {from} to {to}");
+        }
+    }
+
+    #[test]
+    fn no_counter_of_one_node_decreases() {
+        let counters: [fn(i32) -> Stat; 4] = [
+            |value| Stat { mzxid: value.into(), ..Stat::default() },
+            |value| Stat { pzxid: value.into(), ..Stat::default() },
+            |value| Stat { aversion: value, ..Stat::default() },
+            |value| Stat { cversion: value, num_children: value, ..Stat::default() },
+        ];
+        let rows = [([1, 1, 1], true), ([1, 2, 3], true), ([2, 1, 3], false), ([1, 3, 2], false)];
+        for stat_with in counters {
+            for (values, expected) in rows {
+                let reads = values.map(stat_with);
+                assert_eq!(counters_are_in_order(reads), expected, "{reads:?}");
+            }
         }
     }
 }
