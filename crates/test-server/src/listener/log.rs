@@ -34,8 +34,8 @@ impl<K> Default for Recent<K> {
 }
 
 impl<K: Eq + Hash> Recent<K> {
-    /// Whether the event `key` may be logged now.
-    pub fn admits(&self, key: K) -> bool {
+    /// Records the event `key`, unless it is recent or there are too many. Returns whether it may be logged.
+    pub fn try_record(&self, key: K) -> bool {
         let mut guard = self.0.lock();
         let now = Moment::now();
         let Expiries { by_event, earliest } = &mut *guard;
@@ -58,7 +58,7 @@ pub struct Warnings(Recent<String>);
 impl Warnings {
     /// Logs `text`, unless it was logged recently.
     pub fn emit(&self, text: String) {
-        if self.0.admits(text.clone()) {
+        if self.0.try_record(text.clone()) {
             telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", warning = text.as_str(), "gateway"),
@@ -84,7 +84,7 @@ impl ClientLog {
 
     /// Logs that the gateway refuses a connection or a request of `client`.
     pub fn refused(&self, client: SocketAddr, reason: String) {
-        if self.refused.admits((client.ip(), reason.clone())) {
+        if self.refused.try_record((client.ip(), reason.clone())) {
             telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", %client, reason, "client refused"),

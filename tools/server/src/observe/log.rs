@@ -20,7 +20,7 @@ pub(crate) struct RequestLog {
 impl RequestLog {
     /// Logs that `client` writes on the cell port of `root` with a path of the read port.
     pub(crate) fn prefixed_write(&self, client: SocketAddr, root: &str) {
-        if self.prefixed.admits(client.ip()) {
+        if self.prefixed.try_record(client.ip()) {
             let advice = format!("leave out {root} in paths");
             telemetry::send(
                 Level::WARN,
@@ -30,7 +30,7 @@ impl RequestLog {
     }
 
     pub(crate) fn throttled(&self, client: SocketAddr) {
-        if self.throttled.admits(client.ip()) {
+        if self.throttled.try_record(client.ip()) {
             telemetry::send(
                 Level::WARN,
                 move || warn!(target: "zkcells::gateway", %client, "client slowed by the rate limit"),
@@ -47,7 +47,7 @@ impl RequestLog {
         latency: Duration,
         code: ErrorCode,
     ) {
-        if self.slow.admits((client.ip(), op)) {
+        if self.slow.try_record((client.ip(), op)) {
             let session = format!("{session:#x}");
             let op = op.map_or("unknown", OpCode::name);
             let result = code.name().unwrap_or("Unknown");
@@ -75,7 +75,7 @@ impl OutageLog {
     pub(crate) fn unreachable(&mut self, since: Moment, reason: String) {
         let cell = self.cell.clone();
         // The first failure also starts the interval, so that no reminder follows at once.
-        let is_due = self.reminders.admits(());
+        let is_due = self.reminders.try_record(());
         if self.lost.is_none() {
             self.lost = Some(since);
             telemetry::send(

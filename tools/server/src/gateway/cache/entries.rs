@@ -577,13 +577,12 @@ impl LinkCache {
         taken
     }
 
-    /// Returns whether `reader` has a watch of `kinds` on `path`. Then removes its watches of the kinds `remove`.
-    pub(crate) fn has_watch(
+    /// Removes the watches of the kinds `remove` that `reader` has on `path`. Returns whether it had one of `kinds`.
+    pub(crate) fn remove_watch(
         &mut self,
         reader: CacheReader,
         path: &str,
-        kinds: Kinds,
-        remove: Kinds,
+        (kinds, remove): (Kinds, Kinds),
     ) -> bool {
         let has = self.watches.has(reader.id(), path, kinds);
         self.watches.remove(reader.id(), path, remove);

@@ -264,7 +264,7 @@ impl CellPortConnection {
         let now = Moment::now();
         let mut count = 0;
         let mut has_read = false;
-        while self.waiting.is_none() && !self.relay.is_full() && !self.client.meter.is_paused(cx) {
+        while self.waiting.is_none() && !self.relay.is_full() && !self.client.meter.poll_pause(cx) {
             let payload = self.client.socket.next_frame(self.core.options.limits.frame);
             let Some(payload) = payload.inspect_err(|_| self.client.meter.on_invalid_frame())?
             else {

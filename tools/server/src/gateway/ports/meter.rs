@@ -180,7 +180,7 @@ impl Meter {
     }
 
     /// Whether the next request must stay unread. The task is woken when that changes.
-    pub(super) fn is_paused(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn poll_pause(&mut self, cx: &mut Context<'_>) -> bool {
         self.pause.take_if(|pause| pause.as_mut().poll(cx).is_ready());
         self.pause.is_some()
     }

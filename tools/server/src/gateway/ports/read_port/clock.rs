@@ -34,8 +34,8 @@ impl Clock {
         self.wake_at = limit;
     }
 
-    /// Returns whether the time `at` has come. If not, the machine runs again then.
-    pub(super) fn has_reached(&mut self, at: Moment) -> bool {
+    /// Returns whether the time `at` has come. If not, schedules a wake-up for that time.
+    pub(super) fn poll_reached(&mut self, at: Moment) -> bool {
         if self.now < at {
             self.wake_at = self.wake_at.min(at);
         }

@@ -170,7 +170,7 @@ impl Connection {
     fn read_client(&mut self, cx: &mut Context<'_>) -> Result<bool, Stop> {
         let mut count = 0;
         let mut has_read = false;
-        while !self.client.meter.is_paused(cx) {
+        while !self.client.meter.poll_pause(cx) {
             let is_accepting = self.machine.accepts_requests();
             if is_accepting && self.read_request()? {
                 count += 1;

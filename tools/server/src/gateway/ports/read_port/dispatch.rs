@@ -142,7 +142,7 @@ impl Dispatcher {
         if !is_idle && (is_near_limit || !is_on_current) {
             return Ok(Next::Wait);
         }
-        if is_near_limit && !self.has_room_for_watches(cx, added) {
+        if is_near_limit && !self.recount_and_check_watches(cx, added) {
             cx.client.log_refusal(TOO_MANY_WATCHES);
             return Ok(self.finish(cx, &Err(ErrorCode::THROTTLED_OP)));
         }
@@ -210,8 +210,8 @@ impl Dispatcher {
 
     /// Whether the requests for the route `index` must stop waiting for its cell, which is silent `since`.
     ///
-    /// They wait less if they hold up a request for another cell.
-    pub(super) fn has_given_up(&self, cx: &mut Context, index: usize, since: Moment) -> bool {
+    /// They wait less if they hold up a request for another cell. The machine runs again when their wait ends.
+    pub(super) fn poll_given_up(&self, cx: &mut Context, index: usize, since: Moment) -> bool {
         let mount = cx.routes[index].mount();
         let is_elsewhere = |step: &QueuedRequest| match &step.work {
             Work::Part(other, _) | Work::Watches(other, ..) | Work::Watch(other, ..) => {
@@ -226,7 +226,7 @@ impl Dispatcher {
         if !cx.routes[index].upstream().is_up() && self.queue.iter().any(is_elsewhere) {
             patience = patience.min(cx.client.core.settings.max_silence());
         }
-        cx.clock.has_reached(since.plus(patience))
+        cx.clock.poll_reached(since.plus(patience))
     }
 
     /// Disconnects the client if its `sync` takes as long as a client waits for a silent server.
@@ -235,7 +235,7 @@ impl Dispatcher {
     pub(super) fn limit_sync(&mut self, cx: &mut Context) {
         if self.queue.is_syncing() {
             let since = *self.syncing_since.get_or_insert(cx.clock.now);
-            if cx.clock.has_reached(since.plus(cx.client.timeout * 2 / 3)) {
+            if cx.clock.poll_reached(since.plus(cx.client.timeout * 2 / 3)) {
                 cx.clock.leave_within(Duration::ZERO);
             }
         }
@@ -304,8 +304,8 @@ impl Dispatcher {
         [self.virtual_nodes.watch_usage(), cx.routes.own_watches()].into_iter().sum()
     }
 
-    /// Whether the client may watch `more`. Requests in flight must have completed.
-    fn has_room_for_watches(&mut self, cx: &Context, more: WatchUsage) -> bool {
+    /// Recounts the client's watches, and returns whether `more` fit. Requests in flight must have completed.
+    fn recount_and_check_watches(&mut self, cx: &Context, more: WatchUsage) -> bool {
         self.watch_estimate =
             cx.routes.iter().map(Route::shared_watches).chain([self.own_watches(cx)]).sum();
         fits(cx, [self.watch_estimate, more])
@@ -454,11 +454,11 @@ impl Dispatcher {
     /// Makes the shared link catch up before the client's first use of it, as a new session would.
     fn catch_up(&mut self, cx: &mut Context) -> Result<Next, Stop> {
         if let (Some(until), Some(step)) = (self.throttled_until, self.queue.first()) {
-            if self.has_given_up(cx, self.current, step.arrived) {
+            if self.poll_given_up(cx, self.current, step.arrived) {
                 self.throttled_until = None;
                 return self.fail(cx);
             }
-            if !cx.clock.has_reached(until) {
+            if !cx.clock.poll_reached(until) {
                 return Ok(Next::Wait);
             }
         }
@@ -583,8 +583,8 @@ impl Dispatcher {
             let since = *self.queue.first_outage.get_or_insert(down_since.unwrap_or(cx.clock.now));
             let is_blocking = self.queue.iter().nth(1).is_some();
             let patience = if is_blocking { BLOCKING_MISS_PATIENCE } else { MISS_PATIENCE };
-            if (reads_stale && cx.clock.has_reached(since.plus(patience)))
-                || self.has_given_up(cx, self.current, since)
+            if (reads_stale && cx.clock.poll_reached(since.plus(patience)))
+                || self.poll_given_up(cx, self.current, since)
             {
                 return self.fail(cx);
             }
@@ -760,8 +760,7 @@ impl Dispatcher {
         let has_watch = route.upstream().shared.with_cache(|cache| {
             // A watch that has fired is gone, and its event comes first.
             let is_settled = !cx.client.peer.has_messages();
-            is_settled
-                .then(|| kinds.map(|(kinds, remove)| cache.has_watch(reader, &path, kinds, remove)))
+            is_settled.then(|| kinds.map(|kinds| cache.remove_watch(reader, &path, kinds)))
         });
         match has_watch {
             Some(has_watch) => self.finish(cx, &has_watch.and_then(removal_reply)),
@@ -801,7 +800,7 @@ impl Dispatcher {
             }
             Work::Reply(result) => return Ok(self.finish(cx, &result.clone())),
             Work::Collect(write) if is_write(write) => {
-                if !cx.clock.has_reached(self.rejections.due(step.arrived)) {
+                if !cx.clock.poll_reached(self.rejections.due(step.arrived)) {
                     return Ok(Next::Wait);
                 }
                 let code = self.scatter_gather.reject(cx, write);
@@ -913,7 +912,7 @@ impl Dispatcher {
         };
         let Some((lists, seen)) = WatchLists::of(request) else { return Ok(Next::Wait) };
         // A path can be on several lists, so one request may exceed the limit. Clients ignore the error.
-        if !self.has_room_for_watches(cx, WatchUsage::default()) {
+        if !self.recount_and_check_watches(cx, WatchUsage::default()) {
             cx.client.log_refusal(TOO_MANY_WATCHES);
             cx.reply(xid, &Err(ErrorCode::THROTTLED_OP));
             return Err(Stop::Disconnect);

@@ -94,7 +94,7 @@ impl Machine {
     /// Does all that the inputs so far allow. It must run again at [`wake_at`](Self::wake_at), or if a message arrives.
     pub(super) fn advance(&mut self) -> Result<(), Stop> {
         let cx = &mut self.cx;
-        // Each check below that waits for a time schedules its wake-up again, through `has_reached`.
+        // Each check below that waits for a time schedules its wake-up again, through `poll_reached`.
         cx.clock.reset_wake(cx.clock.last_heard.plus(cx.client.timeout));
         self.take_messages()?;
         self.drop_silent_links()?;
@@ -209,7 +209,7 @@ impl Machine {
             clock.leave_within(Duration::ZERO);
         } else if routes.indexes().any(|index| routes[index].watch_deadline.is_some()) {
             // One of its cells is down. No message says when that cell's failover time ends, or the last other cell fails.
-            clock.has_reached(clock.now.plus(HEALTH_CHECK_INTERVAL));
+            clock.poll_reached(clock.now.plus(HEALTH_CHECK_INTERVAL));
         }
     }
 
@@ -223,7 +223,7 @@ impl Machine {
         let is_quiet = self.is_quiet();
         let Context { client, clock, .. } = &mut self.cx;
         let is_due = clock.leave_at().is_some_and(|at| {
-            clock.has_reached(at) && (is_quiet || clock.has_reached(at.plus(client.timeout / 12)))
+            clock.poll_reached(at) && (is_quiet || clock.poll_reached(at.plus(client.timeout / 12)))
         });
         if is_due || (is_quiet && client.core.is_draining()) {
             Err(Stop::Disconnect)
@@ -269,7 +269,7 @@ impl Machine {
     /// Starts the next request, or what it needs first. Returns `false` if the machine must wait for an input.
     fn step(&mut self) -> Result<bool, Stop> {
         if let Some((index, required)) = self.dialing {
-            let is_hopeless = self.is_hopeless_to_dial(index, required);
+            let is_hopeless = self.poll_hopeless_to_dial(index, required);
             return if is_hopeless { self.on_dialed(None).map(|()| true) } else { Ok(false) };
         }
         if self.is_backlogged() {
@@ -339,7 +339,7 @@ impl Machine {
     /// Starts to open a dedicated session for the route `index`.
     fn dial(&mut self, index: usize, required: LinkRequirement) -> Result<(), Stop> {
         self.dialing = Some((index, required));
-        if self.is_hopeless_to_dial(index, required) {
+        if self.poll_hopeless_to_dial(index, required) {
             return self.on_dialed(None);
         }
         let Context { client, routes, clock, .. } = &self.cx;
@@ -357,13 +357,13 @@ impl Machine {
     }
 
     /// Whether the cell of the route `index` has refused this client before, or has been down for too long.
-    fn is_hopeless_to_dial(&mut self, index: usize, required: LinkRequirement) -> bool {
+    fn poll_hopeless_to_dial(&mut self, index: usize, required: LinkRequirement) -> bool {
         let route = &self.cx.routes[index];
         let down_since = route.upstream().shared.status().down_since();
         let down_since = down_since.filter(|_| required != LinkRequirement::ReadOnlySession);
         route.impact >= OutageImpact::Refused
             || down_since
-                .is_some_and(|since| self.dispatcher.has_given_up(&mut self.cx, index, since))
+                .is_some_and(|since| self.dispatcher.poll_given_up(&mut self.cx, index, since))
     }
 
     fn on_dialed(&mut self, greeting: Option<ConnectResponse>) -> Result<(), Stop> {
@@ -505,9 +505,9 @@ impl Machine {
             let Some(since) = session.silent_since() else { continue };
             let has_given_up = if session.is_idle() {
                 // Only a ping is late, which holds up no request.
-                self.cx.clock.has_reached(since.plus(self.cx.client.patience()))
+                self.cx.clock.poll_reached(since.plus(self.cx.client.patience()))
             } else {
-                self.dispatcher.has_given_up(&mut self.cx, index, since)
+                self.dispatcher.poll_given_up(&mut self.cx, index, since)
             };
             if has_given_up {
                 self.lose_link(index)?;
@@ -522,7 +522,7 @@ impl Machine {
         for index in self.cx.routes.indexes() {
             let Context { client, routes, clock, .. } = &mut self.cx;
             let route = &mut routes[index];
-            let is_overdue = route.watch_deadline.take_if(|at| clock.has_reached(*at)).is_some();
+            let is_overdue = route.watch_deadline.take_if(|at| clock.poll_reached(*at)).is_some();
             if is_overdue && route.shared_watches().paths > 0 {
                 clock.leave_within(Duration::ZERO);
             }
@@ -531,7 +531,7 @@ impl Machine {
             session.keep_alive(clock, client.timeout);
             // The result is unused: this only schedules the wake-up at which `drop_silent_links` gives up.
             if let Some(since) = session.silent_since() {
-                clock.has_reached(since.plus(client.patience()));
+                clock.poll_reached(since.plus(client.patience()));
             }
             if could_share
                 && session.is_idle()

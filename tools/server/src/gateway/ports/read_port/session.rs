@@ -192,12 +192,12 @@ impl DedicatedSession {
     pub(super) fn keep_alive(&mut self, clock: &mut Clock, timeout: Duration) {
         let interval = timeout.min(self.timeout) / 3;
         if self.stage != Stage::Unauthenticated
-            && clock.has_reached(self.last_request.plus(interval))
+            && clock.poll_reached(self.last_request.plus(interval))
         {
             self.last_request = clock.now;
             self.relay.send(Request::Ping {}, Vec::new(), Purpose::Nobody, clock.now);
             // This only schedules the wake-up for the next ping.
-            clock.has_reached(clock.now.plus(interval));
+            clock.poll_reached(clock.now.plus(interval));
         }
     }
 }
