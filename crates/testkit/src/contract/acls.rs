@@ -306,7 +306,7 @@ pub async fn a_tree_watch_does_not_report_unreadable_nodes(b: Bench) {
         changes.push((EventKind::Deleted, "/own"));
     }
     b.expect_changes(&mut tree, &changes).await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
     let mut hers = b.ok(alice.watch_tree(b.at("")).await);
     let options = with_acl([Acl::creator(Perms::ALL)]);
     b.ok(alice.create(b.at("/own"), "", options).await);
@@ -327,7 +327,7 @@ pub async fn a_watch_does_not_report_unreadable_nodes(b: Bench) {
     b.ok(alice.set(b.at("/own"), "x", Version::Any).await);
     assert_eq!(b.fires(hers).await, EventKind::DataChanged, "{b}");
     if hides_events(&b).await {
-        b.is_quiet(&mut watch).await;
+        b.expect_quiet(&mut watch).await;
     } else {
         assert_eq!(b.fires(watch).await, EventKind::DataChanged, "{b}");
     }

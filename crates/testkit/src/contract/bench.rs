@@ -185,7 +185,7 @@ impl Bench {
 
     /// Returns the event of a watch that must have fired already.
     #[track_caller]
-    pub fn has_fired(&self, watch: Watch) -> EventKind {
+    pub fn expect_fired(&self, watch: Watch) -> EventKind {
         let path = watch.path().clone();
         match tokio::task::unconstrained(watch).now_or_never() {
             Some(event) => event.kind,
@@ -201,7 +201,7 @@ impl Bench {
     }
 
     /// Asserts that a watch of `conn` has not fired.
-    pub async fn is_quiet(&self, watch: &mut Watch) {
+    pub async fn expect_quiet(&self, watch: &mut Watch) {
         self.settle(&self.conn).await;
         let fired = tokio::task::unconstrained(watch).now_or_never();
         assert_eq!(fired, None, "{self}: fired without a change");
@@ -229,7 +229,7 @@ impl Bench {
     }
 
     /// Asserts that a tree watch of `conn` has no event.
-    pub async fn tree_is_quiet(&self, tree: &mut TreeWatch) {
+    pub async fn expect_tree_quiet(&self, tree: &mut TreeWatch) {
         self.settle(&self.conn).await;
         let changes = tokio::task::unconstrained(tree.next()).now_or_never();
         assert_eq!(changes, None, "{self}: event without a change");

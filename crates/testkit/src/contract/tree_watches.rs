@@ -23,7 +23,7 @@ pub async fn a_tree_watch_reports_changes_below_its_node(b: Bench) {
         (DataChanged, "/p/a"),
     ];
     b.expect_changes(&mut tree, &changes).await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }
 
 pub async fn a_tree_watch_reports_changes_of_its_own_node(b: Bench) {
@@ -34,7 +34,7 @@ pub async fn a_tree_watch_reports_changes_of_its_own_node(b: Bench) {
     b.make("/p", "").await;
     let changes = [(Created, "/p"), (DataChanged, "/p"), (Deleted, "/p"), (Created, "/p")];
     b.expect_changes(&mut tree, &changes).await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }
 
 pub async fn a_tree_watch_survives_the_deletion_of_its_node(b: Bench) {
@@ -60,7 +60,7 @@ pub async fn a_tree_watch_ignores_siblings(b: Bench) {
         b.make(&format!("{name}/a"), "").await;
     }
     b.set("", "x").await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }
 
 pub async fn a_tree_watch_ignores_acls_and_refused_writes(b: Bench) {
@@ -71,7 +71,7 @@ pub async fn a_tree_watch_ignores_acls_and_refused_writes(b: Bench) {
     let half =
         Multi::new().create(b.at("/p/a"), "", Mode::Persistent).check(b.at("/none"), Version::Any);
     assert!(b.conn.multi(half).await.is_err(), "{b}");
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }
 
 pub async fn a_tree_watch_reports_the_operations_of_a_multi_in_order(b: Bench) {
@@ -86,7 +86,7 @@ pub async fn a_tree_watch_reports_the_operations_of_a_multi_in_order(b: Bench) {
     b.ok(b.conn.multi(all).await);
     b.expect_changes(&mut tree, &[(Created, "/p/new"), (DataChanged, "/p"), (Deleted, "/p/old")])
         .await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }
 
 pub async fn a_tree_watch_reports_changes_by_others(b: Bench) {
@@ -131,7 +131,7 @@ pub async fn two_tree_watches_on_a_path_report_the_same(b: Bench) {
     b.set("/p", "x").await;
     for tree in [&mut first, &mut second] {
         b.expect_changes(tree, &[(Created, "/p/a"), (DataChanged, "/p")]).await;
-        b.tree_is_quiet(tree).await;
+        b.expect_tree_quiet(tree).await;
     }
 }
 
@@ -146,7 +146,7 @@ pub async fn dropping_a_tree_watch_does_not_affect_another(b: Bench) {
         b.make("/p/a", "").await;
         b.delete("/p/a").await;
         b.expect_changes(&mut kept, &[(Created, "/p/a"), (Deleted, "/p/a")]).await;
-        b.tree_is_quiet(&mut kept).await;
+        b.expect_tree_quiet(&mut kept).await;
     }
 }
 
@@ -170,7 +170,7 @@ pub async fn tree_watches_may_overlap(b: Bench) {
     b.expect_changes(&mut outer, &[(Created, "/p/a"), (Created, "/p/a/b"), (Created, "/p/c")])
         .await;
     b.expect_changes(&mut inner, &[(Created, "/p/a"), (Created, "/p/a/b")]).await;
-    b.tree_is_quiet(&mut inner).await;
+    b.expect_tree_quiet(&mut inner).await;
     drop(inner);
     b.settle(&b.conn).await;
     b.set("/p/a", "x").await;
@@ -226,7 +226,7 @@ async fn both_work(b: &Bench, mut watch: Watch, mut tree: TreeWatch, by: Watchin
     b.make("/p", "").await;
     b.make("/p/a", "").await;
     b.expect_changes(&mut tree, &[(Deleted, "/p"), (Created, "/p"), (Created, "/p/a")]).await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }
 
 async fn tree_watch_first(b: Bench, by: WatchingRead) {
@@ -304,7 +304,7 @@ pub async fn dropping_a_one_shot_watch_leaves_the_tree_watch_alive(b: Bench) {
             let changes =
                 [(DataChanged, "/p"), (Created, "/p/a"), (Deleted, "/p/a"), (Deleted, "/p")];
             b.expect_changes(&mut tree, &changes).await;
-            b.tree_is_quiet(&mut tree).await;
+            b.expect_tree_quiet(&mut tree).await;
         }
     }
 }
@@ -359,5 +359,5 @@ pub async fn one_shot_watches_below_a_tree_watch_fire(b: Bench) {
     let changes =
         [(DataChanged, "/p/a"), (Created, "/p/a/c"), (Created, "/p/b"), (DataChanged, "/p/a")];
     b.expect_changes(&mut tree, &changes).await;
-    b.tree_is_quiet(&mut tree).await;
+    b.expect_tree_quiet(&mut tree).await;
 }

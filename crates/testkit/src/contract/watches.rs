@@ -38,7 +38,7 @@ pub async fn get_watch_ignores_children(b: Bench) {
     b.make("/a/b", "").await;
     b.set("/a/b", "x").await;
     b.delete("/a/b").await;
-    b.is_quiet(&mut watch).await;
+    b.expect_quiet(&mut watch).await;
 }
 
 pub async fn exists_watch_fires_for_a_creation(b: Bench) {
@@ -75,7 +75,7 @@ pub async fn exists_watch_ignores_children(b: Bench) {
     let (_, mut watch) = b.ok(b.conn.exists_watch(b.at("/a")).await);
     b.make("/a/b", "").await;
     b.delete("/a/b").await;
-    b.is_quiet(&mut watch).await;
+    b.expect_quiet(&mut watch).await;
 }
 
 pub async fn children_watch_fires_for_a_new_child(b: Bench) {
@@ -113,7 +113,7 @@ pub async fn children_watch_ignores_data_and_grandchildren(b: Bench) {
     b.set("/a/b", "x").await;
     b.make("/a/b/c", "").await;
     b.delete("/a/b/c").await;
-    b.is_quiet(&mut watch).await;
+    b.expect_quiet(&mut watch).await;
 }
 
 pub async fn watches_ignore_siblings_and_similar_names(b: Bench) {
@@ -126,8 +126,8 @@ pub async fn watches_ignore_siblings_and_similar_names(b: Bench) {
         b.set(name, "x").await;
         b.make(&format!("{name}/c"), "").await;
     }
-    b.is_quiet(&mut get).await;
-    b.is_quiet(&mut children).await;
+    b.expect_quiet(&mut get).await;
+    b.expect_quiet(&mut children).await;
 }
 
 /// ZooKeeper fires none, so caches of ACLs must poll.
@@ -137,9 +137,9 @@ pub async fn set_acl_fires_no_watch(b: Bench) {
     let (_, mut exists) = b.ok(b.conn.exists_watch(b.at("/a")).await);
     let (_, mut children) = b.ok(b.conn.children_watch(b.at("/a")).await);
     b.ok(b.conn.set_acl(b.at("/a"), Acl::open(), Version::Any).await);
-    b.is_quiet(&mut get).await;
-    b.is_quiet(&mut exists).await;
-    b.is_quiet(&mut children).await;
+    b.expect_quiet(&mut get).await;
+    b.expect_quiet(&mut exists).await;
+    b.expect_quiet(&mut children).await;
 }
 
 pub async fn refused_writes_fire_no_watch(b: Bench) {
@@ -152,8 +152,8 @@ pub async fn refused_writes_fire_no_watch(b: Bench) {
         .create(b.at("/b"), "", Mode::Persistent)
         .check(b.at("/none"), Version::Any);
     assert!(b.conn.multi(half).await.is_err(), "{b}");
-    b.is_quiet(&mut get).await;
-    b.is_quiet(&mut absent).await;
+    b.expect_quiet(&mut get).await;
+    b.expect_quiet(&mut absent).await;
 }
 
 pub async fn a_watch_can_be_set_again_after_it_fired(b: Bench) {
@@ -215,10 +215,10 @@ pub async fn watches_fire_for_the_operations_of_a_multi(b: Bench) {
         .delete(b.at("/old"), Version::Any)
         .create(b.at("/new"), "", Mode::Persistent);
     b.ok(b.conn.multi(all).await);
-    assert_eq!(b.has_fired(get), EventKind::DataChanged, "{b}");
-    assert_eq!(b.has_fired(old), EventKind::Deleted, "{b}");
-    assert_eq!(b.has_fired(new), EventKind::Created, "{b}");
-    assert_eq!(b.has_fired(children), EventKind::ChildrenChanged, "{b}");
+    assert_eq!(b.expect_fired(get), EventKind::DataChanged, "{b}");
+    assert_eq!(b.expect_fired(old), EventKind::Deleted, "{b}");
+    assert_eq!(b.expect_fired(new), EventKind::Created, "{b}");
+    assert_eq!(b.expect_fired(children), EventKind::ChildrenChanged, "{b}");
 }
 
 pub async fn a_watch_is_no_later_than_the_reply_to_our_write(b: Bench) {
@@ -226,7 +226,7 @@ pub async fn a_watch_is_no_later_than_the_reply_to_our_write(b: Bench) {
     for _ in 0..20 {
         let (_, watch) = b.ok(b.conn.get_watch(b.at("/a")).await);
         b.set("/a", "x").await;
-        assert_eq!(b.has_fired(watch), EventKind::DataChanged, "{b}");
+        assert_eq!(b.expect_fired(watch), EventKind::DataChanged, "{b}");
     }
 }
 
@@ -240,7 +240,7 @@ pub async fn a_watch_is_no_later_than_the_read_that_shows_the_change(b: Bench) {
             // A `MemoryEnsemble` never yields, and the suite's timeout must get a chance to fire.
             tokio::task::yield_now().await;
         }
-        assert_eq!(b.has_fired(watch), EventKind::DataChanged, "{b}");
+        assert_eq!(b.expect_fired(watch), EventKind::DataChanged, "{b}");
         b.ok(set.await);
     }
 }

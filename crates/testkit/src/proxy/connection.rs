@@ -64,7 +64,7 @@ impl Live {
         self.session.lock().clone()
     }
 
-    pub(super) fn has_session(&self, id: i64, passwd: Hidden) {
+    pub(super) fn set_session(&self, id: i64, passwd: Hidden) {
         *self.session.lock() = Some((id, passwd));
     }
 }
@@ -191,7 +191,7 @@ async fn read_client(
     // An error is treated like the end of the stream.
     while matches!(input.read_buf(&mut bytes).await, Ok(1..)) {
         if frame::four_letter_word(&bytes).is_some() {
-            interceptor.is_raw();
+            interceptor.set_raw();
         }
         while let Some(payload) = interceptor.next(Direction::ToServer, &mut bytes) {
             match payload {

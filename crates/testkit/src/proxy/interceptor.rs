@@ -77,7 +77,7 @@ impl Interceptor {
     }
 
     /// Stops parsing frames on this connection.
-    pub(super) fn is_raw(&self) {
+    pub(super) fn set_raw(&self) {
         self.state.lock().raw = true;
     }
 
@@ -171,7 +171,7 @@ impl Interceptor {
         let action = match state.dialogue.server(payload.clone()) {
             Ok(ServerFrame::Connected(connected)) => {
                 if connected.session_id != 0 && connected.timeout != 0 {
-                    self.live.has_session(connected.session_id, connected.passwd);
+                    self.live.set_session(connected.session_id, connected.passwd);
                 }
                 FrameAction::Pass
             }
