@@ -79,7 +79,8 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
                 let stat = pair.source.as_ref().map(|entry| entry.stat).unwrap_or_default();
                 newest_zxid = newest_zxid.max(last_change(&stat));
                 pair.source.take_if(|entry| trees.leaves_out(entry));
-                if may_differ(&pair, acls, inbox, depth)
+                let may_differ = compare_and_record(&pair, acls, inbox, depth);
+                if may_differ
                     && let Some(path) = to_source.apply(&pair.path)
                     // A subtree that is no longer skipped gets its own resync.
                     && path.parent().is_none_or(|parent| !inbox.is_skipped(&parent))
@@ -116,8 +117,8 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
     Ok(read_time)
 }
 
-/// Whether a round must read the nodes of `pair`. Remembers their stats if their data shows that they are equal.
-fn may_differ(pair: &Pair, acls: &CopyAcls, inbox: &Inbox, depth: Depth) -> bool {
+/// Returns whether a round must read the nodes of `pair`. Records their stats in the ledger if their data is equal.
+fn compare_and_record(pair: &Pair, acls: &CopyAcls, inbox: &Inbox, depth: Depth) -> bool {
     let (Some(source), Some(target)) = (&pair.source, &pair.target) else {
         return pair.source.is_some() || pair.target.is_some();
     };

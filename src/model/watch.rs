@@ -77,7 +77,8 @@ impl Event {
 /// A signal that ends watches as the end of their session would.
 pub(crate) type WatchEnd = Shared<BoxFuture<'static, ()>>;
 
-fn has_ended(ends: &mut [WatchEnd], cx: &mut Context<'_>) -> bool {
+/// Returns whether one of `ends` has fired. If not, the task is woken when one does.
+fn poll_ended(ends: &mut [WatchEnd], cx: &mut Context<'_>) -> bool {
     ends.iter_mut().any(|end| Pin::new(end).poll(cx).is_ready())
 }
 
@@ -138,7 +139,7 @@ impl Future for Watch {
         let waker = contain_waker(cx.waker());
         let cx = &mut Context::from_waker(&waker);
         let fired = Pin::new(&mut self.fired).poll(cx);
-        if fired.is_pending() && has_ended(&mut self.ends, cx) {
+        if fired.is_pending() && poll_ended(&mut self.ends, cx) {
             return Poll::Ready(Event::new(EventKind::SessionEnded, self.path.clone()));
         }
         // A sender is dropped without an event when its session ends.
@@ -300,7 +301,7 @@ impl TreeWatch {
         let waker = contain_waker(cx.waker());
         let cx = &mut Context::from_waker(&waker);
         // This comes first, because a busy tree may always have another event.
-        if has_ended(&mut self.ends, cx) {
+        if poll_ended(&mut self.ends, cx) {
             self.ended = true;
             return Poll::Ready(Some(TreeEvent::SessionEnded));
         }

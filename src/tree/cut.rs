@@ -373,9 +373,11 @@ impl Tracker {
         self.known.acls.remember(entry);
     }
 
-    /// Whether a child of `path` was created or deleted without an event, between its stat `old` in the last
+    /// Returns whether a child of `path` was created or deleted without an event, between its stat `old` in the last
     /// cut and `new`. Newer servers send no events for nodes that the session may not read.
-    pub fn has_missed_children(&mut self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
+    ///
+    /// It also records a full directory, so that later cuts include it in their multi-read.
+    pub fn track_missed_children(&mut self, path: &ZkPath, old: &Stat, new: &Stat) -> bool {
         if is_full(new) {
             // The stat of a full directory does not count changes, so it is exact only if it is from the multi-read. If
             // the directory was not in `full` yet, children count as missed.

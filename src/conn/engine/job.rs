@@ -24,7 +24,7 @@
 //! |---|---|---|
 //! | `new` | false | false |
 //! | `sending` | true | unchanged |
-//! | `had_no_effect`, or `resolved` as `NotApplied` | false | unchanged |
+//! | `note_no_effect`, or `resolved` as `NotApplied` | false | unchanged |
 //! | `resolved` as `Repeatable` | false | true from then on |
 
 use std::collections::HashSet;
@@ -194,7 +194,7 @@ impl<S> Job<S> {
     }
 
     /// Notes that the server has replied without changing anything, and that the request will be sent again.
-    pub(crate) fn had_no_effect(&mut self) {
+    pub(crate) fn note_no_effect(&mut self) {
         self.is_attempt_unresolved = false;
         self.is_overtaken = false;
     }
@@ -434,7 +434,7 @@ mod tests {
             reply.now_or_never().unwrap().unwrap_err().kind()
         };
         assert_eq!(error_after(drop), ErrorKind::OutcomeUnknown);
-        assert_eq!(error_after(|mut job| job.had_no_effect()), ErrorKind::Closed);
+        assert_eq!(error_after(|mut job| job.note_no_effect()), ErrorKind::Closed);
         let repeatable = error_after(|job| {
             job.resolved(Ok(WriteOutcome::Repeatable), std::iter::empty());
         });

@@ -94,7 +94,7 @@ pub(super) async fn wait_for_numbers(
     let mut has_warned = false;
     let mut attempts = 0;
     loop {
-        match has_numbers(conn, session, limit, &mut has_warned).await {
+        match check_or_reset_numbers(conn, session, limit, &mut has_warned).await {
             Ok(true) => return Ok(()),
             Ok(false) => backoff::under_contention(attempts).await,
             Err(err) => limit.pause_after(conn, err).await?,
@@ -104,7 +104,7 @@ pub(super) async fn wait_for_numbers(
 }
 
 /// Returns `true` if the directory has numbers. Otherwise tries to reset it, or waits for one contender to leave.
-async fn has_numbers(
+async fn check_or_reset_numbers(
     conn: &dyn Conn,
     session: &Session,
     limit: &WaitLimit,

@@ -545,7 +545,7 @@ impl<'a> Cut<'a> {
                 match reply {
                     Ok(ReadReply::Exists(Some(new))) if new.czxid == old.czxid => {
                         let has_new_acl = self.has_acls && new.aversion != old.aversion;
-                        if has_new_acl || tracker.has_missed_children(&path, &old, &new) {
+                        if has_new_acl || tracker.track_missed_children(&path, &old, &new) {
                             stale.push(path);
                         }
                     }

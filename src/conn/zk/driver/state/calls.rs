@@ -337,7 +337,7 @@ impl Calls {
     /// Queues a call again that was throttled, or was behind such a call.
     pub(crate) fn repeat_in_order(&mut self, seq: u64, mut job: Box<Job>, now: Moment) {
         // The later write may be throttled, too. If it is not, `fail_overtaken` fails this call.
-        job.had_no_effect();
+        job.note_no_effect();
         job.state.first_lost.get_or_insert(now);
         self.throttle.repeat(seq, now);
         self.unsent.insert(seq, job);
