@@ -7,7 +7,7 @@
 //! | Is this one server ready? | [`check_readiness`] |
 //! | Which clients keep the servers busy? | [`TrafficMeter`] |
 //! | What is wrong, or soon will be? | [`doctor`], [`check_files`] |
-//! | May this member stop? Has it rejoined? | [`can_stop`], [`wait_for`], [`RollingRestart`] |
+//! | May this member stop? Has it rejoined? | [`reserve_stop`], [`wait_for`], [`RollingRestart`] |
 //!
 //! The obvious signs mislead: a removed member reports "follower", and a leader with a stalled disk looks perfect. So
 //! each member must commit a transaction through its own session. `members::survey` records the servers' replies, and
@@ -32,9 +32,9 @@ mod members;
 mod model;
 mod reservation;
 
-pub use doctor::{SavedFiles, ServerConfig, check_files, check_servers, doctor, enforces_quotas};
+pub use doctor::{SavedFiles, ServerConfig, check_files, check_servers, doctor, probe_quotas};
 pub use maintenance::{
-    GateOptions, MemberError, Permit, RollingRestart, can_stop, release, wait_for,
+    GateOptions, MemberError, Permit, RollingRestart, release, reserve_stop, wait_for,
 };
 pub use members::{ClientTraffic, Survey, Traffic, TrafficMeter, check_readiness, status};
 pub use model::{

@@ -113,8 +113,8 @@ impl EarlierEdits {
         self.new_top.as_ref().is_some_and(|top| path.is_in(top))
     }
 
-    /// Whether `edit` creates a node below one that is missing, so that it cannot exist.
-    fn is_below_new_node(&mut self, edit: &Edit) -> bool {
+    /// Returns `true` for a create below a missing node, which needs no read. Notes any other create as `new_top`.
+    fn skip_or_note_create(&mut self, edit: &Edit) -> bool {
         let Edit::Create(node) = edit else { return false };
         let is_below = self.is_new(&node.path);
         if !is_below {
@@ -160,7 +160,7 @@ async fn compare_page(
     }
     let is_unknown = |index| progress.state(index) == EditState::Unknown;
     let mut open = open_edits(page, progress);
-    open.retain(|(index, edit)| is_unknown(*index) || !earlier.is_below_new_node(edit));
+    open.retain(|(index, edit)| is_unknown(*index) || !earlier.skip_or_note_create(edit));
     let edits: Vec<_> = open.iter().map(|(_, edit)| *edit).collect();
     let mut nodes = read(conn, &progress.pin, &edits).await?;
     // After the lost create of a protected node, the ACL is compared, too. Otherwise an unprotected node that another

@@ -436,7 +436,7 @@ impl Pass<'_> {
             return Err(CopyError::Skip(needs_credentials(&path)));
         }
         if node.mode.is_some_and(|mode| mode.ttl().is_some())
-            && !self.prober.accepts_ttls(new_top).await?
+            && !self.prober.probe_ttls(new_top).await?
         {
             node.mode = None;
             let why =

@@ -119,8 +119,8 @@ impl<'a> Prober<'a> {
         Ok(if self.has_credentials == Some(false) { Access::OnlyIfOpen } else { Access::AsCreator })
     }
 
-    /// Whether the servers of the `missing` node have TTL nodes.
-    pub(super) async fn accepts_ttls(&mut self, missing: &ZkPath) -> Result<bool> {
+    /// Returns whether the servers of the `missing` node have TTL nodes. The probe is a create that always fails.
+    pub(super) async fn probe_ttls(&mut self, missing: &ZkPath) -> Result<bool> {
         if self.accepts_ttls.is_none() && !self.is_dry_run {
             let create = orphan(missing, Mode::Ttl(Duration::from_secs(1)).into());
             let rejection = rejection(self.conn, vec![create]).await?;

@@ -145,8 +145,8 @@ impl Input {
         Ok(&self.buffer[self.consumed..self.buffer.len().min(self.consumed + count)])
     }
 
-    /// Returns whether only zeros are left. Nothing can be read afterwards.
-    pub(super) fn has_only_zeros(&mut self) -> io::Result<bool> {
+    /// Skips zeros, and returns whether they reach the end of the input. Nothing can be read afterwards.
+    pub(super) fn skip_zeros_to_end(&mut self) -> io::Result<bool> {
         static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
         loop {
             let chunk = self.peek(CHUNK_BYTES)?;

@@ -211,7 +211,7 @@ enum Record {
 
 fn read_record(input: &mut Input) -> io::Result<Record> {
     if input.peek(RECORD_HEADER_BYTES)?.iter().all(|byte| *byte == 0) {
-        let is_end = input.has_only_zeros()?;
+        let is_end = input.skip_zeros_to_end()?;
         return if is_end {
             Ok(Record::End)
         } else {
@@ -229,7 +229,7 @@ fn read_record(input: &mut Input) -> io::Result<Record> {
     let is_torn = mark == [0]
         && !has_shorter_body(body, checksum)
         && !contains_record(body)
-        && input.has_only_zeros()?;
+        && input.skip_zeros_to_end()?;
     if is_torn { Ok(Record::Torn) } else { Err(invalid("the record is damaged")) }
 }
 

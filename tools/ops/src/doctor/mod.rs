@@ -28,7 +28,7 @@ use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 pub use self::files::{SavedFiles, check_files};
 use self::near_limits::SAMPLE;
 use self::nodes::{NEED_NODES, NodeChecks, TreeAge};
-pub use self::quotas::enforces_quotas;
+pub use self::quotas::probe_quotas;
 use self::quotas::{Enforcement, NEED_QUOTAS};
 pub use self::startup::ServerConfig;
 use crate::members::judge::{MANY_WATCHES, NO_SERVER};

@@ -149,14 +149,14 @@ async fn check_one(
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
 /// let conn = zkcells::MemoryConn::new();
-/// assert_eq!(zkcells_ops::enforces_quotas(&conn).await, Some(false));
+/// assert_eq!(zkcells_ops::probe_quotas(&conn).await, Some(false));
 /// # }
 /// ```
 ///
 /// # Cancel safety
 ///
 /// If the future is dropped, the servers delete that quota after the session has expired.
-pub async fn enforces_quotas(conn: &dyn Conn) -> Option<bool> {
+pub async fn probe_quotas(conn: &dyn Conn) -> Option<bool> {
     let name = format!("zkcells-probe-{:016x}", fastrand::u64(..));
     let directory = ZkPath::new(QUOTAS).ok()?.child(&name);
     let [limits, stats] = [LIMITS_NODE, STATS_NODE].map(|name| directory.child(name));

@@ -1,4 +1,4 @@
-//! The gate around a restart: `can_stop` before it, and `wait_for` after it.
+//! The gate around a restart: `reserve_stop` before it, and `wait_for` after it.
 //!
 //! The *gate* lets one member stop at a time. It decides on a [`Proof`], which is a fresh health check of all members,
 //! and stores its approval in the ensemble as a [`Reservation`]. A member can be *spared* if the others keep a quorum
@@ -107,7 +107,7 @@ impl Permit {
 /// # async fn restart(target: &zkcells_ops::Target) -> Result<(), zkcells_ops::MemberError> {
 /// use std::time::Duration;
 /// let options = zkcells_ops::GateOptions::default();
-/// zkcells_ops::can_stop(target, "2", Duration::ZERO, &options).await?;
+/// zkcells_ops::reserve_stop(target, "2", Duration::ZERO, &options).await?;
 /// // Restart member 2 here.
 /// zkcells_ops::wait_for(target, "2", Duration::from_secs(300), &options).await?;
 /// # Ok(()) }
@@ -122,7 +122,7 @@ impl Permit {
 /// # Cancel safety
 ///
 /// If the future is dropped, the gate stays closed until its session expires, or, at the last step, until [`release`].
-pub async fn can_stop(
+pub async fn reserve_stop(
     target: &Target,
     member: &str,
     wait: Duration,
@@ -356,7 +356,7 @@ fn require_quorum_without(
 ///
 /// If the member is reserved, it must also have restarted since. Otherwise a slow stop could come after the next approval.
 /// If no server commits for 15 s, [`on_message`](GateOptions::on_message) gets the remedy.
-/// [`can_stop`] has an example.
+/// [`reserve_stop`] has an example.
 ///
 /// If the evidence of a restart conflicts, the reservation stays.
 ///

@@ -4,6 +4,6 @@ mod gate;
 mod proof;
 mod restart;
 
-pub use self::gate::{Permit, can_stop, release, wait_for};
+pub use self::gate::{Permit, release, reserve_stop, wait_for};
 pub use self::proof::{GateOptions, MemberError};
 pub use self::restart::RollingRestart;

@@ -3,7 +3,7 @@
 //! A member is *healthy* if the configuration has it, a transaction commits through its own session, and it writes its
 //! log. Only `mntr` or the admin server shows the last, so gates need one of them.
 //!
-//! A *gate* is `can_stop` or `wait_for`. It begins with [`Proof::survey`], which probes all servers. It
+//! A *gate* is `reserve_stop` or `wait_for`. It begins with [`Proof::survey`], which probes all servers. It
 //! then adds the slower checks that it needs, such as [`Proof::with_trees`], and ends with [`Proof::confirm`], because
 //! a member may have failed meanwhile.
 

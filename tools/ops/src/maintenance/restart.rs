@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::gate::{Permit, can_stop, check_spare, in_the_way, other_voters, release, wait_for};
+use super::gate::{Permit, check_spare, in_the_way, other_voters, release, reserve_stop, wait_for};
 use super::proof::{GateOptions, MemberError, Proof};
 use crate::model::{Check, MemberStatus, Role, Target};
 
@@ -97,14 +97,15 @@ impl<'a> RollingRestart<'a> {
     ///
     /// # Errors
     ///
-    /// The errors of [`can_stop`]. `Unsafe` also after an election that this restart has not caused.
+    /// The errors of [`reserve_stop`]. `Unsafe` also after an election that this restart has not caused.
     ///
     /// # Cancel safety
     ///
-    /// As for [`can_stop`].
+    /// As for [`reserve_stop`].
     pub async fn next(&mut self) -> Result<Option<Permit>, MemberError> {
         let Some(id) = self.remaining.first().and_then(|it| it.id) else { return Ok(None) };
-        let permit = can_stop(self.target, &id.to_string(), Duration::ZERO, self.options).await?;
+        let permit =
+            reserve_stop(self.target, &id.to_string(), Duration::ZERO, self.options).await?;
         if permit.epoch != self.epoch {
             release(self.target, &id.to_string(), self.options).await?;
             return Err(MemberError::Unsafe(

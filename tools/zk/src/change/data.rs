@@ -209,7 +209,7 @@ impl<'a> Puts<'a> {
     pub(crate) async fn write(mut self, context: &mut Context) -> Result<(), Stop> {
         let total = self.planned + self.unplanned.len();
         while self.planner.needs_attempt() {
-            let is_blind = total == 1 && self.planner.gives_up_on_conditions();
+            let is_blind = total == 1 && self.planner.allow_blind_write_if_busy();
             self.plan(if is_blind { WriteMode::Blind } else { WriteMode::Conditional }).await;
             report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;
             if self.planned > 0 {

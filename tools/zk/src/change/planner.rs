@@ -161,10 +161,10 @@ impl<'a> Planner<'a> {
         if let State::Applied(plan) = &self.state { Some(plan) } else { None }
     }
 
-    /// Whether other clients write the nodes so often that a conditional write keeps failing.
+    /// Allows a blind write if other clients keep making conditional writes fail. Returns whether they do.
     ///
-    /// The caller may then write blindly. That is not worth a prompt, because undo would leave such nodes anyway.
-    pub(crate) fn gives_up_on_conditions(&mut self) -> bool {
+    /// A blind write is irreversible. That is not worth a prompt, because undo would leave such nodes anyway.
+    pub(crate) fn allow_blind_write_if_busy(&mut self) -> bool {
         let is_busy = self.conflicts >= MAX_CONFLICTS_OF_QUIET_NODES && !self.args.is_rollout();
         self.consent.accepts_irreversible |= is_busy;
         is_busy

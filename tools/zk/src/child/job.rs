@@ -173,7 +173,7 @@ impl Job {
             if let Some(status) = status {
                 // A service has ended with its command, but the processes that it leaves behind must still get a
                 // delayed signal.
-                if self.has_ended() && (next_forward_at.is_none() || self.processes.have_exited()) {
+                if self.reap_awaited() && (next_forward_at.is_none() || self.processes.reap_all()) {
                     return status;
                 }
                 self.handle_remaining();
@@ -218,10 +218,10 @@ impl Job {
         has_outlived_command || self.processes.had_orphans()
     }
 
-    fn has_ended(&mut self) -> bool {
+    fn reap_awaited(&mut self) -> bool {
         match self.awaited {
             Awaited::Command | Awaited::Service => self.processes.reap().is_some(),
-            Awaited::AllProcesses => self.processes.have_exited(),
+            Awaited::AllProcesses => self.processes.reap_all(),
         }
     }
 
@@ -252,7 +252,7 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         let deadline = Moment::after(DROP_TIMEOUT);
-        while !self.has_ended() {
+        while !self.reap_awaited() {
             self.awaited = Awaited::AllProcesses;
             self.processes.kill();
             if deadline.is_past() {

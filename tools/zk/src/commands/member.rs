@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{
-    Check, GateOptions, MemberError, MemberStatus, Permit, RollingRestart, Target, can_stop,
-    release, wait_for,
+    Check, GateOptions, MemberError, MemberStatus, Permit, RollingRestart, Target, release,
+    reserve_stop, wait_for,
 };
 
 use crate::context::Context;
@@ -204,7 +204,7 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
     match command {
         MemberCommand::CanStop { member, gate } => {
             let (target, options) = gate.open(context.named("member can-stop"))?;
-            let permit = can_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
+            let permit = reserve_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
             print_new_notes(&permit, &mut Vec::new());
             let synced = if permit.is_degraded { "a majority is" } else { "the others are" };
             let text = format!("is reserved; {synced} in sync now");

@@ -17,7 +17,7 @@ use zkcells::{
 use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, plan_create, read_with_acl};
 use zkcells_data::inspect::item::Item;
-use zkcells_ops::enforces_quotas;
+use zkcells_ops::probe_quotas;
 use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 
 use crate::change::quotas::{check_not_nested, node_of, related};
@@ -247,7 +247,7 @@ async fn warn_unless_enforced(all: &Cells, routes: &Routes, targets: &[NodeTarge
     let found =
         targets.iter().filter(has_servers).filter_map(|target| routes.of(&target.path).ok());
     let cells: BTreeMap<_, _> = found.map(|route| (route.rebase.from(), route)).collect();
-    let probes: Vec<_> = cells.values().map(|route| enforces_quotas(&*route.conn)).collect();
+    let probes: Vec<_> = cells.values().map(|route| probe_quotas(&*route.conn)).collect();
     let results: Vec<_> = stream::iter(probes).buffered(MAX_CONCURRENT_PATHS).collect().await;
     for (result, problem) in [
         (Some(false), "the quota is not enforced"),

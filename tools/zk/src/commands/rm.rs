@@ -73,7 +73,7 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
         }
     }
     while planner.needs_attempt() {
-        let is_busy = !args.recursive && targets.len() == 1 && planner.gives_up_on_conditions();
+        let is_busy = !args.recursive && targets.len() == 1 && planner.allow_blind_write_if_busy();
         let conn = with_listing_progress(context.conn.clone());
         let removal = Removal { conn: &conn, args: &args, children: &children, is_busy };
         let reads = targets.iter().map(|target| (target.path.clone(), removal.plan(target)));

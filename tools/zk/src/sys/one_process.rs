@@ -32,7 +32,7 @@ impl Processes {
         false
     }
 
-    pub(crate) fn have_exited(&mut self) -> bool {
+    pub(crate) fn reap_all(&mut self) -> bool {
         self.reap().is_some()
     }
 
@@ -48,7 +48,7 @@ impl Processes {
     }
 
     pub(crate) fn kill(&mut self) {
-        // `have_exited` shows the result.
+        // `reap_all` shows the result.
         let _ = self.0.kill();
     }
 

@@ -176,8 +176,8 @@ impl Processes {
         self.has_stopped_orphan
     }
 
-    /// Whether all processes have exited, including those that may not be signalled.
-    pub(crate) fn have_exited(&mut self) -> bool {
+    /// Reaps the children, and returns whether all processes have exited, including those that may not be signalled.
+    pub(crate) fn reap_all(&mut self) -> bool {
         // Witnesses are children, too. So they must go before the kernel can confirm that no child is left.
         if !self.witnesses.is_empty() {
             if self.reap().is_none() || !self.list().is_empty() {
@@ -288,7 +288,7 @@ impl Processes {
     /// Sends KILL to the processes that exist now.
     pub(crate) fn kill(&mut self) {
         for pid in self.list() {
-            // `have_exited` shows the result.
+            // `reap_all` shows the result.
             let _ = kill_process(pid, Signal::KILL);
         }
     }
