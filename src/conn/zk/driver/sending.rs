@@ -124,7 +124,7 @@ impl Driver {
         if job.is_withdrawn() {
             return None;
         }
-        if self.calls.is_overdue(&mut job, now) {
+        if self.calls.postpone_deadline(&mut job, now) <= now {
             self.fail_unsent(job);
             return None;
         }

@@ -63,18 +63,18 @@ pub(crate) struct Calls {
     zxids: Arc<Mutex<SeenZxids>>,
 }
 
-/// Whether the deadline of `job` has passed. Postpones it first, if its timeout starts again with each reply.
+/// Postpones a passed deadline of `job`, if its timeout starts again with each reply. Returns the deadline.
 ///
 /// Postponing stops two timeouts after an attempt was first lost. Otherwise the call could be repeated forever while
 /// other calls succeed.
-fn is_overdue(job: &mut Job, last_reply: Option<Moment>, now: Moment) -> bool {
+fn postpone_deadline(job: &mut Job, last_reply: Option<Moment>, now: Moment) -> Moment {
     if job.request.deadline() <= now
         && let Some((timeout, replied)) = job.state.idle_timeout.zip(last_reply)
         && job.state.first_lost.is_none_or(|at| now < at.plus(timeout.saturating_mul(2)))
     {
         job.request = Arc::new(Request::clone(&job.request).with_deadline(replied.plus(timeout)));
     }
-    job.request.deadline() <= now
+    job.request.deadline()
 }
 
 /// Whether `job` is a write whose outcome a reconnect could make unknown.
@@ -126,6 +126,9 @@ impl Calls {
     }
 
     pub(crate) fn next_turn(&mut self, now: Moment) -> SendTurn {
+        if self.in_flight.is_empty() {
+            self.throttle.clear_repeated();
+        }
         let has_room = self.throttle.has_room(self.in_flight.len());
         // An unresolved write may have to be sent again, and no call may overtake it.
         if !has_room || self.has_unresolved() || self.unsent.is_empty() {
@@ -216,16 +219,17 @@ impl Calls {
     pub(crate) fn pop_overdue(&mut self) -> Option<Box<Job>> {
         loop {
             let (seq, mut job) = self.unsent.pop_overdue()?;
-            if self.is_overdue(&mut job, Moment::now()) {
+            let now = Moment::now();
+            if self.postpone_deadline(&mut job, now) <= now {
                 return Some(job);
             }
             self.unsent.insert(seq, job);
         }
     }
 
-    /// Whether the deadline of `job` has passed, and cannot be postponed.
-    pub(crate) fn is_overdue(&self, job: &mut Job, now: Moment) -> bool {
-        is_overdue(job, self.last_reply, now)
+    /// Postpones a passed deadline of `job` if that is allowed. Returns the deadline.
+    pub(crate) fn postpone_deadline(&self, job: &mut Job, now: Moment) -> Moment {
+        postpone_deadline(job, self.last_reply, now)
     }
 
     /// The earliest deadline of an unsent call.
@@ -440,7 +444,7 @@ impl Calls {
         why: impl Fn() -> String,
     ) -> Option<Moment> {
         for job in self.in_flight.values_mut().chain(self.unresolved.values_mut()) {
-            if !job.is_withdrawn() && is_overdue(job, self.last_reply, now) {
+            if !job.is_withdrawn() && postpone_deadline(job, self.last_reply, now) <= now {
                 job.fail_without_reply(why());
             }
         }
@@ -658,7 +662,7 @@ mod tests {
         for (seconds, is_overdue) in [(30, false), (300, true)] {
             let now = Moment::after(Duration::from_secs(seconds));
             calls.progressed(now);
-            assert_eq!(calls.is_overdue(&mut lost, now), is_overdue);
+            assert_eq!(calls.postpone_deadline(&mut lost, now) <= now, is_overdue);
         }
     }
 
@@ -714,7 +718,7 @@ mod tests {
         let mut calls = Calls::default();
         let now = Moment::now();
         calls.throttle.repeat(0, now.minus(Duration::from_secs(1)));
-        assert!(calls.throttle.has_room(0));
+        calls.throttle.clear_repeated();
         for _ in 0..10 {
             calls.throttle.admitted();
         }

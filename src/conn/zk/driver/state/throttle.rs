@@ -61,11 +61,13 @@ impl Throttle {
         self.window = self.window.saturating_add(1);
     }
 
-    /// Whether a call may join `in_flight` others. Once all replies have arrived, repeated calls are ordinary again.
-    pub(super) fn has_room(&mut self, in_flight: usize) -> bool {
-        if in_flight == 0 {
-            self.repeated.clear();
-        }
+    /// Records that all replies have arrived, which makes the repeated calls ordinary again.
+    pub(super) fn clear_repeated(&mut self) {
+        self.repeated.clear();
+    }
+
+    /// Whether a call may join `in_flight` others.
+    pub(super) fn has_room(&self, in_flight: usize) -> bool {
         in_flight < self.window && self.repeated.is_empty()
     }
 
@@ -93,6 +95,8 @@ mod tests {
     fn the_window_starts_again_at_one_and_grows_with_each_reply() {
         let mut throttle = Throttle::default();
         throttle.repeat(1, Moment::now());
+        assert!(!throttle.has_room(0));
+        throttle.clear_repeated();
         assert!(throttle.has_room(0));
         assert!(!throttle.has_room(1));
         throttle.admitted();
