@@ -410,7 +410,11 @@ impl Tracker {
             // A small multi-read is short, so few paths are late. Shrinking continues while it halves the set.
             let is_worth_shrinking =
                 self.known.marked.len() > CHUNK_PATHS && dirty.len() < last_shrunk / 2;
-            if is_worth_shrinking || !self.fits_one_request(conn, &dirty).await? {
+            // The sizes are checked last, because finding them may cost requests.
+            if is_worth_shrinking
+                || !fits_one_request(&dirty)
+                || self.sizes(conn, &dirty).await?.iter().sum::<usize>() > MAX_REPLY_BYTES
+            {
                 last_shrunk = dirty.len();
                 hot = HotPaths::new(&self.full);
                 self.busy = dirty;
@@ -470,14 +474,6 @@ impl Tracker {
     /// Fails with `Contended` if events are missing.
     pub fn check_events(&self) -> Result<()> {
         self.events.lock().gap.map_or(Ok(()), |why| Err(self.contended(why)))
-    }
-
-    async fn fits_one_request(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<bool> {
-        let request: usize = paths.iter().map(|path| path.as_str().len() + READ_OVERHEAD).sum();
-        // The sizes are checked last, because finding them may cost requests.
-        Ok(paths.len() <= MAX_ATOMIC_PATHS
-            && request <= MAX_ATOMIC_REQUEST
-            && self.sizes(conn, paths).await?.iter().sum::<usize>() <= MAX_REPLY_BYTES)
     }
 
     /// Returns the last known data sizes of `paths` in any order, without a few unknown ones.
@@ -656,6 +652,12 @@ pub(crate) fn last_change(stat: &Stat) -> i64 {
 
 fn is_about_node(err: &Error) -> bool {
     matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth)
+}
+
+/// Whether the request of one multi-read can name all `paths`.
+fn fits_one_request(paths: &[ZkPath]) -> bool {
+    let request: usize = paths.iter().map(|path| path.as_str().len() + READ_OVERHEAD).sum();
+    paths.len() <= MAX_ATOMIC_PATHS && request <= MAX_ATOMIC_REQUEST
 }
 
 fn size(value: &Value) -> usize {
