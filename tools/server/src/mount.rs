@@ -1,7 +1,7 @@
 //! `Mount`: maps the paths of a client to the paths on the servers of a cell, and back.
 //!
 //! For example, if the cell `nyc` has the root `/prod`, the node `/prod/app` is `/zk/nyc/app` on the read port, and
-//! `/app` on a cell port. If `nyc` is the local cell, `/zk/local/app` is a second *spelling* of that path.
+//! `/app` on a cell port. If `nyc` is the local cell, its root has two *aliases*, `/zk/nyc` and `/zk/local`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ const INVALID: &str = ".";
 
 /// Where clients see the root of a cell, and where its servers store it. `/` is written as the empty string.
 pub(crate) struct Mount {
-    /// The spellings of the root: the cell's name, and `/zk/local` for the local cell.
+    /// The aliases of the root: the cell's name, and `/zk/local` for the local cell.
     names: Vec<String>,
     server: String,
 }
@@ -29,24 +29,24 @@ impl Mount {
         self.names.first().map_or("/", String::as_str)
     }
 
-    pub(crate) fn spellings(&self) -> usize {
+    pub(crate) fn alias_count(&self) -> usize {
         self.names.len()
     }
 
-    /// Returns the index of the spelling that `path` uses, and the rest of `path`. `None` outside the cell.
+    /// Returns the index of the alias that `path` uses, and the rest of `path`. `None` outside the cell.
     pub(crate) fn split<'a>(&self, path: &'a str) -> Option<(usize, &'a str)> {
         let rest = |name: &String| if name.is_empty() { Some(path) } else { below(name, path) };
         self.names.iter().enumerate().find_map(|(index, name)| Some((index, rest(name)?)))
     }
 
-    pub(crate) fn spelling(&self, path: &str) -> usize {
-        self.split(path).map_or(0, |(spelling, _)| spelling)
+    pub(crate) fn alias(&self, path: &str) -> usize {
+        self.split(path).map_or(0, |(alias, _)| alias)
     }
 
     /// Returns `path` with the cell's other name, if it has two.
-    pub(crate) fn other_spelling(&self, path: &str) -> Option<String> {
-        let (spelling, rest) = self.split(path)?;
-        Some([self.names.get(1 - spelling)?, rest].concat())
+    pub(crate) fn other_alias(&self, path: &str) -> Option<String> {
+        let (alias, rest) = self.split(path)?;
+        Some([self.names.get(1 - alias)?, rest].concat())
     }
 
     /// Whether clients see the cell's root as `/`.
@@ -77,13 +77,13 @@ impl Mount {
     }
 
     /// Returns the client's path for `path` on the servers. `None` outside the cell's root.
-    pub(crate) fn to_client(&self, spelling: usize, path: &str) -> Option<String> {
+    pub(crate) fn to_client(&self, alias: usize, path: &str) -> Option<String> {
         if self.is_root() && (self.server.is_empty() || path == CONFIG) {
             return Some(path.into());
         }
         let rest =
             if path == "/" && self.server.is_empty() { "" } else { below(&self.server, path)? };
-        let path = [self.names.get(spelling)?, rest].concat();
+        let path = [self.names.get(alias)?, rest].concat();
         Some(if path.is_empty() { "/".into() } else { path })
     }
 }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_return_in_the_spelling_of_the_client() {
+    fn paths_return_with_the_alias_that_the_client_uses() {
         let whole = mount(vec!["/zk/nyc".into(), "/zk/local".into()], "/");
         assert_eq!(whole.to_client(1, "/").as_deref(), Some("/zk/local"));
         assert_eq!(whole.to_client(0, "/a").as_deref(), Some("/zk/nyc/a"));

@@ -8,9 +8,9 @@
 //! | link | the gateway's one session with the cell, which its anonymous readers share |
 //! | entry | the cached values of a node. A [`CachedNode`] outlives its entry while clients watch it |
 //! | fetch | a read that the link sends to fill an entry |
-//! | armed | a watch that the link has set on the server. The watches of clients exist only here |
+//! | link watch | a watch that the link has set on the server. The watches of clients exist only in the gateway |
 //! | key | the number of a client's connection |
-//! | spelling | which name a client has used for the cell: 0 for its real name, 1 for `local` |
+//! | alias | which name a client has used for the cell: 0 for its real name, 1 for `local` |
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -62,21 +62,21 @@ pub(crate) enum WantedWatch {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheReader {
     pub(crate) key: i64,
-    pub(crate) spelling: usize,
+    pub(crate) alias: usize,
 }
 
 impl CacheReader {
-    /// Returns the reader's session id in the watch table. Its lowest bit is the spelling.
+    /// Returns the reader's session id in the watch table. Its lowest bit is the alias.
     fn id(self) -> i64 {
-        self.key * 2 + i64::from(self.spelling > 0)
+        self.key * 2 + i64::from(self.alias > 0)
     }
 
     fn of(id: i64) -> CacheReader {
-        CacheReader { key: id / 2, spelling: usize::from(id % 2 == 1) }
+        CacheReader { key: id / 2, alias: usize::from(id % 2 == 1) }
     }
 
     fn all(key: i64) -> [CacheReader; 2] {
-        [0, 1].map(|spelling| CacheReader { key, spelling })
+        [0, 1].map(|alias| CacheReader { key, alias })
     }
 }
 
@@ -151,11 +151,11 @@ struct CachedNode {
     entry: Option<CachedParts>,
     fetched: Freshness,
     /// The link's own watches on the node.
-    armed: Kinds,
+    link_watches: Kinds,
     /// The fetches in flight, oldest first.
     fetches: VecDeque<Fetch>,
     /// The parts that watchers have read. They are fetched again, so that they can be read during an outage.
-    kept: Kinds,
+    watched_parts: Kinds,
     /// Whether the entry has served a read.
     was_hit: bool,
     /// The node's size in the cache budget; 0 if it is not in `LinkCache::by_age`.
@@ -270,7 +270,7 @@ impl LinkCache {
         if read != Kinds::NONE
             && let Some(node) = self.nodes.get_mut(path)
         {
-            node.kept = node.kept.with(read);
+            node.watched_parts = node.watched_parts.with(read);
         }
         match (wanted, stat, part) {
             // Only `exists` leaves a watch on a missing node.
@@ -319,22 +319,22 @@ impl LinkCache {
             stat: None,
             entry: None,
             fetched: sent,
-            armed: Kinds::NONE,
+            link_watches: Kinds::NONE,
             fetches: VecDeque::new(),
-            kept: Kinds::NONE,
+            watched_parts: Kinds::NONE,
             was_hit: false,
             weight: 0,
         });
         // Most nodes have one fetch at a time, and the default growth would allocate room for several.
         node.fetches.reserve_exact(1);
         node.fetches.push_back(Fetch { part, waiters: Vec::from_iter(waiter) });
-        (path, if node.stat.is_some() { node.armed } else { Kinds::NONE })
+        (path, if node.stat.is_some() { node.link_watches } else { Kinds::NONE })
     }
 
     /// Records that the link has set watches on `path`.
-    pub(crate) fn arm(&mut self, path: &str, kinds: Kinds) {
+    pub(crate) fn mark_watched(&mut self, path: &str, kinds: Kinds) {
         if let Some(node) = self.nodes.get_mut(path) {
-            node.armed = node.armed.with(kinds);
+            node.link_watches = node.link_watches.with(kinds);
         }
     }
 
@@ -359,11 +359,11 @@ impl LinkCache {
                 _ => {}
             }
             // A missing node can have no child watch, but its data watch reports the create.
-            let is_armed = node.armed.has(Kinds::DATA)
-                && (node.stat.is_none() || node.armed.has(Kinds::CHILDREN));
+            let has_link_watches = node.link_watches.has(Kinds::DATA)
+                && (node.stat.is_none() || node.link_watches.has(Kinds::CHILDREN));
             // Servers send no events for the empty path, which is the root, nor for the usage of quotas.
             let has_events = ZkPath::new(path).is_ok() && !path.starts_with("/zookeeper/quota/");
-            node.entry = entry.filter(|_| is_armed && has_events);
+            node.entry = entry.filter(|_| has_link_watches && has_events);
         }
         let parts = node.entry.iter().flat_map(|entry| [&entry.data, &entry.children]).flatten();
         node.weight = NODE_OVERHEAD + path.len() + parts.map(Bytes::len).sum::<usize>();
@@ -388,11 +388,11 @@ impl LinkCache {
     pub(crate) fn missing_part(&self, path: &str) -> Option<Part> {
         let node = self.nodes.get(path).filter(|node| node.stat.is_some())?;
         let entry = node.entry.as_ref();
-        if node.kept.has(Kinds::DATA) && entry.is_none_or(|entry| entry.data.is_none()) {
+        if node.watched_parts.has(Kinds::DATA) && entry.is_none_or(|entry| entry.data.is_none()) {
             return Some(Part::Data);
         }
         let lacks_children = entry.is_none_or(|entry| entry.children.is_none());
-        (node.kept.has(Kinds::CHILDREN) && lacks_children).then_some(Part::Children)
+        (node.watched_parts.has(Kinds::CHILDREN) && lacks_children).then_some(Part::Children)
     }
 
     /// Renews a node whose stat is still `stat`. Returns `false` if it is not.
@@ -439,7 +439,7 @@ impl LinkCache {
             return;
         }
         node.entry = None;
-        node.armed = node.armed.without(match kind {
+        node.link_watches = node.link_watches.without(match kind {
             EventKind::ChildrenChanged => Kinds::CHILDREN,
             EventKind::Deleted => Kinds::ANY,
             _ => Kinds::DATA,
@@ -458,9 +458,9 @@ impl LinkCache {
     fn notify(&self, reader: CacheReader, kind: EventKind, zxid: i64, path: &Arc<str>) {
         if let Some(Subscriber { peer, route, .. }) = self.subscribers.get(&reader.key) {
             let route = *route;
-            let spelling = reader.spelling;
+            let alias = reader.alias;
             let path = path.clone();
-            peer.post(PeerMessage::Event { route, spelling, kind, zxid, path });
+            peer.post(PeerMessage::Event { route, alias, kind, zxid, path });
         }
     }
 
@@ -479,7 +479,7 @@ impl LinkCache {
         self.release_weight(path);
         let Some(node) = self.nodes.get_mut(path) else { return false };
         node.entry = None;
-        node.kept = Kinds::NONE;
+        node.watched_parts = Kinds::NONE;
         // Fetches and watchers still need the node's last stat and the link's watches.
         if !node.fetches.is_empty() || self.watches.is_watched(path) {
             return false;
@@ -488,7 +488,7 @@ impl LinkCache {
         if node.was_hit {
             self.recent.note(path);
         }
-        self.nodes.remove(path).is_some_and(|node| node.armed != Kinds::NONE)
+        self.nodes.remove(path).is_some_and(|node| node.link_watches != Kinds::NONE)
     }
 
     pub(crate) fn oldest(&self) -> Option<Arc<str>> {
@@ -520,13 +520,13 @@ impl LinkCache {
     }
 
     /// Returns the watches that the link has set, which a new link must set again.
-    pub(crate) fn armed_watches(&self) -> WatchLists {
+    pub(crate) fn link_watches(&self) -> WatchLists {
         let mut watches = Vec::new();
         for (path, node) in &self.nodes {
             let lists: &[List] =
                 if node.stat.is_some() { &[List::Data, List::Child] } else { &[List::Exist] };
-            let armed = lists.iter().filter(|list| node.armed.has(list.kinds()));
-            watches.extend(armed.map(|list| (*list, path.to_string())));
+            let watched = lists.iter().filter(|list| node.link_watches.has(list.kinds()));
+            watches.extend(watched.map(|list| (*list, path.to_string())));
         }
         // The order of a hash map is random, but the simulation must be reproducible from its seed.
         watches.sort_by(|one, other| one.1.cmp(&other.1));
@@ -561,7 +561,7 @@ impl LinkCache {
         self.subscribers.remove(&key);
     }
 
-    /// Removes and returns the watches of a client, each with its spelling.
+    /// Removes and returns the watches of a client, each with its alias.
     pub(crate) fn take_watches(&mut self, key: i64) -> Vec<(usize, List, Arc<str>)> {
         let mut taken = Vec::new();
         for reader in CacheReader::all(key) {
@@ -570,7 +570,7 @@ impl LinkCache {
                 // The table has one kind of data watch, but `setWatches` has a separate list for missing nodes.
                 let lists = [if exists { List::Data } else { List::Exist }, List::Child];
                 let lists = lists.into_iter().filter(|list| kinds.has(list.kinds()));
-                taken.extend(lists.map(|list| (reader.spelling, list, path.clone())));
+                taken.extend(lists.map(|list| (reader.alias, list, path.clone())));
             }
         }
         taken.sort_by(|one, other| one.2.cmp(&other.2));

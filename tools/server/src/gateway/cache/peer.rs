@@ -1,7 +1,7 @@
 //! `Peer`: the handle through which other tasks reach the task of a client connection.
 //!
 //! A *shared link* is the gateway's session with a cell, which anonymous readers share. A *route* is the index of a
-//! cell among those that one client uses. A *spelling* says whether the client has used the cell's name or `local`.
+//! cell among those that one client uses. An *alias* is 0 if the client has used the cell's name, and 1 for `local`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub(crate) enum SessionKind {
 /// The number of messages is bounded by the client's watches and requests in flight.
 pub(crate) enum PeerMessage {
     /// A watch on the shared link of `route` has fired. `path` is the path on the servers.
-    Event { route: usize, spelling: usize, kind: EventKind, zxid: i64, path: Arc<str> },
+    Event { route: usize, alias: usize, kind: EventKind, zxid: i64, path: Arc<str> },
     /// The result of the read for which the client waits, and the client's share of the bytes that were fetched.
     Found { found: ReadResult, bytes: usize },
     /// The reply to the oldest forwarded request.

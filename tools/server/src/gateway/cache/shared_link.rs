@@ -232,30 +232,30 @@ impl SharedLinkState {
             return None;
         }
         let sent = self.freshness(now);
-        let (path, armed) = self.cache.begin_fetch(node, sent, waiter);
-        Some((path, node.1, armed))
+        let (path, link_watches) = self.cache.begin_fetch(node, sent, waiter);
+        Some((path, node.1, link_watches))
     }
 
     /// Sends fetches, with the requests that set the watches which the link lacks.
     fn send_fetches(&mut self, fetches: impl IntoIterator<Item = NewFetch> + Clone) {
-        let unarmed = fetches.clone().into_iter().filter(|it| !it.2.has(Kinds::CHILDREN));
-        let unarmed: Vec<_> = unarmed.map(|it| it.0).collect();
-        if !unarmed.is_empty() {
+        let unwatched = fetches.clone().into_iter().filter(|it| !it.2.has(Kinds::CHILDREN));
+        let unwatched: Vec<_> = unwatched.map(|it| it.0).collect();
+        if !unwatched.is_empty() {
             // A stat changes with the children, too. This sets child watches without transferring any list.
-            let child = unarmed.iter().map(ToString::to_string).collect();
-            let arm =
+            let child = unwatched.iter().map(ToString::to_string).collect();
+            let set_watches =
                 Request::SetWatches { relative_zxid: i64::MAX, data: vec![], exist: vec![], child };
-            self.requests.send(&arm, SharedPurpose::ChildWatches(unarmed));
+            self.requests.send(&set_watches, SharedPurpose::ChildWatches(unwatched));
         }
-        for (key, part, armed) in fetches {
+        for (key, part, link_watches) in fetches {
             let path = key.to_string();
             let watch = true;
             // An entry needs a data watch. If the read may not leave one, an `exists` goes first.
             let sets_data_watch = match part {
                 Part::Stat => true,
                 // On a missing node, only `exists` leaves a watch.
-                Part::Data => armed != Kinds::NONE,
-                Part::Children => armed.has(Kinds::DATA),
+                Part::Data => link_watches != Kinds::NONE,
+                Part::Children => link_watches.has(Kinds::DATA),
             };
             if !sets_data_watch {
                 let exists = Request::Exists { path: path.clone(), watch };
@@ -792,17 +792,17 @@ impl SharedLink {
             SharedPurpose::ChildWatches(paths) if is_ok => {
                 // For a missing node, the server sends a `Deleted` event instead of setting the watch.
                 for path in paths.iter().filter(|path| !deleted.contains(path)) {
-                    state.cache.arm(path, Kinds::CHILDREN);
+                    state.cache.mark_watched(path, Kinds::CHILDREN);
                 }
             }
             SharedPurpose::DataWatch(path) if exists_has_watch => {
-                state.cache.arm(&path, Kinds::DATA)
+                state.cache.mark_watched(&path, Kinds::DATA)
             }
             SharedPurpose::Fetch(path, part) => {
                 match part {
-                    Part::Stat if exists_has_watch => state.cache.arm(&path, Kinds::DATA),
-                    Part::Data if is_ok => state.cache.arm(&path, Kinds::DATA),
-                    Part::Children if is_ok => state.cache.arm(&path, Kinds::CHILDREN),
+                    Part::Stat if exists_has_watch => state.cache.mark_watched(&path, Kinds::DATA),
+                    Part::Data if is_ok => state.cache.mark_watched(&path, Kinds::DATA),
+                    Part::Children if is_ok => state.cache.mark_watched(&path, Kinds::CHILDREN),
                     _ => {}
                 }
                 let found = ReadResult { zxid: state.zxid, result: reply.split_stat() };
@@ -811,7 +811,7 @@ impl SharedLink {
             }
             SharedPurpose::Renewal(path) => {
                 if exists_has_watch {
-                    state.cache.arm(&path, Kinds::DATA);
+                    state.cache.mark_watched(&path, Kinds::DATA);
                 }
                 let stat = reply.split_stat().ok().map(|(_, stat)| stat);
                 let fetched = state.freshness(now);

@@ -216,7 +216,7 @@ impl Translation {
 
     /// Translates the result of an operation on the client's path `asked`.
     fn translate_result(&self, response: &mut Response, asked: &str) {
-        let to_client = |path: &str| self.mount.to_client(self.mount.spelling(asked), path);
+        let to_client = |path: &str| self.mount.to_client(self.mount.alias(asked), path);
         match response {
             Response::Create { path }
             | Response::Create2 { path, .. }

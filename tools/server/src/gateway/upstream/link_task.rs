@@ -332,7 +332,7 @@ async fn restore_watches(
     known: i64,
     mut zxid: i64,
 ) -> Result<i64, LinkFailed> {
-    let watches = upstream.shared.with_cache(|cache| cache.armed_watches());
+    let watches = upstream.shared.with_cache(|cache| cache.link_watches());
     let mut requests = watches.into_requests(known);
     // Nodes may change between the requests. All their events come before the reply to this one.
     requests.push(Request::Sync { path: "/".into() });

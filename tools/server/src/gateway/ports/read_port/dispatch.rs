@@ -390,12 +390,11 @@ impl Dispatcher {
         // A client can watch one node under both `/zk/local` and the cell's name, but the server has one watch for
         // both. So the gateway may have to reply to a `checkWatches` or `removeWatches` itself.
         let kinds = step.request().and_then(|request| removal(&cx.client, request));
-        let other_spelling =
-            kinds.and_then(|_| route.mount().other_spelling(step.request()?.path()?));
+        let other_alias = kinds.and_then(|_| route.mount().other_alias(step.request()?.path()?));
         let Some(session) = &mut route.session else { return Next::Wait };
         // A hang-up would lose the replies in flight, and a reply from the gateway would overtake them.
         if session.relay.is_full()
-            || (!is_idle && (returns_to_shared_link || other_spelling.is_some()))
+            || (!is_idle && (returns_to_shared_link || other_alias.is_some()))
         {
             return Next::Wait;
         }
@@ -403,8 +402,8 @@ impl Dispatcher {
             return Next::HangUp(self.current);
         }
         if let (Some(Ok(kinds)), Some(other), Some(path)) =
-            (kinds, other_spelling, step.request().and_then(Request::path))
-            && let Some(has_watch) = session.remove_one_spelling(path, &other, kinds)
+            (kinds, other_alias, step.request().and_then(Request::path))
+            && let Some(has_watch) = session.remove_alias_watch(path, &other, kinds)
         {
             return self.finish(cx, &removal_reply(has_watch));
         }
@@ -524,8 +523,7 @@ impl Dispatcher {
         let (Some(read), Some((path, ..))) = (node_read(route, step), step.cached_read()) else {
             return Ok(Next::Wait);
         };
-        let reader =
-            CacheReader { key: cx.client.peer.key, spelling: route.mount().spelling(path) };
+        let reader = CacheReader { key: cx.client.peer.key, alias: route.mount().alias(path) };
         let terms = ReadTerms {
             now: cx.clock.now,
             synced: route.synced,
@@ -754,8 +752,7 @@ impl Dispatcher {
     ) -> Next {
         let route = &cx.routes[self.current];
         let path = self.queue.first().and_then(|step| step.request()?.path()).unwrap_or_default();
-        let reader =
-            CacheReader { key: cx.client.peer.key, spelling: route.mount().spelling(path) };
+        let reader = CacheReader { key: cx.client.peer.key, alias: route.mount().alias(path) };
         let path = route.mount().to_server(path);
         let has_watch = route.upstream().shared.with_cache(|cache| {
             // A watch that has fired is gone, and its event comes first.

@@ -299,8 +299,8 @@ impl Machine {
     fn on_message(&mut self, message: PeerMessage) -> Result<(), Stop> {
         let cx = &mut self.cx;
         match message {
-            PeerMessage::Event { route, spelling, kind, zxid, path } => {
-                if let Some(path) = cx.routes[route].mount().to_client(spelling, &path) {
+            PeerMessage::Event { route, alias, kind, zxid, path } => {
+                if let Some(path) = cx.routes[route].mount().to_client(alias, &path) {
                     raw::put_event(&mut cx.output, zxid, &WatchEvent::of(kind, path));
                 }
             }

@@ -204,9 +204,9 @@ impl Route {
         for auth in &client.credentials {
             self.send(auth.clone(), Purpose::Credentials, now);
         }
-        let with_client_paths = watches.into_iter().filter_map(|(spelling, list, path)| {
-            Some((list, self.mount().to_client(spelling, &path)?))
-        });
+        let with_client_paths = watches
+            .into_iter()
+            .filter_map(|(alias, list, path)| Some((list, self.mount().to_client(alias, &path)?)));
         self.set_watches(with_client_paths.collect(), zxid, now);
         // The audit log of a cell has only the gateway's address and this id.
         let client = client.peer.address;

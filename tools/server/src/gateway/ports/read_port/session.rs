@@ -1,6 +1,6 @@
 //! `DedicatedSession`: a session in one cell that reads for one client, and closes with that client's connection.
 //!
-//! The local cell has two *spellings*: `/zk/<name>` and `/zk/local`. Its server has one watch for both, so the session
+//! The local cell has two *aliases*: `/zk/<name>` and `/zk/local`. Its server has one watch for both, so the session
 //! keeps its own table of watches to give each event the path that the client has used.
 
 use std::time::Duration;
@@ -52,12 +52,12 @@ impl Purpose {
 pub(super) struct DedicatedSession {
     pub(super) relay: Relay<Purpose>,
     pub(super) stage: Stage,
-    /// The client's watches here, by the client's paths. They distinguish the spellings of the cell.
+    /// The client's watches here, by the client's paths. They distinguish the aliases of the cell.
     pub(super) watches: WatchTable,
     /// When the client last sent a request here.
     pub(super) last_used: Moment,
-    /// The spelling of the latest event.
-    last_spelling: usize,
+    /// The alias of the latest event.
+    last_alias: usize,
     /// The zxid that the server must reach before the first request. It may lag behind what the client has seen.
     catch_up: Option<i64>,
     /// The number of requests in flight whose purpose is awaited.
@@ -75,7 +75,7 @@ impl DedicatedSession {
         DedicatedSession {
             watches: WatchTable::default(),
             last_used: now,
-            last_spelling: 0,
+            last_alias: 0,
             catch_up: (stage != Stage::ReadOnly).then_some(catch_up),
             awaited: 0,
             last_request: now,
@@ -137,7 +137,7 @@ impl DedicatedSession {
         }
     }
 
-    /// Adds an event to `output`, once for each spelling in which the client watches its node.
+    /// Adds an event to `output`, once for each alias under which the client watches its node.
     pub(super) fn deliver(
         &mut self,
         mount: &Mount,
@@ -146,26 +146,26 @@ impl DedicatedSession {
         output: &mut BytesMut,
     ) {
         let mut is_delivered = false;
-        for spelling in 0..mount.spellings() {
-            let Some(path) = mount.to_client(spelling, &event.path) else { continue };
+        for alias in 0..mount.alias_count() {
+            let Some(path) = mount.to_client(alias, &event.path) else { continue };
             if event.change().is_some_and(|kind| !self.watches.fire(&path, kind).is_empty()) {
                 raw::put_event(output, zxid, &WatchEvent { path, ..event });
-                self.last_spelling = spelling;
+                self.last_alias = alias;
                 is_delivered = true;
             }
         }
         // A node that was on two lists of a `setWatches` gets two events. The first has removed both watches from the
-        // table, so the second matches none. It is delivered with the same spelling as the first.
-        if !is_delivered && let Some(path) = mount.to_client(self.last_spelling, &event.path) {
+        // table, so the second matches none. It is delivered with the same alias as the first.
+        if !is_delivered && let Some(path) = mount.to_client(self.last_alias, &event.path) {
             raw::put_event(output, zxid, &WatchEvent { path, ..event });
         }
     }
 
     /// Handles a `checkWatches` or `removeWatches` for `path` locally, if the server's watch must stay because the
-    /// client also watches the `other` spelling. The request asks about `kinds`, and removes `remove`.
+    /// client also watches the `other` alias. The request asks about `kinds`, and removes `remove`.
     ///
     /// Returns whether `path` had such a watch; `None` if the request must go to the server.
-    pub(super) fn remove_one_spelling(
+    pub(super) fn remove_alias_watch(
         &mut self,
         path: &str,
         other: &str,
