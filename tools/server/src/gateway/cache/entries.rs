@@ -258,38 +258,28 @@ impl LinkCache {
             Err(ErrorCode::NO_NODE) => Ok(None),
             Err(code) => Err(*code),
         };
-        let read = match (wanted, part) {
-            (WantedWatch::Watch, Part::Data) | (WantedWatch::Restored(List::Data, _), _) => {
-                Kinds::DATA
-            }
-            (WantedWatch::Watch, Part::Children) | (WantedWatch::Restored(List::Child, _), _) => {
-                Kinds::CHILDREN
-            }
-            _ => Kinds::NONE,
+        // Each watch belongs to one list of `setWatches`. Only a restored watch can have missed a change.
+        let (list, since) = match (wanted, part) {
+            (WantedWatch::NoWatch, _) => return,
+            (WantedWatch::Watch, Part::Stat) => (List::Exist, None),
+            (WantedWatch::Watch, Part::Data) => (List::Data, None),
+            (WantedWatch::Watch, Part::Children) => (List::Child, None),
+            (WantedWatch::Restored(list, since), _) => (list, Some(since)),
         };
-        if read != Kinds::NONE
-            && let Some(node) = self.nodes.get_mut(path)
-        {
-            node.watched_parts = node.watched_parts.with(read);
+        let has_read_part = matches!(list, List::Data | List::Child);
+        if has_read_part && let Some(node) = self.nodes.get_mut(path) {
+            node.watched_parts = node.watched_parts.with(list.kinds());
         }
-        match (wanted, stat, part) {
+        if let Some(since) = since {
+            // A node without read permission counts as changed: a spurious event is allowed, a lost one is not.
+            let changed = Stat { mzxid: i64::MAX, pzxid: i64::MAX, ..Stat::default() };
+            match list.missed(stat.unwrap_or(Some(changed)), since) {
+                Some(kind) => self.notify(reader, kind, -1, &path.into()),
+                None => self.watches.add(reader.id(), path, list.kinds()),
+            }
+        } else if stat.is_ok_and(|stat| stat.is_some() || list == List::Exist) {
             // Only `exists` leaves a watch on a missing node.
-            (WantedWatch::Watch, Ok(_), Part::Stat)
-            | (WantedWatch::Watch, Ok(Some(_)), Part::Data) => {
-                self.watches.add(reader.id(), path, Kinds::DATA);
-            }
-            (WantedWatch::Watch, Ok(Some(_)), Part::Children) => {
-                self.watches.add(reader.id(), path, Kinds::CHILDREN);
-            }
-            (WantedWatch::Restored(list, since), stat, _) => {
-                // A node without read permission counts as changed: a spurious event is allowed, a lost one is not.
-                let changed = Stat { mzxid: i64::MAX, pzxid: i64::MAX, ..Stat::default() };
-                match list.missed(stat.unwrap_or(Some(changed)), since) {
-                    Some(kind) => self.notify(reader, kind, -1, &path.into()),
-                    None => self.watches.add(reader.id(), path, list.kinds()),
-                }
-            }
-            _ => {}
+            self.watches.add(reader.id(), path, list.kinds());
         }
     }
 
@@ -300,9 +290,7 @@ impl LinkCache {
         waiter: Option<(CacheReader, WantedWatch)>,
     ) -> bool {
         let mut fetches = self.nodes.get_mut(path).into_iter().flat_map(|node| &mut node.fetches);
-        let Some(fetch) = fetches.find(|it| it.part == part) else {
-            return false;
-        };
+        let Some(fetch) = fetches.find(|it| it.part == part) else { return false };
         fetch.waiters.extend(waiter);
         true
     }
