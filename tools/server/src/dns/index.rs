@@ -18,20 +18,18 @@ use zkcells::{Node, ZkPath};
 /// The longest DNS name in bytes. No query can ask for a longer name.
 const MAX_NAME: usize = 253;
 
-/// The depth of a name that lies between a node and its parent, as `b` does for the node `a.b`.
-const BETWEEN_NODES: usize = 0;
-
 /// The entries of all cells by name. Names are relative to the zone and in lower case; the apex is empty.
 #[derive(Default)]
 pub(super) struct Index(HashMap<Box<str>, Vec<NameSource>>);
 
-/// What one node adds to one name. It has no entries if the name only lies between the node and its parent.
+/// What one node adds to one name.
 pub(super) struct NameSource {
     pub(super) cell: usize,
     generation: u32,
     path: ZkPath,
-    /// The number of nodes from the root to the node that has this name, or [`BETWEEN_NODES`].
-    depth: usize,
+    /// The number of nodes from the root to the node that has this name. `None` for an empty non-terminal, such as
+    /// the name `b` of the node `a.b`: it has no entries, and any depth outranks it.
+    depth: Option<usize>,
     /// The labels that lead from this name to the node, if the node is a member of the name.
     pub(super) member: Option<Box<str>>,
     pub(super) entries: Box<[ServiceEntry]>,
@@ -67,14 +65,13 @@ impl Index {
         let mut names = names_of(root, path);
         let is_member = is_member(node);
         let depth = path.components().count() - root.components().count();
-        let mut add = |name: &str, depth: usize, member: Option<&str>, entries: &[ServiceEntry]| {
+        let mut add = |name: &str, depth: Option<usize>, member: Option<&str>, entries: &[_]| {
             if name.len() > MAX_NAME {
                 return;
             }
             let sources = self.0.entry(name.into()).or_default();
-            let is_rival =
-                |other: &NameSource| other.depth != BETWEEN_NODES && other.depth != depth;
-            if member.is_none() && depth != BETWEEN_NODES && sources.iter().any(is_rival) {
+            let is_rival = |other: &NameSource| other.depth.is_some() && other.depth != depth;
+            if member.is_none() && depth.is_some() && sources.iter().any(is_rival) {
                 let name = name.to_owned();
                 report(path, move |path| {
                     warn!(
@@ -92,14 +89,14 @@ impl Index {
             warn_about_name(path, &labels, is_member);
             // The last name is the parent's. It is always taken off the list, but only a member adds to it.
             if let Some(parent) = names.pop().filter(|_| is_member) {
-                add(&parent, depth - 1, Some(&labels), &service.entries);
+                add(&parent, Some(depth - 1), Some(&labels), &service.entries);
             }
         }
         let mut names = names.iter();
         if let Some(own) = names.next() {
-            add(own, depth, None, &service.entries);
+            add(own, Some(depth), None, &service.entries);
         }
-        names.for_each(|between| add(between, BETWEEN_NODES, None, &[]));
+        names.for_each(|between| add(between, None, None, &[]));
     }
 
     /// Removes the node at `path`, also from the members of its parent.
@@ -152,9 +149,8 @@ impl UnreadableNames {
     pub(super) fn outranks(&self, name: &str, source: &NameSource) -> bool {
         // An unreadable node with a suffix of `name` may have one level of descendants for each remaining label.
         let suffixes = std::iter::successors(Some(name), |it| Some(it.split_once('.')?.1));
-        suffixes
-            .enumerate()
-            .any(|(below, it)| self.own.get(it).is_some_and(|depth| depth + below > source.depth))
+        let depths = suffixes.enumerate().filter_map(|(below, it)| Some(self.own.get(it)? + below));
+        depths.max() > source.depth
     }
 }
 
@@ -199,6 +195,26 @@ fn report(path: &ZkPath, warning: impl FnOnce(&str) + Send + 'static) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_deepest_node_of_a_name_wins() {
+        let root = ZkPath::root();
+        let node = Node { data: "".into(), stat: Default::default() };
+        for (paths, name, winner) in [
+            (vec!["/a.b"], "b", "/a.b"),
+            (vec!["/a.b", "/b"], "b", "/b"),
+            (vec!["/b", "/a.b"], "b", "/b"),
+            (vec!["/a.b", "/b/a"], "a.b", "/b/a"),
+            (vec!["/b/a", "/a.b"], "a.b", "/b/a"),
+        ] {
+            let mut index = Index::default();
+            for path in &paths {
+                index.set(0, 0, &root, &ZkPath::new(path).unwrap(), &node);
+            }
+            let found: Vec<_> = index.get(name).map(|source| source.path.as_str()).collect();
+            assert_eq!(found, [winner], "{name} among {paths:?}");
+        }
+    }
 
     #[test]
     fn names_that_no_query_can_ask_for_take_no_memory() {
