@@ -49,10 +49,6 @@ pub(crate) struct Processes {
     earlier: Vec<Pid>,
     /// The last listing. Parents come before their children.
     found: Vec<Process>,
-    /// Whether the last attempt to list has failed, as `ps` does at the limit of processes.
-    is_listing_stale: bool,
-    /// Whether the kernel still knew a child of this process at the last `reap`.
-    has_children: bool,
     had_orphans: bool,
     has_stopped_orphan: bool,
     /// Receives SIGCHLD.
@@ -103,8 +99,6 @@ impl Processes {
             own_group: command,
             earlier,
             found: Vec::new(),
-            is_listing_stale: false,
-            has_children: true,
             had_orphans: false,
             has_stopped_orphan: false,
             exits,
@@ -139,6 +133,12 @@ impl Processes {
 
     /// Reaps the children that have exited. Returns the exit status of the command, once it has one.
     pub(crate) fn reap(&mut self) -> Option<ExitStatus> {
+        self.reap_children();
+        self.status
+    }
+
+    /// Reaps the children that have exited. Returns whether the kernel still knows a child of this process.
+    fn reap_children(&mut self) -> bool {
         loop {
             let reaped = if ADOPTS_ORPHANS {
                 wait(WaitOptions::NOHANG)
@@ -158,10 +158,7 @@ impl Processes {
                     }
                     self.earlier.retain(|child| *child != pid);
                 }
-                other => {
-                    self.has_children = !matches!(other, Err(Errno::CHILD));
-                    return self.status;
-                }
+                other => return !matches!(other, Err(Errno::CHILD)),
             }
         }
     }
@@ -185,12 +182,13 @@ impl Processes {
             }
             self.witnesses.clear();
         }
-        if self.reap().is_none() {
+        let has_children = self.reap_children();
+        if self.status.is_none() {
             false
         } else if ADOPTS_ORPHANS && self.earlier.is_empty() {
-            !self.has_children
+            !has_children
         } else {
-            self.list().is_empty() && !self.is_listing_stale
+            self.try_list().is_some_and(|pids| pids.is_empty())
         }
     }
 
@@ -303,14 +301,19 @@ impl Processes {
         if self.status.is_none() { vec![self.command] } else { Vec::new() }
     }
 
-    /// Lists the processes. Ids are reused, so the result must not be kept.
+    /// Like [`try_list`](Self::try_list), but falls back to the running command if that finds nothing.
+    fn list(&mut self) -> Vec<Pid> {
+        self.try_list().filter(|pids| !pids.is_empty()).unwrap_or_else(|| self.running_command())
+    }
+
+    /// Lists the processes; `None` if that fails, as `ps` does at the limit of processes.
     ///
     /// Parents come first, so that a script gets a signal before it sees its step fail and starts the next one.
-    fn list(&mut self) -> Vec<Pid> {
+    /// Ids are reused, so the result must not be kept.
+    fn try_list(&mut self) -> Option<Vec<Pid>> {
         let mut rest = candidates();
-        self.is_listing_stale = rest.is_empty();
-        if self.is_listing_stale {
-            return self.running_command();
+        if rest.is_empty() {
+            return None;
         }
         let own = getpid();
         let is_orphan = |process: &Process| {
@@ -330,7 +333,7 @@ impl Processes {
             found.extend(rest.extract_if(.., |it| it.parent == Some(parent)));
         }
         self.found = found;
-        if pids.is_empty() { self.running_command() } else { pids }
+        Some(pids)
     }
 }
 
