@@ -8,15 +8,7 @@
 //!
 //! A signal is not forwarded to a process that got it from its sender, because a second one would kill its cleanup.
 //! Two idle child processes, each a [`Witness`], show who got it: one is in the process group in which the command
-//! starts (the *shared group*), and the other in a separate group.
-//!
-//! | the signal came from | witnesses that got it | processes that have it already |
-//! |---|---|---|
-//! | the keyboard | not consulted | the shared group |
-//! | another process | both | all |
-//! | another process | only the one in the shared group | the shared group |
-//! | another process | not the one in the shared group, or there is no shell to run them | none |
-//! | `zk` itself | not consulted | none |
+//! starts (the *shared group*), and the other in a separate group. [`recipients`] has the rule.
 //!
 //! An *orphan* is a descendant of the command whose parent has exited. A *request to stop* is a signal that is meant to
 //! end the whole job, so its [`Reach`] is more than the command.
@@ -69,6 +61,27 @@ struct PendingSignal {
     outsiders: Vec<Pid>,
     /// The processes that are known to have got it already.
     reached: Vec<Pid>,
+}
+
+/// The processes of a job that got a signal directly from its sender.
+#[derive(Debug, PartialEq, Eq)]
+enum Recipients {
+    Nobody,
+    SharedGroup,
+    All,
+}
+
+/// Returns who got a signal from `source`. `was_seen` says whether the witness in a group has reported it.
+///
+/// A terminal signals the shared group. Another process may signal `zk` alone, that group, or every process, which only
+/// the witnesses show. Without a report, as on a system without a shell, the signal is forwarded to all its targets.
+fn recipients(source: SignalSource, was_seen: impl Fn(Group) -> bool) -> Recipients {
+    match source {
+        SignalSource::Internal => Recipients::Nobody,
+        SignalSource::Process if !was_seen(Group::Shared) => Recipients::Nobody,
+        SignalSource::Process if was_seen(Group::Separate) => Recipients::All,
+        SignalSource::Process | SignalSource::Keyboard => Recipients::SharedGroup,
+    }
 }
 
 struct Process {
@@ -207,14 +220,8 @@ impl Processes {
         let outsiders = self.found.iter().filter(|it| it.group != self.shared_group);
         let outsiders = outsiders.map(|it| it.pid).collect();
         let due = Moment::after(source.delay());
-        self.pending.push(PendingSignal {
-            signal,
-            source,
-            reach,
-            due,
-            outsiders,
-            reached: Vec::new(),
-        });
+        let reached = Vec::new();
+        self.pending.push(PendingSignal { signal, source, reach, due, outsiders, reached });
         self.send_due_signals();
     }
 
@@ -264,19 +271,17 @@ impl Processes {
 
     /// Returns the listed processes that got `pending` from its sender, and those that they have started since.
     fn already_reached(&self, pending: &PendingSignal) -> Vec<Pid> {
-        let was_seen = |group: Group| {
-            pending.source == SignalSource::Process
-                && self.witnesses.iter().any(|it| it.has_seen(pending.signal, group))
-        };
-        let is_for_group = pending.source == SignalSource::Keyboard || was_seen(Group::Shared);
+        let was_seen = |group| self.witnesses.iter().any(|it| it.has_seen(pending.signal, group));
+        let direct = recipients(pending.source, was_seen);
         let mut reached = pending.reached.clone();
         for process in &self.found {
             // The child of a process that has got the signal may be doing its cleanup, unless it was already running in
             // another group when the signal arrived.
             let is_cleanup = !pending.outsiders.contains(&process.pid)
                 && process.parent.is_some_and(|it| reached.contains(&it));
-            let is_addressed = process.group == self.shared_group || was_seen(Group::Separate);
-            if is_cleanup || (is_for_group && is_addressed) {
+            let is_addressed = direct == Recipients::All
+                || (direct == Recipients::SharedGroup && process.group == self.shared_group);
+            if is_cleanup || is_addressed {
                 reached.push(process.pid);
             }
         }
@@ -408,4 +413,27 @@ fn candidates() -> Vec<Process> {
         _ => None,
     };
     rows.into_iter().filter_map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_signal_from_another_process_needs_witnesses() {
+        let both = [Group::Shared, Group::Separate];
+        let rows: [(SignalSource, &[Group], Recipients); 7] = [
+            (SignalSource::Keyboard, &[], Recipients::SharedGroup),
+            (SignalSource::Keyboard, &both, Recipients::SharedGroup),
+            (SignalSource::Process, &both, Recipients::All),
+            (SignalSource::Process, &[Group::Shared], Recipients::SharedGroup),
+            (SignalSource::Process, &[Group::Separate], Recipients::Nobody),
+            (SignalSource::Process, &[], Recipients::Nobody),
+            (SignalSource::Internal, &both, Recipients::Nobody),
+        ];
+        for (row, (source, reports, expected)) in rows.into_iter().enumerate() {
+            let found = recipients(source, |group| reports.contains(&group));
+            assert_eq!(found, expected, "row {row}");
+        }
+    }
 }
