@@ -103,6 +103,18 @@ impl EnsembleState {
         self.next_container_check = self.clock.now() + self.container_check_interval;
     }
 
+    /// Returns how often [`expire_due`](Self::expire_due) must be called, so that containers are deleted on time.
+    pub fn container_check_interval(&self) -> Duration {
+        Duration::from_millis(self.container_check_interval.unsigned_abs())
+    }
+
+    /// Returns the ephemeral nodes of `session`, sorted, or the ephemeral nodes of all sessions.
+    pub fn ephemerals(&self, session: Option<i64>) -> impl Iterator<Item = &ZkPath> {
+        let first = Lifetime::Ephemeral(session.unwrap_or(i64::MIN));
+        let last = Lifetime::Ephemeral(session.unwrap_or(i64::MAX));
+        self.tree.expiry.between(first, last)
+    }
+
     /// Ends a session with its watches and ephemeral nodes. Returns `false` if there is no such
     /// session.
     pub(crate) fn end_session(&mut self, session: i64, final_state: SessionState) -> bool {

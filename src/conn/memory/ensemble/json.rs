@@ -1,4 +1,4 @@
-//! Parses a JSON object of paths and values into nodes, for `MemoryEnsemble::from_json` and `load`.
+//! Loads nodes into a `MemoryEnsemble`, from a JSON object of paths and values or from saved entries.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,9 +8,11 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
 use super::state::EnsembleState;
+use super::transaction::is_system_node;
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Result, Version, ZkPath,
 };
+use crate::tree::Entry;
 
 /// Parses `text` into paths and data, parents first. `source` names its origin in errors.
 ///
@@ -40,6 +42,35 @@ pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>
 }
 
 impl EnsembleState {
+    /// Deletes all nodes, and loads the `saved` nodes, parents first, and the nodes of the JSON `text`.
+    ///
+    /// Sessions survive, and their watches fire. Sequence numbers restart. All advances of the clock are undone,
+    /// unless a [`MemoryConn`](crate::MemoryConn) may have seen them.
+    ///
+    /// # Errors
+    ///
+    /// `BadData` if `text` is not in the format of [`from_json`](super::MemoryEnsemble::from_json), and the
+    /// errors of creates.
+    pub fn reset(&mut self, saved: &[Entry], text: &str) -> Result<()> {
+        let nodes = parse(text, "JSON text")?;
+        let is_deletable = |path: &&ZkPath| !is_system_node(path.as_str());
+        let mut paths: Vec<ZkPath> = self.paths().filter(is_deletable).cloned().collect();
+        paths.sort_unstable_by(|one, other| other.cmp(one));
+        self.delete_nodes(&paths);
+        self.tree.restart();
+        if self.clients.is_empty() {
+            let millis = self.clock.rewind();
+            self.next_container_check -= millis;
+            for frontend in &self.frontends {
+                frontend.clock_rewound(millis);
+            }
+        }
+        self.restore(saved)?;
+        self.fill(nodes)?;
+        self.age_tree();
+        Ok(())
+    }
+
     /// Creates nodes, parents first. Missing parents become empty nodes.
     pub(crate) fn fill(&mut self, nodes: BTreeMap<ZkPath, String>) -> Result<()> {
         for (path, data) in nodes {
@@ -52,7 +83,7 @@ impl EnsembleState {
     }
 
     /// Creates the persistent nodes of `saved`, parents first, and gives them their stats, ACLs and modes.
-    pub(crate) fn restore(&mut self, saved: &[crate::tree::Entry]) -> Result<()> {
+    pub(crate) fn restore(&mut self, saved: &[Entry]) -> Result<()> {
         let saved = || saved.iter().filter(|entry| !entry.stat.is_ephemeral());
         for entry in saved() {
             let created = self.create_or_set(&entry.path, entry.data.clone());

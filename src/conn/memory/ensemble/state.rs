@@ -81,6 +81,51 @@ impl EnsembleState {
         }
     }
 
+    /// Returns the time of the ensemble's clock, in milliseconds since 1970.
+    pub fn now(&mut self) -> i64 {
+        self.clock.now()
+    }
+
+    /// Returns the zxid of the last transaction.
+    pub fn zxid(&self) -> i64 {
+        self.zxid
+    }
+
+    /// Uses up `count` zxids, like transactions that change no node.
+    pub fn skip_zxids(&mut self, count: i64) {
+        self.zxid += count;
+    }
+
+    /// Returns the [version](super::MemoryEnsemble::with_version) of ZooKeeper that the ensemble follows.
+    pub fn version(&self) -> [u32; 3] {
+        self.version
+    }
+
+    /// Returns the setting of [`with_local_sessions`](super::MemoryEnsemble::with_local_sessions).
+    pub fn local_sessions(&self) -> LocalSessions {
+        self.local_sessions
+    }
+
+    /// Returns the id of the first server. A server's id is the first byte of its session ids.
+    pub fn first_server_id(&self) -> i64 {
+        self.first_server_id
+    }
+
+    /// Returns the node at `path`, without a check of its ACL.
+    pub fn node(&self, path: &str) -> Option<&DataNode> {
+        self.tree.get(path)
+    }
+
+    /// Returns the paths of all nodes, in any order.
+    pub fn paths(&self) -> impl ExactSizeIterator<Item = &ZkPath> {
+        self.tree.nodes.keys()
+    }
+
+    /// Returns the total size of all paths and data, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.tree.bytes
+    }
+
     /// Adds a session. As on a server, opening a session uses a zxid.
     pub(super) fn open(&mut self, client: LocalClient) {
         self.expire_due();
