@@ -88,7 +88,7 @@ impl Trees {
     }
 
     /// Whether `entry` of the source is an ephemeral node that is not copied. Warns about the first one.
-    pub(super) fn leaves_out(&self, entry: &Entry) -> bool {
+    pub(super) fn skip_ephemeral(&self, entry: &Entry) -> bool {
         if !entry.stat.is_ephemeral() || self.settings.options.selection.ephemerals {
             return false;
         }

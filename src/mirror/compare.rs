@@ -78,7 +78,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
             Ok(mut pair) => {
                 let stat = pair.source.as_ref().map(|entry| entry.stat).unwrap_or_default();
                 newest_zxid = newest_zxid.max(last_change(&stat));
-                pair.source.take_if(|entry| trees.leaves_out(entry));
+                pair.source.take_if(|entry| trees.skip_ephemeral(entry));
                 let may_differ = compare_and_record(&pair, acls, inbox, depth);
                 if may_differ
                     && let Some(path) = to_source.apply(&pair.path)

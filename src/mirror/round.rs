@@ -267,7 +267,7 @@ impl<'a> Rounds<'a> {
     /// Makes the nodes that the options leave out look deleted, including the excluded ones among `requested`.
     fn apply_selection(&self, nodes: &mut BTreeMap<ZkPath, Value>, requested: &[ZkPath]) {
         for node in nodes.values_mut().flatten() {
-            node.take_if(|entry| self.trees.leaves_out(entry));
+            node.take_if(|entry| self.trees.skip_ephemeral(entry));
         }
         for path in
             requested.iter().filter(|path| self.trees.settings.scope.excluded.contains(path))
