@@ -10,9 +10,13 @@ use zkcells::{
     Version, ZkConn,
 };
 use zkcells_test_server::{Limits, Server};
-use zkcells_wire::{ConnectRequest, ConnectResponse, Hidden, OpCode, frame};
+use zkcells_wire::{
+    ConnectRequest, ConnectResponse, ErrorCode, Hidden, MultiRequest, MultiResult, OpCode, Request,
+    Response, frame,
+};
 
 use crate::support::fleet::package;
+use crate::support::raw::{RawClient, acl, create, delete, get};
 use crate::support::servers::ask;
 use crate::support::soon;
 
@@ -173,6 +177,73 @@ async fn users_authenticate_with_sasl() {
     assert_eq!(anonymous.get("/mine").await.unwrap_err().kind(), ErrorKind::NoAuth);
     let err = ZkConn::connect(&address, options("wrong")).await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::AuthFailed);
+}
+
+#[tokio::test]
+async fn a_sasl_id_with_a_realm_must_be_a_kerberos_principal() {
+    let server = Server::memory().with_sasl_user(Secret::new("alice:wonderland"));
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let mut client = RawClient::connect(&server.address().to_string()).await;
+    let valid = ["", "a", "a/b/c", "a@B", "a/host@B", "@", "/@"].map(|id| (id, None));
+    let malformed = ["a@B@C", "@@", "a/b/c@D", "a@B/C", "a/host@B/"];
+    let malformed = malformed.map(|id| (id, Some(ErrorCode::INVALID_ACL)));
+    for (id, expected) in valid.into_iter().chain(malformed) {
+        client.call_all([create("/a")]).await;
+        let replies = client.pipeline([
+            Request::Create { path: "/b-".into(), data: None, acl: acl("sasl", id), flags: 2 },
+            Request::SetAcl { path: "/a".into(), acl: acl("sasl", id), version: -1 },
+        ]);
+        assert_eq!(replies.await.map(Result::err), [expected; 2], "{id}");
+        client.call_all([delete("/a")]).await;
+    }
+}
+
+fn create_ttl(path: &str, flags: i32, ttl: i64) -> Request {
+    Request::CreateTtl { path: path.into(), data: None, acl: acl("world", "anyone"), flags, ttl }
+}
+
+/// The order of `PrepRequestProcessor` in ZooKeeper 3.9: the flags, `extendedTypesEnabled`, and then all the rest.
+#[tokio::test]
+async fn ttl_nodes_are_refused_before_any_other_check() {
+    let (_server, address) = server().await;
+    let mut client = RawClient::connect(&address).await;
+    let open = || acl("world", "anyone");
+    for request in [
+        create_ttl("/a", 5, 1000),
+        create_ttl("/a", 6, 1000),
+        create_ttl("/a", 5, 0),
+        create_ttl("/a", 5, 1 << 40),
+        create_ttl("relative", 5, 1000),
+        create_ttl("/missing/a", 5, 1000),
+        create_ttl("/zookeeper", 5, 1000),
+        Request::CreateTtl { path: "/a".into(), data: None, acl: None, flags: 5, ttl: 1000 },
+        Request::Create { path: "/a".into(), data: None, acl: open(), flags: 5 },
+        Request::Create2 { path: "/a".into(), data: None, acl: open(), flags: 6 },
+        Request::CreateContainer { path: "/a".into(), data: None, acl: open(), flags: 5 },
+    ] {
+        let reply = client.call(request.clone()).await;
+        assert_eq!(reply, Err(ErrorCode::UNIMPLEMENTED), "{request:?}");
+    }
+    for flags in [0, 7] {
+        let reply = client.call(create_ttl("/a", flags, 1000)).await;
+        assert_eq!(reply, Err(ErrorCode::BAD_ARGUMENTS), "flags {flags}");
+    }
+    assert_eq!(client.call(get("/a")).await, Err(ErrorCode::NO_NODE));
+}
+
+#[tokio::test]
+async fn a_multi_fails_at_its_ttl_node() {
+    let (_server, address) = server().await;
+    let mut client = RawClient::connect(&address).await;
+    let skipped = ErrorCode::RUNTIME_INCONSISTENCY;
+    for (first, codes) in [
+        (create("/a"), [ErrorCode::OK, ErrorCode::UNIMPLEMENTED, skipped]),
+        (delete("/a"), [ErrorCode::NO_NODE, skipped, skipped]),
+    ] {
+        let ops = MultiRequest(vec![first, create_ttl("/b", 5, 1000), create("/c")]);
+        let results = MultiResult(codes.into_iter().map(Err).collect());
+        assert_eq!(client.call(Request::Multi { ops }).await, Ok(Response::Multi { results }));
+    }
 }
 
 #[tokio::test]

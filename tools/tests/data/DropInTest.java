@@ -11,6 +11,7 @@ import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.framework.state.ConnectionState;
 import org.apache.curator.retry.RetryForever;
 import org.apache.zookeeper.CreateMode;
+import org.apache.zookeeper.KeeperException;
 import org.apache.zookeeper.ZooKeeper;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -153,6 +154,23 @@ class DropInTest {
             }
         } finally {
             System.clearProperty("znode.container.checkIntervalMs");
+        }
+    }
+
+    private void createTtlNode() throws Exception {
+        try (var server = new TestingServer(); var client = connect(server.getConnectString())) {
+            client.create().withTtl(3_600_000).withMode(CreateMode.PERSISTENT_WITH_TTL).forPath("/ttl");
+        }
+    }
+
+    @Test
+    void ttlNodesNeedASystemProperty() throws Exception {
+        assertThrows(KeeperException.UnimplementedException.class, this::createTtlNode);
+        System.setProperty("zookeeper.extendedTypesEnabled", "true");
+        try {
+            createTtlNode();
+        } finally {
+            System.clearProperty("zookeeper.extendedTypesEnabled");
         }
     }
 

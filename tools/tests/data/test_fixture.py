@@ -1,5 +1,6 @@
 """The pytest fixture and `zkcells.Server`, with Kazoo 2.11.0 as the client. Run by tools/tests/all/cli/test_server.rs."""
 
+import os
 import socket
 import subprocess
 import time
@@ -171,6 +172,15 @@ def test_the_tls_port_serves_the_same_tree(tmp_path, connect):
 @pytest.mark.zookeeper(max_per_address=7, read_only_mode=False, tick=timedelta(seconds=5))
 def test_settings_reach_the_server(connect):
     assert {"maxClientCnxns=7", "tickTime=5000"} <= set(connect().command(b"conf").split())
+
+
+@pytest.mark.parametrize("ttl_nodes", [False, True])
+def test_ttl_nodes_need_their_setting(ttl_nodes):
+    with zkcells.Server(ttl_nodes=ttl_nodes) as server:
+        # Kazoo cannot create TTL nodes.
+        create = [zkcells.program(), "--server", server.address, "--timeout=60s", "create", "--ttl=1h", "/a"]
+        done = subprocess.run(create, env={**os.environ, "ZK_JOURNAL": "off"}, capture_output=True, text=True)
+    assert (done.returncode, "extendedTypesEnabled" in done.stderr) == ((0, False) if ttl_nodes else (1, True))
 
 
 def test_errors_say_why(zookeeper):
