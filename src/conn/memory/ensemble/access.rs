@@ -105,9 +105,9 @@ pub(super) fn fix_up(acl: &[Acl], who: &[ClientIdentity], has_sasl: bool) -> Res
                     return Err(invalid("the scheme auth needs an authenticated session".into()));
                 }
             }
-            "sasl" if has_sasl => fixed.push(entry.clone()),
+            "sasl" if !has_sasl => return Err(invalid("unknown scheme sasl".into())),
             _ if is_well_formed(entry) => fixed.push(entry.clone()),
-            "world" | "digest" | "ip" => {
+            "world" | "digest" | "ip" | "sasl" => {
                 return Err(invalid(format!("{}:{} is malformed", entry.scheme, entry.id)));
             }
             scheme => return Err(invalid(format!("unknown scheme {scheme}"))),
@@ -143,6 +143,10 @@ fn is_well_formed(entry: &Acl) -> bool {
             let parts = entry.id.trim_end_matches(':').split(':').count();
             parts == 2
         }
+        // An id with a realm must be a Kerberos principal, `name@REALM` or `name/host@REALM`. Any part may be empty.
+        "sasl" => entry.id.split_once('@').is_none_or(|(name, realm)| {
+            name.matches('/').count() <= 1 && !realm.contains(['/', '@'])
+        }),
         _ => false,
     }
 }
