@@ -86,6 +86,10 @@ const MAX_MEMBERS: usize = 99;
 /// # Differences from ZooKeeper
 ///
 /// - `reconfig` is not supported, and a client certificate gives no `x509` identity.
+/// - By default, the tick time is 2 s instead of 3 s, and `maxClientCnxns` is unlimited instead of 60.
+/// - Four-letter words need no `4lw.commands.whitelist`, and there is no admin server.
+/// - TTL nodes from [`with_nodes`](ServerBuilder::with_nodes) keep their TTL even without
+///   [`with_ttl_nodes`](ServerBuilder::with_ttl_nodes), whereas ZooKeeper would delete them.
 /// - No write is applied after its session has expired, even with local sessions.
 /// - Advancing the clock expires only disconnected sessions.
 /// - Four-letter words report latencies and directory sizes as 0, and count only connections with a session. `dump`
@@ -391,6 +395,14 @@ impl ServerBuilder {
     /// Sets `enforceQuota`. See [`MemoryEnsemble::with_enforced_quotas`].
     pub fn with_enforced_quotas(mut self) -> Self {
         self.ensemble = self.ensemble.with_enforced_quotas();
+        self
+    }
+
+    /// Lets clients create TTL nodes, like `extendedTypesEnabled`. By default they get `Unimplemented`.
+    ///
+    /// A connection from [`Server::ensemble`] can always create them.
+    pub fn with_ttl_nodes(mut self) -> Self {
+        self.settings.has_ttl_nodes = true;
         self
     }
 

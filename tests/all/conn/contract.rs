@@ -109,6 +109,7 @@ impl Subject for Served {
             let start = || {
                 Server::memory()
                     .with_age(next_age())
+                    .with_ttl_nodes()
                     .with_tick(Duration::from_secs(30))
                     .bind("127.0.0.1:0")
             };

@@ -244,7 +244,8 @@ async fn no_session_expires_while_the_server_is_stopped() {
 
 #[tokio::test]
 async fn the_moved_clock_expires_ttl_nodes_and_containers_but_no_connected_session() {
-    let (server, address) = start(Server::memory().with_container_check_interval(HOUR)).await;
+    let options = Server::memory().with_ttl_nodes().with_container_check_interval(HOUR);
+    let (server, address) = start(options).await;
     let mut client = RawClient::connect(&address).await;
     let data = None;
     let acl = acl("world", "anyone");
@@ -355,7 +356,7 @@ async fn a_delay_holds_back_only_replies_and_ends_at_once() {
 
 #[tokio::test]
 async fn nothing_changes_without_a_quorum() {
-    let (server, address) = start(Server::memory().with_read_only_mode()).await;
+    let (server, address) = start(Server::memory().with_ttl_nodes().with_read_only_mode()).await;
     let data = None;
     let acl = acl("world", "anyone");
     let ttl = Request::CreateTtl { path: "/ttl".into(), data, acl, flags: 5, ttl: 1_000_000 };

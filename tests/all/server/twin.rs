@@ -1,7 +1,8 @@
 //! The in-memory server and a real server reply to the same requests with the same frames.
 //!
 //! Session ids, transaction numbers and times differ, and are compared by their pattern only.
-//! `ZKCELLS_TWIN=127.0.0.1:2181` compares the server at that address instead of one in this process.
+//! `ZKCELLS_TWIN=127.0.0.1:2181` compares the server at that address instead of one in this process. It must accept
+//! TTL nodes.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -205,8 +206,8 @@ async fn compare(count: usize, rng: &mut Rng) {
     // Not a shared server: to count descendants, ZooKeeper visits all nodes that it has.
     let ensemble = Ensemble::start(1).await.unwrap();
     let version = version_of(ensemble.addr(1)).await;
-    let server = Server::builder(MemoryEnsemble::new()).with_version(version).bind("127.0.0.1:0");
-    let server = server.await.unwrap();
+    let server = Server::builder(MemoryEnsemble::new()).with_version(version).with_ttl_nodes();
+    let server = server.bind("127.0.0.1:0").await.unwrap();
     let other = std::env::var("ZKCELLS_TWIN").unwrap_or_else(|_| server.address().to_string());
     let mut real = Side::new(ensemble.addrs()).await;
     let mut ours = Side::new(other).await;

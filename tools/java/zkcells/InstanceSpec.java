@@ -187,6 +187,9 @@ public final class InstanceSpec {
         if (Boolean.getBoolean("zookeeper.enforceQuota")) {
             options.add("--enforce-quota");
         }
+        if (Boolean.getBoolean("zookeeper.extendedTypesEnabled")) {
+            options.add("--ttl-nodes");
+        }
         if (directory != null && new File(directory, "version-2").isDirectory()) {
             options.add("--tree=" + directory);
         }

@@ -24,7 +24,7 @@ import zkcells.*;
 @Timeout(120)
 class ExtensionTest {
     @RegisterExtension
-    static ZooKeeperExtension extension = new ZooKeeperExtension("--members=3");
+    static ZooKeeperExtension extension = new ZooKeeperExtension("--members=3", "--ttl-nodes");
 
     private static final List<Ensemble> used = new ArrayList<>();
 

@@ -76,6 +76,8 @@ pub struct ServedSettings {
     pub max_session_timeout: Option<Duration>,
     /// Whether members without a quorum serve reads.
     pub has_read_only_mode: bool,
+    /// Whether clients may create TTL nodes: ZooKeeper's `extendedTypesEnabled`.
+    pub has_ttl_nodes: bool,
     /// The `digest` id of the superuser, in the format of an ACL.
     pub super_digest: Option<String>,
     /// The SASL users, as `user:password`. If there are none, SASL is disabled.
@@ -119,6 +121,7 @@ impl Default for ServedSettings {
             min_session_timeout: None,
             max_session_timeout: None,
             has_read_only_mode: false,
+            has_ttl_nodes: false,
             super_digest: None,
             sasl_users: Vec::new(),
             max_watches: 1_000_000,
@@ -177,7 +180,8 @@ impl Default for NetworkClients {
             watches: WatchTable::default(),
             last_session,
             last_connection: 0,
-            settings: ServedSettings::default(),
+            // A gateway serves its `memory:` cells with these settings, and a `MemoryConn` accepts TTL nodes.
+            settings: ServedSettings { has_ttl_nodes: true, ..ServedSettings::default() },
             members: vec![ServedMember::default()],
             is_partitioned: false,
             request_faults: Vec::new(),

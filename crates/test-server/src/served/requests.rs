@@ -28,6 +28,7 @@ struct Caller {
     identities: Arc<[ClientIdentity]>,
     /// The mode of the member that the client is connected to.
     mode: MemberMode,
+    may_create_ttl_nodes: bool,
 }
 
 impl Served {
@@ -64,7 +65,12 @@ impl State<'_> {
         let Some(link) = &client.link else { return out.end(ConnectionEnd::Now) };
         let member = link.member;
         let identities = link.identities.clone();
-        let caller = Caller { session: from.session, identities, mode: self.served.mode(member) };
+        let caller = Caller {
+            session: from.session,
+            identities,
+            mode: self.served.mode(member),
+            may_create_ttl_nodes: self.served.settings.has_ttl_nodes,
+        };
         let is_read_only = caller.mode == MemberMode::ReadOnly;
         let fault = match &request {
             Some(Ok(request)) => self.served.take_fault(request),
@@ -303,7 +309,7 @@ impl State<'_> {
                 self.skip_zxids(1);
                 return Err(ErrorCode::RECONFIG_DISABLED);
             }
-            write => self.write(caller, |writes| apply_write(writes, write))?,
+            write => self.write(caller, |writes| apply_write(writes, caller, write))?,
         })
     }
 
@@ -348,7 +354,7 @@ impl State<'_> {
                     }
                     op => op,
                 };
-                let made = apply_write(writes, op).map_err(|error| (index, error))?;
+                let made = apply_write(writes, caller, op).map_err(|error| (index, error))?;
                 Ok(match made {
                     Response::Create2 { path, .. } if !has_create2 => Response::Create { path },
                     Response::CreateContainer { path, stat }
@@ -430,8 +436,16 @@ impl State<'_> {
     }
 }
 
-/// Applies one write request within the transaction `writes`.
-fn apply_write(writes: &mut Transaction<'_>, request: Request) -> Result<Response, ErrorCode> {
+/// Applies one write request of `caller` within the transaction `writes`.
+fn apply_write(
+    writes: &mut Transaction<'_>,
+    caller: &Caller,
+    request: Request,
+) -> Result<Response, ErrorCode> {
+    // ZooKeeper checks this before the TTL, the path and the ACL.
+    if creates_ttl_node(&request) && !caller.may_create_ttl_nodes {
+        return Err(ErrorCode::UNIMPLEMENTED);
+    }
     Ok(match request {
         Request::Create { path, data, acl, flags } => {
             let (path, _) = create(writes, &path, data, acl, create_mode(flags, -1)?, None)?;
@@ -535,6 +549,17 @@ fn stores_data(request: &Request) -> bool {
         | Request::CreateContainer { .. }
         | Request::CreateTtl { .. }
         | Request::SetData { .. } => true,
+        _ => false,
+    }
+}
+
+/// Whether the flags of `request` ask for a TTL node, whatever its opcode is.
+fn creates_ttl_node(request: &Request) -> bool {
+    match request {
+        Request::Create { flags, .. }
+        | Request::Create2 { flags, .. }
+        | Request::CreateContainer { flags, .. }
+        | Request::CreateTtl { flags, .. } => has_ttl(*flags),
         _ => false,
     }
 }

@@ -28,7 +28,7 @@ fn check(name: &str) {
     let file =
         Path::new(env!("ZKCELLS_REPOSITORY")).join("tools/tests/transcripts/writes").join(name);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let memory = runtime.block_on(Server::memory().bind("127.0.0.1:0")).unwrap();
+    let memory = runtime.block_on(Server::memory().with_ttl_nodes().bind("127.0.0.1:0")).unwrap();
     for address in [memory.address().to_string(), real()] {
         let zk = cells(&address, &fresh_root());
         crate::support::transcript::check(&file, &zk.dir, |command| {

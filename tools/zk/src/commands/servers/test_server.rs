@@ -90,6 +90,9 @@ pub(crate) struct TestServerArgs {
     /// Reject writes that exceed the hard limit of a quota, like enforceQuota; see zk quota
     #[arg(long)]
     enforce_quota: bool,
+    /// Let clients create TTL nodes, like extendedTypesEnabled
+    #[arg(long)]
+    ttl_nodes: bool,
     /// Look years old: high zxids and server ids, and other applications' nodes. With an odd SEED, the
     /// sequence counters and versions of the initial nodes are about to overflow
     #[arg(long, value_name = "SEED")]
@@ -152,6 +155,7 @@ impl TestServerArgs {
             .fold(options, ServerBuilder::with_max_session_timeout);
         let options = if self.read_only_mode { options.with_read_only_mode() } else { options };
         let options = if self.enforce_quota { options.with_enforced_quotas() } else { options };
+        let options = if self.ttl_nodes { options.with_ttl_nodes() } else { options };
         let options =
             tls.into_iter().fold(options, |it, tls| it.with_tls(tls, self.secure_port.clone()));
         let options = self.age.into_iter().fold(options, ServerBuilder::with_age);
