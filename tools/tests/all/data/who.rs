@@ -1,6 +1,6 @@
 //! What `zk who` finds among the contenders of other libraries.
 
-use zkcells::recipes::ShardLock;
+use zkcells::recipes::{Election, ShardLock};
 use zkcells::{
     Acl, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Perms, Version, ZkPath, tree,
 };
@@ -48,4 +48,46 @@ async fn a_shard_lock_without_workers_is_free() {
     ShardLock::new(conn.clone(), "/s").acquire().await.unwrap().ack().await;
     let found = who::find(&conn, &ZkPath::new("/s").unwrap()).await.unwrap();
     assert!(matches!(found, who::Finding::Other(who::Foreign::Free(_))), "{found:?}");
+}
+
+/// Returns the only finding of a search of `/e`.
+async fn only_finding(conn: &MemoryConn) -> who::Foreign {
+    let top = ZkPath::new("/e").unwrap();
+    let mut report = who::WhoReport::below(conn, &top, usize::MAX, |_| {}).await.unwrap();
+    match report.places.pop() {
+        Some((_, who::Finding::Other(found))) if report.places.is_empty() => found,
+        last => panic!("{last:?} after {report:?}"),
+    }
+}
+
+#[tokio::test]
+async fn an_election_whose_leader_has_resigned_is_free() {
+    let conn = MemoryConn::new();
+    Election::new(conn.clone(), "/e").campaign().await.unwrap().release().await;
+    let found = only_finding(&conn).await;
+    assert!(matches!(&found, who::Foreign::Free(text) if text.contains("election")), "{found:?}");
+}
+
+#[tokio::test]
+async fn an_election_is_free_only_if_no_node_can_be_a_leader() {
+    let record = r#"{"hostname": "web-8", "pid": 4711}"#;
+    let persistent = |path, data| (path, data, Mode::Persistent);
+    let candidates = persistent("/e/candidates", "");
+    for (nodes, is_free) in [
+        (vec![candidates, persistent("/e/leader", record)], true),
+        (vec![candidates], true),
+        (vec![persistent("/e/leader", record)], true),
+        (vec![persistent("/e/leader_election", "")], true),
+        (vec![candidates, persistent("/e/leader", "web-8")], false),
+        (vec![candidates, ("/e/leader", record, Mode::Ephemeral)], false),
+        (vec![candidates, ("/e/other", "", Mode::Ephemeral)], false),
+        (vec![("/e/candidates/other", "", Mode::Ephemeral)], false),
+    ] {
+        let conn = MemoryConn::new();
+        for &(path, data, mode) in &nodes {
+            tree::create_all(&conn, path, data, mode).await.unwrap();
+        }
+        let found = only_finding(&conn).await;
+        assert_eq!(matches!(found, who::Foreign::Free(_)), is_free, "{nodes:?}: {found:?}");
+    }
 }
