@@ -63,6 +63,9 @@ impl Foreign {
                 )
             });
         }
+        if is_vacant_election(conn, path, names).await? {
+            return Ok(Foreign::Free("an election without a leader or candidates".into()));
+        }
         ephemeral_children(conn, path, names).await.map(Foreign::of_members)
     }
 
@@ -117,6 +120,24 @@ impl Foreign {
         };
         self.nodes().iter().map(item).collect()
     }
+}
+
+/// Whether the children `names` of `path` are only empty directories for candidates, or the record of a former leader.
+async fn is_vacant_election(
+    conn: &dyn Conn,
+    path: &ZkPath,
+    names: &[String],
+) -> Result<bool, Error> {
+    if !names.iter().all(|name| NodeKind::may_hold_candidates(name)) {
+        return Ok(false);
+    }
+    let reads = names.iter().map(|name| Read::Get(path.child(name))).collect();
+    Ok(read_batch(conn, reads).await?.iter().all(|reply| {
+        let Ok(ReadReply::Node(node)) = reply else { return false };
+        // With other data, a persistent node may be the lock of another tool.
+        let has_known_data = node.data.is_empty() || Owner::parse(&node.data).is_some();
+        has_known_data && node.stat.num_children == 0 && !node.stat.is_ephemeral()
+    }))
 }
 
 /// Reads those children of `path` with these `names` that are ephemeral.
