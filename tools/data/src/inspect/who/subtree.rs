@@ -441,6 +441,57 @@ mod tests {
         assert!(requests < 50, "{requests}");
     }
 
+    /// Returns how many requests a search needs for `count` directories with `data` and one ephemeral child each.
+    async fn requests_for_services(count: usize, data: &str) -> usize {
+        let conn = MemoryConn::new();
+        for number in 0..count {
+            let dir = format!("/a/{number}");
+            tree::create_all(&conn, dir.as_str(), data, Mode::Persistent).await.unwrap();
+            conn.create(format!("{dir}/host"), "x", Mode::Ephemeral).await.unwrap();
+        }
+        let spy = zkcells_testkit::Spy::new(conn);
+        assert_eq!(listed(&search(&spy, "/a").await).len(), count);
+        spy.take().len()
+    }
+
+    #[tokio::test]
+    async fn json_in_service_directories_does_not_multiply_the_requests() {
+        let count = 1000;
+        let plain = requests_for_services(count, "").await;
+        let json = r#"{"owner": "web", "port": 8080}"#;
+        let small = requests_for_services(count, json).await;
+        assert!(small <= plain + 10, "{small} instead of {plain}");
+        // The stat of each large node is read.
+        let large = requests_for_services(count, &format!("{json:5000}")).await;
+        assert!(large <= plain + 2 * count, "{large} instead of {plain}");
+    }
+
+    #[tokio::test]
+    async fn recipes_that_keep_their_state_in_the_directory_are_found() {
+        let cyclic = r#"{"parties": 2, "tolerate_failures": false, "generation": 0,
+            "arrived": [{"id": "x", "who": "a"}]}"#;
+        let large_cyclic = format!("{cyclic:5000}");
+        for (data, child) in [
+            (NodeKind::GROUP_DATA, "/a/r/member"),
+            (r#"{"permits":2}"#, "/a/r/other-0000000000"),
+            (cyclic, "/a/r/party-x"),
+            (large_cyclic.as_str(), "/a/r/party-x"),
+        ] {
+            let conn = MemoryConn::new();
+            tree::create_all(&conn, "/a/r", data, Mode::Persistent).await.unwrap();
+            conn.create(child, "", Mode::Ephemeral).await.unwrap();
+            for top in ["/a", "/a/r"] {
+                let report = search(&conn, top).await;
+                let [(_, found)] = &report.places[..] else { panic!("{report:?}") };
+                let is_recipe = matches!(
+                    found,
+                    Finding::Other(Foreign::Group(_)) | Finding::Semaphore(_) | Finding::Barrier(_)
+                );
+                assert!(is_recipe, "{child} from {top}: {found:?}");
+            }
+        }
+    }
+
     /// Returns the ephemeral nodes of other systems in `report`.
     fn listed(report: &WhoReport) -> Vec<&str> {
         let mut listed = Vec::new();
