@@ -3,7 +3,7 @@
 use super::barrier::parse_barrier_owner;
 use super::barrier_state::BarrierState;
 use super::common::{Contender, GrantRecord, Json as _, Layout, NodeKind, contenders};
-use super::cyclic_barrier::read_cyclic_snapshot;
+use super::cyclic_barrier::{PARTY_PREFIX, is_cyclic_state, read_cyclic_snapshot};
 use super::double_barrier::round::MemberData;
 use super::double_barrier::{READY, read_double_snapshot};
 use super::semaphore_state::SemaphoreState;
@@ -161,6 +161,13 @@ impl NodeKind {
         GrantRecord::from_json(data).map(|_| NodeKind::LastHolder)
     }
 
+    /// Whether a directory with this `data` can be a semaphore, a cyclic barrier or a group.
+    pub fn is_data_of_recipe(data: &[u8]) -> bool {
+        Layout::of_limit(data).is_some()
+            || is_cyclic_state(data)
+            || data == NodeKind::GROUP_DATA.as_bytes()
+    }
+
     /// Whether a child with this `name` can have the candidates of an election below it.
     pub fn may_hold_candidates(name: &str) -> bool {
         CANDIDATE_DIRS.contains(&name)
@@ -169,7 +176,7 @@ impl NodeKind {
     /// Whether a child with this `name` can show that its parent is a recipe with holders, or a group.
     pub fn is_name_in_recipe(name: &str) -> bool {
         match NodeKind::of_name(name) {
-            None => name == READY,
+            None => name == READY || name.starts_with(PARTY_PREFIX),
             Some(kind) => !matches!(kind, NodeKind::QueueChild | NodeKind::ShallowParty),
         }
     }

@@ -46,7 +46,8 @@ mod state;
 use std::time::Duration;
 
 use self::party::Party;
-pub(super) use self::snapshot::read_cyclic_snapshot;
+pub(super) use self::snapshot::{is_cyclic_state, read_cyclic_snapshot};
+pub(super) use self::state::PARTY_PREFIX;
 use self::state::{Arrival, CyclicState};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};

@@ -6,6 +6,11 @@ use crate::model::{Result, ZkPath};
 use crate::recipes::barrier_state::{BarrierParty, BarrierState};
 use crate::recipes::common::{Owner, read_nodes};
 
+/// Whether `data` is the state of a cyclic barrier.
+pub(crate) fn is_cyclic_state(data: &[u8]) -> bool {
+    CyclicState::parse(data).is_some()
+}
+
 /// Parses the `data` of the node at `path`, and reads its parties. `None` if it is not a cyclic barrier.
 ///
 /// # Errors

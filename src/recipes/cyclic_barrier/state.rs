@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::CyclicBarrier;
 use crate::recipes::common::Json;
 
+/// Precedes the id in the name of a party's node.
+pub(crate) const PARTY_PREFIX: &str = "party-";
 /// For how many broken generations the reason is kept.
 const MAX_RECORDED_BREAKS: usize = 64;
 
@@ -166,7 +168,7 @@ impl CyclicState {
 impl Arrival {
     /// The name of its node.
     pub(super) fn node_name(&self) -> String {
-        format!("party-{}", self.id)
+        format!("{PARTY_PREFIX}{}", self.id)
     }
 
     /// Returns the reason to record when the deletion of this party's node breaks the generation.

@@ -24,7 +24,8 @@ const NODES_PER_ROUND: usize = 1024;
 const MAX_BATCHED_CHILDREN: i32 = 256;
 /// How many nodes of a round are sampled for their size.
 const SAMPLES_PER_ROUND: usize = 8;
-/// The data of a larger node is not worth reading. A closed barrier is much smaller.
+/// The data of a larger node is not worth reading. Only a cyclic barrier has that much, and the names of its
+/// children show it, too.
 const MAX_DATA_BYTES: i32 = 4096;
 /// Bounds the data in memory, in case the sample has missed large nodes.
 const DATA_WINDOW: Window = Window { reads: 128, batches: 4 };
@@ -271,9 +272,6 @@ impl Search {
         let mut batch = Vec::new();
         let mut requests = Vec::new();
         for (path, stat) in self.read_nodes(conn, round).await {
-            if stat.num_children > 0 && stat.data_length > MAX_DATA_BYTES {
-                self.possible_recipes.insert(path.clone());
-            }
             if stat.num_children > MAX_BATCHED_CHILDREN {
                 requests.push(vec![Read::Children(path)]);
             } else {
@@ -311,9 +309,7 @@ impl Search {
 
     /// Notes the recipe in which the node `path` may take part, or keeps it as a plain ephemeral node.
     fn note(&mut self, path: ZkPath, node: Node) {
-        // The recipes of this crate store JSON objects, and Kazoo's semaphore stores a number.
-        let is_number = !node.data.is_empty() && node.data.iter().all(u8::is_ascii_digit);
-        if node.stat.num_children > 0 && (node.data.starts_with(b"{") || is_number) {
+        if node.stat.num_children > 0 && NodeKind::is_data_of_recipe(&node.data) {
             self.possible_recipes.insert(path.clone());
         }
         let is_small = node.stat.data_length <= MAX_DATA_BYTES;
