@@ -147,6 +147,24 @@ fn an_ack_is_no_lost_lease() {
 }
 
 #[test]
+fn a_break_with_a_read_server_is_not_logged_as_an_expiry() {
+    in_own_process(a_break_with_a_read_server_is_not_logged_as_an_expiry, async {
+        listen();
+        let relay = FaultProxy::start(&nyc()).await.unwrap();
+        let label = "nyc:_zkocc";
+        let cells = Cells::builder().cell("nyc", "memory:").cell(label, relay.addr());
+        let conn = MetaConn::new(cells.build().unwrap());
+        conn.exists("/zk/nyc/none").await.unwrap();
+        event(label, "session opened").await;
+        relay.cut();
+        let abandoned = event(label, "session abandoned").await;
+        assert!(abandoned.get("reason").contains("stale reads"), "{abandoned:?}");
+        let lines = lines(label);
+        assert!(!lines.iter().any(|line| line == "WARN session expired"), "{lines:#?}");
+    });
+}
+
+#[test]
 fn a_session_logs_its_states() {
     in_own_process(a_session_logs_its_states, async {
         let (relay, conn) = relayed(SessionOptions::default().with_label("life")).await;
