@@ -10,7 +10,7 @@
 //!
 //! | target | level | events |
 //! |---|---|---|
-//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `cell still unreachable`, when the reason changes to a failure of authentication or TLS; `session expired`; `session timeout shortened`; `read-only session`; `cannot follow membership changes`; `leases lost`; `connection restarted`, after a panic; `ephemeral nodes left`, if a closed cell cannot delete them from a shared session |
+//! | `zkcells::conn::zk` | warn | `cell lost`, when no server has replied for 2 s; `cell not reached yet`, after the first failed dial; `cell still unreachable`, when the reason changes to a failure of authentication or TLS; `session expired`; `session abandoned`, when the client gives up a session, as after a disconnect from a read server; `session timeout shortened`; `read-only session`; `cannot follow membership changes`; `leases lost`; `connection restarted`, after a panic; `ephemeral nodes left`, if a closed cell cannot delete them from a shared session |
 //! | | info | `cell back`; `server silent`, when the session leaves a server that does not reply; `session opened`, `session closed` |
 //! | | debug | `dialling`, `dial failed`, `disconnected`, `attached again`, `retrying`, `outcome resolved` (`applied`, `not applied`, `unknown`) |
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |

@@ -49,6 +49,15 @@ pub(super) struct SessionReporter {
     lost: Arc<Mutex<Vec<LostLeases>>>,
 }
 
+/// Why a session has ended while its `ZkConn` is open.
+#[derive(Clone, Copy)]
+pub(super) enum SessionEnd {
+    /// The servers no longer have the session.
+    Expired,
+    /// The driver has given up the session for this reason. The servers may still have it.
+    Abandoned(&'static str),
+}
+
 /// Leases that were lost for the same reason, collected for one log event.
 struct LostLeases {
     reason: Loss,
@@ -168,12 +177,15 @@ impl SessionReporter {
     }
 
     /// Reports that the session has ended, and with it the leases on `paths`.
-    ///
-    /// Either a server has expired the session, or it was read-only and the driver has abandoned it.
-    pub(super) fn expired(&mut self, session: &Session, paths: Vec<ZkPath>) {
+    pub(super) fn ended(&mut self, session: &Session, end: SessionEnd, paths: Vec<ZkPath>) {
         self.set_session_gauge(None);
         self.end_outage();
-        report!(self, WARN, "session expired", session = id(session));
+        match end {
+            SessionEnd::Expired => report!(self, WARN, "session expired", session = id(session)),
+            SessionEnd::Abandoned(reason) => {
+                report!(self, WARN, "session abandoned", session = id(session), reason = reason);
+            }
+        }
         for path in paths {
             self.lease_lost(Some(session), &path, Loss::SessionEnded);
         }

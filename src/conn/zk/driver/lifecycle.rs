@@ -14,6 +14,7 @@ use super::state::tasks::Tasks;
 use super::{Driver, callback};
 use crate::conn::zk::client::{BreakCause, ClientHandle, ServerReply, ServerWatch};
 use crate::conn::zk::dial::{DialError, Dialled, Probing, until_writable, version};
+use crate::conn::zk::report::SessionEnd;
 use crate::model::{
     DEFAULT_TIMEOUT, ErrorKind, EventKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply,
     Session, SessionState, ZkPath,
@@ -31,7 +32,7 @@ impl Driver {
             LinkChange::Broken(cause) => {
                 self.disconnected();
                 match cause {
-                    BreakCause::SessionExpired => self.on_session_end(),
+                    BreakCause::SessionExpired => self.on_session_end(SessionEnd::Expired),
                     BreakCause::Disconnected => self.dial(),
                 }
             }
@@ -63,7 +64,7 @@ impl Driver {
         }
         if self.sessions.current().is_some_and(|session| session.id() != client.session_id()) {
             // The server returned a different session, so the previous session has ended.
-            self.on_session_end();
+            self.on_session_end(SessionEnd::Expired);
         }
         match self.sessions.resume(sent) {
             Some(session) => self.report.resumed(session),
@@ -168,11 +169,12 @@ impl Driver {
         if self.dials.is_first_miss(&err) {
             self.report.unreached(&err);
         }
+        if err.kind == ErrorKind::SessionExpired {
+            return self.on_session_end(SessionEnd::Expired);
+        }
         // A read-only server cannot resume the session, so reading from it takes a new session.
-        let prefers_read_only =
-            self.options.allow_read_only && err.has_read_only && self.sessions.is_overdue(now);
-        if err.kind == ErrorKind::SessionExpired || prefers_read_only {
-            return self.on_session_end();
+        if self.options.allow_read_only && err.has_read_only && self.sessions.is_overdue(now) {
+            return self.on_session_end(SessionEnd::Abandoned("only read-only servers respond"));
         }
         self.dials.failed(err, now);
         self.link = Link::pausing(self.dials.next_pause());
@@ -246,7 +248,8 @@ impl Driver {
         let needs_new =
             |session: &Session| session.is_read_only() || self.options.accepts_stale_reads;
         if self.sessions.current().is_some_and(needs_new) {
-            self.on_session_end();
+            let reason = "a session for stale reads ends with its connection";
+            self.on_session_end(SessionEnd::Abandoned(reason));
         }
     }
 
@@ -258,7 +261,7 @@ impl Driver {
         // Their handlers could panic again.
         self.tasks = Tasks::default();
         self.disconnected();
-        self.on_session_end();
+        self.on_session_end(SessionEnd::Abandoned("the task of the connection has panicked"));
         self.give_up_unresolved();
         while let Some((_, mut job)) = self.calls.pop_unsent() {
             job.fail(ErrorKind::NotSent, "the task of the connection has panicked; try again");
@@ -274,20 +277,20 @@ impl Driver {
             spawn_here(async { _ = closing.await });
         }
         self.disconnected();
-        self.on_session_end();
+        self.on_session_end(SessionEnd::Abandoned("a server has a quorum again"));
     }
 
     /// Handles the end of the session. Its watches and leases are dropped, which reports the end to callers.
     ///
     /// Queued and unresolved calls stay. The next session takes those that are not bound to this one.
-    fn on_session_end(&mut self) {
+    fn on_session_end(&mut self, end: SessionEnd) {
         self.link = Link::default();
         self.dials.session_ended();
         self.watches.clear();
         self.ephemerals = Ephemerals::default();
         let held = self.leases.end_all();
         if let Some(session) = self.sessions.current() {
-            self.report.expired(session, held);
+            self.report.ended(session, end, held);
         }
         self.sessions.end(SessionState::Expired);
     }
