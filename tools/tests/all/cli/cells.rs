@@ -179,6 +179,36 @@ fn a_cell_with_an_unreadable_secret_is_reported_and_the_others_work() {
 }
 
 #[test]
+fn an_unreadable_subtree_makes_each_recursive_read_partial() {
+    let zk = Cells::plain();
+    let root = fresh_root();
+    let run = |line: &str| zk.run(&line.replace('@', &root).split(' ').collect::<Vec<_>>());
+    for line in [
+        "touch -p /zk/nyc/@/open /zk/nyc/@/closed/x /zk/sjc/@/open /zk/sjc/@/closed/x",
+        "acl set --yes --no-admin world:anyone:w /zk/nyc/@/closed",
+    ] {
+        let (code, _, errors) = run(line);
+        assert_eq!(code, Some(0), "{errors}");
+    }
+    let mut table = Table::default();
+    let mut check = |line: &str, expected: i32| {
+        let (code, _, errors) = run(line);
+        let found = (code, errors.contains("closed: permission denied"));
+        table.check((line, &errors), found, (Some(expected), true));
+    };
+    for subcommand in ["ls -R", "ls -Rl", "acl get -R", "find", "du", "tree", "who"] {
+        check(&format!("{subcommand} /zk/nyc/@"), 3);
+    }
+    check("ls -R /zk/nyc/@/open /zk/nyc/@/closed", 3);
+    check("diff -r /zk/*/@", 3);
+    check("diff /zk/*/@/closed", 3);
+    check("diff /zk/nyc/@ /zk/sjc/@", 3);
+    // Nothing could be read.
+    check("ls -R /zk/nyc/@/closed", 1);
+    check("find /zk/nyc/@/closed", 1);
+}
+
+#[test]
 fn a_missing_chroot_is_reported_and_created_with_the_cells_own_node_only() {
     let root = fresh_root();
     let zk = Cells::new(|nyc, _| format!(r#"{{"nyc": "{nyc}/{root}/a/b"}}"#));
