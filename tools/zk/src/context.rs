@@ -316,6 +316,16 @@ impl Context {
         }
     }
 
+    /// Like [`report_unless`](Self::report_unless), for a read of a subtree: `NoAuth` only makes the result partial.
+    pub(super) fn report_subtree(&mut self, missing: Missing, err: Error) {
+        if err.kind() == ErrorKind::NoAuth {
+            self.count_unavailable();
+            self.print(err);
+        } else {
+            self.report_unless(missing, err);
+        }
+    }
+
     /// Counts the result for one path. Returns its value, or reports its error.
     pub(super) fn check<T>(&mut self, missing: Missing, result: Result<T, Error>) -> Option<T> {
         match result {

@@ -200,7 +200,7 @@ async fn update_all(
 
 async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop> {
     let (targets, failures) = resolve_nodes(context, &nodes).await;
-    failures.into_iter().for_each(|err| context.report(err));
+    failures.into_iter().for_each(|err| context.report_subtree(Missing::Report, err));
     let shows_paths = nodes.recursive || targets.len() > 1;
     let conn = context.conn.clone();
     let progress = Progress::new("ACLs");
@@ -211,6 +211,13 @@ async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop
     for target in targets {
         let Some(list) = lists.next().await else { break };
         progress.add(1);
+        let list = match list {
+            Err(err) if nodes.recursive && target.is_found => {
+                context.report_subtree(target.missing, err);
+                continue;
+            }
+            list => list,
+        };
         let Some((list, _)) = context.check(target.missing, list) else { continue };
         context.out.item(|| Item::new(&target.path).with("acl", &list))?;
         let list: Vec<String> = list.iter().map(Acl::notation).collect();

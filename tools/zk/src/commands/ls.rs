@@ -169,14 +169,16 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
     for (Subtree { top, is_cell }, walked) in tops.into_iter().zip(walks) {
         let walked = match walked {
             // The cell's own node does not exist yet, so the cell is empty.
-            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => {
-                Ok(zkcells::Partial::default())
+            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => zkcells::Partial::default(),
+            Err(err) => {
+                context.report_subtree(top.missing, err);
+                continue;
             }
-            walked => walked,
+            Ok(walked) => walked,
         };
-        let Some(walked) = context.check(top.missing, walked) else { continue };
+        context.count_success();
         for failed in walked.failed {
-            context.report_unless(top.missing, failed.error);
+            context.report_subtree(top.missing, failed.error);
         }
         nodes.extend(is_cell.then_some(top));
         nodes.extend(walked.found.into_iter().map(NodeTarget::found));

@@ -89,10 +89,7 @@ impl<'a> SubtreeSearch<'a> {
                     (entry.path.clone(), Some(entry))
                 }
                 Err(err) if err.path() == top.path.as_str() => {
-                    match err.kind() {
-                        ErrorKind::NoAuth => report_partial(context, err),
-                        _ => context.report_unless(top.missing, err),
-                    }
+                    context.report_subtree(top.missing, err);
                     continue;
                 }
                 Err(err) => {

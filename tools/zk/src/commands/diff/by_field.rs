@@ -56,10 +56,17 @@ impl Fleet {
         missing: Missing,
         read: Result<Entry, Error>,
     ) -> Result<(), Error> {
-        if let Some(err) = read.as_ref().err().filter(|err| err.kind() != ErrorKind::NoNode) {
-            self.comparison.add_unread(err.path())?;
-        }
-        let Some(node) = context.check(missing, read) else { return Ok(()) };
+        let node = match read {
+            Ok(node) => node,
+            Err(err) => {
+                if err.kind() != ErrorKind::NoNode {
+                    self.comparison.add_unread(err.path())?;
+                }
+                context.report_subtree(missing, err);
+                return Ok(());
+            }
+        };
+        context.count_success();
         self.has_children |= node.stat.num_children > 0;
         self.comparison.add(&node)
     }
@@ -163,7 +170,7 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
             continue;
         }
         fleet.comparison.add_unread(err.path())?;
-        context.report(err);
+        context.report_subtree(Missing::Report, err);
     }
     if is_recursive {
         fleet.read_trees(context, &targets, &args.filter.exclude).await?;
