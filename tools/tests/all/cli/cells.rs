@@ -176,6 +176,11 @@ fn a_cell_with_an_unreadable_secret_is_reported_and_the_others_work() {
         let found = (code, is_reported, output.contains("nyc"));
         table.check((line, &output, &errors), found, (Some(expected), true, true));
     }
+    let (_, output, _) = zk.run(&["cells", "--json"]);
+    let items: Vec<serde_json::Value> = serde_json::from_str(&output).unwrap();
+    let sjc = items.iter().find(|item| item["name"] == "sjc").expect(&output);
+    assert_eq!(sjc["state"], "unknown");
+    assert!(sjc["why"].as_str().unwrap().contains("a secret of sjc is unreadable"), "{sjc}");
 }
 
 #[test]
