@@ -129,6 +129,14 @@ pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), St
             Err(err) => {
                 print_error(&err);
                 context.count_unavailable();
+                context.out.item(|| {
+                    Item::default()
+                        .with("name", name.as_str())
+                        .with("local", local.as_ref() == Some(&name))
+                        .with("global", name.is_global())
+                        .with("state", failed_state(&err))
+                        .with("why", error_reason(&err))
+                })?;
             }
         }
     }
