@@ -119,6 +119,18 @@ impl SignalOwner {
 mod tests {
     use super::*;
 
+    /// No task runs between the signal and the question, so Tokio cannot have delivered it.
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn a_stop_signal_is_known_as_soon_as_it_has_arrived() {
+        for signal in [Signal::Terminate, Signal::Hangup] {
+            let _listener = Listener::new(signal).unwrap();
+            signal_hook::low_level::raise(signal as i32).unwrap();
+            assert_eq!(arrived_stop_signal(), Some(signal));
+            assert_eq!(last_source(signal), Some(SignalSource::Process));
+        }
+    }
+
     #[test]
     fn the_first_claim_on_signals_wins() {
         for (first, second) in [

@@ -177,11 +177,11 @@ more than once for an item, even after it has succeeded.
 As under `zk lock`, the claim is held until all processes of the command have exited,
 and signals are forwarded.
 
-After HUP, INT or TERM, zk waits for the job, gives the item back, and exits. So even a
-graceful stop repeats the item, because the exit code 0 from a trap does not show that
-the work is done. The attempt does not count if the exit code is 0 or 75. For a
-graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The command
-then gets TERM, and has --kill-after to exit.
+For a graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The
+command then gets TERM, and has --kill-after to exit. After HUP, INT or TERM, zk waits
+for the job, gives the item back, and exits. So even a graceful stop repeats the item,
+because the exit code 0 from a trap does not show that the work is done.
+The attempt does not count if the exit code is 0 or 75.
 
 Exit codes:
   0    --until-empty or --count was reached
@@ -199,7 +199,7 @@ pub(crate) struct WorkArgs {
     /// Exit after this many items were removed or set aside
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Set an item aside after this many attempts by any worker, interrupted ones included [default: no limit]
+    /// Set an item aside after this many attempts by any worker, including those that a signal or a crash has made fail [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
     /// How long after a failure no worker retries the item; at least 10ms. This worker waits meanwhile

@@ -17,12 +17,14 @@ struct Recorder {
 
 static RECORDERS: Mutex<Vec<Recorder>> = Mutex::new(Vec::new());
 
-/// Calls `access` with the source of the last signal of this `kind`, which is known for INT and QUIT.
+/// Calls `access` with the source of the last signal of this `kind`.
 fn with_source<T>(kind: Signal, access: impl FnOnce(&mut Option<SignalSource>) -> T) -> T {
     if let Some(recorder) = RECORDERS.lock().iter_mut().find(|it| it.kind == kind) {
         const SI_KERNEL: i32 = 0x80;
         if let Some(info) = recorder.received.pending().last() {
-            let is_typed = if cfg!(target_os = "linux") {
+            let is_typed = if !matches!(kind, Signal::Interrupt | Signal::Quit) {
+                false
+            } else if cfg!(target_os = "linux") {
                 info.si_code == SI_KERNEL
             } else {
                 // macOS does not report it, so it is assumed whenever `zk` is in the foreground.
@@ -77,9 +79,8 @@ impl Listener {
     pub(crate) fn new(kind: Signal) -> io::Result<Self> {
         let number = kind.number();
         let mut recorders = RECORDERS.lock();
-        let has_key = matches!(kind, Signal::Interrupt | Signal::Quit);
         // Handlers run in the order of their registration, so the source is recorded before Tokio wakes a task.
-        if has_key && recorders.iter().all(|it| it.kind != kind) {
+        if recorders.iter().all(|it| it.kind != kind) {
             let received = SignalsInfo::<WithRawSiginfo>::new([number])?;
             recorders.push(Recorder { kind, received, last: None });
         }
