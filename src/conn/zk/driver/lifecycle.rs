@@ -21,6 +21,8 @@ use crate::model::{
 };
 use crate::runtime::background::spawn_here;
 
+const NOT_RESUMED: &str = "a session for stale reads is replaced at each reconnect";
+
 impl Driver {
     pub(super) fn on_link_change(&mut self, change: LinkChange) {
         match change {
@@ -248,8 +250,7 @@ impl Driver {
         let needs_new =
             |session: &Session| session.is_read_only() || self.options.accepts_stale_reads;
         if self.sessions.current().is_some_and(needs_new) {
-            let reason = "a session for stale reads ends with its connection";
-            self.on_session_end(SessionEnd::Abandoned(reason));
+            self.on_session_end(SessionEnd::Abandoned(NOT_RESUMED));
         }
     }
 
@@ -277,7 +278,7 @@ impl Driver {
             spawn_here(async { _ = closing.await });
         }
         self.disconnected();
-        self.on_session_end(SessionEnd::Abandoned("a server has a quorum again"));
+        self.on_session_end(SessionEnd::Abandoned(NOT_RESUMED));
     }
 
     /// Handles the end of the session. Its watches and leases are dropped, which reports the end to callers.

@@ -200,7 +200,13 @@ async fn update_all(
 
 async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop> {
     let (targets, failures) = resolve_nodes(context, &nodes).await;
-    failures.into_iter().for_each(|err| context.report_subtree(Missing::Report, err));
+    for err in failures {
+        if nodes.recursive {
+            context.report_subtree(Missing::Report, err)
+        } else {
+            context.report(err)
+        }
+    }
     let shows_paths = nodes.recursive || targets.len() > 1;
     let conn = context.conn.clone();
     let progress = Progress::new("ACLs");
