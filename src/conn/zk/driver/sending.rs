@@ -144,7 +144,9 @@ impl Driver {
             job.respond(result);
             return None;
         }
+        // A read server ends its sessions when its cell fails. What it has shown must outlast that.
         if let Some(provenance) = &job.request.provenance
+            && !self.options.accepts_stale_reads
             && let Some(session) = self.sessions.current()
         {
             provenance.add_session(session.clone());

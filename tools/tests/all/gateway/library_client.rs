@@ -791,23 +791,34 @@ async fn the_root_is_checked_again_after_the_servers_were_wiped() {
 mod real_time {
     use super::*;
 
-    /// The gateway disconnects the library once, to announce its read-only mode.
+    /// The gateway disconnects the library once, to announce its read-only mode. That ends the library's session.
     #[tokio::test]
     async fn cached_reads_at_a_read_server_do_not_fail_when_its_cell_does() {
-        let (gateway, cell, _direct, root) = rig().await;
-        let config = json!({
-            "nyc": { "addrs": cell.addr(), "root": "/" },
-            "nyc:_zkocc": gateway.address().to_string(),
-        });
-        let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
-        let path = format!("/zk/nyc{root}");
+        let cell = FaultProxy::start(&nyc()).await.unwrap();
+        let cells = |config: serde_json::Value| {
+            Cells::builder().config_json(config.to_string()).local_cell("nyc").build().unwrap()
+        };
+        let cache = CacheOptions::default().with_max_stale(Duration::from_secs(600));
+        let builder = Gateway::builder(cells(json!({ "nyc": cell.addr() }))).with_cache(cache);
+        let gateway = builder.bind("127.0.0.1:0").await.unwrap();
+        let address = gateway.address().to_string();
+        let path = format!("/zk/nyc/{}", fresh_root());
+        let missing = format!("{path}/flag");
+        let direct = MetaConn::new(cells(json!({ "nyc": nyc() })));
+        zkcells::tree::ensure_path(&direct, &path).await.unwrap();
         let watcher = client(&gateway).await;
         let _cached = watcher.get_watch(&path).await.unwrap();
+        let _cached_as_missing = watcher.exists_watch(&missing).await.unwrap();
+        let conn = MetaConn::new(cells(json!({ "nyc": cell.addr(), "nyc:_zkocc": address })));
         conn.get(&path).await.unwrap();
+        // The gateway forgets the root, which nobody watches.
+        tokio::time::sleep(Duration::from_secs(6)).await;
         cell.down();
-        for _ in 0..400 {
+        for _ in 0..300 {
             conn.get(&path).within(Duration::from_secs(3)).await.unwrap();
+            assert_eq!(conn.exists(&missing).within(Duration::from_secs(3)).await.unwrap(), None);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        assert_eq!(ask(&address, "isro").await, "ro");
     }
 }

@@ -161,6 +161,14 @@ async fn a_client_that_allows_read_only_mode_reconnects_once_to_learn_of_it() {
         client.call(get("/zk/nyc/a")).await.unwrap();
         client.call(get("/zk/nyc/missed")).await.unwrap_err();
     }
+
+    // Even a client that has lost nothing must reconnect to leave that mode.
+    let mut client = RawClient::handshake(&running.read_port, &lenient).await.unwrap();
+    client.call(get("/zk/nyc/a")).await.unwrap();
+    proxy.accept();
+    running.until_isro("rw").await;
+    let closed = async { while client.frame().await.is_some() {} };
+    tokio::time::timeout(limit, closed).await.expect("it stays read-only");
 }
 
 /// HAProxy 2.6 takes a server out by these replies. A server without a quorum gives the same.

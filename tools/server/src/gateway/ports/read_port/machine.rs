@@ -201,14 +201,21 @@ impl Machine {
 
     /// Makes a client reconnect that would get stale reads without knowing it. Only a handshake can announce them.
     fn announce_read_only(&mut self) {
-        if self.cx.client.read_only != ReadOnly::Allowed || self.has_link() {
+        // A client that is leaving sends no further request, so a pending miss would hold up its cached reads.
+        let is_busy = !self.dispatcher.queue.is_empty() || self.has_link();
+        let Context { client, routes, clock, .. } = &mut self.cx;
+        if client.read_only != ReadOnly::Allowed || is_busy {
             return;
         }
-        let Context { client, routes, clock, .. } = &mut self.cx;
+        // The health takes a lock that all clients share, so it is not asked while the client's cells are up.
+        let has_cells = routes.indexes().next().is_some();
+        if has_cells && routes.indexes().all(|index| routes[index].upstream().is_up()) {
+            return;
+        }
         if client.core.health(clock.now) == Health::ReadOnly {
             clock.leave_within(Duration::ZERO);
-        } else if routes.indexes().any(|index| routes[index].watch_deadline.is_some()) {
-            // One of its cells is down. No message says when that cell's failover time ends, or the last other cell fails.
+        } else if has_cells {
+            // No message says when the failover time of its cell ends, or the last other cell fails.
             clock.poll_reached(clock.now.plus(HEALTH_CHECK_INTERVAL));
         }
     }
@@ -322,8 +329,8 @@ impl Machine {
                 route.watch_deadline = None;
                 // A dedicated session may still be on servers of the former history.
                 route.tag = tag.filter(|_| route.session.is_none() || route.tag == tag);
-                let is_read_only =
-                    route.session.as_ref().is_some_and(|it| it.stage == Stage::ReadOnly);
+                let is_read_only = cx.client.read_only == ReadOnly::Announced
+                    || route.session.as_ref().is_some_and(|it| it.stage == Stage::ReadOnly);
                 // A client that has lost a request or a watch, or is read-only, can now reconnect with success.
                 if is_read_only || route.impact > OutageImpact::None {
                     cx.clock.leave_within(Duration::ZERO);
