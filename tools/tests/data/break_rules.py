@@ -7,7 +7,7 @@ from pathlib import Path
 EDITS = [
     ("1-catch-up", "upstream/sync_link.rs", "reaches(shared, reply.zxid).await", "(BROKEN || reaches(shared, reply.zxid).await)"),
     ("2-order", "ports/read_port/dispatch.rs", "!is_on_current)", "(!is_on_current && !BROKEN))"),
-    ("3-watches", "cache/shared_link.rs", "unarmed.iter().map(", "unarmed.iter().filter(|_| !BROKEN).map("),
+    ("3-watches", "cache/shared_link.rs", "unwatched.iter().map(", "unwatched.iter().filter(|_| !BROKEN).map("),
     ("4-sync", "cache/entries.rs", "fetched.reply > least.reply", "(fetched.reply > least.reply || BROKEN)"),
     ("5-whole-multi", "cache/shared_link.rs", "kind, reply.zxid));", "kind, reply.zxid)); if BROKEN { state.apply_staged_events(); }"),
     ("6-anchor", "upstream/link_task.rs", "(None, Some(anchor)) =>", "(None, _) if BROKEN => Some(Tag::of(&upstream.meaning)), (None, Some(anchor)) =>"),
