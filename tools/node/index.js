@@ -58,6 +58,7 @@ const PARAMETERS = {
   ms: ["whole milliseconds", (value) => Number.isInteger(value) || isString(value)],
   // The server would read the decimal digits of a number as hexadecimal.
   session: ["a session id as a hexadecimal string", isString],
+  percent: ["a whole percentage", (value) => Number.isInteger(value) || isString(value)],
   op: ["an operation name", (value) => value == null || isString(value)],
   path: ["a path", (value) => value == null || isString(value)],
 };
