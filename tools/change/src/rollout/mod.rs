@@ -515,8 +515,8 @@ impl Rollout {
     /// | as the plan, or an interrupted rollback, left it | reverts it, at the version that it has read |
     /// | anything else | leaves it, and reports it |
     ///
-    /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client. So a
-    /// second rollback restores the nodes that were deleted after the first.
+    /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client. For example, a
+    /// second rollback restores the nodes that were deleted again after the first.
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
     /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.

@@ -750,12 +750,16 @@ async fn a_repeated_undo_looks_at_every_node_again() {
     for _ in 0..2 {
         let (code, _, stderr) =
             fleet.sh("ZK_JOURNAL=off zk rm -r /zk/a/app/shard --yes; zk undo 1 --yes");
-        assert!(code == Some(0) && stderr.contains("rolled back before"), "{stderr}");
+        assert!(code == Some(0) && stderr.contains("consumed since"), "{stderr}");
         fleet
             .ok("zk cat /zk/a/app/shard | grep -x keys; zk cat /zk/a/app/shard/tablet | grep -x 1");
     }
     let (code, _, stderr) = fleet.sh("zk undo 1 --yes");
     assert!(code == Some(0) && stderr.contains("nothing to roll back"), "{stderr}");
+    // A repeat that writes nothing keeps the ending.
+    let script = "ZK_JOURNAL=off zk set /zk/a/app/shard newer; zk undo 1 --yes";
+    assert_eq!(fleet.sh(script).0, Some(3));
+    fleet.ok("zk undo --list | grep 'rm -r' | grep -v partly | grep 'rolled back'");
     let (code, _, stderr) = fleet.sh("zk undo");
     assert!(code == Some(1) && stderr.contains("no change to undo"), "{stderr}");
 }
@@ -768,6 +772,19 @@ async fn a_repeated_undo_of_a_move_leaves_the_data_in_one_place() {
         fleet.ok(&format!("zk undo 1 --yes; ZK_JOURNAL=off {meanwhile}; zk undo 1 --yes"));
         fleet.ok("zk cat /zk/a/old | grep -x data; ! zk cat /zk/b/new");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_undo_keeps_the_copies_of_a_move_in_two_changes() {
+    let fleet = Fleet::start().await;
+    let mv = "zk mv --target-auth digest:secret /zk/a/app/old /zk/b/app/new --yes";
+    fleet.ok(&format!(
+        "echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
+        {mv}; zk undo 2 --yes; zk undo 1 --yes; ZK_JOURNAL=off {mv}"
+    ));
+    let (code, _, stderr) = fleet.sh("zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("copies of a move"), "{stderr}");
+    fleet.ok("zk cat /zk/b/app/new");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,7 +29,8 @@ use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
 
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
-const REPEAT_NOTE: &str = "rolled back before, so this may restore nodes that were consumed since";
+const REPEAT_NOTE: &str =
+    "a rollback has run before, so this restores any nodes that were consumed since";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -160,6 +161,7 @@ fn show(context: &mut Context, change: &Change, text: &str) -> Result<(), Stop> 
     }
     let acl =
         old_acl.ok_or_else(|| refusal("the change has no old data for this path").at(&path))?;
+    print_message("only its ACL was changed, so this is its old ACL");
     context.count_success();
     context.out.item(|| Item::new(&path).with("acl", &acl))?;
     context.out.line(printable(&Vec::from_iter(acl.iter().map(Acl::notation)).join(",")))
@@ -212,13 +214,15 @@ fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
     Ok(())
 }
 
+fn is_undone(change: &Listed) -> bool {
+    matches!(change.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
+}
+
 /// Returns the change `id`, or else the last one that is still in place. An undo does not count, but its undo does.
 fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
     let mut changes = journal.changes()?;
-    let is_in_place = |it: &Listed| {
-        reverted_changes(journal, it).count().is_multiple_of(2)
-            && !matches!(it.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
-    };
+    let is_in_place =
+        |it: &Listed| reverted_changes(journal, it).count().is_multiple_of(2) && !is_undone(it);
     let listed = match id {
         Some(id) => journal.find(id).ok_or_else(|| {
             refusal(format!(
@@ -348,6 +352,12 @@ async fn undo_round(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
+    // The journal showed the originals as restored for the first undo, but anybody may have moved them since.
+    let copies = original.rollout.plan();
+    if is_undone(listed) && copies.is_move && copies.deletes() == 0 && plan.deletes() > 0 {
+        let why = "it has made the copies of a move, and was undone before; compare the trees, and delete the copies with zk rm -r";
+        return Err(refusal(why).into());
+    }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
     unreverted.splice(0..0, unreachable);
@@ -363,7 +373,7 @@ async fn undo_round(
             view.notes
                 .push(format!("reverts {}", counted(plan.unconfirmed_nodes(), "unconfirmed edit")));
         }
-        let is_repeated = original.rollout.is_rolling_back() && !rollback.has_written;
+        let is_repeated = original.rollout.is_rolling_back();
         view.notes.extend((is_repeated && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
         let plan_args = PlanArgs::confirming(args.confirm);
         let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
@@ -409,7 +419,9 @@ async fn undo_round(
     }
     unreverted.extend(skipped);
     rollback.end_round(&written, unreverted, has_skipped);
-    file.end(Ending::after_rolling_back(&rollback.problems));
+    // A repeat that has written nothing leaves the change as undone as it was.
+    let kept = listed.ending.filter(|_| is_undone(listed) && !rollback.has_written);
+    file.end(kept.unwrap_or_else(|| Ending::after_rolling_back(&rollback.problems)));
     Ok(ControlFlow::Continue(()))
 }
 
