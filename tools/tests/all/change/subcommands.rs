@@ -810,6 +810,15 @@ async fn an_exclude_that_matches_nothing_does_not_pass_for_a_deeper_path() {
         let advice = format!("use --exclude {exclude}\n");
         assert!(code == Some(2) && stderr.contains(meant) && stderr.contains(&advice), "{stderr}");
     }
+    fleet.ok("zk backup /zk -o all.zst; zk touch -p /zk/a/app/new/orders /zk/b/app/new/orders");
+    for (exclude, advice) in [
+        ("new/orders", "use --exclude a/app/new/orders --exclude b/app/new/orders"),
+        ("local/app/new", "in place of local"),
+    ] {
+        let (code, _, stderr) =
+            fleet.sh(&format!("zk --local-cell a restore all.zst --exclude {exclude} --yes"));
+        assert!(code == Some(2) && stderr.contains(advice), "{stderr}");
+    }
     let (code, _, stderr) = fleet.sh("zk restore a.zst --exclude app/drill --exclude rill --yes");
     assert!(code == Some(0) && stderr.contains("--exclude rill matches nothing"), "{stderr}");
     assert!(!stderr.contains("app/drill matches"), "{stderr}");

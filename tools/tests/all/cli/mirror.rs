@@ -342,6 +342,8 @@ async fn a_backup_has_the_copy_and_needs_no_credentials_of_the_mirror() {
     let restore = format!("restore --yes nyc.zst zk://{}/restored", new.server.address());
     let (code, _, errors) = sites.run(&restore);
     assert!(code == Some(0) && errors.contains("left out"), "{errors}");
+    let (_, _, errors) = sites.run(&restore.replace("restore --yes", "sync --yes"));
+    assert!(errors.contains("--exclude both"), "{errors}");
     assert_eq!(new.conn.children("/restored").await.unwrap().names, [""; 0]);
 
     // Nodes that are only named like a copy still need their hashes.

@@ -19,6 +19,7 @@ use zkcells_data::inspect::item::Item;
 use zkcells_data::offline::{Deletion, History, OfflineConn, OfflineOptions, Point, Recovery};
 use zkcells_data::sources::Source as _;
 
+use super::excludes::remove_copies;
 use super::guards::GuardArgs;
 use super::targets::cell_top;
 use super::{PlanArgs, Planner, report};
@@ -71,6 +72,7 @@ pub(crate) async fn restore(
     for node in &mut nodes {
         node.path = files.live_path(&node.path);
     }
+    remove_copies(&mut nodes);
     // Children come first, as in a recursive delete.
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // The restore is planned as the undo of an imaginary rollout that has deleted all these nodes.
@@ -115,8 +117,9 @@ pub(crate) async fn restore(
         ));
     }
     if has_start_point && reversal.plan.is_empty() && reversal.unreverted.is_empty() {
-        planner
-            .note("no missing node was deleted since then; an earlier --at may find some".into());
+        planner.note(
+            "nothing from that time is missing; for older deletions, use an earlier --at".into(),
+        );
     }
     planner.accept(&top, Ok(()));
     planner.plan().append(reversal.plan);

@@ -1,22 +1,31 @@
 //! The subtrees that a copy of a tree leaves out: the values of `--exclude`, and mirrors' copies.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
 use futures::StreamExt as _;
 use zkcells::internal::tree::Scope;
 use zkcells::internal::{MIRROR_SUFFIX, Rebase};
-use zkcells::tree::ScanOptions;
+use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Error, ErrorKind, Stat, ZkPath};
-use zkcells_change::rollout::Edit;
+use zkcells_change::rollout::{Edit, Plan};
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
 use super::Planner;
+use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::location::subpath;
+use crate::input::location::{resolve_local, subpath};
 use crate::term::names::display_name;
+use crate::term::output::print_message;
+
+/// A child of each mirror's `.mirror` node. It tells that node from an ordinary one that a restore has created together with
+/// its sibling.
+const WAIT: &str = "wait";
 
 /// Adds a note for each of the `excludes` that matches no node of `source` or of the `targets`.
 ///
 /// Fails instead if the plan deletes or overwrites a deeper path that ends with it, which the user probably meant.
 pub(crate) async fn check_excludes(
+    context: &Context,
     planner: &mut Planner<'_>,
     source: &dyn Source,
     targets: &[ZkPath],
@@ -26,46 +35,72 @@ pub(crate) async fn check_excludes(
     let live = Subtree { conn: &*conn, scope: Scope::new(targets.to_vec()) };
     let roots_in = |top: &ZkPath| compared_scope(source, &Scope::new([top.clone()])).roots;
     let live_roots: Vec<_> = targets.iter().flat_map(roots_in).collect();
+    let is_alias = |path: &ZkPath| resolve_local(context, path) != *path;
     for text in excludes {
         let subpath = subpath(text)?;
+        // A scan of all cells uses their own names, so it would not skip this path.
+        if live_roots.iter().any(|root| !is_alias(root) && is_alias(&below(root, &subpath))) {
+            return Err(Stop::usage(
+                text,
+                "--exclude needs the name of the cell in place of local",
+            ));
+        }
         if has_match(source, &source.scope().roots, &subpath).await
             || has_match(&live, &live_roots, &subpath).await
         {
             continue;
         }
-        for edit in planner.plan().edits() {
-            let edit = edit?;
-            let overwrites =
-                matches!(edit, Edit::Delete(_) | Edit::Set { .. } | Edit::SetAcl { .. });
-            let mut ancestors = std::iter::successors(Some(edit.path().clone()), ZkPath::parent);
-            // A later ACL alone belongs to a new node.
-            if overwrites
-                && !edit.is_later_acl()
-                && let Some(meant) = ancestors.find(|it| it.as_str().ends_with(subpath.as_str()))
-                && let Some(root) = live_roots.iter().find(|it| meant.is_in(it) && meant != **it)
-            {
-                let relative = Vec::from_iter(meant.components().skip(root.components().count()));
-                let why = format!(
-                    "--exclude {text} matches nothing, so this path would be changed; excludes are relative to {}, so use --exclude {}",
-                    display_name(root),
-                    relative.join("/")
-                );
-                return Err(Stop::Usage(
-                    Error::new("", meant, ErrorKind::BadArguments).with_detail(why),
-                ));
-            }
+        let meant = overwritten_paths(planner.plan(), &live_roots, &subpath)?;
+        if let Some((first, _)) = meant.first_key_value() {
+            let options: BTreeSet<_> = meant.values().map(|it| format!("--exclude {it}")).collect();
+            let why = format!(
+                "--exclude {text} matches nothing, so this path would be changed; use {}",
+                Vec::from_iter(options).join(" ")
+            );
+            return Err(Stop::Usage(
+                Error::new("", first, ErrorKind::BadArguments).with_detail(why),
+            ));
         }
         planner.note(format!("--exclude {text} matches nothing"));
     }
     Ok(())
 }
 
+/// Returns the paths below `roots` that end with `subpath`, if `plan` deletes or overwrites nodes at or below them.
+///
+/// Each path comes with its text relative to its root.
+fn overwritten_paths(
+    plan: &Plan,
+    roots: &[ZkPath],
+    subpath: &ZkPath,
+) -> Result<BTreeMap<ZkPath, String>, Error> {
+    let mut paths = BTreeMap::new();
+    for edit in plan.edits() {
+        let edit = edit?;
+        let mut ancestors = std::iter::successors(Some(edit.path().clone()), ZkPath::parent);
+        // A later ACL alone belongs to a new node.
+        if matches!(edit, Edit::Delete(_) | Edit::Set { .. } | Edit::SetAcl { .. })
+            && !edit.is_later_acl()
+            && let Some(path) = ancestors.find(|it| it.as_str().ends_with(subpath.as_str()))
+            && let Some(root) = roots.iter().find(|it| path.is_in(it) && path != **it)
+        {
+            let relative =
+                Vec::from_iter(path.components().skip(root.components().count())).join("/");
+            paths.insert(path, relative);
+        }
+    }
+    Ok(paths)
+}
+
+fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {
+    subpath.components().fold(root.clone(), |at, name| at.child(name))
+}
+
 /// Whether `tree` may have the node `subpath` below one of `roots`.
 async fn has_match(tree: &dyn Source, roots: &[ZkPath], subpath: &ZkPath) -> bool {
     for root in roots {
-        let path = subpath.components().fold(root.clone(), |at, name| at.child(name));
         // A node that cannot be read may exist.
-        if !matches!(find(tree, path).await, Ok(None)) {
+        if !matches!(find(tree, below(root, subpath)).await, Ok(None)) {
             return true;
         }
     }
@@ -89,17 +124,42 @@ fn copy_of(dir: &ZkPath) -> Option<ZkPath> {
     ZkPath::new(dir.as_str().strip_suffix(MIRROR_SUFFIX)?).ok()
 }
 
-/// Whether a mirror has created `dir`, which it does in one transaction with the copy and with `wait`.
-///
-/// `wait` tells it from two ordinary nodes that a restore has created together. It also stands in for a copy that is
-/// private, and so may have no visible stat.
+/// Whether a mirror has created `dir`, which it does in one transaction with the copy.
 async fn is_mirror_dir(tree: &dyn Source, dir: &ZkPath) -> bool {
-    let (Some(copy), Ok(Some(stat))) = (copy_of(dir), find(tree, dir.clone()).await) else {
+    let Some(copy) = copy_of(dir) else { return false };
+    let (Ok(Some(stat)), Ok(Some(wait))) =
+        (find(tree, dir.clone()).await, find(tree, dir.child(WAIT)).await)
+    else {
         return false;
     };
-    let is_as_old = |other: Stat| other.czxid == stat.czxid && stat.czxid != 0;
-    find(tree, dir.child("wait")).await.is_ok_and(|wait| wait.is_some_and(is_as_old))
-        && find(tree, copy).await.map_or(true, |copy| copy.is_some_and(is_as_old))
+    // Newer servers hide the stat of a private copy, so `wait` is checked in its place.
+    let copy = find(tree, copy).await.unwrap_or(Some(wait));
+    copy.is_some_and(|copy| copy.czxid == stat.czxid && stat.czxid != 0)
+}
+
+/// Removes mirrors' copies and their `.mirror` nodes from the saved `nodes`, and says so.
+pub(super) fn remove_copies(nodes: &mut Vec<Entry>) {
+    let czxids: HashMap<_, _> = nodes.iter().map(|node| (&node.path, node.stat.czxid)).collect();
+    let mut copies = BTreeMap::new();
+    for dir in nodes.iter() {
+        if let Some(copy) = copy_of(&dir.path)
+            && czxids.get(&copy) == Some(&dir.stat.czxid)
+            && czxids.contains_key(&dir.path.child(WAIT))
+        {
+            copies.insert(copy, dir.path.clone());
+        }
+    }
+    nodes.retain(|node| {
+        !copies.iter().any(|(copy, dir)| node.path.is_in(copy) || node.path.is_in(dir))
+    });
+    print_left_out(&Vec::from_iter(copies.into_keys()));
+}
+
+pub(super) fn print_left_out(copies: &[ZkPath]) {
+    if !copies.is_empty() {
+        let names = Vec::from_iter(copies.iter().map(display_name)).join(" ");
+        print_message(format!("left out, because only mirrors can write their copies: {names}"));
+    }
 }
 
 /// Returns the stat of the node `path`, or `None` if it is missing.

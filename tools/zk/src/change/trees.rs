@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::MIRROR_SUFFIX;
-use zkcells::internal::tree::{Scope, some_of};
+use zkcells::internal::tree::Scope;
 use zkcells::tree::{Pair, Versions};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_private;
@@ -15,14 +15,14 @@ use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
 
-use super::excludes::copy_beside;
+use super::excludes::{copy_beside, print_left_out};
 use super::guards::{GuardArgs, zxids_text};
 use super::{JsonArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::directory::{Directory, is_git};
 use crate::input::location::{Location, no_versions, places_of};
-use crate::term::describe::{counted, printable};
+use crate::term::describe::counted;
 use crate::term::names::{display_name, is_cell_list};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
@@ -141,7 +141,7 @@ impl TreeCopy<'_> {
             }
             Ok(())
         };
-        let planned = plan_sync(source, &target, self.options, &mut visit).await;
+        let planned = plan_sync(source, &target, self.options, &mut visit).await?;
         let mut copies = Vec::new();
         for dir in mirror_dirs {
             if let Some(copy) = copy_beside(source, &target, &dir).await {
@@ -150,13 +150,17 @@ impl TreeCopy<'_> {
             }
         }
         if copies.is_empty() {
-            return planned;
+            return Ok(planned);
         }
         // A copy comes before the node that identifies it, so it is planned already.
         drop(planned);
-        let copies = printable(&some_of(&copies));
-        print_message(format!("left out, because only mirrors can write their copies: {copies}"));
-        plan_sync(source, &target, self.options, &mut |_| Ok(())).await
+        print_left_out(&copies);
+        progress.add_total(self.source.node_count());
+        let mut count = |_: &Pair| {
+            progress.add(1);
+            Ok(())
+        };
+        plan_sync(source, &target, self.options, &mut count).await
     }
 
     async fn plan_directories(

@@ -120,8 +120,8 @@ Examples:
 as they were before it began. If there are several, or the logs have a gap, it lists them.
 With --at, each node is restored as it was just before its first deletion after that time.
 Existing nodes stay as they are, unless they were created again without data and with the
-same ACL. It can miss that the files come from a clone of the ensemble. If it leaves out
-later writes or deletions, it says so, and the exit code is 3.
+same ACL. It can miss that the files come from a clone of the ensemble. The exit code is 3
+if it leaves out writes made during the deletion or, with --at, later deletions.
 
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
@@ -129,8 +129,8 @@ not in the backup are deleted. A partial backup needs --partial, and deletes not
 With --no-acl, new nodes get their cell's default ACL. A backup without ACLs needs
 that option.
 
-Mirrors' copies below PATH are left out with their .mirror nodes, whether they are in
-the backup or in the target, because only a mirror can write them.
+A restore into running servers leaves out mirrors' copies below PATH with their .mirror
+nodes, whether they are in the backup or in the target, because only a mirror can write them.
 
 The plan shows where and when the backup was made. If the saved paths now have another
 chroot or root, PATH is required. A missing root is created only on an empty ensemble.
@@ -278,7 +278,7 @@ async fn apply(
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
     }
     copy.plan(context, &mut planner, &paths).await?;
-    check_excludes(&mut planner, copy.source, &paths, &flags.filter.exclude).await?;
+    check_excludes(context, &mut planner, copy.source, &paths, &flags.filter.exclude).await?;
     if flags.plan.confirm.dry_run && !planner.plan().is_empty() {
         context.count_difference();
     }

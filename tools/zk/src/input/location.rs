@@ -27,7 +27,7 @@ use crate::term::names;
 /// The options that exclude subtrees or properties from a comparison.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FilterArgs {
-    /// Skip this subtree on both sides; no wildcards. The path is relative to the top of the source, such as nyc/app/locks for a backup of /zk
+    /// Skip this subtree on both sides; no wildcards. The path is relative to the source, to each saved subtree, or to --only: nyc/app/locks in a backup of /zk
     #[arg(long, value_name = "SUBPATH")]
     pub(crate) exclude: Vec<String>,
     /// Ignore ACLs, which is faster
