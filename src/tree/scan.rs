@@ -190,7 +190,8 @@ impl ScanOptions {
 /// scan all cells of a `MetaConn`, start at `/zk`.
 ///
 /// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded:
-/// for each level of a cell, it sends no further read once 8 MiB wait for the caller. Large nodes reach that at once.
+/// for each level of a cell, it sends no further read once 8 MiB wait for the caller. Large nodes reach that at once,
+/// and the [reads in flight](crate::promises#load-on-servers) add to it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -236,7 +237,7 @@ fn scan_owned(conn: Box<dyn Conn>, path: Result<ZkPath>, options: ScanOptions) -
 /// the first round, and if later nodes are larger, no read is sent after 8 MiB have arrived.
 ///
 /// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
-/// they read before their turn. Each can exceed its share by one round, so 32 cells with large nodes took 450 MB.
+/// they read before their turn. Each can exceed its share by one round, so 32 cells with large nodes can take 450 MB.
 pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
     scan_cells(conn, roots, 0, options)
 }

@@ -168,6 +168,18 @@ async fn a_party_enters_a_new_barrier_in_five_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_party_creates_its_directory_at_each_attempt_after_the_first() {
+    let client = Client::new();
+    let barrier = DoubleBarrier::new(client.conn.clone(), "/app/a/b", "own", 1);
+    let _guard = barrier.enter().await.unwrap();
+    let log = client.log.lock();
+    let requests: Vec<_> = log.iter().map(|(_, request)| request.as_str()).collect();
+    let retries = requests.windows(2).filter(|pair| *pair == ["create a/b", "create a/b/own"]);
+    assert_eq!(retries.count(), 2, "{requests:?}");
+    assert_eq!(requests.iter().filter(|request| **request == "create a/b").count(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_first_put_of_a_queue_value_takes_two_round_trips() {
     let client = Client::new();
     Queue::new(client.other.clone(), "/app/q").put("first").await.unwrap();
