@@ -76,10 +76,11 @@ impl<'a> Roster<'a> {
         let membership = survey.membership();
         let mut roster = Roster { membership, rows: Vec::new(), balancer: None };
         let mut unattributed = Vec::new();
+        let mut mixed = None;
         for (index, server) in survey.servers.iter().enumerate() {
             match attribution_of(server, survey, roster.membership.as_ref()) {
                 Attribution::OneServer => roster.add(index, server, survey),
-                Attribution::SeveralServers => roster.balancer = Some(server),
+                Attribution::SeveralServers => mixed = Some(server),
                 Attribution::Unknown => {
                     let mut status = MemberStatus::new(None, Some(server.host.clone()), Unchecked);
                     status.problem = state_of(server, survey).1;
@@ -90,7 +91,7 @@ impl<'a> Roster<'a> {
         }
         roster.add_missing_members(survey);
         roster.rows.extend(unattributed);
-        let mixed = roster.balancer.filter(|_| !roster.knows_all_members());
+        let mixed = mixed.filter(|_| !roster.knows_all_members());
         let unconfirmed = roster.committing().find(|(_, it)| survey.may_be_balancer(it));
         roster.balancer = mixed.or(unconfirmed.map(|(_, it)| it));
         // The order matters: a role needs the final id of its row, and the corrections below need the roles.
@@ -199,6 +200,9 @@ impl<'a> Roster<'a> {
     /// The strongest evidence decides. First, the only voter that does not follow must be the leader. Second, the
     /// leader counts its followers. Third, no voter counts as down if the others would be too few for a quorum.
     fn correction_of(&self, row: &Row<'_>) -> Option<(MemberState, String)> {
+        if !row.is_voter() {
+            return None;
+        }
         // Only a commit proves that the ensemble has a quorum, which all evidence below relies on.
         let membership = self.membership.as_ref().filter(|_| self.rows.iter().any(Row::commits))?;
         // `Role::Voter` is a voter that has reported neither leading nor following.
@@ -217,7 +221,6 @@ impl<'a> Roster<'a> {
         let listens = |it: &Observed| matches!(it.srvr, WordReply::Text(_) | WordReply::HungUp);
         let problem = row.status.problem.as_deref().unwrap_or_default();
         Some(match row.status.state {
-            _ if !row.is_voter() => return None,
             _ if must_lead && row.observed().is_some_and(|it| it.first().is_not_serving) => {
                 (Unchecked, IDLE_LEADER.into())
             }
@@ -295,7 +298,7 @@ impl<'a> Roster<'a> {
     }
 }
 
-/// Whose replies were received at an address. An `Irrelevant` address gets no row.
+/// Whose replies were received at an address. `OneServer` gets a row, `Unknown` a row without an id, and the others none.
 #[derive(Debug, PartialEq)]
 enum Attribution {
     OneServer,
@@ -377,7 +380,7 @@ enum Merge {
 ///
 /// The address in the configuration beats an alias, such as a load balancer or a forwarded port. Between equals, the
 /// address that commits wins. `old` wins a tie, and if neither commits. The loser is dropped, unless it is listed and
-/// fails while the winner commits: clients fail there, so the winner must not hide it.
+/// fails while the winner commits: clients fail there, so the winner must not hide it. For `new`, only a failed write counts.
 fn merge_of(old: &Row<'_>, new: &Row<'_>) -> Merge {
     let is_direct =
         |it: &Observed| it.expected_id == old.status.id && matches!(it.srvr, WordReply::Text(_));
@@ -618,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn the_better_address_represents_a_server_and_hides_no_listed_one_that_fails() {
+    fn the_better_address_represents_a_server_and_hides_no_failed_write() {
         for (old, new, expected) in [
             ("listed alias", "direct", Merge::KeepNew),
             ("listed alias", "listed direct failing", Merge::KeepNew),
