@@ -5,7 +5,7 @@
 //! target                                      ─▶ read those nodes ─▶ one multi with `state` ─▶ reply to requests
 //! ```
 //!
-//! Rounds do not overlap, and read the source in one session, so no node goes back in time.
+//! A snapshot is a [cut](crate::tree::cut). Rounds do not overlap, and read the source in one session, so no node goes back in time.
 //!
 //! A path is *dirty* if it must be read again, because an event, a comparison, a request or an earlier round has named
 //! it. The [`Tracker`] reads the dirty paths. [`inbox`](super::inbox) defines comparisons, resyncs and requests.
