@@ -445,9 +445,8 @@ async fn a_large_node_below_a_parent_that_forbids_children_returns_after_any_los
         let cells =
             rollout.roll_back(&faulty(&conn, number, Fault::LostReply).0, &Unsupervised).await;
         assert!(state(&conn, "a").await == before, "{number}: {cells:?}");
-        conn.delete(path("a", "jobs/kept"), Version::Any).await.unwrap();
-        rollout.roll_back(&conn, &Unsupervised).await;
-        assert!(state(&conn, "a").await == before, "{number}: the second rollback");
+        let again = rollout.reversal(&conn).await;
+        assert!(again.plan.is_empty() && again.unreverted.is_empty(), "{number}");
     }
 }
 

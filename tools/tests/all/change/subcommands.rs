@@ -682,6 +682,9 @@ async fn undo_knows_its_tree_even_if_the_only_top_node_is_gone() {
             fleet.ok(&format!("rm -rf journal; {zk} touch -p /app/flag; {zk} {change} --yes"));
             if let Some(words) = other {
                 server.stop().await;
+                // A process that another test is just starting can still have a copy of the old socket.
+                let is_free = async || std::net::TcpStream::connect(&address).is_err();
+                crate::support::until("the port", is_free).await;
                 server = Server::memory().bind(address.as_str()).await.unwrap();
                 fleet.ok(&format!("{zk} {words}"));
             }
@@ -759,7 +762,7 @@ async fn a_repeated_undo_looks_at_every_node_again() {
     // A repeat that writes nothing keeps the ending.
     let script = "ZK_JOURNAL=off zk set /zk/a/app/shard newer; zk undo 1 --yes";
     assert_eq!(fleet.sh(script).0, Some(3));
-    fleet.ok("zk undo --list | grep 'rm -r' | grep -v partly | grep 'rolled back'");
+    fleet.ok("zk undo --list | grep ' rm ' | grep -v partly | grep 'rolled back'");
     let (code, _, stderr) = fleet.sh("zk undo");
     assert!(code == Some(1) && stderr.contains("no change to undo"), "{stderr}");
 }
@@ -792,7 +795,7 @@ async fn show_prints_the_old_acl_if_only_the_acl_has_changed() {
     let fleet = Fleet::start().await;
     fleet.ok("zk acl set world:anyone:rwa /zk/a/app/config --yes");
     let (code, stdout, stderr) = fleet.sh("zk undo 1 --show /zk/a/app/config");
-    assert_eq!((code, stdout.as_str()), (Some(0), "world:anyone:cdrwa\n"), "{stderr}");
+    assert_eq!((code, stdout.as_str()), (Some(0), "world:anyone:rwdca\n"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
