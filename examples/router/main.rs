@@ -14,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use zkcells::recipes::{LiveValue, PidNode, TypedNode};
 use zkcells::view::{self, ViewOptions, WildcardView};
-use zkcells::{BoxError, Cells, Conn, MetaConn, Result, ZkPath};
+use zkcells::{BoxError, Cells, Conn, ErrorKind, MetaConn, Result, ZkPath};
 
 struct Router {
     local: ZkPath,
@@ -58,6 +58,7 @@ async fn follow_settings(conn: MetaConn, settings: Arc<OnceLock<LiveValue<Settin
     let live = loop {
         match node.follow().await {
             Ok(live) => break live,
+            Err(error) if error.kind() == ErrorKind::Closed => return,
             Err(error) => eprintln!("using the default settings: {error}"),
         }
         sleep(Duration::from_secs(5)).await;
