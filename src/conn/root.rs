@@ -4,8 +4,9 @@
 //!
 //! One `exists` for the root follows the first request of each session, in the same round trip. Only replies such as
 //! "no such node" wait for it, and become errors if the root is missing. The result holds only for that session, because
-//! the address may lead to another ensemble afterwards. An `exists` for the root itself is always checked, because
-//! callers create the root if that finds nothing.
+//! the address may lead to another ensemble afterwards. Only a read server's result outlasts its sessions, which end when
+//! the cell fails. An `exists` for the root itself is always checked, because callers create the root if that finds
+//! nothing.
 //!
 //! That first `exists` is the *probe*. Unless it has found the root, a suspicious reply causes a second check. For a
 //! cell, this is a *lookup*, which also examines whether the ensemble is empty.
