@@ -419,8 +419,9 @@ async fn undo_round(
     }
     unreverted.extend(skipped);
     rollback.end_round(&written, unreverted, has_skipped);
-    // A repeat that has written nothing leaves the change as undone as it was.
-    let kept = listed.ending.filter(|_| is_undone(listed) && !rollback.has_written);
+    // A repeat that could write nothing leaves the change as undone as it was.
+    let is_blocked = !rollback.has_written && !rollback.problems.is_empty();
+    let kept = listed.ending.filter(|_| is_undone(listed) && is_blocked);
     file.end(kept.unwrap_or_else(|| Ending::after_rolling_back(&rollback.problems)));
     Ok(ControlFlow::Continue(()))
 }
