@@ -191,7 +191,7 @@ impl Edit {
         Edit::SetAcl { before, acl }
     }
 
-    /// Whether this is a [`later_acl`](Self::later_acl).
+    /// Whether this edit replaces a temporary ACL that an earlier edit of its plan has set.
     pub fn is_later_acl(&self) -> bool {
         matches!(self, Edit::SetAcl { before, .. } if before.stat.czxid == PREDICTED_CZXID)
     }

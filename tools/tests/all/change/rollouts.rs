@@ -626,6 +626,23 @@ async fn each_subtree_is_restored_as_it_was_before_its_first_deletion_since_a_ti
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn deleted_nodes_are_not_restored_into_a_mirrors_copy() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": { "addrs": server.addrs(), "root": "/" } }).to_string()));
+    // A mirror creates these nodes in one transaction.
+    let stat = fleet.ok("app=/zk/a/app; zk touch $app
+        printf 'create %s\\n' $app/c $app/c.mirror $app/c.mirror/wait $app/c/x $app/y | zk multi - --yes > /dev/null
+        zk stat --json $app/y; zk rm $app/c/x $app/y");
+    let zxid = &serde_json::from_str::<Value>(&stat).unwrap()[0]["stat"]["mzxid"];
+    let restore = format!("zk restore {} /zk/a/app --yes --deleted", server.data_dir(1).display());
+    for restore in [restore.clone(), format!("{restore} --at {zxid}")] {
+        fleet.fails(&restore, 0, "their copies: /zk/a/app/c");
+        fleet.ok("zk stat /zk/a/app/y; ! zk stat /zk/a/app/c/x");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_deletion_is_chosen_from_logs_that_may_lack_one() {
     let server = Ensemble::start_aged(1, 1).await.unwrap();
     let fleet =

@@ -749,7 +749,7 @@ async fn a_repeated_undo_looks_at_every_node_again() {
         "zk rm -r /zk/a/app/shard --yes; ZK_JOURNAL=off zk touch /zk/a/app/shard; zk undo 1 --yes",
     );
     assert_eq!(code, Some(3));
-    // The first undo is partial, and the second one complete.
+    fleet.ok("ZK_JOURNAL=off zk set /zk/a/app/shard keys; zk undo 1 --yes; ! zk undo --list | grep partly");
     for _ in 0..2 {
         let (code, _, stderr) =
             fleet.sh("ZK_JOURNAL=off zk rm -r /zk/a/app/shard --yes; zk undo 1 --yes");
@@ -822,6 +822,8 @@ async fn an_exclude_that_matches_nothing_does_not_pass_for_a_deeper_path() {
             fleet.sh(&format!("zk --local-cell a restore all.zst --exclude {exclude} --yes"));
         assert!(code == Some(2) && stderr.contains(advice), "{stderr}");
     }
+    let (code, _, stderr) = fleet.sh("zk --local-cell a backup /zk --exclude local/app -o b.zst");
+    assert!(code == Some(2) && stderr.contains("in place of local"), "{stderr}");
     let (code, _, stderr) = fleet.sh("zk restore a.zst --exclude app/drill --exclude rill --yes");
     assert!(code == Some(0) && stderr.contains("--exclude rill matches nothing"), "{stderr}");
     assert!(!stderr.contains("app/drill matches"), "{stderr}");

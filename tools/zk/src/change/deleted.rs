@@ -72,7 +72,6 @@ pub(crate) async fn restore(
     for node in &mut nodes {
         node.path = files.live_path(&node.path);
     }
-    remove_copies(&mut nodes);
     // Children come first, as in a recursive delete.
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
     // The restore is planned as the undo of an imaginary rollout that has deleted all these nodes.
@@ -172,7 +171,8 @@ impl ServerFiles<'_> {
             ));
             context.count_difference();
         }
-        let nodes = recovery.into_nodes();
+        let mut nodes = recovery.into_nodes();
+        remove_copies(&mut nodes, &self.to_live);
         if nodes.is_empty() {
             let why = "it has not existed since then; check the path, or choose an earlier --at";
             return Err(Error::new("", self.to_live.to(), ErrorKind::NoNode)
@@ -213,6 +213,7 @@ impl ServerFiles<'_> {
         }
         self.options.at = Some(Point::Zxid(deletion.zxid_before));
         let (mut nodes, _) = self.read().await?;
+        remove_copies(&mut nodes, &self.to_live);
         if !deletion.is_whole {
             let paths = deletion.paths(self.directory, &self.options_to_end())?.into_iter();
             let wanted: HashSet<_> =

@@ -11,21 +11,20 @@ use zkcells_change::rollout::{Edit, Plan};
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
 use super::Planner;
-use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::location::{resolve_local, subpath};
+use crate::input::location::subpath;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
 
-/// A child of each mirror's `.mirror` node. It tells that node from an ordinary one that a restore has created together with
-/// its sibling.
+/// How many excludes a refusal suggests.
+const MAX_ADVISED: usize = 20;
+/// A child of each mirror's `.mirror` node. Ordinary nodes with that suffix lack it.
 const WAIT: &str = "wait";
 
 /// Adds a note for each of the `excludes` that matches no node of `source` or of the `targets`.
 ///
 /// Fails instead if the plan deletes or overwrites a deeper path that ends with it, which the user probably meant.
 pub(crate) async fn check_excludes(
-    context: &Context,
     planner: &mut Planner<'_>,
     source: &dyn Source,
     targets: &[ZkPath],
@@ -35,16 +34,8 @@ pub(crate) async fn check_excludes(
     let live = Subtree { conn: &*conn, scope: Scope::new(targets.to_vec()) };
     let roots_in = |top: &ZkPath| compared_scope(source, &Scope::new([top.clone()])).roots;
     let live_roots: Vec<_> = targets.iter().flat_map(roots_in).collect();
-    let is_alias = |path: &ZkPath| resolve_local(context, path) != *path;
     for text in excludes {
         let subpath = subpath(text)?;
-        // A scan of all cells uses their own names, so it would not skip this path.
-        if live_roots.iter().any(|root| !is_alias(root) && is_alias(&below(root, &subpath))) {
-            return Err(Stop::usage(
-                text,
-                "--exclude needs the name of the cell in place of local",
-            ));
-        }
         if has_match(source, &source.scope().roots, &subpath).await
             || has_match(&live, &live_roots, &subpath).await
         {
@@ -53,9 +44,12 @@ pub(crate) async fn check_excludes(
         let meant = overwritten_paths(planner.plan(), &live_roots, &subpath)?;
         if let Some((first, _)) = meant.first_key_value() {
             let options: BTreeSet<_> = meant.values().map(|it| format!("--exclude {it}")).collect();
+            let more = options.len().saturating_sub(MAX_ADVISED);
+            let mut advice = Vec::from_iter(options.into_iter().take(MAX_ADVISED));
+            advice.extend((more > 0).then(|| format!("and {more} more")));
+            let advice = advice.join(" ");
             let why = format!(
-                "--exclude {text} matches nothing, so this path would be changed; use {}",
-                Vec::from_iter(options).join(" ")
+                "--exclude {text} matches nothing, so this path would be changed; use {advice}"
             );
             return Err(Stop::Usage(
                 Error::new("", first, ErrorKind::BadArguments).with_detail(why),
@@ -137,8 +131,8 @@ async fn is_mirror_dir(tree: &dyn Source, dir: &ZkPath) -> bool {
     copy.is_some_and(|copy| copy.czxid == stat.czxid && stat.czxid != 0)
 }
 
-/// Removes mirrors' copies and their `.mirror` nodes from the saved `nodes`, and says so.
-pub(super) fn remove_copies(nodes: &mut Vec<Entry>) {
+/// Removes mirrors' copies and their `.mirror` nodes from the saved `nodes`, and names their live paths.
+pub(super) fn remove_copies(nodes: &mut Vec<Entry>, to_live: &Rebase) {
     let czxids: HashMap<_, _> = nodes.iter().map(|node| (&node.path, node.stat.czxid)).collect();
     let mut copies = BTreeMap::new();
     for dir in nodes.iter() {
@@ -152,7 +146,7 @@ pub(super) fn remove_copies(nodes: &mut Vec<Entry>) {
     nodes.retain(|node| {
         !copies.iter().any(|(copy, dir)| node.path.is_in(copy) || node.path.is_in(dir))
     });
-    print_left_out(&Vec::from_iter(copies.into_keys()));
+    print_left_out(&Vec::from_iter(copies.keys().filter_map(|copy| to_live.apply(copy))));
 }
 
 pub(super) fn print_left_out(copies: &[ZkPath]) {

@@ -199,7 +199,7 @@ pub(crate) struct WorkArgs {
     /// Exit after this many items were removed or set aside
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Set an item aside after this many attempts by any worker, including those that a signal or a crash has made fail [default: no limit]
+    /// Set an item aside after this many attempts by any worker, including attempts that a signal or a crash ended [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
     /// How long after a failure no worker retries the item; at least 10ms. This worker waits meanwhile

@@ -27,7 +27,7 @@ use crate::term::names;
 /// The options that exclude subtrees or properties from a comparison.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FilterArgs {
-    /// Skip this subtree on both sides; no wildcards. The path is relative to the source, to each saved subtree, or to --only: nyc/app/locks in a backup of /zk
+    /// Skip this subtree on both sides; no wildcards. The path is relative to the subtree that is read, or to each of them: nyc/app/locks in a backup of /zk
     #[arg(long, value_name = "SUBPATH")]
     pub(crate) exclude: Vec<String>,
     /// Ignore ACLs, which is faster
@@ -246,7 +246,14 @@ impl Location {
             let path = subpath(path)?;
             let below =
                 |root: &ZkPath| path.components().fold(root.clone(), |at, name| at.child(name));
-            for excluded in tops.iter().map(below) {
+            for (root, excluded) in tops.iter().zip(tops.iter().map(below)) {
+                // A scan of all cells uses their own names, so it would not skip this path.
+                if root.components().count() < names::cell_depth()
+                    && Cells::cell_of(&excluded).is_ok_and(|cell| cell.is_local())
+                {
+                    let why = "--exclude needs the name of the cell in place of local";
+                    return Err(Stop::usage(excluded.as_str(), why));
+                }
                 if let Some(top) = tops.iter().find(|top| top.is_in(&excluded)) {
                     let why = "--exclude would leave out this PATH; omit one of the two";
                     let err = Error::new("", top, ErrorKind::BadArguments);
