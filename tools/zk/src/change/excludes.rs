@@ -11,8 +11,9 @@ use zkcells_change::rollout::{Edit, Plan};
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
 use super::Planner;
+use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::location::subpath;
+use crate::input::location::{resolve_local, subpath};
 use crate::term::names::display_name;
 use crate::term::output::print_message;
 
@@ -25,6 +26,7 @@ const WAIT: &str = "wait";
 ///
 /// Fails instead if the plan deletes or overwrites a deeper path that ends with it, which the user probably meant.
 pub(crate) async fn check_excludes(
+    context: &Context,
     planner: &mut Planner<'_>,
     source: &dyn Source,
     targets: &[ZkPath],
@@ -41,7 +43,7 @@ pub(crate) async fn check_excludes(
         {
             continue;
         }
-        let meant = overwritten_paths(planner.plan(), &live_roots, &subpath)?;
+        let meant = overwritten_paths(context, planner.plan(), &live_roots, &subpath)?;
         if let Some((first, _)) = meant.first_key_value() {
             let options: BTreeSet<_> = meant.values().map(|it| format!("--exclude {it}")).collect();
             let more = options.len().saturating_sub(MAX_ADVISED);
@@ -64,10 +66,16 @@ pub(crate) async fn check_excludes(
 ///
 /// Each path comes with its text relative to its root.
 fn overwritten_paths(
+    context: &Context,
     plan: &Plan,
     roots: &[ZkPath],
     subpath: &ZkPath,
 ) -> Result<BTreeMap<ZkPath, String>, Error> {
+    let ends_with_subpath = |path: &ZkPath| {
+        [path, &resolve_local(context, path)]
+            .iter()
+            .any(|it| it.as_str().ends_with(subpath.as_str()))
+    };
     let mut paths = BTreeMap::new();
     for edit in plan.edits() {
         let edit = edit?;
@@ -75,7 +83,7 @@ fn overwritten_paths(
         // A later ACL alone belongs to a new node.
         if matches!(edit, Edit::Delete(_) | Edit::Set { .. } | Edit::SetAcl { .. })
             && !edit.is_later_acl()
-            && let Some(path) = ancestors.find(|it| it.as_str().ends_with(subpath.as_str()))
+            && let Some(path) = ancestors.find(ends_with_subpath)
             && let Some(root) = roots.iter().find(|it| path.is_in(it) && path != **it)
         {
             let relative =
@@ -90,11 +98,12 @@ fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {
     subpath.components().fold(root.clone(), |at, name| at.child(name))
 }
 
-/// Whether `tree` may have the node `subpath` below one of `roots`.
+/// Whether `tree` is known to have the node `subpath` below one of `roots`.
 async fn has_match(tree: &dyn Source, roots: &[ZkPath], subpath: &ZkPath) -> bool {
     for root in roots {
-        // A node that cannot be read may exist.
-        if !matches!(find(tree, below(root, subpath)).await, Ok(None)) {
+        let found = find(tree, below(root, subpath)).await;
+        // Only a node that exists can deny access.
+        if found.map_or_else(|err| err.kind() == ErrorKind::NoAuth, |stat| stat.is_some()) {
             return true;
         }
     }

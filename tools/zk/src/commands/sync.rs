@@ -278,7 +278,7 @@ async fn apply(
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
     }
     copy.plan(context, &mut planner, &paths).await?;
-    check_excludes(&mut planner, copy.source, &paths, &flags.filter.exclude).await?;
+    check_excludes(context, &mut planner, copy.source, &paths, &flags.filter.exclude).await?;
     if flags.plan.confirm.dry_run && !planner.plan().is_empty() {
         context.count_difference();
     }
