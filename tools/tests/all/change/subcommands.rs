@@ -791,11 +791,61 @@ async fn a_repeated_undo_keeps_the_copies_of_a_move_in_two_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undo_keeps_the_nodes_that_a_later_move_has_made() {
+    for meanwhile in ["zk undo 1 --yes", "zk rm /zk/a/new"] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!(
+            "ZK_JOURNAL=off zk create /zk/a/old data; zk cp -r /zk/a/old /zk/a/new --yes
+            {meanwhile}; zk --local-cell a mv /zk/a/old /zk/local/new --yes"
+        ));
+        let (code, _, stderr) = fleet.sh("zk --local-cell a undo 1 --yes");
+        assert!(code == Some(1) && stderr.contains("run zk undo 3"), "{stderr}");
+        fleet.ok("zk --local-cell a undo 3 --yes; zk undo 1 --yes; zk cat /zk/a/old");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_originals_of_a_move_are_deleted_again_only_after_their_copies_are_back() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
+        zk mv --target-auth digest:secret /zk/a/app/old /zk/b/app/new --yes
+        zk undo 2 --yes; zk undo 1 --yes");
+    let (code, _, stderr) = fleet.sh("zk undo 3 --yes");
+    assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
+    fleet.ok("zk undo 4 --yes; zk undo 3 --yes; zk cat /zk/b/app/new; ! zk cat /zk/a/app/old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_undo_that_fails_leaves_the_change_undone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk rm /zk/a/app/dir/leaf; zk undo 1 --yes; export ZK_JOURNAL=off
+        zk rm /zk/a/app/dir/leaf; zk acl set world:anyone:ra /zk/a/app/dir --yes");
+    assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(3));
+    fleet.ok("zk undo --list | grep ' rm ' | grep 'rolled back'");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_cell_that_is_down_nor_the_alias_local_hides_a_wrong_exclude() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk backup /zk/b/app -o b.zst; zk create /zk/b/app/dir/new data");
+    for arguments in [
+        "--config dead.json --timeout 3s restore b.zst '/zk/{a,b}/app' --partial --exclude app/dir",
+        "--local-cell b restore b.zst /zk/local/app --exclude b/app/dir",
+    ] {
+        let (code, _, stderr) = fleet.sh(&format!("zk {arguments} --yes"));
+        assert!(code == Some(2) && stderr.contains("use --exclude dir\n"), "{stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn show_prints_the_old_acl_if_only_the_acl_has_changed() {
     let fleet = Fleet::start().await;
     fleet.ok("zk acl set world:anyone:rwa /zk/a/app/config --yes");
-    let (code, stdout, stderr) = fleet.sh("zk undo 1 --show /zk/a/app/config");
-    assert_eq!((code, stdout.as_str()), (Some(0), "world:anyone:rwdca\n"), "{stderr}");
+    for cell in ["a", "local"] {
+        let show = format!("zk --local-cell a undo 1 --show /zk/{cell}/app/config");
+        let (code, stdout, stderr) = fleet.sh(&show);
+        assert_eq!((code, stdout.as_str()), (Some(0), "world:anyone:rwdca\n"), "{stderr}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@
 //! The name of a cell may lead to other servers than when the change was planned. So both subcommands first identify
 //! the tree of each cell, and then *pin* it, which keeps their writes in that tree.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -22,6 +23,7 @@ use crate::change::terminal::{self, Executed};
 use crate::change::{ConfirmArgs, PlanArgs, quotas};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::location::resolve_local;
 use crate::input::target;
 use crate::term::describe::{counted, printable, time};
 use crate::term::names::cell_depth;
@@ -29,8 +31,7 @@ use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
 
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
-const REPEAT_NOTE: &str =
-    "a rollback has run before, so this restores any nodes that were consumed since";
+const REPEAT_NOTE: &str = "a rollback has run before, so this reverts later writes, and restores nodes that were consumed since";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -145,17 +146,19 @@ fn show(context: &mut Context, change: &Change, text: &str) -> Result<(), Stop> 
     let path = target::literal(text)?;
     let mut old_acl = None;
     for edit in change.rollout.plan().edits() {
-        match edit? {
-            Edit::Set { before, .. } | Edit::Delete(before) if before.path == path => {
+        let edit = edit?;
+        if resolve_local(context, edit.path()) != resolve_local(context, &path) {
+            continue;
+        }
+        match edit {
+            Edit::Set { before, .. } | Edit::Delete(before) => {
                 context.count_success();
                 context.out.item(|| Item::new(&path).with_data(&before.data))?;
                 return context.out.data(&before.data);
             }
             // The node is new, so its ACL edits only replace a temporary ACL.
-            Edit::Create(node) if node.path == path => break,
-            Edit::SetAcl { before, .. } if before.path == path => {
-                old_acl = old_acl.or(Some(before.acl))
-            }
+            Edit::Create(_) => break,
+            Edit::SetAcl { before, .. } => old_acl = old_acl.or(Some(before.acl)),
             _ => {}
         }
     }
@@ -214,15 +217,70 @@ fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
     Ok(())
 }
 
+/// Fails if `listed` has restored the originals of a move in two changes, and the copies have been undone since.
+fn check_copies(journal: &Journal, listed: &Listed) -> Result<(), Error> {
+    let delete = reverted_changes(journal, listed).last().filter(|_| is_undo(journal, listed));
+    let Some(copy) = delete.and_then(|id| journal.find(id)?.header.copied_by) else {
+        return Ok(());
+    };
+    let has_made_copies = |change: Listed| {
+        reverted_changes(journal, &change).last().unwrap_or(change.id) == copy
+            && !is_undo(journal, &change)
+            && change.ending == Some(Ending::Done)
+    };
+    if journal.changes()?.take_while(|change| change.id >= copy).any(has_made_copies) {
+        return Ok(());
+    }
+    Err(refusal("it has restored the originals of a move, whose copies may be gone; repeat zk mv"))
+}
+
+/// Fails if `plan`, which undoes the change `id`, deletes a node that a later move has made, and may be its only copy.
+fn check_later_moves(
+    context: &Context,
+    journal: &Journal,
+    id: ChangeId,
+    plan: &Plan,
+) -> Result<(), Error> {
+    let is_move = |it: &Listed| matches!(it.header.kind, Kind::Plan { is_move: true, .. });
+    let later = journal.changes()?.take_while(|later| later.id > id);
+    for moved in later.filter(|it| plan.deletes() > 0 && is_move(it) && is_in_place(journal, it)) {
+        let mut copies = HashSet::new();
+        for edit in journal.load(moved.id)?.0.rollout.plan().edits() {
+            if let Edit::Create(node) = edit? {
+                copies.insert(resolve_local(context, &node.path));
+            }
+        }
+        for edit in plan.edits() {
+            if let Edit::Delete(node) = edit?
+                && copies.contains(&resolve_local(context, &node.path))
+            {
+                let why = format!(
+                    "a later move has made this node; run zk undo {} first, or delete it with zk rm -r",
+                    moved.id
+                );
+                return Err(refusal(why).at(&node.path));
+            }
+        }
+    }
+    Ok(())
+}
+
 fn is_undone(change: &Listed) -> bool {
     matches!(change.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
+}
+
+/// Whether `change` reverts the first change of its chain. The undo of an undo repeats that change instead.
+fn is_undo(journal: &Journal, change: &Listed) -> bool {
+    !reverted_changes(journal, change).count().is_multiple_of(2)
+}
+
+fn is_in_place(journal: &Journal, change: &Listed) -> bool {
+    !is_undo(journal, change) && !is_undone(change)
 }
 
 /// Returns the change `id`, or else the last one that is still in place. An undo does not count, but its undo does.
 fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
     let mut changes = journal.changes()?;
-    let is_in_place =
-        |it: &Listed| reverted_changes(journal, it).count().is_multiple_of(2) && !is_undone(it);
     let listed = match id {
         Some(id) => journal.find(id).ok_or_else(|| {
             refusal(format!(
@@ -230,7 +288,7 @@ fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
             ))
         }),
         None => changes
-            .find(is_in_place)
+            .find(|it| is_in_place(journal, it))
             .ok_or_else(|| refusal("the journal has no change to undo; see zk undo --list")),
     }?;
     introduce(&format!("change {}", listed.id), &listed.header);
@@ -308,6 +366,7 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return show(context, &journal.load(listed.id)?.0, path);
     }
     check_originals(&journal, listed.id)?;
+    check_copies(&journal, &listed)?;
     let mut rollback = Rollback::default();
     while !rollback.is_over {
         if undo_round(context, &journal, &listed, &args, &mut rollback).await?.is_break() {
@@ -358,6 +417,10 @@ async fn undo_round(
         let why = "it has made the copies of a move, and was undone before; compare the trees, and delete the copies with zk rm -r";
         return Err(refusal(why).into());
     }
+    // The rollback of a move restores its originals before it deletes their copies.
+    if !copies.is_move {
+        check_later_moves(context, journal, id, &plan)?;
+    }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
     unreverted.splice(0..0, unreachable);
@@ -400,13 +463,15 @@ async fn undo_round(
     }
     drop(original);
     file.add_event(&RolloutEvent::RollingBack);
+    // A repeat that does not succeed leaves the change as undone as it was.
+    let earlier_ending = listed.ending.filter(|_| is_undone(listed));
     let mut written = Plan::default();
     let mut skipped = Vec::new();
     if let Some((execution, view)) = run {
         (written, skipped) = match terminal::write(context, &conn, execution, &view).await {
             Ok(Executed::Applied(plan, skipped)) => (plan, skipped),
             failed => {
-                file.end(Ending::Unfinished);
+                file.end(earlier_ending.unwrap_or(Ending::Unfinished));
                 failed?;
                 print_message(unfinished(id));
                 return Ok(ControlFlow::Break(()));
@@ -419,9 +484,7 @@ async fn undo_round(
     }
     unreverted.extend(skipped);
     rollback.end_round(&written, unreverted, has_skipped);
-    // A repeat that could write nothing leaves the change as undone as it was.
-    let is_blocked = !rollback.has_written && !rollback.problems.is_empty();
-    let kept = listed.ending.filter(|_| is_undone(listed) && is_blocked);
+    let kept = earlier_ending.filter(|_| !rollback.problems.is_empty());
     file.end(kept.unwrap_or_else(|| Ending::after_rolling_back(&rollback.problems)));
     Ok(ControlFlow::Continue(()))
 }
