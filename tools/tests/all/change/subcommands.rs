@@ -805,14 +805,28 @@ async fn an_undo_keeps_the_nodes_that_a_later_move_has_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_originals_of_a_move_are_deleted_again_only_after_their_copies_are_back() {
+async fn an_undo_does_not_overwrite_the_nodes_of_a_partly_undone_move() {
     let fleet = Fleet::start().await;
-    fleet.ok("echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
-        zk mv --target-auth digest:secret /zk/a/app/old /zk/b/app/new --yes
-        zk undo 2 --yes; zk undo 1 --yes");
-    let (code, _, stderr) = fleet.sh("zk undo 3 --yes");
-    assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
-    fleet.ok("zk undo 4 --yes; zk undo 3 --yes; zk cat /zk/b/app/new; ! zk cat /zk/a/app/old");
+    fleet.ok("ZK_JOURNAL=off zk create /zk/a/app/new old; zk set /zk/a/app/new data
+        ZK_JOURNAL=off zk rm /zk/a/app/new; zk mv /zk/a/app/dir/leaf /zk/a/app/new --yes
+        ZK_JOURNAL=off zk create /zk/a/app/dir/leaf other; ! zk undo 2 --yes");
+    let (code, _, stderr) = fleet.sh("zk undo 1 --yes");
+    assert!(code == Some(1) && stderr.contains("a later move"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_originals_of_a_move_are_deleted_again_only_after_their_copies_are_back() {
+    for removal in ["zk undo 1 --yes", "zk rm /zk/b/app/new"] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!(
+            "echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
+            zk mv --target-auth digest:secret /zk/a/app/old /zk/b/app/new --yes
+            zk undo 2 --yes; {removal}"
+        ));
+        let (code, _, stderr) = fleet.sh("zk undo 3 --yes");
+        assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
+        fleet.ok("zk undo 4 --yes; zk undo 3 --yes; zk cat /zk/b/app/new; ! zk cat /zk/a/app/old");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -821,7 +835,7 @@ async fn a_repeated_undo_that_fails_leaves_the_change_undone() {
     fleet.ok("zk rm /zk/a/app/dir/leaf; zk undo 1 --yes; export ZK_JOURNAL=off
         zk rm /zk/a/app/dir/leaf; zk acl set world:anyone:ra /zk/a/app/dir --yes");
     assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(3));
-    fleet.ok("zk undo --list | grep ' rm ' | grep 'rolled back'");
+    fleet.ok("zk undo --list | grep ' rm ' | grep -v partly | grep 'rolled back'");
 }
 
 #[tokio::test(flavor = "multi_thread")]
