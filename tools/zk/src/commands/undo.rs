@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use zkcells::internal::tree::Recognition;
-use zkcells::{Acl, Conn, Error, ErrorKind};
+use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
@@ -31,7 +31,7 @@ use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
 
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
-const REPEAT_NOTE: &str = "a rollback has run before, so this reverts later writes, and restores nodes that were consumed since";
+const REPEAT_NOTE: &str = "a rollback has run before, so this reverts a later run of the change, and restores nodes that were consumed since";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
@@ -217,52 +217,63 @@ fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
     Ok(())
 }
 
-/// Fails if `listed` has restored the originals of a move in two changes, and the copies have been undone since.
-fn check_copies(journal: &Journal, listed: &Listed) -> Result<(), Error> {
+/// Fails if `listed` has restored the originals of a move in two changes, and one of the copies is gone or changed.
+async fn check_copies(context: &Context, journal: &Journal, listed: &Listed) -> Result<(), Error> {
     let delete = reverted_changes(journal, listed).last().filter(|_| is_undo(journal, listed));
-    let Some(copy) = delete.and_then(|id| journal.find(id)?.header.copied_by) else {
+    let Some(id) = delete.and_then(|id| journal.find(id)?.header.copied_by) else {
         return Ok(());
     };
-    let has_made_copies = |change: Listed| {
-        reverted_changes(journal, &change).last().unwrap_or(change.id) == copy
-            && !is_undo(journal, &change)
-            && change.ending == Some(Ending::Done)
-    };
-    if journal.changes()?.take_while(|change| change.id >= copy).any(has_made_copies) {
-        return Ok(());
+    let (copy, _) = journal.load(id)?;
+    // A rollback would delete exactly the copies that are still as the move has made them.
+    let reversal = copy.rollout.reversal(&*identity::connect(context, &copy)).await;
+    if reversal.plan.deletes() < created_paths(context, &copy)?.len() {
+        return Err(refusal(
+            "it has restored the originals of a move, whose copies may be gone; \
+             compare the trees, and delete the originals with zk rm -r",
+        ));
     }
-    Err(refusal("it has restored the originals of a move, whose copies may be gone; repeat zk mv"))
+    Ok(())
 }
 
-/// Fails if `plan`, which undoes the change `id`, deletes a node that a later move has made, and may be its only copy.
+/// Fails if `plan`, which undoes the change `id`, deletes or overwrites a node that a later move has made.
 fn check_later_moves(
     context: &Context,
     journal: &Journal,
     id: ChangeId,
     plan: &Plan,
 ) -> Result<(), Error> {
-    let is_move = |it: &Listed| matches!(it.header.kind, Kind::Plan { is_move: true, .. });
-    let later = journal.changes()?.take_while(|later| later.id > id);
-    for moved in later.filter(|it| plan.deletes() > 0 && is_move(it) && is_in_place(journal, it)) {
-        let mut copies = HashSet::new();
-        for edit in journal.load(moved.id)?.0.rollout.plan().edits() {
-            if let Edit::Create(node) = edit? {
-                copies.insert(resolve_local(context, &node.path));
-            }
-        }
+    let is_move_in_place = |it: &Listed| {
+        matches!(it.header.kind, Kind::Plan { is_move: true, .. })
+            && !is_undo(journal, it)
+            && it.ending != Some(Ending::RolledBack)
+    };
+    for later in journal.changes()?.take_while(|later| later.id > id).filter(is_move_in_place) {
+        // A move that still runs, or whose plan a crash has cut, must not block all other undos.
+        let Ok((moved, _)) = journal.load(later.id) else { continue };
+        let copies = created_paths(context, &moved)?;
         for edit in plan.edits() {
-            if let Edit::Delete(node) = edit?
+            if let Edit::Delete(node) | Edit::Set { before: node, .. } = edit?
                 && copies.contains(&resolve_local(context, &node.path))
             {
                 let why = format!(
-                    "a later move has made this node; run zk undo {} first, or delete it with zk rm -r",
-                    moved.id
+                    "a later move has made this node, which may be its only copy; run zk undo {} first",
+                    later.id
                 );
                 return Err(refusal(why).at(&node.path));
             }
         }
     }
     Ok(())
+}
+
+fn created_paths(context: &Context, change: &Change) -> Result<HashSet<ZkPath>, Error> {
+    let mut paths = HashSet::new();
+    for edit in change.rollout.plan().edits() {
+        if let Edit::Create(node) = edit? {
+            paths.insert(resolve_local(context, &node.path));
+        }
+    }
+    Ok(paths)
 }
 
 fn is_undone(change: &Listed) -> bool {
@@ -272,10 +283,6 @@ fn is_undone(change: &Listed) -> bool {
 /// Whether `change` reverts the first change of its chain. The undo of an undo repeats that change instead.
 fn is_undo(journal: &Journal, change: &Listed) -> bool {
     !reverted_changes(journal, change).count().is_multiple_of(2)
-}
-
-fn is_in_place(journal: &Journal, change: &Listed) -> bool {
-    !is_undo(journal, change) && !is_undone(change)
 }
 
 /// Returns the change `id`, or else the last one that is still in place. An undo does not count, but its undo does.
@@ -288,7 +295,7 @@ fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
             ))
         }),
         None => changes
-            .find(|it| is_in_place(journal, it))
+            .find(|it| !is_undo(journal, it) && !is_undone(it))
             .ok_or_else(|| refusal("the journal has no change to undo; see zk undo --list")),
     }?;
     introduce(&format!("change {}", listed.id), &listed.header);
@@ -366,7 +373,7 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return show(context, &journal.load(listed.id)?.0, path);
     }
     check_originals(&journal, listed.id)?;
-    check_copies(&journal, &listed)?;
+    check_copies(context, &journal, &listed).await?;
     let mut rollback = Rollback::default();
     while !rollback.is_over {
         if undo_round(context, &journal, &listed, &args, &mut rollback).await?.is_break() {
@@ -411,14 +418,14 @@ async fn undo_round(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
+    let done = original.rollout.plan();
+    let restores_originals = done.is_move && done.deletes() > 0;
     // The journal showed the originals as restored for the first undo, but anybody may have moved them since.
-    let copies = original.rollout.plan();
-    if is_undone(listed) && copies.is_move && copies.deletes() == 0 && plan.deletes() > 0 {
+    if is_undone(listed) && done.is_move && !restores_originals && plan.deletes() > 0 {
         let why = "it has made the copies of a move, and was undone before; compare the trees, and delete the copies with zk rm -r";
         return Err(refusal(why).into());
     }
-    // The rollback of a move restores its originals before it deletes their copies.
-    if !copies.is_move {
+    if !restores_originals {
         check_later_moves(context, journal, id, &plan)?;
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
