@@ -102,8 +102,8 @@ fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {
 async fn has_match(tree: &dyn Source, roots: &[ZkPath], subpath: &ZkPath) -> bool {
     for root in roots {
         let found = find(tree, below(root, subpath)).await;
-        // Only a node that exists can deny access.
-        if found.map_or_else(|err| err.kind() == ErrorKind::NoAuth, |stat| stat.is_some()) {
+        // A node that cannot be read exists, but a cell that is down shows nothing.
+        if found.map_or_else(|err| !err.is_unavailable(), |stat| stat.is_some()) {
             return true;
         }
     }
