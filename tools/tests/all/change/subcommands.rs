@@ -61,7 +61,7 @@ const OTHERS: [&str; 2] = ["member", "undo"];
 struct Fleet {
     workdir: Workdir,
     proxy: FaultProxy,
-    _servers: [Server; 2],
+    servers: [Server; 2],
 }
 
 impl Fleet {
@@ -79,7 +79,7 @@ impl Fleet {
         let workdir = Workdir::new(&config(servers[0].connect_string()));
         std::fs::write(workdir.dir.join("slow.json"), config(proxy.addr())).unwrap();
         std::fs::write(workdir.dir.join("dead.json"), config("127.0.0.1:1".into())).unwrap();
-        let fleet = Fleet { workdir, proxy, _servers: servers };
+        let fleet = Fleet { workdir, proxy, servers };
         fleet.ok("export ZK_JOURNAL=off; zk dns set /zk/a/app/name 10.0.0.1; mkdir files; echo new > files/leaf
             zk acl add ip:10.0.0.2:r /zk/a/app/name
             zk touch /zk/a/limited; zk quota set --nodes 5 /zk/a/limited; zk quota get /zk/a > quotas
@@ -827,6 +827,27 @@ async fn the_originals_of_a_move_are_deleted_again_only_after_their_copies_are_b
         assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
         fleet.ok("zk undo 4 --yes; zk undo 3 --yes; zk cat /zk/b/app/new; ! zk cat /zk/a/app/old");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_originals_of_a_move_between_addresses_do_not_pass_for_its_copies() {
+    let fleet = Fleet::start().await;
+    let [a, b] = fleet.servers.each_ref().map(Server::connect_string);
+    fleet.ok(&format!(
+        "ZK_JOURNAL=off zk --server {a} create /old data; zk mv zk://{a}/old zk://{b}/old --yes
+        zk --server {a} undo 2 --yes; zk --server {b} undo 1 --yes"
+    ));
+    let (code, _, stderr) = fleet.sh(&format!("zk --server {a} undo 3 --yes"));
+    assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
+    fleet.ok(&format!("zk --server {b} undo 4 --yes; zk --server {a} undo 3 --yes"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_and_a_later_set_can_both_be_undone_and_redone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/a/app/dir/leaf /zk/a/app/new --yes; zk set /zk/a/app/new newer
+        zk undo 2 --yes; zk undo 1 --yes; zk undo 4 --yes; zk undo 3 --yes
+        zk cat /zk/a/app/new | grep -x newer");
 }
 
 #[tokio::test(flavor = "multi_thread")]

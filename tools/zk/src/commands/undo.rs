@@ -217,37 +217,63 @@ fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the change with which the chain of undos that ends in `change` has begun.
+fn first_of_chain(journal: &Journal, change: &Listed) -> ChangeId {
+    reverted_changes(journal, change).last().unwrap_or(change.id)
+}
+
 /// Fails if `listed` has restored the originals of a move in two changes, and one of the copies is gone or changed.
 async fn check_copies(context: &Context, journal: &Journal, listed: &Listed) -> Result<(), Error> {
-    let delete = reverted_changes(journal, listed).last().filter(|_| is_undo(journal, listed));
-    let Some(id) = delete.and_then(|id| journal.find(id)?.header.copied_by) else {
-        return Ok(());
+    let delete = journal.find(first_of_chain(journal, listed)).filter(|_| is_undo(journal, listed));
+    let Some(id) = delete.and_then(|it| it.header.copied_by) else { return Ok(()) };
+    let has_made_copies = |change: Listed| {
+        first_of_chain(journal, &change) == id
+            && !is_undo(journal, &change)
+            && change.ending == Some(Ending::Done)
     };
-    let (copy, _) = journal.load(id)?;
-    // A rollback would delete exactly the copies that are still as the move has made them.
-    let reversal = copy.rollout.reversal(&*identity::connect(context, &copy)).await;
-    if reversal.plan.deletes() < created_paths(context, &copy)?.len() {
+    if journal.find(id).is_none()
+        || !journal.changes()?.take_while(|change| change.id >= id).any(has_made_copies)
+        || lacks_copies(context, &journal.load(id)?.0).await?
+    {
         return Err(refusal(
-            "it has restored the originals of a move, whose copies may be gone; \
+            "it has restored the originals of a move, whose copies may be gone or changed; \
              compare the trees, and delete the originals with zk rm -r",
         ));
     }
     Ok(())
 }
 
-/// Fails if `plan`, which undoes the change `id`, deletes or overwrites a node that a later move has made.
+/// Whether the servers show that a node of `copy` is gone or changed. They show nothing about another tree.
+async fn lacks_copies(context: &Context, copy: &Change) -> Result<bool, Error> {
+    let conn = identity::connect(context, copy);
+    for (_, found) in identity::find_trees(context, &*conn, copy).await {
+        if !found.is_ok_and(|it| it.recognition == Recognition::Same && !it.may_be_copy) {
+            return Ok(false);
+        }
+    }
+    // A rollback would delete exactly the copies that are still as the move has made them.
+    let reversal = copy.rollout.reversal(&*conn).await;
+    Ok(reversal.plan.deletes() < created_paths(context, copy)?.len())
+}
+
+/// Fails if `plan`, which undoes the change `listed`, deletes or overwrites a node that a later move has made.
 fn check_later_moves(
     context: &Context,
     journal: &Journal,
-    id: ChangeId,
+    listed: &Listed,
     plan: &Plan,
 ) -> Result<(), Error> {
     let is_move_in_place = |it: &Listed| {
         matches!(it.header.kind, Kind::Plan { is_move: true, .. })
             && !is_undo(journal, it)
             && it.ending != Some(Ending::RolledBack)
+            // Redos follow the order of their original changes.
+            && (listed.header.undoes.is_none()
+                || first_of_chain(journal, it) > first_of_chain(journal, listed))
     };
-    for later in journal.changes()?.take_while(|later| later.id > id).filter(is_move_in_place) {
+    for later in
+        journal.changes()?.take_while(|later| later.id > listed.id).filter(is_move_in_place)
+    {
         // A move that still runs, or whose plan a crash has cut, must not block all other undos.
         let Ok((moved, _)) = journal.load(later.id) else { continue };
         let copies = created_paths(context, &moved)?;
@@ -256,7 +282,8 @@ fn check_later_moves(
                 && copies.contains(&resolve_local(context, &node.path))
             {
                 let why = format!(
-                    "a later move has made this node, which may be its only copy; run zk undo {} first",
+                    "a later move has made this node, which may be its only copy; \
+                     run zk undo {} first, or change it with zk rm -r or zk set",
                     later.id
                 );
                 return Err(refusal(why).at(&node.path));
@@ -426,7 +453,7 @@ async fn undo_round(
         return Err(refusal(why).into());
     }
     if !restores_originals {
-        check_later_moves(context, journal, id, &plan)?;
+        check_later_moves(context, journal, listed, &plan)?;
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
