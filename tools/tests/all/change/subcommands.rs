@@ -816,7 +816,9 @@ async fn an_undo_does_not_overwrite_the_nodes_of_a_partly_undone_move() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_originals_of_a_move_are_deleted_again_only_after_their_copies_are_back() {
-    for removal in ["zk undo 1 --yes", "zk rm /zk/b/app/new"] {
+    for removal in
+        ["zk undo 1 --yes", "zk rm /zk/b/app/new", "zk rm -r /zk/b/app --force-top --yes"]
+    {
         let fleet = Fleet::start().await;
         fleet.ok(&format!(
             "echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
@@ -848,6 +850,16 @@ async fn a_move_and_a_later_set_can_both_be_undone_and_redone() {
     fleet.ok("zk mv /zk/a/app/dir/leaf /zk/a/app/new --yes; zk set /zk/a/app/new newer
         zk undo 2 --yes; zk undo 1 --yes; zk undo 4 --yes; zk undo 3 --yes
         zk cat /zk/a/app/new | grep -x newer");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_undo_of_a_redone_copy_keeps_the_nodes_of_a_redone_move() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/a/app/dir /zk/a/app/new --yes; zk undo 1 --yes
+        zk cp -r /zk/a/app/dir /zk/a/app/new --yes; zk undo 3 --yes; zk undo 4 --yes
+        zk rm -r /zk/a/app/new --yes; zk undo 2 --yes");
+    let (code, _, stderr) = fleet.sh("zk undo 5 --yes");
+    assert!(code == Some(1) && stderr.contains("a later move"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -226,15 +226,7 @@ fn first_of_chain(journal: &Journal, change: &Listed) -> ChangeId {
 async fn check_copies(context: &Context, journal: &Journal, listed: &Listed) -> Result<(), Error> {
     let delete = journal.find(first_of_chain(journal, listed)).filter(|_| is_undo(journal, listed));
     let Some(id) = delete.and_then(|it| it.header.copied_by) else { return Ok(()) };
-    let has_made_copies = |change: Listed| {
-        first_of_chain(journal, &change) == id
-            && !is_undo(journal, &change)
-            && change.ending == Some(Ending::Done)
-    };
-    if journal.find(id).is_none()
-        || !journal.changes()?.take_while(|change| change.id >= id).any(has_made_copies)
-        || lacks_copies(context, &journal.load(id)?.0).await?
-    {
+    if journal.find(id).is_none() || !has_copies(context, journal, id).await? {
         return Err(refusal(
             "it has restored the originals of a move, whose copies may be gone or changed; \
              compare the trees, and delete the originals with zk rm -r",
@@ -243,17 +235,25 @@ async fn check_copies(context: &Context, journal: &Journal, listed: &Listed) -> 
     Ok(())
 }
 
-/// Whether the servers show that a node of `copy` is gone or changed. They show nothing about another tree.
-async fn lacks_copies(context: &Context, copy: &Change) -> Result<bool, Error> {
-    let conn = identity::connect(context, copy);
-    for (_, found) in identity::find_trees(context, &*conn, copy).await {
-        if !found.is_ok_and(|it| it.recognition == Recognition::Same && !it.may_be_copy) {
-            return Ok(false);
-        }
+/// Whether all nodes that the change `id` has created are in place. The journal decides if they cannot be read.
+async fn has_copies(context: &Context, journal: &Journal, id: ChangeId) -> Result<bool, Error> {
+    let (copy, _) = journal.load(id)?;
+    let conn = identity::connect(context, &copy);
+    let trees = identity::find_trees(context, &*conn, &copy).await;
+    if trees.into_iter().all(|(_, found)| found.is_ok_and(|it| !it.may_be_copy)) {
+        // A rollback would delete exactly the copies that are still as the move has made them.
+        let reversal = copy.rollout.reversal(&*conn).await;
+        return Ok(reversal.plan.deletes() >= created_paths(context, &copy)?.len());
     }
-    // A rollback would delete exactly the copies that are still as the move has made them.
-    let reversal = copy.rollout.reversal(&*conn).await;
-    Ok(reversal.plan.deletes() < created_paths(context, copy)?.len())
+    let is_rolled_back =
+        |id| journal.find(id).is_some_and(|it| it.ending == Some(Ending::RolledBack));
+    // A redo can be done although it has skipped nodes. The ending of the undo that it reverts shows that.
+    Ok(journal.changes()?.take_while(|change| change.id >= id).any(|change| {
+        first_of_chain(journal, &change) == id
+            && !is_undo(journal, &change)
+            && change.ending == Some(Ending::Done)
+            && change.header.undoes.is_none_or(is_rolled_back)
+    }))
 }
 
 /// Fails if `plan`, which undoes the change `listed`, deletes or overwrites a node that a later move has made.
@@ -268,7 +268,7 @@ fn check_later_moves(
             && !is_undo(journal, it)
             && it.ending != Some(Ending::RolledBack)
             // Redos follow the order of their original changes.
-            && (listed.header.undoes.is_none()
+            && (!is_undo(journal, listed)
                 || first_of_chain(journal, it) > first_of_chain(journal, listed))
     };
     for later in
