@@ -853,6 +853,60 @@ async fn a_move_and_a_later_set_can_both_be_undone_and_redone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_move_in_two_changes_and_a_later_set_can_be_undone_and_redone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann
+        zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes; zk set /zk/b/app/new newer
+        zk undo 3 --yes; zk undo 2 --yes; zk undo 5 --yes; zk undo 4 --yes
+        zk cat /zk/b/app/new | grep -x newer");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moves_into_one_directory_are_undone_independently() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"echo ann:word > ann; move="zk mv --target-auth digest:ann --yes"
+        $move /zk/a/app/dir/leaf /zk/b/app/; $move /zk/a/limited /zk/b/app/
+        zk undo 2 --yes; zk undo 1 --yes; zk cat /zk/a/app/dir/leaf /zk/b/app/limited"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_move_stay_if_its_restored_originals_are_gone() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes
+        zk undo 2 --yes; ZK_JOURNAL=off zk rm -r /zk/a/app/dir --yes",
+    );
+    fleet.assert_all(&[("zk undo 1 --yes", 1, "run zk undo 2 first")]);
+    fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_of_a_move_that_has_left_its_copies_is_not_undone() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk mv /zk/a/app/dir/leaf /zk/b/app/new --yes; zk set /zk/b/app/new newer
+        ! zk undo 1 --yes; zk undo 2 --yes; zk undo 1 --yes");
+    fleet.assert_all(&[("zk undo 3 --yes", 1, "originals of a move")]);
+    fleet.ok("zk cat /zk/a/app/dir/leaf");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_half_of_a_move_stays_if_the_other_is_deleted_during_the_confirmation() {
+    for (undo, deleted, kept) in [
+        ("undo 1", "/zk/a/app/dir/leaf", "/zk/b/app/new"),
+        ("undo 3", "/zk/b/app/new", "/zk/a/app/dir/leaf"),
+    ] {
+        let fleet = Fleet::start().await;
+        fleet.ok(
+            "echo ann:word > ann
+            zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes; zk undo 2 --yes",
+        );
+        fleet.ok(&while_asking(undo, &format!("ZK_JOURNAL=off zk rm {deleted}")));
+        fleet.ok(&format!("grep 'of a move' out; zk cat {kept}"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_undo_of_a_redone_copy_keeps_the_nodes_of_a_redone_move() {
     let fleet = Fleet::start().await;
     fleet.ok("zk mv /zk/a/app/dir /zk/a/app/new --yes; zk undo 1 --yes
