@@ -184,49 +184,50 @@ fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = 
     std::iter::successors(change.header.undoes, undone)
 }
 
-/// Fails if undoing the change `id` could delete the only copy of moved nodes.
-///
-/// Such a move is two changes: the first makes the copies, and the second deletes the originals. The first must not be
-/// undone while the second is in place.
-fn check_originals(journal: &Journal, id: ChangeId) -> Result<(), Error> {
-    // A repeated move has made the same copies. Its title shows that even if its first node or its address differs.
-    let title = |id| journal.find(id).map(|it| it.header.title);
-    let places = |id| {
-        let (copy, _) = journal.load(id).ok()?;
-        Some(Vec::from_iter(copy.trees.into_values().map(|tree| (tree.servers, tree.server_path))))
-    };
-    let is_same_move = |copy| title(copy) == title(id) || places(copy) == places(id);
-    for change in journal.changes()?.take_while(|later| later.id > id) {
-        let reverted: Vec<_> = reverted_changes(journal, &change).collect();
-        // In a chain of undos, the oldest change is the delete that names its copy.
-        let copied_by = reverted
-            .last()
-            .map_or(change.header.copied_by, |first| journal.find(*first)?.header.copied_by);
-        // After an even number of undos, the delete is in place again.
-        if copied_by.is_some_and(is_same_move)
-            && reverted.len().is_multiple_of(2)
-            && change.ending != Some(Ending::RolledBack)
-        {
-            return Err(refusal(format!(
-                "it has made the copies of a move, whose originals may be gone; \
-                 run zk undo {} first, or compare the trees and delete the copies with zk rm -r",
-                change.id
-            )));
-        }
-    }
-    Ok(())
-}
-
 /// Returns the change with which the chain of undos that ends in `change` has begun.
 fn first_of_chain(journal: &Journal, change: &Listed) -> ChangeId {
     reverted_changes(journal, change).last().unwrap_or(change.id)
 }
 
-/// Fails if `listed` has restored the originals of a move in two changes, and one of the copies is gone or changed.
-async fn check_copies(context: &Context, journal: &Journal, listed: &Listed) -> Result<(), Error> {
-    let delete = journal.find(first_of_chain(journal, listed)).filter(|_| is_undo(journal, listed));
-    let Some(id) = delete.and_then(|it| it.header.copied_by) else { return Ok(()) };
-    if journal.find(id).is_none() || !has_copies(context, journal, id).await? {
+/// Returns the change that made the copies, if the chain of `change` begins with the delete of a move.
+fn copied_by(journal: &Journal, change: &Listed) -> Option<ChangeId> {
+    journal.find(first_of_chain(journal, change))?.header.copied_by
+}
+
+/// Plans the rollback of `change`, which shows what became of its nodes. Returns `None` if a cell is down or has another
+/// address.
+async fn live_reversal(context: &Context, change: &Change) -> Option<Plan> {
+    let conn = identity::connect(context, change);
+    let trees = identity::find_trees(context, &*conn, change).await;
+    if !trees.into_iter().all(|(_, found)| found.is_ok_and(|it| !it.may_be_copy)) {
+        return None;
+    }
+    Some(change.rollout.reversal(&*conn).await.plan)
+}
+
+/// Fails if undoing `change`, which is `listed`, deletes one half of a move while the other half may be missing.
+///
+/// The halves are the originals and the copies. They are in separate changes if the move has used two connections, or
+/// if an undo has reverted only one of them.
+async fn check_other_half(
+    context: &Context,
+    journal: &Journal,
+    listed: &Listed,
+    change: &Change,
+) -> Result<(), Error> {
+    let plan = change.rollout.plan();
+    if !plan.is_move {
+        return Ok(());
+    }
+    if !is_undo(journal, listed) {
+        return check_originals(context, journal, first_of_chain(journal, listed), change).await;
+    }
+    let has_copies = match copied_by(journal, listed) {
+        Some(id) => journal.find(id).is_some() && has_copies(context, journal, id).await?,
+        // Undoing an undo restores only the copies that it has deleted.
+        None => plan.deletes() >= created_paths(context, plan)?.len(),
+    };
+    if !has_copies {
         return Err(refusal(
             "it has restored the originals of a move, whose copies may be gone or changed; \
              compare the trees, and delete the originals with zk rm -r",
@@ -235,15 +236,45 @@ async fn check_copies(context: &Context, journal: &Journal, listed: &Listed) -> 
     Ok(())
 }
 
+/// Fails if another change has deleted the originals of `copy`, which is or repeats the change `first`, unless they are
+/// restored.
+async fn check_originals(
+    context: &Context,
+    journal: &Journal,
+    first: ChangeId,
+    copy: &Change,
+) -> Result<(), Error> {
+    let places = |it: &Change| {
+        Vec::from_iter(it.trees.values().map(|it| (it.servers.clone(), it.server_path.clone())))
+    };
+    // A repeated move has made the same copies, even if it has named them by another address.
+    let is_same_move =
+        |id| id == first || journal.load(id).is_ok_and(|(it, _)| places(&it) == places(copy));
+    let is_delete =
+        |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
+    for delete in journal.changes()?.take_while(|it| it.id > first).filter(is_delete) {
+        let has_originals = delete.ending == Some(Ending::RolledBack)
+            && match live_reversal(context, &journal.load(delete.id)?.0).await {
+                Some(reversal) => created_paths(context, &reversal)?.is_empty(),
+                None => true,
+            };
+        if !has_originals {
+            return Err(refusal(format!(
+                "it has made the copies of a move, whose originals may be gone; \
+                 run zk undo {} first, or compare the trees and delete the copies with zk rm -r",
+                delete.id
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Whether all nodes that the change `id` has created are in place. The journal decides if they cannot be read.
 async fn has_copies(context: &Context, journal: &Journal, id: ChangeId) -> Result<bool, Error> {
     let (copy, _) = journal.load(id)?;
-    let conn = identity::connect(context, &copy);
-    let trees = identity::find_trees(context, &*conn, &copy).await;
-    if trees.into_iter().all(|(_, found)| found.is_ok_and(|it| !it.may_be_copy)) {
-        // A rollback would delete exactly the copies that are still as the move has made them.
-        let reversal = copy.rollout.reversal(&*conn).await;
-        return Ok(reversal.plan.deletes() >= created_paths(context, &copy)?.len());
+    // A rollback would delete exactly the copies that are still as the move has made them.
+    if let Some(reversal) = live_reversal(context, &copy).await {
+        return Ok(reversal.deletes() >= created_paths(context, copy.rollout.plan())?.len());
     }
     let is_rolled_back =
         |id| journal.find(id).is_some_and(|it| it.ending == Some(Ending::RolledBack));
@@ -276,7 +307,7 @@ fn check_later_moves(
     {
         // A move that still runs, or whose plan a crash has cut, must not block all other undos.
         let Ok((moved, _)) = journal.load(later.id) else { continue };
-        let copies = created_paths(context, &moved)?;
+        let copies = created_paths(context, moved.rollout.plan())?;
         for edit in plan.edits() {
             if let Edit::Delete(node) | Edit::Set { before: node, .. } = edit?
                 && copies.contains(&resolve_local(context, &node.path))
@@ -293,9 +324,9 @@ fn check_later_moves(
     Ok(())
 }
 
-fn created_paths(context: &Context, change: &Change) -> Result<HashSet<ZkPath>, Error> {
+fn created_paths(context: &Context, plan: &Plan) -> Result<HashSet<ZkPath>, Error> {
     let mut paths = HashSet::new();
-    for edit in change.rollout.plan().edits() {
+    for edit in plan.edits() {
         if let Edit::Create(node) = edit? {
             paths.insert(resolve_local(context, &node.path));
         }
@@ -399,8 +430,6 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
     if let Some(path) = &args.show {
         return show(context, &journal.load(listed.id)?.0, path);
     }
-    check_originals(&journal, listed.id)?;
-    check_copies(context, &journal, &listed).await?;
     let mut rollback = Rollback::default();
     while !rollback.is_over {
         if undo_round(context, &journal, &listed, &args, &mut rollback).await?.is_break() {
@@ -432,6 +461,7 @@ async fn undo_round(
 ) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
+    check_other_half(context, journal, listed, &original).await?;
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut unreverted, unreachable, .. } =
@@ -449,7 +479,7 @@ async fn undo_round(
     let restores_originals = done.is_move && done.deletes() > 0;
     // The journal showed the originals as restored for the first undo, but anybody may have moved them since.
     if is_undone(listed) && done.is_move && !restores_originals && plan.deletes() > 0 {
-        let why = "it has made the copies of a move, and was undone before; compare the trees, and delete the copies with zk rm -r";
+        let why = "it was undone before, and its nodes may now be the only copies of a move; compare the trees, and delete the nodes with zk rm -r";
         return Err(refusal(why).into());
     }
     if !restores_originals {
@@ -482,14 +512,14 @@ async fn undo_round(
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
         let Some(approved) = approved.await? else { return Ok(ControlFlow::Break(())) };
         let plan = approved.assessed.change().rollout.plan();
-        // While the user reviewed the plan, another client may have deleted an original of the move. The plan has no
-        // edits for originals that existed, so only planning again shows that.
-        if plan.is_move
-            && approved.approval == Approval::AfterReview
-            && !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan)
-        {
-            let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
-            return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+        // While the user reviewed the plan, another client may have deleted the nodes of the move that are to stay.
+        // The plan has no edits for them, so only reading them again shows that.
+        if plan.is_move && approved.approval == Approval::AfterReview {
+            check_other_half(context, journal, listed, &original).await?;
+            if !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan) {
+                let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
+                return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
+            }
         }
         run = Some(approved.begin(&*conn).await?);
     } else if asks_if_empty && !args.confirm.yes {
