@@ -53,9 +53,7 @@ pub(crate) async fn check_excludes(
             let why = format!(
                 "--exclude {text} matches nothing, so this path would be changed; use {advice}"
             );
-            return Err(Stop::Usage(
-                Error::new("", first, ErrorKind::BadArguments).with_detail(why),
-            ));
+            return Err(Stop::usage(first.as_str(), why));
         }
         planner.note(format!("--exclude {text} matches nothing"));
     }

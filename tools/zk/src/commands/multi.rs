@@ -184,10 +184,7 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
     let mut ops = Vec::new();
     let mut size = 0;
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-        let bad = |why: String| {
-            let err = Error::new("", format!("line {number}"), ErrorKind::BadArguments);
-            Stop::Usage(err.with_detail(why))
-        };
+        let bad = |why: String| Stop::usage(&format!("line {number}"), why);
         let Some(line) = parse(line).map_err(bad)? else { continue };
         let op = operation(line, max_bytes).await.map_err(|stop| match stop {
             Stop::Failed(err) | Stop::Usage(err) => {

@@ -222,7 +222,7 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
     let mut source = Side::open_tree(context, &args.source, &args.sides.source())?;
     if args.prune && source.as_directory().is_none() {
         let why = "--prune needs a source such as dir:conf";
-        return Err(Stop::Usage(Error::from(ErrorKind::BadArguments).with_detail(why)));
+        return Err(Stop::usage("", why));
     }
     if !is_pattern(&args.target) {
         source.exclude_target(&target).await?;
@@ -272,7 +272,7 @@ async fn apply(
         let from = display_name(copy.source.scope().top());
         let advice =
             if copy.prune { "name a node below it, or add --force-top" } else { TOP_ADVICE };
-        return Err(refusal(top, format!("{from} would replace all of it; {advice}")));
+        return Err(Stop::usage(top.as_str(), format!("{from} would replace all of it; {advice}")));
     }
     for path in paths.iter().filter(|_| !address::is_address(text)) {
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
@@ -345,15 +345,9 @@ async fn restore_deleted(
     if address::is_address(path) || !directory.is_dir() {
         let why =
             "it needs a server's data directory and a plain path; for other servers, use --server";
-        return Err(Stop::Usage(
-            Error::new("", "--deleted", ErrorKind::BadArguments).with_detail(why),
-        ));
+        return Err(Stop::usage("--deleted", why));
     }
     deleted::restore(context, directory, path, chosen, &args.flags.plan, args.flags.guards).await
-}
-
-fn refusal(path: &ZkPath, why: String) -> Stop {
-    Stop::Usage(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
 }
 
 /// Returns the path for the top of `source` that gives all its nodes the paths that they had on their servers.
@@ -385,7 +379,7 @@ fn default_snapshot_target(source: &mut Location) -> Result<Option<ZkPath>, Stop
              or name {top} after the file to keep the saved paths",
             display_name(places.first().map_or(&top, |place| &place.path))
         );
-        return Err(refusal(&top, why));
+        return Err(Stop::usage(top.as_str(), why));
     };
     // A backup through a gateway has only the paths of the gateway.
     let rebase = Rebase::new(top.clone(), target.clone());
@@ -394,7 +388,7 @@ fn default_snapshot_target(source: &mut Location) -> Result<Option<ZkPath>, Stop
             let why = format!(
                 "it was a whole ensemble; add `/ --only {ensemble}` after the file, or {top} to keep the saved paths"
             );
-            return Err(refusal(&ensemble, why));
+            return Err(Stop::usage(ensemble.as_str(), why));
         }
     }
     Ok((target != top).then_some(target))
@@ -438,7 +432,7 @@ fn check_overlap(context: &Context, source: &Location, target: &Scope) -> Result
                 let alias = display_name(alias);
                 let why =
                     format!("it is the same node as {alias}, and would be written twice; {advice}");
-                return Err(refusal(inner, why));
+                return Err(Stop::usage(inner.as_str(), why));
             }
         }
     }
@@ -501,7 +495,7 @@ pub(super) fn check_saved_paths(context: &Context, source: &Location) -> Result<
                  chroot or root, or name the target after the file{}",
                 example.unwrap_or_default()
             );
-            return Err(refusal(&path, why));
+            return Err(Stop::usage(path.as_str(), why));
         }
     }
     Ok(())
@@ -523,7 +517,7 @@ async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> R
         return Ok(());
     }
     let refuse = |to: &ZkPath, what: &str| {
-        Err(refusal(to, format!("{what} would replace all of it; {TOP_ADVICE}")))
+        Err(Stop::usage(to.as_str(), format!("{what} would replace all of it; {TOP_ADVICE}")))
     };
     let from = source.scope().top();
     let to = target.scope().top();
@@ -598,7 +592,7 @@ async fn check_cells(
         "the source lacks this cell; add {} to keep the cells that it lacks, or --force-top to delete them",
         Vec::from_iter(excludes).join(" ")
     );
-    Err(refusal(first, why))
+    Err(Stop::usage(first.as_str(), why))
 }
 
 /// Whether the nodes above the cells are virtual in `tree`. Unlike [`CellList::find`], this also works on a backup.
@@ -628,7 +622,7 @@ async fn check_not_inside(
             "all of {top} in the backup would be restored there; to restore one subtree, add --only {saved} and use \
              {path} as the target's path; to restore all of it, add --force-top"
         );
-        Err(refusal(target, why))
+        Err(Stop::usage(target.as_str(), why))
     };
     let from = resolve_local(context, &top);
     let to = resolve_local(context, target);

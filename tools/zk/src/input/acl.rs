@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use zkcells::{Acl, Error, ErrorKind, Secret};
+use zkcells::{Acl, Error, Secret};
 
 use crate::exit::Stop;
 use crate::term::prompt;
@@ -34,10 +34,7 @@ pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<V
     let mut list = list.map_err(Stop::Usage)?;
     let mut has_read_file = false;
     for entry in list.iter_mut().filter(|entry| entry.scheme == "digest") {
-        let failed = |why: String| {
-            let err = Error::new("", entry.notation(), ErrorKind::BadArguments);
-            Stop::Usage(err.with_detail(why))
-        };
+        let failed = |why: String| Stop::usage(&entry.notation(), why);
         if entry.id.contains(':') {
             continue;
         }

@@ -256,8 +256,7 @@ impl Location {
                 }
                 if let Some(top) = tops.iter().find(|top| top.is_in(&excluded)) {
                     let why = "--exclude would leave out this PATH; omit one of the two";
-                    let err = Error::new("", top, ErrorKind::BadArguments);
-                    return Err(Stop::Usage(err.with_detail(why)));
+                    return Err(Stop::usage(top.as_str(), why));
                 }
                 self.scope.roots.retain(|root| !root.is_in(&excluded));
                 self.scope.excluded.push(excluded);
@@ -386,8 +385,7 @@ fn unsaved_ancestor(conn: &OfflineConn, path: &ZkPath) -> Option<Error> {
 
 /// Returns the error for `--versions` with a directory of files.
 pub(crate) fn no_versions() -> Stop {
-    let err = Error::new("", "--versions", ErrorKind::BadArguments);
-    Stop::Usage(err.with_detail("directories of files have no versions"))
+    Stop::usage("--versions", "directories of files have no versions")
 }
 
 /// Returns the file that the argument `text` names.
