@@ -100,26 +100,21 @@ pub(crate) enum Check {
 }
 
 impl Location {
+    fn new(scope: Scope, store: Store) -> Location {
+        Location { scope, store, places: Vec::new() }
+    }
+
     /// Opens a path, `zk://SERVERS/PATH`, or a file.
     pub(crate) fn open(context: &mut Context, text: &str) -> Result<Location, Error> {
         if let Some((servers, path)) = address::split(text)? {
-            return Location::on_servers(context, servers, target::literal(path)?);
+            let scope = Scope::new([target::literal(path)?]);
+            return Ok(Location::on_conn(context.connect_ensemble(servers)?, scope));
         }
         if names::is_node(text) || text == "/" {
             Ok(Location::nodes(context, vec![target::literal(text)?]))
         } else {
             Location::file(context, text, None, Check::First)
         }
-    }
-
-    /// Selects the live subtree at `root` on `servers`.
-    pub(crate) fn on_servers(
-        context: &mut Context,
-        servers: &str,
-        root: ZkPath,
-    ) -> Result<Location, Error> {
-        let store = Store::Nodes(context.connect_ensemble(servers)?);
-        Ok(Location { scope: Scope::new([root]), store, places: Vec::new() })
     }
 
     /// Selects the live subtrees at `roots`, on the connection of `context`.
@@ -150,7 +145,7 @@ impl Location {
         };
         let excluded: Vec<_> = conn.scope().excluded.iter().filter(is_new).cloned().collect();
         scope.excluded.extend(excluded);
-        Location { scope, store: Store::Offline(conn), places: Vec::new() }
+        Location::new(scope, Store::Offline(conn))
     }
 
     /// Opens a backup, a data directory or a snapshot, or only its `subtree`.
@@ -184,16 +179,12 @@ impl Location {
         if let Some(path) = subtree {
             archive = archive.subtree(resolve_local(context, &target::literal(path)?))?;
         }
-        Ok(Location {
-            scope: archive.scope().clone(),
-            store: Store::File(archive),
-            places: Vec::new(),
-        })
+        Ok(Location::new(archive.scope().clone(), Store::File(archive)))
     }
 
     /// Selects live subtrees on `conn`.
     pub(crate) fn on_conn(conn: Arc<dyn Conn>, scope: Scope) -> Location {
-        Location { scope, store: Store::Nodes(conn), places: Vec::new() }
+        Location::new(scope, Store::Nodes(conn))
     }
 
     /// Opens a directory in which each file is a node.
@@ -201,11 +192,7 @@ impl Location {
         check_outer_cells(top)?;
         let directory = Directory::open(top, context.max_node_size())?;
         directory.check_cells(context)?;
-        Ok(Location {
-            scope: directory.scope().clone(),
-            store: Store::Directory(directory),
-            places: Vec::new(),
-        })
+        Ok(Location::new(directory.scope().clone(), Store::Directory(directory)))
     }
 
     /// Returns the directory, if this is one.
