@@ -14,6 +14,7 @@ use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::CellPlan;
 use zkcells_change::trees::{default_acl, lasting_identity};
+use zkcells_data::sources::Place;
 
 use super::routes::Routes;
 use super::targets::{cell_of, cell_top};
@@ -130,25 +131,14 @@ fn rename_of(context: &Context, tree: &Tree) -> Option<Rebase> {
     let old = Cells::path_of(&Cells::cell_of(&path).ok()?);
     let renames = context.cells.listed().into_iter();
     renames.map(|name| Rebase::new(old.clone(), Cells::path_of(&name))).find(|rename| {
-        let address = rename.apply(&path).and_then(|path| address_of(context, &path));
-        address.is_some_and(|address| is_address_of(tree, &address))
+        let place = rename.apply(&path).and_then(|path| place_of(context, &path));
+        place.is_some_and(|place| is_address_of(tree, &place))
     })
 }
 
-/// The connect string of a node, and its path on those servers.
-struct NodeAddress {
-    servers: String,
-    server_path: String,
-}
-
-fn address_of(context: &Context, path: &ZkPath) -> Option<NodeAddress> {
-    let place = place_of(context, path)?;
-    Some(NodeAddress { servers: place.servers, server_path: place.server_path?.to_string() })
-}
-
 /// Whether `tree` was stored with this address. One common server is enough, because members are replaced one by one.
-fn is_address_of(tree: &Tree, NodeAddress { servers, server_path }: &NodeAddress) -> bool {
-    *server_path == tree.server_path
+fn is_address_of(tree: &Tree, Place { servers, server_path, .. }: &Place) -> bool {
+    server_path.as_ref().is_some_and(|path| path.as_str() == tree.server_path)
         && servers.split(',').any(|host| tree.servers.split(',').any(|then| then == host))
 }
 
@@ -190,8 +180,8 @@ async fn find_tree(
     let pin = TreePin::take(write_conn, &path).await?;
     let renamed = rename_of(context, tree).and_then(|rename| rename.apply(&path));
     let path = renamed.unwrap_or(path);
-    let address = address_of(context, &path);
-    let has_same_address = address.as_ref().is_some_and(|address| is_address_of(tree, address));
+    let place = place_of(context, &path);
+    let has_same_address = place.as_ref().is_some_and(|place| is_address_of(tree, place));
     let recognition = match tree.identity.recognize(nodes_conn).await? {
         Recognition::Unknown if has_same_address => Recognition::Same,
         Recognition::Unknown => Recognition::Other,
@@ -199,9 +189,9 @@ async fn find_tree(
     };
     let mut tree = tree.clone();
     tree.default_acl = tree.default_acl.and(default_acl(&context.cells, cell_depth(), &path));
-    if let Some(address) = address {
-        tree.servers = address.servers;
-        tree.server_path = address.server_path;
+    if let Some(Place { servers, server_path: Some(server_path), .. }) = place {
+        tree.servers = servers;
+        tree.server_path = server_path.to_string();
     }
     Ok(Current { pin, recognition, may_be_copy: !has_same_address, tree })
 }
