@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -95,13 +95,12 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
     let mut draft = Draft::open(path, node, &args).await?;
     let mut signals = context.claim_signals().await?;
-    let ended = match run_editor(&draft.file, &mut signals).await {
-        Ok(EditorEnd::Exited) => tokio::select! {
+    let ended = match run_editor(&draft, &mut signals).await {
+        Ok(()) => tokio::select! {
             saved = draft.save(context, matches, &args) => saved.map_err(Abort::Error),
             signal = signals.recv() => Err(Abort::Signal(signal)),
         },
-        Ok(EditorEnd::Signal(signal)) => Err(Abort::Signal(signal)),
-        Err(err) => Err(Abort::Error(err.at(&draft.path).into())),
+        Err(abort) => Err(abort),
     };
     match ended {
         Ok(is_saved) => draft.is_saved = is_saved,
@@ -153,28 +152,22 @@ fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
     Error::new("", path, ErrorKind::BadData).with_detail(why)
 }
 
-enum EditorEnd {
-    Exited,
-    /// HUP or TERM has arrived first. INT is meant for the editor.
-    Signal(Signal),
-}
-
-/// Runs the editor on `file`.
-async fn run_editor(file: &Path, signals: &mut Signals) -> Result<EditorEnd, Error> {
+/// Runs the editor on the file of `draft`, unless HUP or TERM arrives first. INT is meant for the editor.
+async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
     let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
     let editor =
         from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or(command::DEFAULT_EDITOR.into());
     let failed = |why: String| {
         let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
-        Error::from(ErrorKind::Cancelled).with_detail(why)
+        Abort::Error(Error::new("", &draft.path, ErrorKind::Cancelled).with_detail(why).into())
     };
-    let child = Command::from(command::editor(&editor, file)).spawn();
+    let child = Command::from(command::editor(&editor, &draft.file)).spawn();
     let mut child = child.map_err(|err| failed(err.to_string()))?;
     let status = loop {
         tokio::select! {
             biased;
             signal = signals.recv() => if signal != Signal::Interrupt {
-                return Ok(EditorEnd::Signal(signal));
+                return Err(Abort::Signal(signal));
             },
             status = child.wait() => break status.map_err(|err| failed(err.to_string()))?,
         }
@@ -183,7 +176,7 @@ async fn run_editor(file: &Path, signals: &mut Signals) -> Result<EditorEnd, Err
         return Err(failed(status.to_string()));
     }
     forget_interrupt();
-    Ok(EditorEnd::Exited)
+    Ok(())
 }
 
 /// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
