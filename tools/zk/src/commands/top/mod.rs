@@ -8,7 +8,7 @@ use std::time::Duration;
 use zkcells::{CellName, Error, ErrorKind};
 use zkcells_data::inspect::item::Item;
 use zkcells_ops::{ClientTraffic, Traffic, TrafficMeter};
-use zkcells_server::top::{ClientRow, MAX_ROWS, TopOrder, TopReport, TopRow, busiest_clients};
+use zkcells_server::top::{MAX_ROWS, TopOrder, TopReport, TopRow, busiest_clients};
 
 use self::gateway_client::GatewayClient;
 use crate::context::Context;
@@ -126,19 +126,10 @@ async fn show_servers(context: &mut Context, args: &TopArgs) -> Result<(), Stop>
     }
 }
 
-/// Returns the first rows in the order of `args`. Connections with the same `name` share one.
-fn client_rows(
-    all: &[ClientTraffic],
-    name: fn(&ClientTraffic) -> &String,
-    args: &TopArgs,
-) -> Vec<ClientRow> {
-    busiest_clients(all, name, args.by, args.limit.into())
-}
-
 fn print_servers(out: &mut Output, args: &TopArgs, sample: Traffic) -> Result<(), Stop> {
     let Traffic { requests_per_second: total, connections: all, unchecked, .. } = sample;
-    let clients = client_rows(&all, |it| &it.ip, args);
-    let connections = client_rows(&all, |it| &it.client, args);
+    let clients = busiest_clients(&all, |it| &it.ip, args.by, args.limit.into());
+    let connections = busiest_clients(&all, |it| &it.client, args.by, args.limit.into());
     out.item(|| {
         let item = Item::default().with("requests_per_second", total).with("clients", &clients);
         item.with("connections", &connections).with("unchecked", &unchecked)
