@@ -36,6 +36,13 @@ pub(super) enum Missing {
     Ignore,
 }
 
+impl Missing {
+    /// Whether `err` is about a missing node that is not an error.
+    pub(super) fn ignores(self, err: &Error) -> bool {
+        self == Missing::Ignore && err.kind() == ErrorKind::NoNode
+    }
+}
+
 /// The settings of a run that follow from the command line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunMode {
@@ -309,10 +316,10 @@ impl Context {
 
     /// Like [`report`](Self::report), but a missing node counts as a success if `missing` ignores it.
     pub(super) fn report_unless(&mut self, missing: Missing, err: Error) {
-        if missing == Missing::Report || err.kind() != ErrorKind::NoNode {
-            self.report(err);
-        } else {
+        if missing.ignores(&err) {
             self.count_success();
+        } else {
+            self.report(err);
         }
     }
 

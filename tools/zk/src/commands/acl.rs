@@ -292,9 +292,7 @@ impl AclUpdate {
     async fn edits(&self, conn: &dyn Conn, target: &NodeTarget) -> Result<Vec<Edit>, Error> {
         let path = &target.path;
         let (old, stat) = match conn.acl(path).await {
-            Err(err) if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {
-                return Ok(Vec::new());
-            }
+            Err(err) if target.missing.ignores(&err) => return Ok(Vec::new()),
             found => found?,
         };
         let acl = self.change.apply_to(path, old.clone())?;

@@ -517,9 +517,7 @@ async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: Sourc
                         ));
                     }
                 }
-                Err(err) if err.kind() == ErrorKind::NoNode && missing == Missing::Ignore => {
-                    context.count_success()
-                }
+                Err(err) if missing.ignores(&err) => context.count_success(),
                 Err(err) => puts.planner.fail(err),
             }
         }

@@ -244,9 +244,7 @@ async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Res
 /// Returns the edit that deletes `name`. Fails if its node holds something else, which a wildcard easily matches.
 async fn plan_name_removal(conn: &dyn Conn, name: &NodeTarget) -> Result<Vec<Edit>, Error> {
     let node = match read_with_acl(conn, &name.path).await {
-        Err(err) if err.kind() == ErrorKind::NoNode && name.missing == Missing::Ignore => {
-            return Ok(Vec::new());
-        }
+        Err(err) if name.missing.ignores(&err) => return Ok(Vec::new()),
         node => node?,
     };
     let refusal = |kind, why| Err(Error::new("", &node.path, kind).with_detail(why));

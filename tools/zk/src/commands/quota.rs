@@ -23,7 +23,7 @@ use zkcells_wire::quota::{Fields, LIMITS_NODE, NO_LIMIT, STATS_NODE};
 use crate::change::quotas::{check_not_nested, node_of, related};
 use crate::change::routes::{Route, Routes};
 use crate::change::{PlanArgs, Planner};
-use crate::context::{Context, Missing};
+use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
@@ -285,9 +285,7 @@ impl QuotaChange<'_> {
             None => self.remove(&target.path).await,
         };
         match edits {
-            Err(err) if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {
-                Ok(Vec::new())
-            }
+            Err(err) if target.missing.ignores(&err) => Ok(Vec::new()),
             edits => edits.map_err(|err| err.at(&target.path)),
         }
     }

@@ -8,7 +8,7 @@ use zkcells_change::Depth;
 use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 
 use crate::change::{PlanArgs, Planner};
-use crate::context::{Context, Missing};
+use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
@@ -116,9 +116,7 @@ impl Removal<'_> {
             })
         };
         match plan {
-            Err(err) if err.kind() == ErrorKind::NoNode && target.missing == Missing::Ignore => {
-                Ok(Plan::default())
-            }
+            Err(err) if target.missing.ignores(&err) => Ok(Plan::default()),
             plan => plan,
         }
     }
