@@ -56,6 +56,12 @@ pub(super) fn open_with(
     })
 }
 
+/// Returns the ensemble `servers` with the settings of `cells`, or else `cells` itself.
+pub(super) fn ensemble_or_cells(servers: Option<&str>, cells: &Cells) -> Result<Cells, Error> {
+    let Some(servers) = servers else { return Ok(cells.clone()) };
+    with_single_ensemble(cells.settings(), servers)?.build()
+}
+
 /// Configures the whole tree of the servers `addrs` as the local cell.
 pub(super) fn with_single_ensemble(
     builder: CellsBuilder,

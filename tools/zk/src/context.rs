@@ -177,12 +177,7 @@ impl Context {
         servers: Option<&str>,
         security: &SideSecurity,
     ) -> Result<Arc<dyn Conn>, Error> {
-        let cells = match servers {
-            Some(servers) => {
-                connect::with_single_ensemble(self.cells.settings(), servers)?.build()?
-            }
-            None => self.cells.clone(),
-        };
+        let cells = connect::ensemble_or_cells(servers, &self.cells)?;
         let is_single_ensemble = servers.is_some() || self.is_single_ensemble;
         let conn = connect::open(security.apply(&cells)?, is_single_ensemble, self.give_up_after)?;
         Ok(self.close_at_end(

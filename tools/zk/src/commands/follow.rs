@@ -246,13 +246,8 @@ impl MirrorSide {
         text: &str,
         security: &SideSecurity,
     ) -> Result<Self, Error> {
-        let cells = match address::split(text)? {
-            Some((servers, _)) => {
-                connect::with_single_ensemble(cells.settings(), servers)?.build()?
-            }
-            None => cells.clone(),
-        };
-        let cells = security.apply(&cells)?;
+        let servers = address::split(text)?.map(|(servers, _)| servers);
+        let cells = security.apply(&connect::ensemble_or_cells(servers, cells)?)?;
         let has_credentials = cells.has_common_credentials();
         let has_cells = !context.is_single_ensemble && !address::is_address(text);
         let tree = has_cells.then(|| MetaConn::new(cells.clone()));
