@@ -318,11 +318,16 @@ impl Context {
         }
     }
 
+    /// Reports a node that could not be read, and marks the result as partial.
+    pub(super) fn report_partial(&mut self, err: Error) {
+        self.print(err);
+        self.count_unavailable();
+    }
+
     /// Like [`report_unless`](Self::report_unless), for a read of a subtree: `NoAuth` only makes the result partial.
     pub(super) fn report_subtree(&mut self, missing: Missing, err: Error) {
         if err.kind() == ErrorKind::NoAuth {
-            self.count_unavailable();
-            self.print(err);
+            self.report_partial(err);
         } else {
             self.report_unless(missing, err);
         }

@@ -325,8 +325,7 @@ async fn write_directory(
             }
             Ok(entry) => entry,
             Err(err) if makes_partial(&err) => {
-                context.count_unavailable();
-                context.print(err);
+                context.report_partial(err);
                 continue;
             }
             Err(err) => return Err(err.into()),

@@ -10,7 +10,6 @@ use zkcells_data::offline::{History, LoggedOp, Transaction};
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::search::report_partial;
 use crate::input::target;
 use crate::term::describe::{counted, printable, time};
 use crate::term::names::display_name;
@@ -80,7 +79,7 @@ pub(super) async fn run(context: &mut Context, args: LogArgs) -> Result<(), Stop
             }
             Err(err) => {
                 context.out.flush()?;
-                report_partial(context, err);
+                context.report_partial(err);
             }
         }
     }

@@ -95,8 +95,7 @@ pub(super) async fn run(context: &mut Context, args: WhoArgs) -> Result<(), Stop
             found.show(path, &mut context.out)?;
         }
         for err in failed {
-            context.print(err);
-            context.count_unavailable();
+            context.report_partial(err);
         }
     }
     Ok(())

@@ -94,7 +94,7 @@ impl<'a> SubtreeSearch<'a> {
                 }
                 Err(err) => {
                     let path = ZkPath::new(err.path());
-                    report_partial(context, err);
+                    context.report_partial(err);
                     let Ok(path) = path else { continue };
                     (path, None)
                 }
@@ -105,18 +105,12 @@ impl<'a> SubtreeSearch<'a> {
     }
 }
 
-/// Reports a node that could not be read, and marks the result as partial.
-pub(crate) fn report_partial(context: &mut Context, err: Error) {
-    context.print(err);
-    context.count_unavailable();
-}
-
 /// Decodes the data of `entry` for a search. If it is too large for that, the result becomes partial.
 pub(crate) fn searchable<'a>(context: &mut Context, entry: &'a Entry) -> Decoded<'a> {
     let decoded = Decoded::new(&entry.path, &entry.data);
     if decoded.formats.is_empty() && Compression::is_too_large(&entry.data) {
         let why = format!("it unpacks to over {} MiB, so it was not searched", MAX_UNPACKED >> 20);
-        report_partial(context, Error::new("", &entry.path, ErrorKind::TooLarge).with_detail(why));
+        context.report_partial(Error::new("", &entry.path, ErrorKind::TooLarge).with_detail(why));
     }
     decoded
 }
