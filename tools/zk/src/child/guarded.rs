@@ -110,23 +110,20 @@ pub(crate) async fn check_unshared(
     other: &str,
 ) -> Result<(), Error> {
     let conn = grant.session_conn();
-    let found = loop {
+    let (lock, semaphore) = loop {
         let lock = inspect_only(conn, dir, &[RecipeKind::Lock]);
         match try_join(lock, rival_semaphore(conn, dir)).await {
             Err(err) if err.is_unavailable() && grant.is_valid() => sleep(MAX_TICK).await,
-            found => break found,
+            found => break found?,
         }
     };
-    match found {
-        Ok((lock, semaphore)) if lock.is_some() || semaphore.is_some() => {
-            let why = format!(
-                "{other} uses this path, and both commands would run at once; choose another path"
-            );
-            Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
-        }
-        Ok(_) => Ok(()),
-        Err(err) => Err(err),
+    if lock.is_some() || semaphore.is_some() {
+        let why = format!(
+            "{other} uses this path, and both commands would run at once; choose another path"
+        );
+        return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
     }
+    Ok(())
 }
 
 /// A command to run under a grant.
