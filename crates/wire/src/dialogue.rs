@@ -8,8 +8,8 @@ use super::code::{ErrorCode, OpCode, xid};
 use super::connect::{ConnectRequest, ConnectResponse};
 use super::error::WireError;
 use super::event::WatchEvent;
-use super::jute::{JuteRecord, decode_whole, expect_end};
-use super::raw::{RawReply, split_request};
+use super::jute::{decode_whole, expect_end};
+use super::raw::{RawReply, put_event, put_reply, put_request, split_request};
 use super::request::Request;
 use super::response::Response;
 
@@ -56,11 +56,7 @@ impl ClientFrame {
         match self {
             ClientFrame::Connect(connect) => connect.encode(),
             ClientFrame::Request { xid, request } => {
-                let mut to = BytesMut::new();
-                xid.write(&mut to);
-                request.op().write(&mut to);
-                request.write(&mut to);
-                to.freeze()
+                payload_of(|to| put_request(to, *xid, request))
             }
         }
     }
@@ -69,29 +65,21 @@ impl ClientFrame {
 impl ServerFrame {
     /// Encodes the payload.
     pub fn encode(&self) -> Bytes {
-        let mut to = BytesMut::new();
         match self {
-            ServerFrame::Connected(connected) => return connected.encode(),
+            ServerFrame::Connected(connected) => connected.encode(),
             ServerFrame::Reply { xid, zxid, result } => {
-                xid.write(&mut to);
-                zxid.write(&mut to);
-                match result {
-                    Ok(response) => {
-                        ErrorCode::OK.write(&mut to);
-                        response.write(&mut to);
-                    }
-                    Err(error) => error.write(&mut to),
-                }
+                payload_of(|to| put_reply(to, *xid, *zxid, result))
             }
-            ServerFrame::Event { zxid, event } => {
-                xid::EVENT.write(&mut to);
-                zxid.write(&mut to);
-                ErrorCode::OK.write(&mut to);
-                event.write(&mut to);
-            }
+            ServerFrame::Event { zxid, event } => payload_of(|to| put_event(to, *zxid, event)),
         }
-        to.freeze()
     }
+}
+
+/// Returns the frame that `put` appends, without its length.
+fn payload_of(put: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut frame = BytesMut::new();
+    put(&mut frame);
+    frame.freeze().slice(size_of::<i32>()..)
 }
 
 /// Decodes the payloads of one connection in both directions, in order.
