@@ -163,10 +163,7 @@ impl JuteRecord for Option<String> {
     }
 
     fn write(&self, to: &mut BytesMut) {
-        match self {
-            None => to.put_i32(-1),
-            Some(text) => text.write(to),
-        }
+        write_buffer(self.as_deref().map(str::as_bytes), to);
     }
 }
 

@@ -124,8 +124,3 @@ pub fn put_request(to: &mut BytesMut, xid: i32, request: &Request) {
         request.write(to);
     });
 }
-
-/// Appends `stat`.
-pub fn put_stat(to: &mut BytesMut, stat: &Stat) {
-    stat.write(to);
-}

@@ -24,7 +24,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use zkcells::{CellName, Moment};
 use zkcells_wire::raw::RawReply;
 use zkcells_wire::server::watch_table::{List, WatchLists};
-use zkcells_wire::{ClientInfo, ErrorCode, OpCode, Request, Response, raw};
+use zkcells_wire::{ClientInfo, ErrorCode, JuteRecord, OpCode, Request, Response, raw};
 
 use super::queue::{InFlight, LinkRequirement, MAX_SHARED_REQUEST, Queue, QueuedRequest, Work};
 use super::routes::{OutageImpact, Place, Reading, Route};
@@ -614,7 +614,7 @@ impl Dispatcher {
             to.put_slice(&body);
             // Unlike `getChildren2`, `getChildren` has no stat in its reply.
             if request.op() != OpCode::GetChildren {
-                raw::put_stat(to, &stat);
+                JuteRecord::write(&stat, to);
             }
         };
         let zxid = cx.client.position.encode();
