@@ -68,15 +68,6 @@ pub struct OfflineOptions {
     pub log_dir: Option<PathBuf>,
 }
 
-impl OfflineOptions {
-    /// Sets [`at`](Self::at).
-    #[must_use]
-    pub fn with_at(mut self, point: Point) -> Self {
-        self.at = Some(point);
-        self
-    }
-}
-
 /// A read-only connection to the tree in a data directory, a snapshot or a backup.
 ///
 /// The whole tree is in memory, and clones share it. ACLs are shown, but not enforced. Writes fail with
@@ -111,7 +102,7 @@ impl OfflineOptions {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 /// use zkcells::ConnExt;
 /// use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
-/// let options = OfflineOptions::default().with_at(Point::Zxid(0x1_0000_002a));
+/// let options = OfflineOptions { at: Some(Point::Zxid(0x1_0000_002a)), log_dir: None };
 /// let conn = OfflineConn::open("/var/lib/zookeeper", &options)?;
 /// println!("{:?}", conn.children("/brokers/ids").await?.names);
 /// # Ok(()) }

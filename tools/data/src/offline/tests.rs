@@ -126,7 +126,10 @@ impl Dir {
     }
 
     fn at(&self, zxid: i64) -> Result<OfflineConn, Error> {
-        OfflineConn::open(self.0.path(), &OfflineOptions::default().with_at(Point::Zxid(zxid)))
+        OfflineConn::open(
+            self.0.path(),
+            &OfflineOptions { at: Some(Point::Zxid(zxid)), log_dir: None },
+        )
     }
 }
 
@@ -261,7 +264,8 @@ fn the_advice_at_a_gap_names_a_committed_transaction() {
     let dir = former_leader(2 * EPOCH + 5).log(2 * EPOCH + 6, &[set("/a", 2)]);
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(EPOCH as u64 + 9);
     for point in [Point::Time(time), Point::Zxid(2 * EPOCH + 1)] {
-        let read = OfflineConn::open(dir.0.path(), &OfflineOptions::default().with_at(point));
+        let read =
+            OfflineConn::open(dir.0.path(), &OfflineOptions { at: Some(point), log_dir: None });
         assert_fails(read, "log.200000006", "--at 0x100000002 ");
     }
 }
@@ -288,7 +292,7 @@ fn digests_match_a_real_server() {
     let logged: Vec<_> = history.filter_map(|it| Some((it.zxid, it.digest?))).collect();
     assert!(logged.len() > 10);
     for (zxid, logged) in logged {
-        let options = OfflineOptions::default().with_at(Point::Zxid(zxid));
+        let options = OfflineOptions { at: Some(Point::Zxid(zxid)), log_dir: None };
         assert_eq!(digest(OfflineConn::open(directory, &options)), logged, "{zxid:#x}");
     }
 }
@@ -337,7 +341,7 @@ fn a_time_after_the_logs_is_unknown_if_a_snapshot_is_newer() {
     let open = |name, mzxid| {
         let dir = Dir::new().snapshot(0, &[]).log(1, &[create("/a", 1)]);
         let dir = dir.snapshot(name, &[("/a", -1, mzxid)]);
-        OfflineConn::open(dir.0.path(), &OfflineOptions::default().with_at(time))
+        OfflineConn::open(dir.0.path(), &OfflineOptions { at: Some(time), log_dir: None })
     };
     assert_fails(open(2, 1), "snapshot.2", "the logs end at 0x1");
     assert_fails(open(EPOCH, 2), "snapshot.100000000", "the logs end at 0x1");
@@ -405,7 +409,7 @@ fn a_time_selects_the_last_transaction_until_then() {
     let dir = Dir::new().snapshot(0, &[]).log(1, &[create("/a", 1)]).log(2, &[set("/a", 1)]);
     let at = |millis| {
         let time = Point::Time(SystemTime::UNIX_EPOCH + Duration::from_millis(millis));
-        OfflineConn::open(dir.0.path(), &OfflineOptions::default().with_at(time))
+        OfflineConn::open(dir.0.path(), &OfflineOptions { at: Some(time), log_dir: None })
     };
     assert_fails(at(999), "", "no transaction at or before");
     assert_eq!([listing(at(1999)), listing(at(2000))], ["/a=new", "/a=v1"]);

@@ -204,7 +204,7 @@ async fn compare_after_restart(servers: &Ensemble) -> usize {
     trees.sort_by_key(|(tree, _)| -zxid(tree));
     let (newest, leader) = &trees[0];
     for (tree, n) in &trees[1..] {
-        let options = OfflineOptions::default().with_at(Point::Zxid(zxid(tree)));
+        let options = OfflineOptions { at: Some(Point::Zxid(zxid(tree))), log_dir: None };
         let earlier = saved(&open(&servers.data_dir(*leader), options)).await;
         // Without the paths of a closed session in the log, `pzxid` depends on the snapshot.
         let without_pzxid = |nodes: Nodes| -> Nodes {
@@ -383,7 +383,7 @@ mod real_time {
         let points: Vec<_> =
             points.filter(|point| (1..last).contains(point)).chain([last]).collect();
         for point in &points {
-            let options = OfflineOptions::default().with_at(Point::Zxid(*point));
+            let options = OfflineOptions { at: Some(Point::Zxid(*point)), log_dir: None };
             let expected = saved(&open(
                 empty.path(),
                 OfflineOptions { log_dir: Some(directory.to_path_buf()), ..options.clone() },
