@@ -298,6 +298,7 @@ pub(super) fn is_epoch_start(zxid: i64) -> bool {
 }
 
 /// The transactions of several logs, in order. After an error it continues with what can still be read.
+#[derive(Default)]
 pub(super) struct Logs {
     files: std::vec::IntoIter<NumberedFile>,
     current: Option<(PathBuf, Input)>,
@@ -326,18 +327,7 @@ impl Logs {
         let is_early = |file: &NumberedFile| Some(file.zxid.saturating_sub(1)) <= start;
         let first = files.iter().rposition(is_early).unwrap_or(0);
         let files = Vec::from_iter(files.iter().skip(first).cloned()).into_iter();
-        Logs {
-            files,
-            current: None,
-            start,
-            last: start,
-            digest: None,
-            digest_before: None,
-            known: Vec::new(),
-            after_gap: None,
-            recent: VecDeque::new(),
-            warnings: Vec::new(),
-        }
+        Logs { files, start, last: start, ..Logs::default() }
     }
 
     /// Also reports a gap if the logs skip the zxid in the name of one of `snapshots`.
