@@ -445,13 +445,7 @@ impl Journal {
         self.prune(&numbers);
         let id = ChangeId { number, tag: change.header.tag };
         let kind = if change.header.no_undo { Kind::Irreversible } else { change.header.kind };
-        let mut file = JournalFile {
-            id,
-            kind,
-            path: self.path(number),
-            writer: BufWriter::new(file),
-            has_failed: false,
-        };
+        let mut file = JournalFile::new(id, kind, self.path(number), file);
         match locked.and_then(|()| change.write_entry(&mut file.writer)) {
             Ok(()) => Ok(file),
             Err(err) => {
@@ -576,13 +570,7 @@ impl Journal {
         for later in later.iter().rev() {
             self.follow_restores(later, &mut change);
         }
-        let file = JournalFile {
-            id,
-            kind: change.header.kind,
-            path,
-            writer: BufWriter::new(file),
-            has_failed: false,
-        };
+        let file = JournalFile::new(id, change.header.kind, path, file);
         Ok((change, file))
     }
 
@@ -711,6 +699,10 @@ pub struct JournalFile {
 }
 
 impl JournalFile {
+    fn new(id: ChangeId, kind: Kind, path: PathBuf, file: File) -> Self {
+        JournalFile { id, kind, path, writer: BufWriter::new(file), has_failed: false }
+    }
+
     fn add(&mut self, line: Line) {
         if !self.has_failed {
             self.has_failed =
