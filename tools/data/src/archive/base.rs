@@ -4,9 +4,10 @@ use std::iter::Peekable;
 
 use futures::stream;
 use futures::stream::StreamExt as _;
+use zkcells::internal::if_exists;
 use zkcells::internal::tree::scan_all;
 use zkcells::tree::{Entry, ScanOptions, depth_first};
-use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Pending, Stat, ZkPath};
+use zkcells::{Acl, Conn, ConnExt as _, Error, Pending, Stat, ZkPath};
 
 use super::Archive;
 use crate::sources::EntryStream;
@@ -102,8 +103,5 @@ async fn with_server_acl(
         }
         Err(err) => Err(err),
     };
-    match read {
-        Err(err) if err.kind() == ErrorKind::NoNode => None,
-        read => Some(read),
-    }
+    if_exists(read).transpose()
 }

@@ -3,6 +3,7 @@
 //! Counts come from the stats of directories, so their cost does not grow with the queue. The exception is
 //! Curator's layout, whose items are the children of the queue itself.
 
+use zkcells::internal::if_exists;
 use zkcells::recipes::Owner;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ZkPath};
 
@@ -127,10 +128,7 @@ fn is_bucket(name: &str) -> bool {
 
 /// Lists `dir`, which may be missing.
 async fn children(conn: &dyn Conn, dir: &ZkPath) -> Result<Vec<String>, Error> {
-    match conn.children(dir).await {
-        Err(err) if err.kind() == ErrorKind::NoNode => Ok(Vec::new()),
-        listed => Ok(listed?.names),
-    }
+    Ok(if_exists(conn.children(dir).await)?.map(|listed| listed.names).unwrap_or_default())
 }
 
 async fn count_children(conn: &dyn Conn, dirs: Vec<ZkPath>) -> Result<usize, Error> {
