@@ -785,8 +785,11 @@ async fn a_repeated_undo_keeps_the_copies_of_a_move_in_two_changes() {
         "echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
         {mv}; zk undo 2 --yes; zk undo 1 --yes; ZK_JOURNAL=off {mv}"
     ));
-    let (code, _, stderr) = fleet.sh("zk undo 1 --yes");
-    assert!(code == Some(1) && stderr.contains("copies of a move"), "{stderr}");
+    fleet.assert_all(&[
+        ("zk undo 1 --yes", 1, "copies of a move"),
+        // The originals cannot be read, and the journal shows them as restored.
+        ("zk --config dead.json --timeout 3s undo 1 --yes", 1, "undone before"),
+    ]);
     fleet.ok("zk cat /zk/b/app/new");
 }
 
@@ -879,6 +882,18 @@ async fn the_copies_of_a_move_stay_if_its_restored_originals_are_gone() {
     fleet.assert_all(&[("zk undo 1 --yes", 1, "run zk undo 2 first")]);
     fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
     assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_move_stays_if_its_original_is_replaced_or_has_lost_its_parent() {
+    for removal in ["zk set /zk/a/app/dir/leaf other", "zk rm -r /zk/a/app/dir --yes"] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!(
+            "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes
+            zk undo 2 --yes; ZK_JOURNAL=off {removal}"
+        ));
+        fleet.assert_all(&[("zk undo 1 --yes", 1, "copies of a move")]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
