@@ -14,7 +14,9 @@ use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
-use zkcells_change::rollout::{Edit, Plan, Reversal, Rollback, RolloutEvent, Unsupervised};
+use zkcells_change::rollout::{
+    Edit, Plan, Reversal, Rollback, RolloutEvent, Unsupervised, is_conflict,
+};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::identity::{self, Pins};
@@ -196,13 +198,13 @@ fn copied_by(journal: &Journal, change: &Listed) -> Option<ChangeId> {
 
 /// Plans the rollback of `change`, which shows what became of its nodes. Returns `None` if a cell is down or has another
 /// address.
-async fn live_reversal(context: &Context, change: &Change) -> Option<Plan> {
+async fn live_reversal(context: &Context, change: &Change) -> Option<Reversal> {
     let conn = identity::connect(context, change);
     let trees = identity::find_trees(context, &*conn, change).await;
     if !trees.into_iter().all(|(_, found)| found.is_ok_and(|it| !it.may_be_copy)) {
         return None;
     }
-    Some(change.rollout.reversal(&*conn).await.plan)
+    Some(change.rollout.reversal(&*conn).await)
 }
 
 /// Fails if undoing `change`, which is `listed`, deletes one half of a move while the other half may be missing.
@@ -219,13 +221,16 @@ async fn check_other_half(
     if !plan.is_move {
         return Ok(());
     }
-    if !is_undo(journal, listed) {
-        return check_originals(context, journal, first_of_chain(journal, listed), change).await;
-    }
-    let has_copies = match copied_by(journal, listed) {
-        Some(id) => journal.find(id).is_some() && has_copies(context, journal, id).await?,
+    let has_copies = match (is_undo(journal, listed), copied_by(journal, listed)) {
+        (false, None) => {
+            return check_originals(context, journal, first_of_chain(journal, listed), change)
+                .await;
+        }
+        // Undoing the delete of the originals deletes nothing.
+        (false, Some(_)) => return Ok(()),
         // Undoing an undo restores only the copies that it has deleted.
-        None => plan.deletes() >= created_paths(context, plan)?.len(),
+        (true, None) => plan.deletes() >= created_paths(context, plan)?.len(),
+        (true, Some(id)) => journal.find(id).is_some() && has_copies(context, journal, id).await?,
     };
     if !has_copies {
         return Err(refusal(
@@ -253,12 +258,7 @@ async fn check_originals(
     let is_delete =
         |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
     for delete in journal.changes()?.take_while(|it| it.id > first).filter(is_delete) {
-        let has_originals = delete.ending == Some(Ending::RolledBack)
-            && match live_reversal(context, &journal.load(delete.id)?.0).await {
-                Some(reversal) => created_paths(context, &reversal)?.is_empty(),
-                None => true,
-            };
-        if !has_originals {
+        if !has_originals(context, journal, &delete).await? {
             return Err(refusal(format!(
                 "it has made the copies of a move, whose originals may be gone; \
                  run zk undo {} first, or compare the trees and delete the copies with zk rm -r",
@@ -269,12 +269,28 @@ async fn check_originals(
     Ok(())
 }
 
+/// Whether the nodes that `delete` has deleted are restored. The journal alone decides if they cannot be read.
+async fn has_originals(
+    context: &Context,
+    journal: &Journal,
+    delete: &Listed,
+) -> Result<bool, Error> {
+    if delete.ending != Some(Ending::RolledBack) {
+        return Ok(false);
+    }
+    let (change, _) = journal.load(delete.id)?;
+    let Some(reversal) = live_reversal(context, &change).await else { return Ok(true) };
+    // A conflict is a node that has other data, or whose parent is gone, too.
+    Ok(created_paths(context, &reversal.plan)?.is_empty()
+        && !reversal.unreverted.iter().any(is_conflict))
+}
+
 /// Whether all nodes that the change `id` has created are in place. The journal decides if they cannot be read.
 async fn has_copies(context: &Context, journal: &Journal, id: ChangeId) -> Result<bool, Error> {
     let (copy, _) = journal.load(id)?;
     // A rollback would delete exactly the copies that are still as the move has made them.
     if let Some(reversal) = live_reversal(context, &copy).await {
-        return Ok(reversal.deletes() >= created_paths(context, copy.rollout.plan())?.len());
+        return Ok(reversal.plan.deletes() >= created_paths(context, copy.rollout.plan())?.len());
     }
     let is_rolled_back =
         |id| journal.find(id).is_some_and(|it| it.ending == Some(Ending::RolledBack));
