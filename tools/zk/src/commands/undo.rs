@@ -260,7 +260,7 @@ async fn check_originals(
     for delete in journal.changes()?.take_while(|it| it.id > first).filter(is_delete) {
         if !has_originals(context, journal, &delete).await? {
             return Err(refusal(format!(
-                "it has made the copies of a move, whose originals may be gone; \
+                "it has made the copies of a move, whose originals may be gone or changed; \
                  run zk undo {} first, or compare the trees and delete the copies with zk rm -r",
                 delete.id
             )));
