@@ -6,6 +6,7 @@ cross_rust=1.94.0
 
 install_python_tools() {
     [[ ! -e $cross_dir/python/installed ]] || return 0
+    python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
     python3 -m venv "$cross_dir/python"
     "$cross_dir/python/bin/pip" --quiet --disable-pip-version-check install \
         ziglang==0.17.1 cargo-zigbuild==0.24.1 wheel==0.45.1 kazoo==2.11.0
