@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use zkcells::fault::OpKind;
 use zkcells::internal::MAX_REQUEST;
 use zkcells_test_server::Server;
-use zkcells_testkit::proxy::FaultProxy;
+use zkcells_testkit::proxy::{FaultProxy, Route};
 
 use crate::support::command::{
     Outcome, Workdir, mask_change_tags, outcome, signal, with_change_ids, with_default_signals,
@@ -232,9 +232,14 @@ async fn each_change_can_be_undone_and_redone_and_prints_its_id_unless_it_is_rou
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
     // Only the reply has the name of a sequential node.
-    for (change, _) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
+    for (change, writes) in CHANGES.into_iter().filter(|(change, _)| !change.contains(" -s ")) {
         let fleet = Fleet::start().await;
         fleet.proxy.swallow_reply(OpKind::Write);
+        // A routine write prints no id if it reconnects and finishes before the signal.
+        if writes == Writes::Routine {
+            let mut first = Some(Route::Forward);
+            fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
+        }
         let mut command =
             fleet.command(&format!("exec zk --config slow.json {change} --yes --json"));
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -245,8 +250,9 @@ async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
             tokio::task::block_in_place(|| outcome(child.wait_with_output().unwrap()));
         assert!(
             matches!(code, Some(130 | 0)) && stderr.contains("zk undo 1"),
-            "{change}: {stderr}"
+            "{change}: {code:?}, {stderr}"
         );
+        fleet.proxy.route(|_| Route::Forward);
         assert!(stdout.is_empty() || serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
         assert!(!fleet.is_unchanged(), "{change}");
         fleet.ok("zk --config slow.json undo 1 --yes");
