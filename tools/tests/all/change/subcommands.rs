@@ -912,6 +912,14 @@ async fn an_undo_of_a_move_that_has_left_its_copies_is_not_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_move_between_credentials_that_finds_no_source_is_not_called_done() {
+    let (code, _, stderr) = Fleet::start().await.sh(
+        "echo ann:word > ann; zk mv --target-auth digest:ann '/zk/a/app/none*' /zk/b/app/ --yes",
+    );
+    assert!(code == Some(1) && !stderr.contains("moved to"), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_half_of_a_move_stays_if_the_other_is_deleted_during_the_confirmation() {
     for (undo, deleted, kept) in [
         ("undo 1", "/zk/a/app/dir/leaf", "/zk/b/app/new"),

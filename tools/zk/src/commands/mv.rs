@@ -117,7 +117,8 @@ pub(super) async fn run(context: &mut Context, args: MvArgs) -> Result<(), Stop>
     let (found, failures) = target::resolve_all_on(context, &*source.conn, &patterns).await;
     let paths = pair_with_targets(&source, found, &args).await?;
     let moves = Moves { args: &args, source: &source, destination: &destination, paths, failures };
-    if Arc::ptr_eq(&source.conn, &destination.conn) {
+    // Without a source, there are only failures to report.
+    if Arc::ptr_eq(&source.conn, &destination.conn) || moves.paths.is_empty() {
         moves.run(context).await
     } else {
         moves.run_in_two_changes(context).await
