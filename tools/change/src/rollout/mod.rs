@@ -68,7 +68,8 @@ use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
 use zkcells::internal::tree::TreePin;
-use zkcells::{Acl, Conn, Error, ErrorKind, Result};
+use zkcells::tree::Entry;
+use zkcells::{Acl, Conn, Error, ErrorKind, Read, Result, ZkPath};
 
 pub use self::acls::read_with_acl;
 use self::apply::Part;
@@ -81,8 +82,8 @@ pub(crate) use self::planning::{Removal, add_acls_to_deletes};
 pub use self::planning::{
     add_acls_to_sets, missing_ancestors, plan_create, plan_removal, plan_removal_of_at_most,
 };
-use self::progress::CellProgress;
 pub(crate) use self::progress::is_placeholder;
+use self::progress::{CellProgress, has_data};
 pub use self::progress::{EditState, RolloutEvent};
 pub use self::reverse::{Reversal, Rollback};
 pub(crate) use self::send::{operations, send_ops};
@@ -507,6 +508,43 @@ impl Rollout {
         all
     }
 
+    /// Whether the nodes of `half` of this move exist with their planned data.
+    ///
+    /// It leaves out the paths that `is_needed` rejects, and the originals whose deletes were not sent. A node that was
+    /// planned as empty may have any data. An ephemeral or unreadable node counts as missing. But an original counts as
+    /// present if it was never deleted, or if its ACL hides its data.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a cell is unavailable, or the plan cannot be read from its file.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn has_half(
+        &self,
+        conn: &dyn Conn,
+        half: Half,
+        is_needed: &(dyn Fn(&ZkPath) -> bool + Sync),
+    ) -> Result<bool> {
+        for (cell, progress) in self.plan.cells().iter().zip(&self.progress) {
+            for page in cell.edits.pages() {
+                let page = page?;
+                let edits: Vec<_> = page
+                    .numbered()
+                    .filter(|(index, _)| half == Half::Copies || progress.was_sent(*index))
+                    .map(|(_, edit)| edit)
+                    .filter(|edit| half.node_of(edit).is_some_and(|node| is_needed(&node.path)))
+                    .collect();
+                let nodes = apply::read_with(conn, &progress.pin, &edits, Read::Get).await?;
+                if !edits.iter().zip(nodes).all(|(edit, node)| half.is_present(edit, node)) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
     /// Rolls back every edit, except those that are known to be unsent or refused.
     ///
     /// | the node is now | the rollback |
@@ -553,6 +591,43 @@ impl Rollout {
     fn copies(&self) -> Copies {
         let has_begun = self.progress.iter().any(CellProgress::has_sent);
         if self.plan.is_move && has_begun { Copies::Redundant } else { Copies::None }
+    }
+}
+
+/// One half of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Half {
+    /// The nodes that the move deletes.
+    Originals,
+    /// The nodes that the move creates, including missing parents.
+    Copies,
+}
+
+impl Half {
+    /// Returns the node of this half that `edit` deletes or creates.
+    fn node_of(self, edit: &Edit) -> Option<&Entry> {
+        match (self, edit) {
+            (Half::Originals, Edit::Delete(node)) | (Half::Copies, Edit::Create(node)) => {
+                Some(node)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether `found`, the result of a read, shows that the node of `edit` is safely stored.
+    fn is_present(self, edit: &Edit, found: Result<Option<Entry>>) -> bool {
+        match (self.node_of(edit), found) {
+            (Some(planned), Ok(Some(node))) => {
+                let was_never_deleted =
+                    self == Half::Originals && node.stat.czxid == planned.stat.czxid;
+                // An empty node, such as a new parent, has no data to lose.
+                let keeps_data = planned.data.is_empty() || has_data(&node, &planned.data);
+                was_never_deleted || (keeps_data && !node.stat.is_ephemeral())
+            }
+            // The copies are undone with the target's credentials, which need not be valid for the source.
+            (_, Err(err)) => self == Half::Originals && err.kind() == ErrorKind::NoAuth,
+            _ => false,
+        }
     }
 }
 

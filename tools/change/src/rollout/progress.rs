@@ -120,9 +120,14 @@ impl CellProgress {
         self.states.get(edit).copied().unwrap_or(EditState::Pending)
     }
 
+    /// Whether the edit at this position may be in effect.
+    pub(super) fn was_sent(&self, edit: usize) -> bool {
+        matches!(self.state(edit), EditState::Unknown | EditState::Applied)
+    }
+
     /// Whether an edit may be in effect.
     pub(super) fn has_sent(&self) -> bool {
-        self.states.iter().any(|state| matches!(state, EditState::Unknown | EditState::Applied))
+        (0..self.states.len()).any(|edit| self.was_sent(edit))
     }
 
     /// Skips the `edit` at `position`, or fails with `why` if edits must not be skipped.

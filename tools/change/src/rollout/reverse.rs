@@ -281,9 +281,7 @@ impl CellReversal {
             let state = progress.state(index);
             match (edit, node) {
                 // Another client may have deleted an original that the move has left.
-                (Edit::Delete(original), node)
-                    if !matches!(state, EditState::Unknown | EditState::Applied) =>
-                {
+                (Edit::Delete(original), node) if !progress.was_sent(index) => {
                     if node.ok().flatten().is_none_or(|it| it.stat.czxid != original.stat.czxid) {
                         self.unreverted.miss_original();
                     }

@@ -912,6 +912,70 @@ async fn an_undo_of_a_move_that_has_left_its_copies_is_not_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_parent_does_not_pass_for_a_missing_copy() {
+    for cell in ["a", "b"] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!(
+            "zk mv /zk/a/app/dir/leaf /zk/{cell}/app/parent/new --yes
+            ZK_JOURNAL=off zk rm /zk/{cell}/app/parent/new; zk undo 1 --yes"
+        ));
+        fleet.assert_all(&[("zk undo 2 --yes", 1, "originals of a move")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_that_was_undone_in_two_runs_keeps_one_half() {
+    // Change 2 restores the original, 3 deletes the copy, and 4 restores the copy.
+    let undo_twice = "zk mv /zk/a/app/dir/leaf /zk/b/app/new --yes
+        ZK_JOURNAL=off zk touch /zk/b/app/new/child; zk undo 1 --yes && exit 1
+        ZK_JOURNAL=off zk rm /zk/b/app/new/child; zk undo 1 --yes; zk undo 3 --yes";
+    for (undo, refusal, kept, deleted) in [
+        ("zk undo 2 --yes", "originals of a move", "/zk/b/app/new", "/zk/a/app/dir/leaf"),
+        ("zk undo 4 --yes", "copies of a move", "/zk/a/app/dir/leaf", "/zk/b/app/new"),
+    ] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!("{undo_twice}; ZK_JOURNAL=off zk rm {kept}"));
+        fleet.assert_all(&[(undo, 1, refusal)]);
+        fleet.ok(&format!("ZK_JOURNAL=off zk create {kept} other"));
+        fleet.assert_all(&[(undo, 1, refusal)]);
+        fleet.ok(&format!("ZK_JOURNAL=off zk set {kept} data; {undo}; ! zk stat {deleted}"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_is_redone_although_other_clients_use_its_new_nodes() {
+    for write in [
+        "touch /zk/b/app/parent/sibling",
+        "touch /zk/b/app/parent/new/child",
+        "set /zk/b/app/parent data",
+    ] {
+        for (credentials, undo, redo) in [("", 1, 2), ("--target-auth digest:ann", 2, 3)] {
+            let fleet = Fleet::start().await;
+            fleet.ok(&format!(
+                "echo ann:word > ann; zk mv {credentials} /zk/a/app/dir/leaf /zk/b/app/parent/new --yes
+                ZK_JOURNAL=off zk {write}; zk undo {undo} --yes || [ $? = 3 ]
+                zk undo {redo} --yes; zk cat /zk/b/app/parent/new | grep -x data; ! zk stat /zk/a/app/dir/leaf"
+            ));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_in_a_cell_that_is_down_are_not_called_gone() {
+    let script = "zk mv /zk/b/app/dir /zk/a/app/parent/new --yes
+        ZK_JOURNAL=off zk touch /zk/a/app/parent/sibling; zk undo 1 --yes && exit 9
+        zk --config dead.json --timeout 3s undo 2 --yes";
+    Fleet::start().await.assert_all(&[(script, 1, "cannot be compared")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_that_has_expired_is_not_redone() {
+    let script = "zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes
+        rm journal/1.jsonl; zk undo 2 --yes";
+    Fleet::start().await.assert_all(&[(script, 1, "has expired")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_move_between_credentials_that_finds_no_source_is_not_called_done() {
     let (code, _, stderr) = Fleet::start().await.sh(
         "echo ann:word > ann; zk mv --target-auth digest:ann '/zk/a/app/none*' /zk/b/app/ --yes",

@@ -14,9 +14,7 @@ use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
-use zkcells_change::rollout::{
-    Edit, Plan, Reversal, Rollback, RolloutEvent, Unsupervised, is_conflict,
-};
+use zkcells_change::rollout::{Edit, Half, Plan, Reversal, Rollback, RolloutEvent, Unsupervised};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::identity::{self, Pins};
@@ -196,15 +194,22 @@ fn copied_by(journal: &Journal, change: &Listed) -> Option<ChangeId> {
     journal.find(first_of_chain(journal, change))?.header.copied_by
 }
 
-/// Plans the rollback of `change`, which shows what became of its nodes. Returns `None` if a cell is down or has another
-/// address.
-async fn live_reversal(context: &Context, change: &Change) -> Option<Reversal> {
+/// Whether the nodes of `half` that `change` has created or deleted exist with their data, apart from `restored`.
+///
+/// Returns `None` if a cell is down or has another address.
+async fn read_half(
+    context: &Context,
+    change: &Change,
+    half: Half,
+    restored: &HashSet<ZkPath>,
+) -> Result<Option<bool>, Error> {
     let conn = identity::connect(context, change);
     let trees = identity::find_trees(context, &*conn, change).await;
     if !trees.into_iter().all(|(_, found)| found.is_ok_and(|it| !it.may_be_copy)) {
-        return None;
+        return Ok(None);
     }
-    Some(change.rollout.reversal(&*conn).await)
+    let is_needed = |path: &ZkPath| !restored.contains(&resolve_local(context, path));
+    change.rollout.has_half(&*conn, half, &is_needed).await.map(Some)
 }
 
 /// Fails if undoing `change`, which is `listed`, deletes one half of a move while the other half may be missing.
@@ -218,19 +223,21 @@ async fn check_other_half(
     change: &Change,
 ) -> Result<(), Error> {
     let plan = change.rollout.plan();
-    if !plan.is_move {
+    // An undo deletes only the nodes that its change has created.
+    if !plan.is_move || created_paths(context, plan)?.is_empty() {
         return Ok(());
     }
-    let has_copies = match (is_undo(journal, listed), copied_by(journal, listed)) {
-        (false, None) => {
-            return check_originals(context, journal, first_of_chain(journal, listed), change)
-                .await;
+    let first = first_of_chain(journal, listed);
+    if !is_undo(journal, listed) {
+        let is_redo = first != listed.id;
+        if is_redo && !will_have_half(context, journal, first, Half::Originals, plan).await? {
+            return Err(missing_originals(""));
         }
-        // Undoing the delete of the originals deletes nothing.
-        (false, Some(_)) => return Ok(()),
-        // Undoing an undo restores only the copies that it has deleted.
-        (true, None) => plan.deletes() >= created_paths(context, plan)?.len(),
-        (true, Some(id)) => journal.find(id).is_some() && has_copies(context, journal, id).await?,
+        return check_originals(context, journal, first, change).await;
+    }
+    let has_copies = match copied_by(journal, listed) {
+        None => will_have_half(context, journal, first, Half::Copies, plan).await?,
+        Some(id) => journal.find(id).is_some() && has_copies(context, journal, id).await?,
     };
     if !has_copies {
         return Err(refusal(
@@ -239,6 +246,41 @@ async fn check_other_half(
         ));
     }
     Ok(())
+}
+
+/// Whether each node of `half` of the move `first` either exists, or is restored by the undo of `plan`.
+async fn will_have_half(
+    context: &Context,
+    journal: &Journal,
+    first: ChangeId,
+    half: Half,
+    plan: &Plan,
+) -> Result<bool, Error> {
+    if journal.find(first).is_none() {
+        return Err(refusal(
+            "an earlier change of its move has expired from the journal; move the nodes with zk mv",
+        ));
+    }
+    let (moved, _) = journal.load(first)?;
+    let restored = deleted_paths(context, plan)?;
+    let nodes = match half {
+        Half::Copies => created_paths(context, moved.rollout.plan())?,
+        Half::Originals => deleted_paths(context, moved.rollout.plan())?,
+    };
+    // Such a change is the delete of a move whose copy the journal has not recorded.
+    if half == Half::Copies && nodes.is_empty() {
+        return Ok(false);
+    }
+    // Usually nothing needs to be read, so `--partial` and `--other-tree` work.
+    if nodes.is_subset(&restored) {
+        return Ok(true);
+    }
+    read_half(context, &moved, half, &restored).await?.ok_or_else(|| {
+        refusal(
+            "a cell of its move is down or has another address, so the nodes cannot be compared; \
+             try again later, or move them with zk mv",
+        )
+    })
 }
 
 /// Fails if another change has deleted the originals of `copy`, which is or repeats the change `first`, unless they are
@@ -259,14 +301,17 @@ async fn check_originals(
         |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
     for delete in journal.changes()?.take_while(|it| it.id > first).filter(is_delete) {
         if !has_originals(context, journal, &delete).await? {
-            return Err(refusal(format!(
-                "it has made the copies of a move, whose originals may be gone or changed; \
-                 run zk undo {} first, or compare the trees and delete the copies with zk rm -r",
-                delete.id
-            )));
+            return Err(missing_originals(&format!("run zk undo {} first, or ", delete.id)));
         }
     }
     Ok(())
+}
+
+fn missing_originals(first_advice: &str) -> Error {
+    refusal(format!(
+        "it has made the copies of a move, whose originals may be gone or changed; \
+         {first_advice}compare the trees, and delete the copies with zk rm -r"
+    ))
 }
 
 /// Whether the nodes that `delete` has deleted are restored. The journal alone decides if they cannot be read.
@@ -279,18 +324,14 @@ async fn has_originals(
         return Ok(false);
     }
     let (change, _) = journal.load(delete.id)?;
-    let Some(reversal) = live_reversal(context, &change).await else { return Ok(true) };
-    // A conflict is a node that has other data, or whose parent is gone, too.
-    Ok(created_paths(context, &reversal.plan)?.is_empty()
-        && !reversal.unreverted.iter().any(is_conflict))
+    Ok(read_half(context, &change, Half::Originals, &HashSet::new()).await?.unwrap_or(true))
 }
 
-/// Whether all nodes that the change `id` has created are in place. The journal decides if they cannot be read.
+/// Whether all nodes that the change `id` has created exist with their data. The journal decides if they cannot be read.
 async fn has_copies(context: &Context, journal: &Journal, id: ChangeId) -> Result<bool, Error> {
     let (copy, _) = journal.load(id)?;
-    // A rollback would delete exactly the copies that are still as the move has made them.
-    if let Some(reversal) = live_reversal(context, &copy).await {
-        return Ok(reversal.plan.deletes() >= created_paths(context, copy.rollout.plan())?.len());
+    if let Some(has_copies) = read_half(context, &copy, Half::Copies, &HashSet::new()).await? {
+        return Ok(has_copies);
     }
     let is_rolled_back =
         |id| journal.find(id).is_some_and(|it| it.ending == Some(Ending::RolledBack));
@@ -341,10 +382,23 @@ fn check_later_moves(
 }
 
 fn created_paths(context: &Context, plan: &Plan) -> Result<HashSet<ZkPath>, Error> {
+    paths_of(context, plan, |edit| matches!(edit, Edit::Create(_)))
+}
+
+fn deleted_paths(context: &Context, plan: &Plan) -> Result<HashSet<ZkPath>, Error> {
+    paths_of(context, plan, |edit| matches!(edit, Edit::Delete(_)))
+}
+
+fn paths_of(
+    context: &Context,
+    plan: &Plan,
+    is_wanted: fn(&Edit) -> bool,
+) -> Result<HashSet<ZkPath>, Error> {
     let mut paths = HashSet::new();
     for edit in plan.edits() {
-        if let Edit::Create(node) = edit? {
-            paths.insert(resolve_local(context, &node.path));
+        let edit = edit?;
+        if is_wanted(&edit) {
+            paths.insert(resolve_local(context, edit.path()));
         }
     }
     Ok(paths)
