@@ -1,6 +1,7 @@
 """Tables of how `zk` runs commands, with `flock` as the reference. Usage: jobs.py ZK TABLE"""
 
 import contextlib
+import ctypes
 import os
 import re
 import select
@@ -217,10 +218,10 @@ def a_command_that_handles_term_can_wait_for_its_worker(runner):
             script.exits_with(0)
 
 
-def an_item_is_given_back_after_a_signal(job, send, sent, attempts):
+def an_item_is_given_back_after_a_signal(job, send, sent, attempts, wrapper=""):
     serve = """zk test-server --port 0 -- sh -c 'echo $ZK_SERVER >address; exec sleep 1000' &
         until [ -s address ]; do sleep 0.02; done; export ZK_SERVER=$(cat address)"""
-    worker = "setsid --wait sh -c 'echo worker $$.; export WORKER=$$; exec zk queue work --kill-after 1000s /q -- bash job'"
+    worker = f"setsid --wait sh -c 'echo worker $$.; export WORKER=$$; exec {wrapper} zk queue work --kill-after 1000s /q -- bash job'"
     line = f"{serve}; zk queue put /q x; {worker}; zk queue ls /q >items && echo left $(grep -c . items): $(cat items)."
     with Script(line, job) as script:
         script.up()
@@ -229,6 +230,24 @@ def an_item_is_given_back_after_a_signal(job, send, sent, attempts):
         assert found[1] == "1", f"expected 1 item: {script.shown!r}"
         assert "given back" in script.shown, f"expected a message: {script.shown!r}"
         assert attempts in (None, int(found[2].split()[2])), f"expected {attempts} attempts: {script.shown!r}"
+
+
+def with_late_handler(pid, sent):
+    """Sends a signal, lets the job end, and only then lets the handler run, as a busy machine may.
+
+    The signal goes to the main thread, which stops for its tracer while the other threads continue.
+    """
+    PTRACE_CONT, PTRACE_DETACH, PTRACE_SEIZE = 7, 17, 0x4206
+    ptrace = ctypes.CDLL(None, use_errno=True).ptrace
+    ptrace.argtypes = [ctypes.c_long] * 4
+    assert ptrace(PTRACE_SEIZE, pid, 0, 0) == 0, f"ptrace: {os.strerror(ctypes.get_errno())}"
+    ctypes.CDLL(None).tgkill(pid, pid, sent)
+    while (received := os.WSTOPSIG(os.waitpid(pid, 0)[1])) != sent:
+        ptrace(PTRACE_CONT, pid, 0, received)
+    Path(f"/proc/{pid}/cwd/signalled").touch()
+    # The pause only gives a wrong worker time to remove the item.
+    time.sleep(1)
+    ptrace(PTRACE_DETACH, pid, 0, sent)
 
 
 def usr1_reaches_the_command(runner):
@@ -298,6 +317,10 @@ def signals():
     # These jobs signal the worker themselves, just before they end.
     for name in ["HUP", "INT", "TERM"]:
         yield check, f"trap '' {name}; echo up 0 0.; kill -{name} $WORKER", lambda *_: None, name, None
+    for sent in [signal.SIGHUP, signal.SIGINT, signal.SIGTERM]:
+        yield check, "echo up 0 0.; until [ -e signalled ]; do sleep 0.02; done", with_late_handler, sent, 0
+    # A blocked signal stays pending, like one whose thread waits for a CPU.
+    yield check, "echo up 0 0.; kill -TERM $WORKER", lambda *_: None, "TERM", 0, "env --block-signal=TERM"
     for runner in FORWARDERS:
         yield usr1_reaches_the_command, runner
     for sent in [signal.SIGHUP, signal.SIGTERM]:

@@ -567,7 +567,9 @@ async fn process(
     let Ended { code, lost, mut signal } =
         guarded::supervise(context, claim.path(), &claim, job, signals).await?;
     // A signal to the process group can end the job before this process has noticed that signal.
-    signal = signal.or_else(signals::arrived_stop_signal);
+    if signal.is_none() {
+        signal = signals::arrived_stop_signal().await;
+    }
     let name = display_name(claim.name());
     let report = |consequence: &str| {
         let path = display_name(path);

@@ -98,8 +98,43 @@ impl Listener {
 /// Whether this process ignores `kind`, as under `nohup` or in the background of a script.
 #[cfg(target_os = "linux")]
 pub(crate) fn is_ignored(kind: Signal) -> bool {
-    let mask = own_status("SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok());
+    is_in_mask(kind, "SigIgn:")
+}
+
+/// Whether `kind` was sent to this process, and no thread has taken it yet.
+#[cfg(target_os = "linux")]
+pub(crate) fn is_pending(kind: Signal) -> bool {
+    is_in_mask(kind, "ShdPnd:")
+}
+
+#[cfg(target_os = "linux")]
+fn is_in_mask(kind: Signal, label: &str) -> bool {
+    let mask = own_status(label).and_then(|mask| u128::from_str_radix(&mask, 16).ok());
     mask.is_some_and(|mask| mask & (1 << (kind.number() - 1)) != 0)
+}
+
+/// Waits until the handlers have recorded all signals that threads have taken so far.
+///
+/// A thread does not sleep between taking a signal and the end of its handler. So it is enough to see each other thread
+/// asleep once.
+#[cfg(target_os = "linux")]
+pub(crate) async fn wait_for_handlers() {
+    use std::fs;
+    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let mut awake: Vec<_> = threads.map(|thread| thread.path()).collect();
+    loop {
+        // A task may continue on another thread after each pause.
+        let own = fs::read_link("/proc/thread-self").unwrap_or_default();
+        awake.retain(|thread| {
+            let status = fs::read(thread.join("status"));
+            thread.file_name() != own.file_name()
+                && status.is_ok_and(|it| !String::from_utf8_lossy(&it).contains("\nState:\tS"))
+        });
+        if awake.is_empty() {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+    }
 }
 
 /// Returns the value after `label` in `/proc/self/status`.
@@ -120,6 +155,16 @@ pub(crate) fn is_ignored(kind: Signal) -> bool {
     });
     String::from_utf8_lossy(ignored).lines().any(|line| line == kind.number().to_string())
 }
+
+/// Always `false`, because macOS shows pending signals only to unsafe code.
+#[cfg(target_os = "macos")]
+pub(crate) fn is_pending(_kind: Signal) -> bool {
+    false
+}
+
+/// Returns at once, because macOS shows the states of threads only to unsafe code.
+#[cfg(target_os = "macos")]
+pub(crate) async fn wait_for_handlers() {}
 
 /// Returns a shell that runs `script` with the numbers of all handled signals as its arguments.
 pub(in crate::sys) fn shell_for_signals(script: &str) -> std::process::Command {

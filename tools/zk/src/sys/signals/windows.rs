@@ -48,3 +48,9 @@ pub(crate) fn die_by_interrupt() {}
 pub(crate) fn is_ignored(_kind: Signal) -> bool {
     false
 }
+
+pub(crate) fn is_pending(_kind: Signal) -> bool {
+    false
+}
+
+pub(crate) async fn wait_for_handlers() {}
