@@ -223,7 +223,8 @@ impl Execution {
             && !rollout.has_unconfirmed_writes()
         {
             self.id = None;
-            file.discard();
+            // An undo of the copy of a move finds the originals in this entry.
+            if header.copied_by.is_some() { file.end(Ending::RolledBack) } else { file.discard() }
         } else if report.failure.is_none() {
             file.end(Ending::Done);
         } else if rollout.is_rolling_back() {

@@ -508,15 +508,14 @@ impl Rollout {
         all
     }
 
-    /// Whether the nodes of `half` of this move exist with their planned data.
+    /// Whether the nodes of `half` of this move exist with their planned data, and still do after the plan `undo`.
     ///
-    /// It leaves out the paths that `is_needed` rejects, and the originals whose deletes were not sent. A node that was
-    /// planned as empty may have any data. An ephemeral or unreadable node counts as missing. But an original counts as
-    /// present if it was never deleted, or if its ACL hides its data.
+    /// It leaves out the paths that `is_needed` rejects. A node that was planned as empty may have any data, and so may
+    /// an original that was never deleted. An ephemeral node counts as missing.
     ///
     /// # Errors
     ///
-    /// Fails if a cell is unavailable, or the plan cannot be read from its file.
+    /// Fails if a cell is unavailable, a node with data cannot be read, or a plan cannot be read from its file.
     ///
     /// # Cancel safety
     ///
@@ -526,19 +525,29 @@ impl Rollout {
         conn: &dyn Conn,
         half: Half,
         is_needed: &(dyn Fn(&ZkPath) -> bool + Sync),
+        undo: &Plan,
     ) -> Result<bool> {
+        // The address of one half may now lead to the other half, so paths cannot tell their nodes apart.
+        let mut deleted = HashSet::new();
+        for edit in undo.edits() {
+            if let Edit::Delete(node) = edit? {
+                deleted.insert(creation(&node));
+            }
+        }
         for (cell, progress) in self.plan.cells().iter().zip(&self.progress) {
             for page in cell.edits.pages() {
                 let page = page?;
                 let edits: Vec<_> = page
                     .numbered()
-                    .filter(|(index, _)| half == Half::Copies || progress.was_sent(*index))
                     .map(|(_, edit)| edit)
                     .filter(|edit| half.node_of(edit).is_some_and(|node| is_needed(&node.path)))
                     .collect();
                 let nodes = apply::read_with(conn, &progress.pin, &edits, Read::Get).await?;
-                if !edits.iter().zip(nodes).all(|(edit, node)| half.is_present(edit, node)) {
-                    return Ok(false);
+                for (edit, found) in edits.iter().zip(nodes) {
+                    let kept = found.map(|it| it.filter(|node| !deleted.contains(&creation(node))));
+                    if !half.is_present(edit, kept)? {
+                        return Ok(false);
+                    }
                 }
             }
         }
@@ -615,20 +624,25 @@ impl Half {
     }
 
     /// Whether `found`, the result of a read, shows that the node of `edit` is safely stored.
-    fn is_present(self, edit: &Edit, found: Result<Option<Entry>>) -> bool {
-        match (self.node_of(edit), found) {
-            (Some(planned), Ok(Some(node))) => {
-                let was_never_deleted =
-                    self == Half::Originals && node.stat.czxid == planned.stat.czxid;
-                // An empty node, such as a new parent, has no data to lose.
-                let keeps_data = planned.data.is_empty() || has_data(&node, &planned.data);
-                was_never_deleted || (keeps_data && !node.stat.is_ephemeral())
-            }
-            // The copies are undone with the target's credentials, which need not be valid for the source.
-            (_, Err(err)) => self == Half::Originals && err.kind() == ErrorKind::NoAuth,
-            _ => false,
-        }
+    fn is_present(self, edit: &Edit, found: Result<Option<Entry>>) -> Result<bool> {
+        let Some(planned) = self.node_of(edit) else { return Ok(false) };
+        // An empty node, such as a new parent, has no data to lose.
+        let was_empty = planned.data.is_empty();
+        let node = match found {
+            Err(err) if was_empty && err.kind() == ErrorKind::NoAuth => return Ok(true),
+            found => found?,
+        };
+        Ok(node.is_some_and(|node| {
+            let was_never_deleted = self == Half::Originals && creation(&node) == creation(planned);
+            let keeps_data = was_empty || has_data(&node, &planned.data);
+            was_never_deleted || (keeps_data && !node.stat.is_ephemeral())
+        }))
     }
+}
+
+/// Returns the zxid and time of the transaction that has created `node`. The time tells ensembles apart.
+fn creation(node: &Entry) -> (i64, i64) {
+    (node.stat.czxid, node.stat.ctime)
 }
 
 /// Whether `err` means that a node is not as a plan expects it.

@@ -613,21 +613,26 @@ fn a_node_of_a_move_is_present_only_if_its_data_is_safe() {
         node.stat.ephemeral_owner = ephemeral_owner;
         node
     };
-    // The planned data, the reply, and whether that counts for an original and for a copy.
+    // The planned data, the reply, and whether that counts for an original and for a copy. `None` is an error.
     for (data, found, expected) in [
-        ("data", Ok(Some(node("data", 2, 0))), [true, true]),
-        ("data", Ok(Some(node("other", 2, 0))), [false, false]),
-        ("data", Ok(Some(node("newer", 1, 0))), [true, false]),
-        ("data", Ok(Some(node("data", 2, 7))), [false, false]),
-        ("data", Err(ErrorKind::NoAuth.into()), [true, false]),
-        ("data", Err(ErrorKind::TooLarge.into()), [false, false]),
-        ("", Ok(Some(node("other", 2, 0))), [true, true]),
-        ("", Ok(None), [false, false]),
+        ("data", Ok(Some(node("data", 2, 0))), Some((true, true))),
+        ("data", Ok(Some(node("other", 2, 0))), Some((false, false))),
+        ("data", Ok(Some(node("newer", 1, 0))), Some((true, false))),
+        ("data", Ok(Some(node("data", 2, 7))), Some((false, false))),
+        ("data", Err(ErrorKind::NoAuth.into()), None),
+        ("", Err(ErrorKind::NoAuth.into()), Some((true, true))),
+        ("", Err(ErrorKind::ConnectionLoss.into()), None),
+        ("", Ok(Some(node("other", 2, 0))), Some((true, true))),
+        ("", Ok(None), Some((false, false))),
     ] {
         let planned = node(data, 1, 0);
         let original = Half::Originals.is_present(&Edit::Delete(planned.clone()), found.clone());
         let copy = Half::Copies.is_present(&Edit::Create(planned), found.clone());
-        assert_eq!([original, copy], expected, "{data:?}, {found:?}");
+        assert_eq!(
+            [original.ok(), copy.ok()],
+            <[_; 2]>::from(expected.unzip()),
+            "{data:?}, {found:?}"
+        );
     }
 }
 

@@ -793,8 +793,8 @@ async fn a_repeated_undo_keeps_the_copies_of_a_move_in_two_changes() {
     ));
     fleet.assert_all(&[
         ("zk undo 1 --yes", 1, "copies of a move"),
-        // The originals cannot be read, and the journal shows them as restored.
-        ("zk --config dead.json --timeout 3s undo 1 --yes", 1, "undone before"),
+        ("zk --config dead.json --timeout 3s undo 1 --yes", 1, "cannot be compared"),
+        ("ZK_JOURNAL=off zk create /zk/a/app/old data; zk undo 1 --yes", 1, "undone before"),
     ]);
     fleet.ok("zk cat /zk/b/app/new");
 }
@@ -965,6 +965,122 @@ async fn copies_in_a_cell_that_is_down_are_not_called_gone() {
     let script = "zk mv /zk/b/app/dir /zk/a/app/parent/new --yes
         ZK_JOURNAL=off zk touch /zk/a/app/parent/sibling; zk undo 1 --yes && exit 9
         zk --config dead.json --timeout 3s undo 2 --yes";
+    Fleet::start().await.assert_all(&[
+        (script, 1, "add --partial"),
+        ("zk --config dead.json --timeout 3s undo 2 --partial --yes", 3, "left unchanged"),
+        ("zk cat /zk/b/app/dir/leaf", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_half_of_a_move_stays_while_the_cell_of_the_other_is_down_or_elsewhere() {
+    for (from, to, undo) in [("a", "b", 1), ("b", "a", 3)] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!(
+            "echo ann:word > ann; export ZK_CLIENT_CONFIG=slow.json
+            zk mv --target-auth digest:ann /zk/{from}/app/dir /zk/{to}/app/new --yes; zk undo 2 --yes"
+        ));
+        fleet.assert_all(&[(&format!("zk undo {undo} --yes"), 1, "has another address")]);
+        fleet.proxy.down();
+        let script = format!("zk --config slow.json --timeout 3s undo {undo} --yes");
+        fleet.assert_all(&[(&script, 1, "cannot be read")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_reads_the_other_half_of_a_move_at_its_own_address() {
+    // The arguments of `mv`, and the command and path for each half.
+    for (paths, original, copy) in [
+        ("zk://$A/app/dir zk://$B/new", ("zk --server $A", "/app/dir"), ("zk --server $B", "/new")),
+        ("/zk/a/app/dir zk://$B/new", ("zk", "/zk/a/app/dir"), ("zk --server $B", "/new")),
+        ("zk://$A/app/dir /zk/b/new", ("zk --server $A", "/app/dir"), ("zk", "/zk/b/new")),
+        (
+            "--server $A/app /dir zk://$B/app/new",
+            ("zk --server $A/app", "/dir"),
+            ("zk --server $B", "/app/new"),
+        ),
+    ] {
+        for (id, (zk, path), (other_zk, other_path)) in [(1, copy, original), (3, original, copy)] {
+            let fleet = Fleet::start().await;
+            let [a, b] = fleet.servers.each_ref().map(Server::connect_string);
+            let with_addresses = |script: String| format!("A={a} B={b}; {script}");
+            let undo_after = |write: &str, data: &str| {
+                with_addresses(format!(
+                    "ZK_JOURNAL=off {other_zk} {write} {other_path}/leaf {data}; {zk} undo {id} --yes"
+                ))
+            };
+            fleet.ok(&with_addresses(format!("zk mv {paths} --yes; {} undo 2 --yes", original.0)));
+            fleet.assert_all(&[
+                (&undo_after("rm", ""), 1, "may be gone or changed"),
+                (&undo_after("create", "other"), 1, "may be gone or changed"),
+                (&undo_after("set", "data"), 0, "2 deleted"),
+                (&with_addresses(format!("{zk} stat {path}")), 1, "no such node"),
+            ]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_does_not_pass_for_its_original_if_the_old_address_leads_to_it() {
+    let fleet = Fleet::start().await;
+    let old = fleet.proxy.addr();
+    let new = fleet.servers[1].connect_string();
+    fleet.ok(&format!(
+        "ZK_JOURNAL=off zk create /zk/a/node data; zk mv zk://{old}/node zk://{new}/node --yes
+        zk --server {old} undo 2 --yes"
+    ));
+    let server = new.parse().unwrap();
+    fleet.proxy.route(move |_| Route::ForwardTo(server));
+    fleet.assert_all(&[(&format!("zk --server {new} undo 1 --yes"), 1, "copies of a move")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_sends_no_credentials_to_the_address_of_the_other_half() {
+    let fleet = Fleet::start().await;
+    let old = fleet.proxy.addr();
+    let new = fleet.servers[1].connect_string();
+    fleet.ok(&format!(
+        "echo ann:word > ann; zk mv --target-auth digest:ann zk://{old}/app/dir zk://{new}/new --yes
+        zk --server {old} undo 2 --yes; zk acl set --auth digest:ann auth::cdrwa /zk/a/app/dir/leaf"
+    ));
+    let undo = format!("zk --server {new} --auth digest:ann undo 1 --yes");
+    fleet.assert_all(&[(&undo, 1, "cannot be compared")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_move_stay_unless_its_originals_can_be_read() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; echo bob:word > bob
+        zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/new --yes; zk undo 2 --yes
+        ZK_JOURNAL=off zk --auth digest:bob acl set auth::cdrwa /zk/a/app/dir/leaf");
+    fleet.assert_all(&[
+        ("zk --auth digest:ann undo 1 --yes", 1, "cannot be compared"),
+        ("zk --auth digest:ann,digest:bob undo 1 --yes", 0, "2 deleted"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_failed_move_stay_if_it_was_finished_by_hand() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann; ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app/dir
+        zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes && exit 9
+        ZK_JOURNAL=off zk acl set world:anyone:cdrwa /zk/a/app/dir
+        ZK_JOURNAL=off zk rm -r /zk/a/app/dir --yes");
+    fleet.assert_all(&[
+        ("zk undo 1 --yes", 1, "copies of a move"),
+        (
+            "ZK_JOURNAL=off zk cp -r /zk/b/app/moved /zk/a/app/dir --yes; zk undo 1 --yes",
+            0,
+            "2 deleted",
+        ),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_move_stay_if_the_journal_lacks_its_delete() {
+    let script =
+        "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/new --yes
+        rm journal/2.jsonl; zk undo 1 --yes";
     Fleet::start().await.assert_all(&[(script, 1, "cannot be compared")]);
 }
 

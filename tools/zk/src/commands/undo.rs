@@ -19,6 +19,7 @@ use zkcells_data::inspect::item::Item;
 
 use crate::change::identity::{self, Pins};
 use crate::change::report::{self, View};
+use crate::change::targets::cell_of;
 use crate::change::terminal::{self, Executed};
 use crate::change::{ConfirmArgs, PlanArgs, quotas};
 use crate::context::Context;
@@ -26,11 +27,12 @@ use crate::exit::Stop;
 use crate::input::location::resolve_local;
 use crate::input::target;
 use crate::term::describe::{counted, printable, time};
-use crate::term::names::cell_depth;
+use crate::term::names::{cell_depth, display_name};
 use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
 
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
+const OTHER_ADDRESS: &str = "its cell has another address than during the move";
 const REPEAT_NOTE: &str = "a rollback has run before, so this reverts a later run of the change, and restores nodes that were consumed since";
 
 /// The arguments of `zk undo`.
@@ -194,117 +196,150 @@ fn copied_by(journal: &Journal, change: &Listed) -> Option<ChangeId> {
     journal.find(first_of_chain(journal, change))?.header.copied_by
 }
 
-/// Whether the nodes of `half` that `change` has created or deleted exist with their data, apart from `restored`.
-///
-/// Returns `None` if a cell is down or has another address.
-async fn read_half(
-    context: &Context,
-    change: &Change,
-    half: Half,
-    restored: &HashSet<ZkPath>,
-) -> Result<Option<bool>, Error> {
-    let conn = identity::connect(context, change);
-    let trees = identity::find_trees(context, &*conn, change).await;
-    if !trees.into_iter().all(|(_, found)| found.is_ok_and(|it| !it.may_be_copy)) {
-        return Ok(None);
-    }
-    let is_needed = |path: &ZkPath| !restored.contains(&resolve_local(context, path));
-    change.rollout.has_half(&*conn, half, &is_needed).await.map(Some)
-}
-
-/// Fails if undoing `change`, which is `listed`, deletes one half of a move while the other half may be missing.
+/// Checks that an undo does not delete one half of a move while the other half may be missing.
 ///
 /// The halves are the originals and the copies. They are in separate changes if the move has used two connections, or
-/// if an undo has reverted only one of them.
-async fn check_other_half(
-    context: &Context,
-    journal: &Journal,
-    listed: &Listed,
-    change: &Change,
-) -> Result<(), Error> {
-    let plan = change.rollout.plan();
-    // An undo deletes only the nodes that its change has created.
-    if !plan.is_move || created_paths(context, plan)?.is_empty() {
-        return Ok(());
-    }
-    let first = first_of_chain(journal, listed);
-    if !is_undo(journal, listed) {
-        let is_redo = first != listed.id;
-        if is_redo && !will_have_half(context, journal, first, Half::Originals, plan).await? {
-            return Err(missing_originals(""));
-        }
-        return check_originals(context, journal, first, change).await;
-    }
-    let has_copies = match copied_by(journal, listed) {
-        None => will_have_half(context, journal, first, Half::Copies, plan).await?,
-        Some(id) => journal.find(id).is_some() && has_copies(context, journal, id).await?,
-    };
-    if !has_copies {
-        return Err(refusal(
-            "it has restored the originals of a move, whose copies may be gone or changed; \
-             compare the trees, and delete the originals with zk rm -r",
-        ));
-    }
-    Ok(())
+/// if an undo has reverted only one of them. Only a read shows that a half exists, because the journal lacks the writes
+/// of other clients.
+struct HalfCheck<'a> {
+    context: &'a Context,
+    journal: &'a Journal,
+    /// The plan of the undo.
+    undo: &'a Plan,
 }
 
-/// Whether each node of `half` of the move `first` either exists, or is restored by the undo of `plan`.
-async fn will_have_half(
-    context: &Context,
-    journal: &Journal,
-    first: ChangeId,
-    half: Half,
-    plan: &Plan,
-) -> Result<bool, Error> {
-    if journal.find(first).is_none() {
-        return Err(refusal(
-            "an earlier change of its move has expired from the journal; move the nodes with zk mv",
-        ));
+impl HalfCheck<'_> {
+    /// Fails unless the other half exists. The undo reverts `change`, which is `listed`.
+    async fn run(&self, listed: &Listed, change: &Change) -> Result<(), Error> {
+        let HalfCheck { journal, undo, .. } = self;
+        let plan = change.rollout.plan();
+        if !plan.is_move || undo.deletes() == 0 {
+            return Ok(());
+        }
+        let first = first_of_chain(journal, listed);
+        if !is_undo(journal, listed) {
+            let is_redo = first != listed.id;
+            if is_redo && !self.will_have_half(first, Half::Originals, plan).await? {
+                return Err(missing_originals(""));
+            }
+            return self.check_originals(first, change).await;
+        }
+        let has_copies = match copied_by(journal, listed) {
+            None => self.will_have_half(first, Half::Copies, plan).await?,
+            Some(id) => self.has_half(&self.load(id)?, Half::Copies, &HashSet::new()).await?,
+        };
+        if !has_copies {
+            return Err(refusal(
+                "it has restored the originals of a move, whose copies may be gone or changed; \
+                 compare the trees, and delete the originals with zk rm -r",
+            ));
+        }
+        Ok(())
     }
-    let (moved, _) = journal.load(first)?;
-    let restored = deleted_paths(context, plan)?;
-    let nodes = match half {
-        Half::Copies => created_paths(context, moved.rollout.plan())?,
-        Half::Originals => deleted_paths(context, moved.rollout.plan())?,
-    };
-    // Such a change is the delete of a move whose copy the journal has not recorded.
-    if half == Half::Copies && nodes.is_empty() {
-        return Ok(false);
+
+    fn load(&self, id: ChangeId) -> Result<Change, Error> {
+        if self.journal.find(id).is_none() {
+            return Err(incomparable("an earlier change of the move has expired from the journal"));
+        }
+        Ok(self.journal.load(id)?.0)
     }
-    // Usually nothing needs to be read, so `--partial` and `--other-tree` work.
-    if nodes.is_subset(&restored) {
-        return Ok(true);
+
+    /// Whether each node of `half` of the move `first` either exists, or is restored by the undo of `plan`.
+    async fn will_have_half(
+        &self,
+        first: ChangeId,
+        half: Half,
+        plan: &Plan,
+    ) -> Result<bool, Error> {
+        let context = self.context;
+        let moved = self.load(first)?;
+        let restored = deleted_paths(context, plan)?;
+        let nodes = match half {
+            Half::Copies => created_paths(context, moved.rollout.plan())?,
+            Half::Originals => deleted_paths(context, moved.rollout.plan())?,
+        };
+        // Such a change is the delete of a move whose copy the journal has not recorded.
+        if half == Half::Copies && nodes.is_empty() {
+            return Ok(false);
+        }
+        // Usually nothing needs to be read, so `--partial` and `--other-tree` work.
+        if nodes.is_subset(&restored) {
+            return Ok(true);
+        }
+        // The undo writes to the present address, so the nodes at the old one prove nothing.
+        if !moved.trees.values().all(|tree| identity::has_same_address(context, tree)) {
+            return Err(incomparable(OTHER_ADDRESS));
+        }
+        self.has_half(&moved, half, &restored).await
     }
-    read_half(context, &moved, half, &restored).await?.ok_or_else(|| {
-        refusal(
-            "a cell of its move is down or has another address, so the nodes cannot be compared; \
-             try again later, or move them with zk mv",
-        )
-    })
+
+    /// Fails if `copy`, which is or repeats the change `first`, is a move in two changes whose originals are missing.
+    async fn check_originals(&self, first: ChangeId, copy: &Change) -> Result<(), Error> {
+        let journal = self.journal;
+        let places = |it: &Change| {
+            Vec::from_iter(it.trees.values().map(|it| (it.servers.clone(), it.server_path.clone())))
+        };
+        // A repeated move has made the same copies, even if it has named them by another address.
+        let is_same_move =
+            |id| id == first || journal.load(id).is_ok_and(|(it, _)| places(&it) == places(copy));
+        let is_delete =
+            |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
+        let later = journal.changes()?.take_while(|it| it.id > first);
+        let deletes: Vec<_> = later.filter(is_delete).collect();
+        // A move whose copy is incomplete has never reached its delete.
+        let is_complete_copy = |it: Listed| {
+            it.ending == Some(Ending::Done)
+                && matches!(it.header.kind, Kind::Plan { deletes: 0, .. })
+        };
+        if deletes.is_empty() && journal.find(first).is_some_and(is_complete_copy) {
+            return Err(incomparable("the journal lacks the delete of the originals"));
+        }
+        for delete in deletes {
+            if delete.ending != Some(Ending::RolledBack)
+                || !self.has_half(&self.load(delete.id)?, Half::Originals, &HashSet::new()).await?
+            {
+                return Err(missing_originals(&format!("run zk undo {} first, or ", delete.id)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the nodes of `half` that `change` has created or deleted exist with their data, apart from `restored`.
+    async fn has_half(
+        &self,
+        change: &Change,
+        half: Half,
+        restored: &HashSet<ZkPath>,
+    ) -> Result<bool, Error> {
+        for (cell, tree) in &change.trees {
+            let conn = identity::connect_to_address(self.context, change, tree)?;
+            let conn = conn.ok_or_else(|| incomparable(OTHER_ADDRESS))?;
+            let is_needed = |path: &ZkPath| {
+                cell_of(path.as_str()) == cell
+                    && !restored.contains(&resolve_local(self.context, path))
+            };
+            let found = change.rollout.has_half(&*conn, half, &is_needed, self.undo).await;
+            let unreadable = |err: Error| {
+                let path = display_name(err.path());
+                incomparable(&format!(
+                    "{path} on {} cannot be read ({}); fix that and try again",
+                    tree.servers,
+                    err.kind()
+                ))
+            };
+            if !found.map_err(unreadable)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
 }
 
-/// Fails if another change has deleted the originals of `copy`, which is or repeats the change `first`, unless they are
-/// restored.
-async fn check_originals(
-    context: &Context,
-    journal: &Journal,
-    first: ChangeId,
-    copy: &Change,
-) -> Result<(), Error> {
-    let places = |it: &Change| {
-        Vec::from_iter(it.trees.values().map(|it| (it.servers.clone(), it.server_path.clone())))
-    };
-    // A repeated move has made the same copies, even if it has named them by another address.
-    let is_same_move =
-        |id| id == first || journal.load(id).is_ok_and(|(it, _)| places(&it) == places(copy));
-    let is_delete =
-        |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
-    for delete in journal.changes()?.take_while(|it| it.id > first).filter(is_delete) {
-        if !has_originals(context, journal, &delete).await? {
-            return Err(missing_originals(&format!("run zk undo {} first, or ", delete.id)));
-        }
-    }
-    Ok(())
+fn incomparable(why: &str) -> Error {
+    refusal(format!(
+        "it would delete one half of a move, and the other half cannot be compared, because {why}; \
+         to do without undo, compare the trees, and delete the nodes with zk rm -r"
+    ))
 }
 
 fn missing_originals(first_advice: &str) -> Error {
@@ -312,36 +347,6 @@ fn missing_originals(first_advice: &str) -> Error {
         "it has made the copies of a move, whose originals may be gone or changed; \
          {first_advice}compare the trees, and delete the copies with zk rm -r"
     ))
-}
-
-/// Whether the nodes that `delete` has deleted are restored. The journal alone decides if they cannot be read.
-async fn has_originals(
-    context: &Context,
-    journal: &Journal,
-    delete: &Listed,
-) -> Result<bool, Error> {
-    if delete.ending != Some(Ending::RolledBack) {
-        return Ok(false);
-    }
-    let (change, _) = journal.load(delete.id)?;
-    Ok(read_half(context, &change, Half::Originals, &HashSet::new()).await?.unwrap_or(true))
-}
-
-/// Whether all nodes that the change `id` has created exist with their data. The journal decides if they cannot be read.
-async fn has_copies(context: &Context, journal: &Journal, id: ChangeId) -> Result<bool, Error> {
-    let (copy, _) = journal.load(id)?;
-    if let Some(has_copies) = read_half(context, &copy, Half::Copies, &HashSet::new()).await? {
-        return Ok(has_copies);
-    }
-    let is_rolled_back =
-        |id| journal.find(id).is_some_and(|it| it.ending == Some(Ending::RolledBack));
-    // A redo can be done although it has skipped nodes. The ending of the undo that it reverts shows that.
-    Ok(journal.changes()?.take_while(|change| change.id >= id).any(|change| {
-        first_of_chain(journal, &change) == id
-            && !is_undo(journal, &change)
-            && change.ending == Some(Ending::Done)
-            && change.header.undoes.is_none_or(is_rolled_back)
-    }))
 }
 
 /// Fails if `plan`, which undoes the change `listed`, deletes or overwrites a node that a later move has made.
@@ -531,7 +536,6 @@ async fn undo_round(
 ) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
-    check_other_half(context, journal, listed, &original).await?;
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut unreverted, unreachable, .. } =
@@ -545,6 +549,7 @@ async fn undo_round(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
+    HalfCheck { context, journal, undo: &plan }.run(listed, &original).await?;
     let done = original.rollout.plan();
     let restores_originals = done.is_move && done.deletes() > 0;
     // The journal showed the originals as restored for the first undo, but anybody may have moved them since.
@@ -585,7 +590,7 @@ async fn undo_round(
         // While the user reviewed the plan, another client may have deleted the nodes of the move that are to stay.
         // The plan has no edits for them, so only reading them again shows that.
         if plan.is_move && approved.approval == Approval::AfterReview {
-            check_other_half(context, journal, listed, &original).await?;
+            HalfCheck { context, journal, undo: plan }.run(listed, &original).await?;
             if !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan) {
                 let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
                 return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
