@@ -318,7 +318,7 @@ def signals():
     for name in ["HUP", "INT", "TERM"]:
         yield check, f"trap '' {name}; echo up 0 0.; kill -{name} $WORKER", lambda *_: None, name, None
     for sent in [signal.SIGHUP, signal.SIGINT, signal.SIGTERM]:
-        yield check, "echo up 0 0.; until [ -e signalled ]; do sleep 0.02; done", with_late_handler, sent, 0
+        yield check, "trap '' HUP INT TERM; echo up 0 0.; until [ -e signalled ]; do sleep 0.02; done", with_late_handler, sent, 0
     # A blocked signal stays pending, like one whose thread waits for a CPU.
     yield check, "echo up 0 0.; kill -TERM $WORKER", lambda *_: None, "TERM", 0, "env --block-signal=TERM"
     for runner in FORWARDERS:

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::future::select_all;
+use zkcells::{Error, ErrorKind};
 
 use crate::sys::signals::{
     COMMAND_SIGNALS, Listener, STOP_SIGNALS, Signal, SignalSource, die_by_interrupt, is_ignored,
@@ -16,8 +17,8 @@ use crate::sys::signals::{
 /// How long a second signal has no effect, because `timeout` and others deliver one signal twice.
 pub(crate) const SECOND_SIGNAL_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a thread may take to run a signal handler. A thread that stays awake for so long has other work.
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a thread may take to run a signal handler.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for a signal, and ignores those that arrive before `start`.
 pub(crate) async fn signal_after(signals: &mut Signals, start: Instant) -> Signal {
@@ -38,13 +39,16 @@ pub(crate) fn exit_code(signal: Signal) -> u8 {
 ///
 /// A signal is first pending, then taken by some thread, and then recorded by its handler. On a busy machine, other
 /// threads can do much work in between. The stages are checked in that order, so that no signal slips between them.
-pub(crate) async fn arrived_stop_signal() -> Option<Signal> {
+pub(crate) async fn arrived_stop_signal() -> Result<Option<Signal>, Error> {
     if let Some(pending) = STOP_SIGNALS.iter().find(|signal| is_pending(**signal)) {
-        return Some(*pending);
+        return Ok(Some(*pending));
     }
-    // After a timeout, the recorded signals are all that can be known.
-    let _ = tokio::time::timeout(HANDLER_TIMEOUT, wait_for_handlers()).await;
-    STOP_SIGNALS.iter().copied().find(|signal| last_source(*signal).is_some())
+    tokio::time::timeout(HANDLER_TIMEOUT, wait_for_handlers()).await.map_err(|_| {
+        let why =
+            "a thread is stuck, so a stop signal may be unhandled; check the load of this machine";
+        Error::from(ErrorKind::Timeout).with_detail(why)
+    })?;
+    Ok(STOP_SIGNALS.iter().copied().find(|signal| last_source(*signal).is_some()))
 }
 
 /// Kills this process with INT if Ctrl-C was pressed, or if INT has caused the exit `code`.

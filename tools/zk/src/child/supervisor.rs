@@ -149,8 +149,8 @@ async fn wait(
 
 /// Tells an ended `job` of the signals that `zk` got before that end, if they can change its exit code.
 ///
-/// A signal to the whole group or service can end the job before `zk` forwards it. Only messages that were sent later
-/// show that there was none. Two are needed, because the first may overtake the signal.
+/// A signal to the whole group or service can end the job before `zk` forwards it. Messages that were sent later
+/// show that `zk` has handled none. Two are needed, because the first may overtake the signal.
 async fn forward_late_signals(job: &mut Job, messages: &mut mpsc::UnboundedReceiver<Message>) {
     let ended = since_boot();
     let mut later = 0;

@@ -568,7 +568,7 @@ async fn process(
         guarded::supervise(context, claim.path(), &claim, job, signals).await?;
     // A signal to the process group can end the job before this process has noticed that signal.
     if signal.is_none() {
-        signal = signals::arrived_stop_signal().await;
+        signal = signals::arrived_stop_signal().await?;
     }
     let name = display_name(claim.name());
     let report = |consequence: &str| {

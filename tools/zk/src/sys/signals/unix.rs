@@ -123,8 +123,8 @@ pub(crate) async fn wait_for_handlers() {
     let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let mut awake: Vec<_> = threads.map(|thread| thread.path()).collect();
     loop {
-        // A task may continue on another thread after each pause.
-        let own = fs::read_link("/proc/thread-self").unwrap_or_default();
+        // A task may continue on another thread after each pause. Linux has this link since 3.17.
+        let Ok(own) = fs::read_link("/proc/thread-self") else { return };
         awake.retain(|thread| {
             let status = fs::read(thread.join("status"));
             thread.file_name() != own.file_name()
