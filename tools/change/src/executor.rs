@@ -26,7 +26,7 @@ use zkcells::{Conn, Error, ErrorKind, Result};
 
 use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
-use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile};
+use crate::journal::{Change, ChangeId, Ending, Header, Journal, JournalFile};
 use crate::rollout::{
     CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     cell_name,
@@ -128,7 +128,7 @@ impl Assessed {
         &self.proposal.change
     }
 
-    /// Sets [`Header::copied_by`](crate::journal::Header::copied_by), which is known only after the confirmation.
+    /// Sets [`Header::copied_by`], which is known only after the confirmation.
     pub fn set_copied_by(&mut self, id: Option<ChangeId>) {
         self.proposal.change.header.copied_by = id;
     }
@@ -223,8 +223,7 @@ impl Execution {
             && !rollout.has_unconfirmed_writes()
         {
             self.id = None;
-            // An undo of the copy of a move finds the originals in this entry.
-            if header.copied_by.is_some() { file.end(Ending::RolledBack) } else { file.discard() }
+            end_without_writes(file, header);
         } else if report.failure.is_none() {
             file.end(Ending::Done);
         } else if rollout.is_rolling_back() {
@@ -235,12 +234,26 @@ impl Execution {
         report
     }
 
+    /// Ends the entry of a change that will not be run.
+    pub fn cancel(mut self) {
+        if let Some(mut file) = self.file.get_mut().take() {
+            self.change.rollout.unwritten().for_each(|event| file.add_event(&event));
+            end_without_writes(file, &self.change.header);
+        }
+    }
+
     /// Records which edits a dropped [`run`](Self::run) has not sent, so that an undo leaves their nodes alone.
     pub fn interrupt(&mut self) {
         if let Some(mut file) = self.file.get_mut().take() {
             self.change.rollout.unwritten().for_each(|event| file.add_event(&event));
         }
     }
+}
+
+/// Discards the entry of a change that has written nothing. The delete of a move stays, because an undo of the copy
+/// finds the originals in it.
+fn end_without_writes(file: JournalFile, header: &Header) {
+    if header.copied_by.is_some() { file.end(Ending::RolledBack) } else { file.discard() }
 }
 
 /// Writes the events of a rollout to the journal.

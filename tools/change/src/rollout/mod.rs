@@ -315,6 +315,11 @@ impl Rollout {
         }
     }
 
+    /// Whether any edit is or may have been applied.
+    pub fn has_sent(&self) -> bool {
+        self.progress.iter().any(CellProgress::has_sent)
+    }
+
     /// Whether a write may have been sent, and has no reply.
     pub fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))
@@ -538,8 +543,8 @@ impl Rollout {
             for page in cell.edits.pages() {
                 let page = page?;
                 let edits: Vec<_> = page
-                    .numbered()
-                    .map(|(_, edit)| edit)
+                    .edits
+                    .iter()
                     .filter(|edit| half.node_of(edit).is_some_and(|node| is_needed(&node.path)))
                     .collect();
                 let nodes = apply::read_with(conn, &progress.pin, &edits, Read::Get).await?;
@@ -598,8 +603,7 @@ impl Rollout {
 
     /// Returns what a rollback assumes about the copies of a move before it has read the originals.
     fn copies(&self) -> Copies {
-        let has_begun = self.progress.iter().any(CellProgress::has_sent);
-        if self.plan.is_move && has_begun { Copies::Redundant } else { Copies::None }
+        if self.plan.is_move && self.has_sent() { Copies::Redundant } else { Copies::None }
     }
 }
 

@@ -71,6 +71,8 @@ pub(super) struct StoredNode {
     #[serde(default, skip_serializing_if = "is_default")]
     czxid: i64,
     #[serde(default, skip_serializing_if = "is_default")]
+    ctime: i64,
+    #[serde(default, skip_serializing_if = "is_default")]
     version: i32,
     #[serde(default, skip_serializing_if = "is_default")]
     cversion: i32,
@@ -114,6 +116,7 @@ fn store_node(node: Entry) -> StoredNode {
         data: store_data(node.data),
         acl: store_acl(node.acl),
         czxid: node.stat.czxid,
+        ctime: node.stat.ctime,
         version: node.stat.version,
         cversion: node.stat.cversion,
         aversion: node.stat.aversion,
@@ -127,6 +130,7 @@ fn store_node(node: Entry) -> StoredNode {
 fn load_node(node: StoredNode) -> Result<Entry> {
     let stat = Stat {
         czxid: node.czxid,
+        ctime: node.ctime,
         version: node.version,
         cversion: node.cversion,
         aversion: node.aversion,

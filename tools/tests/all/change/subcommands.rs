@@ -1044,7 +1044,7 @@ async fn an_undo_sends_no_credentials_to_the_address_of_the_other_half() {
         zk --server {old} undo 2 --yes; zk acl set --auth digest:ann auth::cdrwa /zk/a/app/dir/leaf"
     ));
     let undo = format!("zk --server {new} --auth digest:ann undo 1 --yes");
-    fleet.assert_all(&[(&undo, 1, "cannot be compared")]);
+    fleet.assert_all(&[(&undo, 1, "cannot be read without --auth")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1067,13 +1067,60 @@ async fn the_copies_of_a_failed_move_stay_if_it_was_finished_by_hand() {
         ZK_JOURNAL=off zk acl set world:anyone:cdrwa /zk/a/app/dir
         ZK_JOURNAL=off zk rm -r /zk/a/app/dir --yes");
     fleet.assert_all(&[
-        ("zk undo 1 --yes", 1, "copies of a move"),
+        ("zk undo 1 --yes", 1, "gone or changed; compare the trees"),
         (
             "ZK_JOURNAL=off zk cp -r /zk/b/app/moved /zk/a/app/dir --yes; zk undo 1 --yes",
             0,
             "2 deleted",
         ),
     ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_failed_move_is_undone_although_its_original_has_newer_data() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        "echo ann:word > ann; ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app/dir
+        zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes && exit 9
+        ZK_JOURNAL=off zk set /zk/a/app/dir/leaf newer; zk undo 1 --yes; ! zk stat /zk/b/app/moved",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exists() {
+    // After KILL, the journal cannot show that the delete has not started.
+    for (signal, first_step) in [("TERM", "true"), ("KILL", "zk undo 2 --yes")] {
+        let fleet = Fleet::start().await;
+        // The copy is applied, and `zk` never learns that.
+        let mut first = Some(Route::Forward);
+        fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
+        fleet.proxy.swallow_reply(OpKind::Write);
+        fleet.ok(&format!(
+            "echo ann:word > ann
+            zk --config slow.json mv --target-auth digest:ann /zk/b/app/dir/leaf /zk/a/app/new --yes &
+            for _ in $(seq 600); do zk stat /zk/a/app/new && break; sleep 0.1; done
+            kill -{signal} $!; ! wait $!"
+        ));
+        fleet.proxy.route(|_| Route::Forward);
+        let undo_after =
+            |write| format!("ZK_JOURNAL=off zk {write}; zk --config slow.json undo 1 --yes");
+        fleet.assert_all(&[
+            (first_step, 0, ""),
+            (&undo_after("rm /zk/b/app/dir/leaf"), 1, "copies of a move"),
+            (&undo_after("create /zk/b/app/dir/leaf data"), 0, "1 deleted"),
+        ]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_from_an_address_to_a_cell_with_the_same_path_is_undone() {
+    let fleet = Fleet::start().await;
+    let old = fleet.servers[0].connect_string();
+    fleet.ok(&format!(
+        "ZK_JOURNAL=off zk --server {old} create -p /zk/b/node data
+        zk mv zk://{old}/zk/b/node /zk/b/node --yes
+        zk --server {old} undo 2 --yes; zk undo 1 --yes; ! zk stat /zk/b/node"
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]

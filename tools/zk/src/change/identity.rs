@@ -107,7 +107,7 @@ pub(crate) fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
 
 /// Returns a connection on which the paths in `tree`, a tree of `change`, lead to the address that they had then.
 ///
-/// If the command line does not lead there, the connection has no credentials, which are meant for other servers.
+/// If the command line does not lead there, the connection lacks its `--auth`, which is meant for other servers.
 /// Returns `None` if the configuration has moved the cell, because its old servers may have been retired.
 pub(crate) fn connect_to_address(
     context: &Context,
@@ -118,11 +118,13 @@ pub(crate) fn connect_to_address(
         return Ok(Some(conn_to_nodes(context, change)));
     }
     let path = ZkPath::new(&tree.path)?;
-    if !context.is_single_ensemble && place_of(context, &path).is_some() {
+    // The path of a `zk://` address may look like the path of a cell, but it has no default ACL.
+    let was_configured = tree.default_acl.is_some();
+    if was_configured && !context.is_single_ensemble && place_of(context, &path).is_some() {
         return Ok(None);
     }
     let rebase = mount_of(path.clone(), ZkPath::new(&tree.server_path)?);
-    let route = Route { conn: context.connect_anonymously(&tree.servers)?, rebase };
+    let route = Route { conn: context.connect_without_auth(&tree.servers)?, rebase };
     Ok(Some(Arc::new(Routes::single(&path, route))))
 }
 

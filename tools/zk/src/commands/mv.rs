@@ -3,9 +3,11 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use scopeguard::ScopeGuard;
 use zkcells::internal::tree::Reserved;
 use zkcells::tree::{Pair, Versions};
 use zkcells::{Error, ErrorKind, ZkPath};
+use zkcells_change::executor::Execution;
 use zkcells_change::rollout::Plan;
 use zkcells_change::{Depth, PlannedRename, SyncOptions, as_transaction, plan_rename};
 use zkcells_data::sources::is_one_cell;
@@ -289,14 +291,20 @@ impl Moves<'_> {
             return Ok(());
         };
         copy.view.is_first_half = true;
-        let (execution, view) = copy.begin(&*self.destination.conn).await?;
-        delete.assessed.set_copied_by(execution.id);
-        match terminal::write(context, &self.destination.conn, execution, &view).await? {
+        let (copy, copy_view) = copy.begin(&*self.destination.conn).await?;
+        let copy = scopeguard::guard(copy, Execution::cancel);
+        // The delete is stored before the copy is written, so that an undo of any part of the copy knows the originals.
+        delete.assessed.set_copied_by(copy.id);
+        let (delete, delete_view) = delete.begin(&*self.source.conn).await?;
+        let delete = scopeguard::guard(delete, Execution::cancel);
+        let copy = ScopeGuard::into_inner(copy);
+        match terminal::write(context, &self.destination.conn, copy, &copy_view).await? {
             Executed::Applied(..) => {}
             Executed::NotApplied => return Ok(()),
             Executed::Conflict(_, err) => return Err(err.into()),
         }
-        let deleted = delete.commit(context, &self.source.conn).await;
+        let delete = ScopeGuard::into_inner(delete);
+        let deleted = terminal::write(context, &self.source.conn, delete, &delete_view).await;
         if !matches!(deleted, Ok(Executed::Applied(..))) {
             print_message(format!("the copy stays in {}", display_name(destination)));
         }

@@ -204,6 +204,8 @@ fn copied_by(journal: &Journal, change: &Listed) -> Option<ChangeId> {
 struct HalfCheck<'a> {
     context: &'a Context,
     journal: &'a Journal,
+    /// The result of [`places_of`] for the change that is undone.
+    places: &'a [(String, String)],
     /// The plan of the undo.
     undo: &'a Plan,
 }
@@ -222,11 +224,11 @@ impl HalfCheck<'_> {
             if is_redo && !self.will_have_half(first, Half::Originals, plan).await? {
                 return Err(missing_originals(""));
             }
-            return self.check_originals(first, change).await;
+            return self.check_originals(first).await;
         }
         let has_copies = match copied_by(journal, listed) {
             None => self.will_have_half(first, Half::Copies, plan).await?,
-            Some(id) => self.has_half(&self.load(id)?, Half::Copies, &HashSet::new()).await?,
+            Some(id) => self.read_half(&self.load(id)?, Half::Copies, &HashSet::new()).await?,
         };
         if !has_copies {
             return Err(refusal(
@@ -270,42 +272,43 @@ impl HalfCheck<'_> {
         if !moved.trees.values().all(|tree| identity::has_same_address(context, tree)) {
             return Err(incomparable(OTHER_ADDRESS));
         }
-        self.has_half(&moved, half, &restored).await
+        self.read_half(&moved, half, &restored).await
     }
 
-    /// Fails if `copy`, which is or repeats the change `first`, is a move in two changes whose originals are missing.
-    async fn check_originals(&self, first: ChangeId, copy: &Change) -> Result<(), Error> {
+    /// Fails if the change `first` is the copy of a move in two changes, whose originals are missing.
+    async fn check_originals(&self, first: ChangeId) -> Result<(), Error> {
         let journal = self.journal;
-        let places = |it: &Change| {
-            Vec::from_iter(it.trees.values().map(|it| (it.servers.clone(), it.server_path.clone())))
-        };
         // A repeated move has made the same copies, even if it has named them by another address.
         let is_same_move =
-            |id| id == first || journal.load(id).is_ok_and(|(it, _)| places(&it) == places(copy));
+            |id| id == first || journal.load(id).is_ok_and(|(it, _)| places_of(&it) == self.places);
         let is_delete =
             |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
         let later = journal.changes()?.take_while(|it| it.id > first);
         let deletes: Vec<_> = later.filter(is_delete).collect();
-        // A move whose copy is incomplete has never reached its delete.
-        let is_complete_copy = |it: Listed| {
-            it.ending == Some(Ending::Done)
-                && matches!(it.header.kind, Kind::Plan { deletes: 0, .. })
-        };
-        if deletes.is_empty() && journal.find(first).is_some_and(is_complete_copy) {
+        let only_copies = |it: Listed| matches!(it.header.kind, Kind::Plan { deletes: 0, .. });
+        if deletes.is_empty() && journal.find(first).is_some_and(only_copies) {
             return Err(incomparable("the journal lacks the delete of the originals"));
         }
         for delete in deletes {
-            if delete.ending != Some(Ending::RolledBack)
-                || !self.has_half(&self.load(delete.id)?, Half::Originals, &HashSet::new()).await?
-            {
-                return Err(missing_originals(&format!("run zk undo {} first, or ", delete.id)));
+            let advice = format!("run zk undo {} first, or ", delete.id);
+            if delete.ending != Some(Ending::RolledBack) {
+                return Err(missing_originals(&advice));
+            }
+            let change = self.load(delete.id)?;
+            if !self.read_half(&change, Half::Originals, &HashSet::new()).await? {
+                // An undo restores only what its change has deleted.
+                return Err(missing_originals(if change.rollout.has_sent() {
+                    &advice
+                } else {
+                    ""
+                }));
             }
         }
         Ok(())
     }
 
     /// Whether the nodes of `half` that `change` has created or deleted exist with their data, apart from `restored`.
-    async fn has_half(
+    async fn read_half(
         &self,
         change: &Change,
         half: Half,
@@ -321,11 +324,14 @@ impl HalfCheck<'_> {
             let found = change.rollout.has_half(&*conn, half, &is_needed, self.undo).await;
             let unreadable = |err: Error| {
                 let path = display_name(err.path());
-                incomparable(&format!(
-                    "{path} on {} cannot be read ({}); fix that and try again",
-                    tree.servers,
-                    err.kind()
-                ))
+                let why = if err.is_unavailable() {
+                    "until its servers reply".into()
+                } else if identity::has_same_address(self.context, tree) {
+                    format!("({})", err.kind())
+                } else {
+                    format!("without --auth, which undo does not send there ({})", err.kind())
+                };
+                incomparable(&format!("{path} on {} cannot be read {why}", tree.servers))
             };
             if !found.map_err(unreadable)? {
                 return Ok(false);
@@ -335,10 +341,15 @@ impl HalfCheck<'_> {
     }
 }
 
+/// Returns the servers and the path on them for each tree of `change`.
+fn places_of(change: &Change) -> Vec<(String, String)> {
+    change.trees.values().map(|it| (it.servers.clone(), it.server_path.clone())).collect()
+}
+
 fn incomparable(why: &str) -> Error {
     refusal(format!(
         "it would delete one half of a move, and the other half cannot be compared, because {why}; \
-         to do without undo, compare the trees, and delete the nodes with zk rm -r"
+         you can compare the trees yourself, and delete the nodes with zk rm -r"
     ))
 }
 
@@ -536,6 +547,8 @@ async fn undo_round(
 ) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
+    // `pin_trees` replaces the stored addresses.
+    let places = &places_of(&original);
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
     let Reversal { plan, mut unreverted, unreachable, .. } =
@@ -549,10 +562,10 @@ async fn undo_round(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
-    HalfCheck { context, journal, undo: &plan }.run(listed, &original).await?;
+    HalfCheck { context, journal, places, undo: &plan }.run(listed, &original).await?;
     let done = original.rollout.plan();
     let restores_originals = done.is_move && done.deletes() > 0;
-    // The journal showed the originals as restored for the first undo, but anybody may have moved them since.
+    // After the first undo, these nodes may come from another move, whose originals this journal does not know.
     if is_undone(listed) && done.is_move && !restores_originals && plan.deletes() > 0 {
         let why = "it was undone before, and its nodes may now be the only copies of a move; compare the trees, and delete the nodes with zk rm -r";
         return Err(refusal(why).into());
@@ -590,7 +603,7 @@ async fn undo_round(
         // While the user reviewed the plan, another client may have deleted the nodes of the move that are to stay.
         // The plan has no edits for them, so only reading them again shows that.
         if plan.is_move && approved.approval == Approval::AfterReview {
-            HalfCheck { context, journal, undo: plan }.run(listed, &original).await?;
+            HalfCheck { context, journal, places, undo: plan }.run(listed, &original).await?;
             if !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan) {
                 let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
                 return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
