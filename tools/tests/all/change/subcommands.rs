@@ -1088,8 +1088,7 @@ async fn the_copy_of_a_failed_move_is_undone_although_its_original_has_newer_dat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exists() {
-    // After KILL, the journal cannot show that the delete has not started.
-    for (signal, first_step) in [("TERM", "true"), ("KILL", "zk undo 2 --yes")] {
+    for signal in ["TERM", "KILL"] {
         let fleet = Fleet::start().await;
         // The copy is applied, and `zk` never learns that.
         let mut first = Some(Route::Forward);
@@ -1105,7 +1104,6 @@ async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exist
         let undo_after =
             |write| format!("ZK_JOURNAL=off zk {write}; zk --config slow.json undo 1 --yes");
         fleet.assert_all(&[
-            (first_step, 0, ""),
             (&undo_after("rm /zk/b/app/dir/leaf"), 1, "copies of a move"),
             (&undo_after("create /zk/b/app/dir/leaf data"), 0, "1 deleted"),
         ]);

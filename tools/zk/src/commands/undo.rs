@@ -291,7 +291,8 @@ impl HalfCheck<'_> {
         }
         for delete in deletes {
             let advice = format!("run zk undo {} first, or ", delete.id);
-            if delete.ending != Some(Ending::RolledBack) {
+            // A delete without an ending may never have started. If it still runs, it cannot be loaded.
+            if delete.ending.is_some_and(|ending| ending != Ending::RolledBack) {
                 return Err(missing_originals(&advice));
             }
             let change = self.load(delete.id)?;
