@@ -1111,6 +1111,20 @@ async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exist
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_move_stays_while_its_delete_may_still_arrive() {
+    let fleet = Fleet::start().await;
+    let mut first = Some(Route::Forward);
+    fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
+    fleet.proxy.drop_request(OpKind::Write);
+    fleet.ok("echo ann:word > ann
+        zk --config slow.json mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes &
+        for _ in $(seq 600); do zk undo --list | grep ' done ' && break; sleep 0.1; done
+        kill -KILL $!; ! wait $!");
+    fleet.proxy.route(|_| Route::Forward);
+    fleet.assert_all(&[("zk --config slow.json undo 1 --yes", 1, "run zk undo 2 first")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_move_from_an_address_to_a_cell_with_the_same_path_is_undone() {
     let fleet = Fleet::start().await;
     let old = fleet.servers[0].connect_string();

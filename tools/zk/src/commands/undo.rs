@@ -291,8 +291,10 @@ impl HalfCheck<'_> {
         }
         for delete in deletes {
             let advice = format!("run zk undo {} first, or ", delete.id);
-            // A delete without an ending may never have started. If it still runs, it cannot be loaded.
-            if delete.ending.is_some_and(|ending| ending != Ending::RolledBack) {
+            // A delete starts only after its copy has ended. Once it has started, its requests may still arrive.
+            let copy = delete.header.copied_by.and_then(|id| journal.find(id));
+            let has_started = delete.ending.is_some() || copy.is_none_or(|it| it.ending.is_some());
+            if has_started && delete.ending != Some(Ending::RolledBack) {
                 return Err(missing_originals(&advice));
             }
             let change = self.load(delete.id)?;
