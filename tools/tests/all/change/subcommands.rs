@@ -1105,7 +1105,9 @@ async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exist
             |write| format!("ZK_JOURNAL=off zk {write}; zk --config slow.json undo 1 --yes");
         fleet.assert_all(&[
             (&undo_after("rm /zk/b/app/dir/leaf"), 1, "copies of a move"),
-            (&undo_after("create /zk/b/app/dir/leaf data"), 0, "1 deleted"),
+            ("ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app", 0, ""),
+            (&undo_after("create /zk/b/app/dir/leaf data"), 3, "incomplete"),
+            (&undo_after("acl set world:anyone:cdrwa /zk/a/app"), 0, "1 deleted"),
         ]);
     }
 }

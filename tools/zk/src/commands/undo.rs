@@ -291,9 +291,10 @@ impl HalfCheck<'_> {
         }
         for delete in deletes {
             let advice = format!("run zk undo {} first, or ", delete.id);
-            // A delete starts only after its copy has ended. Once it has started, its requests may still arrive.
+            // A delete starts only after its copy is done. Once it has started, its requests may still arrive.
             let copy = delete.header.copied_by.and_then(|id| journal.find(id));
-            let has_started = delete.ending.is_some() || copy.is_none_or(|it| it.ending.is_some());
+            let has_started =
+                delete.ending.is_some() || copy.is_none_or(|it| it.ending == Some(Ending::Done));
             if has_started && delete.ending != Some(Ending::RolledBack) {
                 return Err(missing_originals(&advice));
             }
