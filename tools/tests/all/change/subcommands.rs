@@ -1088,7 +1088,8 @@ async fn the_copy_of_a_failed_move_is_undone_although_its_original_has_newer_dat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exists() {
-    for signal in ["TERM", "KILL"] {
+    // After KILL, the journal cannot show that the delete has not started.
+    for (signal, first_step) in [("TERM", "true"), ("KILL", "zk undo 2 --yes")] {
         let fleet = Fleet::start().await;
         // The copy is applied, and `zk` never learns that.
         let mut first = Some(Route::Forward);
@@ -1104,6 +1105,7 @@ async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exist
         let undo_after =
             |write| format!("ZK_JOURNAL=off zk {write}; zk --config slow.json undo 1 --yes");
         fleet.assert_all(&[
+            (first_step, 0, ""),
             (&undo_after("rm /zk/b/app/dir/leaf"), 1, "copies of a move"),
             ("ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app", 0, ""),
             (&undo_after("create /zk/b/app/dir/leaf data"), 3, "incomplete"),
@@ -1123,7 +1125,24 @@ async fn the_copy_of_a_move_stays_while_its_delete_may_still_arrive() {
         for _ in $(seq 600); do zk undo --list | grep ' done ' && break; sleep 0.1; done
         kill -KILL $!; ! wait $!");
     fleet.proxy.route(|_| Route::Forward);
-    fleet.assert_all(&[("zk --config slow.json undo 1 --yes", 1, "run zk undo 2 first")]);
+    let refused = ("zk --config slow.json undo 1 --yes", 1, "run zk undo 2 first");
+    // An undo that writes nothing still replaces the ending of the copy.
+    let fails = "ZK_JOURNAL=off zk acl set world:anyone:a /zk/b/app/new; zk undo 1 --yes";
+    let is_readable = ("ZK_JOURNAL=off zk acl set world:anyone:cdrwa /zk/b/app/new", 0, "");
+    fleet.assert_all(&[refused, (fails, 3, ""), is_readable, refused]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_move_is_undone_after_its_original_was_restored_by_hand() {
+    let fleet = Fleet::start().await;
+    fleet.ok("echo ann:word > ann
+        zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes
+        ZK_JOURNAL=off zk create /zk/a/app/dir/leaf other");
+    fleet.assert_all(&[
+        ("zk undo 2 --yes", 3, "nothing could be rolled back"),
+        ("zk undo 1 --yes", 1, "copies of a move"),
+        ("ZK_JOURNAL=off zk set /zk/a/app/dir/leaf data; zk undo 1 --yes", 0, "1 deleted"),
+    ]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -291,11 +291,8 @@ impl HalfCheck<'_> {
         }
         for delete in deletes {
             let advice = format!("run zk undo {} first, or ", delete.id);
-            // A delete starts only after its copy is done. Once it has started, its requests may still arrive.
-            let copy = delete.header.copied_by.and_then(|id| journal.find(id));
-            let has_started =
-                delete.ending.is_some() || copy.is_none_or(|it| it.ending == Some(Ending::Done));
-            if has_started && delete.ending != Some(Ending::RolledBack) {
+            // The journal cannot show that an interrupted delete never started, and its requests may still arrive.
+            if !is_undone(&delete) {
                 return Err(missing_originals(&advice));
             }
             let change = self.load(delete.id)?;
