@@ -1133,15 +1133,18 @@ async fn the_copy_of_a_move_stays_while_its_delete_may_still_arrive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_a_move_is_undone_after_its_original_was_restored_by_hand() {
+async fn the_copy_of_a_move_stays_until_its_counter_is_restored() {
     let fleet = Fleet::start().await;
-    fleet.ok("echo ann:word > ann
-        zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes
-        ZK_JOURNAL=off zk create /zk/a/app/dir/leaf other");
+    fleet.ok("echo ann:word > ann; ZK_JOURNAL=off zk create -p /zk/a/app/dir/parent/queue
+        ZK_JOURNAL=off zk rm $(ZK_JOURNAL=off zk create -s /zk/a/app/dir/parent/queue/item-)
+        zk mv --target-auth digest:ann /zk/a/app/dir/parent/queue /zk/b/app/new --yes
+        ZK_JOURNAL=off zk rm /zk/a/app/dir/parent");
     fleet.assert_all(&[
         ("zk undo 2 --yes", 3, "nothing could be rolled back"),
-        ("zk undo 1 --yes", 1, "copies of a move"),
-        ("ZK_JOURNAL=off zk set /zk/a/app/dir/leaf data; zk undo 1 --yes", 0, "1 deleted"),
+        ("ZK_JOURNAL=off zk create -p /zk/a/app/dir/parent/queue", 0, ""),
+        ("zk undo 1 --yes", 1, "run zk undo 2 first"),
+        ("zk undo 2 --yes; zk undo 1 --yes", 0, "1 deleted"),
+        ("zk create -s /zk/a/app/dir/parent/queue/item- | grep item-0000000001", 0, ""),
     ]);
 }
 

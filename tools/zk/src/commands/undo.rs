@@ -292,7 +292,8 @@ impl HalfCheck<'_> {
         for delete in deletes {
             let advice = format!("run zk undo {} first, or ", delete.id);
             // The journal cannot show that an interrupted delete never started, and its requests may still arrive.
-            if !is_undone(&delete) {
+            // A partial rollback may lack counters or ACLs, which the read below does not compare.
+            if delete.ending != Some(Ending::RolledBack) {
                 return Err(missing_originals(&advice));
             }
             let change = self.load(delete.id)?;
