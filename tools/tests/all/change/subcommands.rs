@@ -1126,7 +1126,7 @@ async fn the_copy_of_a_move_stays_while_its_delete_may_still_arrive() {
         kill -KILL $!; ! wait $!");
     fleet.proxy.route(|_| Route::Forward);
     let refused = ("zk --config slow.json undo 1 --yes", 1, "run zk undo 2 first");
-    // An undo that writes nothing still replaces the ending of the copy.
+    // A failed undo of the copy must not lift the refusal.
     let fails = "ZK_JOURNAL=off zk acl set world:anyone:a /zk/b/app/new; zk undo 1 --yes";
     let is_readable = ("ZK_JOURNAL=off zk acl set world:anyone:cdrwa /zk/b/app/new", 0, "");
     fleet.assert_all(&[refused, (fails, 3, ""), is_readable, refused]);
