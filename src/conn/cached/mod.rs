@@ -544,13 +544,13 @@ impl CacheState {
     /// Returns the cached reply to each of `reads`. One miss in a cell discards all hits in that cell.
     ///
     /// A reply from the servers could be newer than the cached replies, including the replies that follow it.
-    fn find_many(&self, request: &Request, reads: &[Read], max_age: Duration) -> Vec<Option<Hit>> {
+    fn find_many(&self, request: &Request, reads: &[Read]) -> Vec<Option<Hit>> {
         let subtrees: Vec<_> =
             reads.iter().map(|read| self.subtrees.of(read.path().as_str())).collect();
         let find = |(read, subtree): (&Read, &Option<Arc<WatchedSubtree>>)| {
             let subtree = subtree.as_ref().filter(|subtree| subtree.in_flight.is_empty())?;
             let request = request.subrequest(read.op(), read.path().clone());
-            self.find(subtree, &request, ReadKind::of(read), max_age)
+            self.find(subtree, &request, ReadKind::of(read), self.options.acl_bound)
         };
         let mut hits: Vec<Option<Hit>> = reads.iter().zip(&subtrees).map(find).collect();
         let mut incomplete: Vec<&WatchedSubtree> = Vec::new();
@@ -573,7 +573,7 @@ impl CacheState {
 
     /// Serves `reads` from memory in the cells in which all are fresh, and the rest from the servers or by a fallback.
     fn read_many(self: &Arc<Self>, request: &Request, reads: Vec<Read>) -> Pending<CachedReplies> {
-        let hits = self.find_many(request, &reads, self.options.acl_bound);
+        let hits = self.find_many(request, &reads);
         if !self.may_fall_back(request) || hits.iter().all(Option::is_some) {
             return self.serve(request, reads, hits);
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 
-use super::entry::ReadKind;
-use super::{CacheState, Reuse};
+use super::entry::{Key, ReadKind};
+use super::{CacheState, Hit, Reuse};
 use crate::conn::Pending;
 use crate::model::{LeaveWatch, Op, Read, ReadReply, Reply, Request, ZkPath};
 use crate::runtime::background::sleep;
@@ -27,7 +27,9 @@ pub(super) fn start(cache: &Arc<CacheState>) {
     }
 }
 
-/// Loads the subtree `path`, and again before its entries expire or after a gap.
+/// Loads the subtree `path` in rounds, and at once after a gap.
+///
+/// Events cannot replace the rounds, because entries are also invalidated without an event, and reads can fail.
 async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
     loop {
         let missed = cache.subtrees.missed(path.as_str());
@@ -42,9 +44,8 @@ async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
 }
 
 impl CacheState {
-    /// Reads all nodes at and below `top`, unless they were read a short time ago.
+    /// Reads the nodes at and below `top` that have no entry to keep.
     pub(super) async fn preload(self: &Arc<Self>, top: ZkPath) {
-        let max_age = self.options.acl_bound / 4;
         let mut level = vec![top];
         while !level.is_empty() {
             let mut parents = Vec::new();
@@ -52,7 +53,8 @@ impl CacheState {
                 let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
                 // The operation is a placeholder, which `fetch_missing` replaces.
                 let request = Request::new(Op::Session, paths[0].clone()).in_scan();
-                let hits = self.find_many(&request, &reads, max_age);
+                // Unlike a caller, a preload needs no order among its replies, so one miss does not discard the hits.
+                let hits = reads.iter().map(|read| self.find_preloaded(read)).collect();
                 // After an error, the next round reads them.
                 let Ok(Reply::Many(found)) = self.fetch_missing(&request, reads, hits).await else {
                     return;
@@ -65,10 +67,7 @@ impl CacheState {
             level.clear();
             let lists = parents.into_iter().map(|path| {
                 let request = Request::new(Op::Children(LeaveWatch::No), path.clone()).in_scan();
-                let subtree = self.subtrees.of(path.as_str());
-                let hit =
-                    subtree.and_then(|it| self.find(&it, &request, ReadKind::Children, max_age));
-                let children = match hit {
+                let children = match self.find_preloaded(&Read::Children(path.clone())) {
                     Some(hit) => Pending::ready(hit.reply),
                     None => self.fetch(request, ReadKind::Children, Reuse::Nothing),
                 };
@@ -80,5 +79,20 @@ impl CacheState {
                 level.extend(children.names.iter().map(|name| path.child(name)));
             }
         }
+    }
+
+    /// Returns the entry for `read`, if a round need not read it again.
+    fn find_preloaded(&self, read: &Read) -> Option<Hit> {
+        let subtree = self.subtrees.of(read.path().as_str())?;
+        let request = Request::new(read.op(), read.path().clone());
+        let kind = ReadKind::of(read);
+        if !self.has_fallback {
+            return self.find(&subtree, &request, kind, self.options.acl_bound / 4);
+        }
+        // A valid entry of any age serves in an outage. After a `sync`, it may lack a change that has no event.
+        kind.sources().iter().find_map(|source| {
+            let entry = subtree.entries.get(&Key { path: read.path().clone(), kind: *source })?;
+            Hit::of(&entry, kind, &request).filter(|hit| !hit.ticket.predates_sync())
+        })
     }
 }

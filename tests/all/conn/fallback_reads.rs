@@ -16,6 +16,7 @@ use zkcells::{
     MemoryConn, MemoryEnsemble, MetaConn, Mode, MountedConn, Multi, Perms, Read, ReadReply, Result,
     ScopedConn, Version, ZkPath, tree, wildcard,
 };
+use zkcells_testkit::Spy;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -612,4 +613,52 @@ mod real_time {
         assert!(waited < SECOND * 2, "{waited:?}");
         assert!(strict.get("/a").within(SECOND).await.is_err(), "the control");
     }
+}
+
+/// Returns a cache that has preloaded `/app`, the record of its requests since then, and another client.
+async fn preloaded_app() -> (CachedConn, Arc<Spy>, MemoryConn) {
+    let nodes = r#"{"/app/a": "1", "/app/b": "1", "/app/dir/c": "1", "/other": ""}"#;
+    let ensemble = MemoryEnsemble::from_json(nodes).unwrap();
+    let spy = Arc::new(Spy::new(ensemble.connect()));
+    let cache = CachedConn::new(spy.clone(), stale_for(HOUR).with_preload("/app").unwrap());
+    sleep(MINUTE).await;
+    spy.take();
+    (cache, spy, ensemble.connect())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preload_reads_only_what_has_changed() {
+    let (cache, spy, other) = preloaded_app().await;
+    sleep(HOUR).await;
+    assert_eq!(spy.take(), [""; 0]);
+    other.set("/app/b", "2", Version::Any).await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(spy.count("get"), 1);
+    spy.take();
+    // A caller still gets no entry that is older than `acl_bound`.
+    assert!(!cache.read(get("/app/a")).await.unwrap().is_cached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_write_does_not_make_a_preload_read_everything() {
+    let (cache, spy, _) = preloaded_app().await;
+    let _unawaited = cache.set("/other", "", Version::Any).start();
+    sleep(MINUTE).await;
+    assert_eq!(spy.take(), ["set /other"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preload_retries_only_the_node_that_it_may_not_read() {
+    let (cache, spy, other) = preloaded_app().await;
+    other.set_acl("/app/b", unreadable(), Version::Any).await.unwrap();
+    assert_eq!(cache.get("/app/b").await.unwrap_err().kind(), ErrorKind::NoAuth);
+    spy.take();
+    sleep(MINUTE).await;
+    assert!(spy.take().iter().all(|request| request.starts_with("read_many(1) ")));
+    // No event reports that the node is readable again.
+    other.set_acl("/app/b", [Acl::world(Perms::ALL)], Version::Any).await.unwrap();
+    sleep(MINUTE).await;
+    spy.take();
+    sleep(MINUTE).await;
+    assert_eq!(spy.take(), [""; 0]);
 }
