@@ -61,7 +61,16 @@ pub struct Lease {
     session: Session,
     state: Arc<LeaseState>,
     /// Keeps the renewals running while any clone exists.
-    _handle: Arc<()>,
+    _handle: Arc<Handle>,
+}
+
+/// Releases its lease when the last clone is dropped.
+struct Handle(Arc<LeaseState>);
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.lose(Loss::Released);
+    }
 }
 
 #[derive(Debug)]
@@ -114,7 +123,7 @@ impl Lease {
     fn with_validity(path: ZkPath, session: Session, validity: Validity) -> (LeaseSender, Lease) {
         let state =
             Arc::new(LeaseState { validity: Mutex::new(validity), loss: watch::Sender::new(None) });
-        let handle = Arc::new(());
+        let handle = Arc::new(Handle(state.clone()));
         let sender = LeaseSender { state: state.clone(), handle: Arc::downgrade(&handle) };
         (sender, Lease { path, session, state, _handle: handle })
     }
@@ -229,7 +238,7 @@ impl fmt::Debug for Lease {
 /// Renews a [`Lease`] or ends it. Dropping the sender reports the end of the session.
 pub struct LeaseSender {
     state: Arc<LeaseState>,
-    handle: Weak<()>,
+    handle: Weak<Handle>,
 }
 
 impl LeaseSender {
@@ -291,6 +300,13 @@ impl LeaseSender {
     /// Whether the lease was lost at its deadline. A holder can notice that before the connection does.
     pub(crate) fn is_unproven(&self) -> bool {
         *self.state.loss.borrow() == Some(Loss::Unproven)
+    }
+
+    /// Waits until the lease is lost or released, or its last clone is dropped. It does not wait for the deadline.
+    pub(crate) fn ended(&self) -> impl Future<Output = ()> + use<> {
+        let mut losses = self.state.loss.subscribe();
+        // This sender sets a loss when it is dropped, so the wait cannot fail.
+        async move { drop(losses.wait_for(Option::is_some).await) }
     }
 
     /// Whether the lease was released, or its last clone dropped.

@@ -44,7 +44,7 @@ impl Driver {
     pub(super) fn dial(&mut self) {
         self.report.dialling(self.dials.hosts());
         // A longer pause could cost a lease.
-        if self.leases.is_empty() {
+        if !self.leases.has_renewed() {
             let granted = self.sessions.current().map(Session::timeout);
             self.dials.allow_backoff(granted.unwrap_or(self.options.timeout()));
         }

@@ -4,6 +4,9 @@
 //! rotation if there are many. Each node is also watched, so a deletion ends its lease at once. A lease that is
 //! released soon needs neither a check nor a watch.
 //!
+//! An *unrenewed* lease has only the watch. It has no deadline, so it needs no periodic work: its release asks for one
+//! sweep, which removes the watch.
+//!
 //! A session may have 100,000 leases, and all sessions share one thread. Work that is repeated by the clock can take
 //! all the time that a busy machine gives that thread, so only `renewed` and `sweep` visit every lease regularly.
 
@@ -39,7 +42,7 @@ type Schedule = BTreeMap<(Moment, u64), ZkPath>;
 /// All leases of a session, and the schedule of their renewal. Dropping it ends them with `SessionEnded`.
 #[derive(Default)]
 pub(crate) struct Leases {
-    by_path: HashMap<ZkPath, Vec<LeaseEntry>>,
+    by_path: HashMap<ZkPath, LeasedNode>,
     last_id: u64,
     /// The entries of `by_path` that are renewed, ordered by their last check.
     rotation: Schedule,
@@ -48,21 +51,28 @@ pub(crate) struct Leases {
     is_renewing: bool,
     /// When to look for expired and released leases. No lease expires earlier.
     next_sweep: Option<Moment>,
-    /// The leases that have no watch, ordered by when their watch is due. Some may have ended.
+    /// The nodes that have no watch, ordered by when their watch is due. Some may have no lease any more.
     to_watch: Schedule,
-    watching: Tasks<LeaseEvent>,
+    events: Tasks<LeaseEvent>,
+}
+
+/// The leases on one node, and the watch that detects its deletion for all of them.
+struct LeasedNode {
+    /// The id of its first lease, which tells it from an earlier node at its path.
+    id: u64,
+    /// The transaction that created the node, if known.
+    czxid: Option<i64>,
+    /// The requested or active watch. Dropping it removes the watch.
+    watch: Option<oneshot::Sender<()>>,
+    leases: Vec<LeaseEntry>,
 }
 
 /// One lease on a node.
 struct LeaseEntry {
     id: u64,
-    /// The transaction that created the node, if known.
-    czxid: Option<i64>,
     /// When the last committed check was sent; `None` if the lease is never renewed.
     checked: Option<Moment>,
     sender: LeaseSender,
-    /// The requested or active watch that detects the deletion of the node. Dropping it removes the watch.
-    watch: Option<oneshot::Sender<()>>,
 }
 
 impl LeaseEntry {
@@ -81,14 +91,15 @@ impl LeaseEntry {
     }
 }
 
-/// The end of the watch on a leased node.
-pub(crate) struct LeaseEvent {
-    path: ZkPath,
-    id: u64,
-    outcome: WatchOutcome,
+/// An event that `Leases::on_event` must handle.
+pub(crate) enum LeaseEvent {
+    /// The watch on the `LeasedNode` with this path and id has ended.
+    WatchEnded(ZkPath, u64, WatchOutcome),
+    /// An unrenewed lease has ended.
+    LeaseEnded,
 }
 
-enum WatchOutcome {
+pub(crate) enum WatchOutcome {
     Gone,
     /// The node has changed. The number is its `czxid`.
     Changed(i64),
@@ -115,36 +126,39 @@ impl Leases {
         self.last_id += 1;
         let id = self.last_id;
         let (sender, lease) = match checked {
-            None => Lease::unrenewed(path.clone(), session.clone()),
+            None => {
+                let (sender, lease) = Lease::unrenewed(path.clone(), session.clone());
+                self.events.push(sender.ended().map(|()| LeaseEvent::LeaseEnded).boxed());
+                (sender, lease)
+            }
             Some(checked) => {
                 let until = session.valid_until();
                 let due = checked.plus(renewal_interval(session));
                 self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
                 self.rotation.insert((checked, id), path.clone());
-                self.sweep_by(until);
+                self.sweep_by(until.min(Moment::after(self.sweep_interval())));
                 Lease::channel(path.clone(), session.clone(), Some(until))
             }
         };
-        self.sweep_by(Moment::after(self.sweep_interval()));
-        self.to_watch.insert((Moment::after(WATCH_DELAY), id), path.clone());
-        let entries = self.by_path.entry(path.clone()).or_default();
-        retain(entries, &mut self.rotation, |entry| !entry.sender.is_released());
-        entries.push(LeaseEntry { id, czxid, checked, sender, watch: None });
+        self.forget_released(path);
+        let node = self.by_path.entry(path.clone()).or_insert_with(|| {
+            self.to_watch.insert((Moment::after(WATCH_DELAY), id), path.clone());
+            LeasedNode { id, czxid, watch: None, leases: Vec::new() }
+        });
+        node.leases.push(LeaseEntry { id, checked, sender });
         lease
     }
 
-    /// Whether all leases have ended and have been swept.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_path.is_empty()
+    /// Whether any lease needs renewals. One that has ended counts until the next sweep.
+    pub(crate) fn has_renewed(&self) -> bool {
+        !self.rotation.is_empty()
     }
 
-    /// When a sweep or a new watch is due next; `None` without leases.
+    /// When a sweep, a new watch or a check of deadlines is due next.
     pub(crate) fn next_upkeep(&self, now: Moment) -> Option<Moment> {
-        if self.by_path.is_empty() {
-            return None;
-        }
         let next_watch = self.to_watch.keys().next().map(|(at, _)| *at);
-        [self.next_sweep, next_watch, Some(now.plus(CHECK_INTERVAL))].into_iter().flatten().min()
+        let next_check = self.has_renewed().then(|| now.plus(CHECK_INTERVAL));
+        [self.next_sweep, next_watch, next_check].into_iter().flatten().min()
     }
 
     // --- renewals -----------------------------------------------------------------------------
@@ -159,9 +173,9 @@ impl Leases {
         self.is_renewing
     }
 
-    /// Starts a renewal, and returns the nodes to check. Returns `None` if one is in flight, or all leases are new.
+    /// Starts a renewal, and returns the nodes to check. Returns `None` if one is in flight, or no lease needs it yet.
     pub(crate) fn start_renewal(&mut self, session: &Session, now: Moment) -> Option<Vec<ZkPath>> {
-        if self.is_renewing {
+        if self.is_renewing || !self.has_renewed() {
             return None;
         }
         let interval = renewal_interval(session);
@@ -169,7 +183,7 @@ impl Leases {
         let mut bytes = 0;
         self.due = Some(now.plus(interval));
         for (&(checked, id), path) in &self.rotation {
-            let mut entries = self.by_path.get(path).into_iter().flatten();
+            let mut entries = self.by_path.get(path).into_iter().flat_map(|node| &node.leases);
             if !entries.any(|entry| entry.id == id && entry.is_held()) {
                 continue;
             }
@@ -195,12 +209,12 @@ impl Leases {
         debug_assert!(self.is_renewing, "a renewal has outlived its connection");
         self.is_renewing = false;
         // The commit proves the session, so it also extends the leases whose nodes were not checked this time.
-        for entry in self.by_path.values().flatten() {
+        for entry in self.by_path.values().flat_map(|node| &node.leases) {
             entry.sender.renew(until);
         }
         // The checked nodes move to the end of the rotation, so that the next renewal checks the others.
         for path in paths {
-            for entry in self.by_path.get_mut(path).into_iter().flatten() {
+            for entry in self.by_path.get_mut(path).into_iter().flat_map(|node| &mut node.leases) {
                 if let Some(checked) = entry.checked
                     && checked < sent
                 {
@@ -224,7 +238,7 @@ impl Leases {
 
     /// Makes all leases end at `until` or earlier, unless they are renewed.
     pub(crate) fn shorten(&mut self, until: Moment) {
-        for entry in self.by_path.values().flatten() {
+        for entry in self.by_path.values().flat_map(|node| &node.leases) {
             entry.sender.shorten(until);
         }
         self.sweep_by(until);
@@ -234,8 +248,8 @@ impl Leases {
 
     /// Ends the leases on the node at `path`. Calls `report` for each that was still held.
     pub(crate) fn end(&mut self, path: &ZkPath, why: Loss, report: impl Fn()) {
-        let Some(mut entries) = self.by_path.remove(path) else { return };
-        retain(&mut entries, &mut self.rotation, |entry| {
+        let Some(mut node) = self.by_path.remove(path) else { return };
+        retain(&mut node.leases, &mut self.rotation, |entry| {
             entry.lose(why, &report);
             false
         });
@@ -257,8 +271,8 @@ impl Leases {
     /// Ends all leases with their session. Returns the paths of those that were still held.
     pub(crate) fn end_all(&mut self) -> Vec<ZkPath> {
         let mut held = Vec::new();
-        for (path, entries) in std::mem::take(self).by_path {
-            held.extend(entries.iter().filter(|entry| entry.is_held()).map(|_| path.clone()));
+        for (path, node) in std::mem::take(self).by_path {
+            held.extend(node.leases.iter().filter(|entry| entry.is_held()).map(|_| path.clone()));
         }
         held
     }
@@ -267,8 +281,8 @@ impl Leases {
     pub(crate) fn sweep(&mut self, now: Moment, report: impl Fn(&ZkPath)) {
         if self.next_sweep.is_some_and(|at| at <= now) {
             let mut next_sweep = now.plus(self.sweep_interval());
-            self.by_path.retain(|path, entries| {
-                retain(entries, &mut self.rotation, |entry| {
+            self.by_path.retain(|path, node| {
+                retain(&mut node.leases, &mut self.rotation, |entry| {
                     if let Some(until) = entry.sender.valid_until() {
                         if until <= now {
                             entry.lose(Loss::Unproven, || report(path));
@@ -278,13 +292,24 @@ impl Leases {
                     }
                     !entry.sender.is_released()
                 });
-                !entries.is_empty()
+                !node.leases.is_empty()
             });
-            self.next_sweep = Some(next_sweep);
+            self.next_sweep = self.has_renewed().then_some(next_sweep);
+        }
+        if !self.has_renewed() {
+            self.due = None;
         }
         if self.by_path.is_empty() {
-            self.due = None;
             self.to_watch.clear();
+        }
+    }
+
+    /// Forgets the released leases on the node at `path`. With the last lease, it forgets the node and its watch.
+    fn forget_released(&mut self, path: &ZkPath) {
+        let Some(node) = self.by_path.get_mut(path) else { return };
+        retain(&mut node.leases, &mut self.rotation, |entry| !entry.sender.is_released());
+        if node.leases.is_empty() {
+            self.by_path.remove(path);
         }
     }
 
@@ -307,18 +332,13 @@ impl Leases {
     ) {
         while let Some(first) = self.to_watch.first_entry().filter(|it| it.key().0 <= now) {
             let ((_, id), path) = first.remove_entry();
-            let Some(entries) = self.by_path.get_mut(&path) else { continue };
-            retain(entries, &mut self.rotation, |entry| !entry.sender.is_released());
-            let is_watched = entries.iter().any(|entry| entry.watch.is_some());
-            let Some(entry) = entries.iter_mut().find(|entry| entry.id == id) else { continue };
-            // One watch serves all leases on a node. This lease takes over when the other one is released.
-            if is_watched {
-                self.to_watch.insert((now.plus(CHECK_INTERVAL), id), path);
+            self.forget_released(&path);
+            let Some(node) = self.by_path.get_mut(&path).filter(|node| node.id == id) else {
                 continue;
-            }
+            };
             let (keep, withdrawn) = oneshot::channel();
-            entry.watch = Some(keep);
-            let czxid = entry.czxid;
+            node.watch = Some(keep);
+            let czxid = node.czxid;
             let reply = exists_watch(&path);
             let watching = async move {
                 let outcome = tokio::select! {
@@ -326,32 +346,36 @@ impl Leases {
                     _ = withdrawn => WatchOutcome::Withdrawn,
                     outcome = await_change(reply, czxid) => outcome,
                 };
-                LeaseEvent { path, id, outcome }
+                LeaseEvent::WatchEnded(path, id, outcome)
             };
-            self.watching.push(watching.boxed());
+            self.events.push(watching.boxed());
         }
     }
 
-    /// Waits until the watch on a leased node ends. Cancel-safe.
+    /// Waits until an unrenewed lease or the watch on a leased node ends. Cancel-safe.
     pub(crate) async fn next_event(&mut self) -> LeaseEvent {
-        self.watching.next().await
+        self.events.next().await
     }
 
     /// Returns the path of the node if it is gone; the caller must then `end` its leases. Otherwise schedules the
-    /// next watch.
+    /// next watch or sweep.
     pub(crate) fn on_event(&mut self, session: &Session, event: LeaseEvent) -> Option<ZkPath> {
-        let LeaseEvent { path, id, outcome } = event;
-        let entry = self.by_path.get_mut(&path)?.iter_mut().find(|entry| entry.id == id)?;
+        let LeaseEvent::WatchEnded(path, id, outcome) = event else {
+            // A released node is usually deleted before the sweep. That fires its watch, which saves removing it.
+            self.sweep_by(Moment::after(self.sweep_interval()));
+            return None;
+        };
+        let node = self.by_path.get_mut(&path).filter(|node| node.id == id)?;
         let next = match outcome {
             WatchOutcome::Gone => return Some(path),
             WatchOutcome::Changed(czxid) => {
-                entry.czxid = Some(czxid);
+                node.czxid = Some(czxid);
                 Moment::now()
             }
             WatchOutcome::Failed => Moment::after(session.timeout() / 6),
             WatchOutcome::Withdrawn => return None,
         };
-        entry.watch = None;
+        node.watch = None;
         self.to_watch.insert((next, id), path);
         None
     }
@@ -387,7 +411,7 @@ async fn await_change(result: Pending<Reply>, czxid: Option<i64>) -> WatchOutcom
         Err(err) if matches!(err.kind(), ErrorKind::SessionExpired | ErrorKind::Closed) => {
             WatchOutcome::Withdrawn
         }
-        // Without a watch (no `READ`, or too many watches), renewals detect the deletion of the node.
+        // Without a watch (no `READ`, or too many watches), renewals or the owner's reads detect a deletion.
         Err(_) => WatchOutcome::Failed,
     }
 }
@@ -464,6 +488,55 @@ mod tests {
         assert_eq!(reports.get(), 2);
         assert!(leases.rotation.is_empty() && leases.to_watch.is_empty());
         assert_eq!(leases.next_upkeep(Moment::now()), None);
+    }
+
+    /// Sets the watches that are due, with requests that get no reply. Returns their number.
+    fn set_watches(leases: &mut Leases) -> usize {
+        let mut requests = 0;
+        leases.set_watches(Moment::after(WATCH_DELAY), |_| {
+            requests += 1;
+            Pending::new(std::future::pending())
+        });
+        requests
+    }
+
+    #[tokio::test]
+    async fn unrenewed_leases_need_no_upkeep_until_they_are_dropped() {
+        let (session, mut leases, _) = granted(0, Moment::now());
+        let held = [(); 2].map(|()| leases.grant(&session, &ZkPath::root(), None, None));
+        assert_eq!(set_watches(&mut leases), 1);
+        assert_eq!(leases.start_renewal(&session, Moment::now()), None);
+        for lease in held {
+            assert_eq!((leases.next_upkeep(Moment::now()), leases.renewal_due()), (None, None));
+            assert!(leases.by_path[lease.path()].watch.is_some());
+            drop(lease);
+            let event = leases.next_event().await;
+            leases.on_event(&session, event);
+            leases.sweep(leases.next_upkeep(Moment::now()).unwrap(), |_| panic!("a report"));
+        }
+        assert!(leases.by_path.is_empty());
+        assert_eq!(leases.next_upkeep(Moment::now()), None);
+    }
+
+    #[tokio::test]
+    async fn the_failed_watch_of_an_unrenewed_lease_is_retried() {
+        let (session, mut leases, _) = granted(0, Moment::now());
+        let _lease = leases.grant(&session, &ZkPath::root(), None, None);
+        let refuse = |_: &ZkPath| Pending::ready(Err(ErrorKind::TooManyWatches.into()));
+        leases.set_watches(Moment::after(WATCH_DELAY), refuse);
+        let event = leases.next_event().await;
+        leases.on_event(&session, event);
+        let retry = leases.next_upkeep(Moment::now()).unwrap();
+        assert!(retry.remaining() > INTERVAL);
+    }
+
+    #[test]
+    fn a_later_node_at_the_same_path_gets_its_own_watch() {
+        let (session, mut leases, _) = granted(0, Moment::now());
+        for czxid in [1, 2] {
+            let _lease = leases.grant(&session, &ZkPath::root(), Some(czxid), None);
+            assert_eq!(set_watches(&mut leases), 1);
+        }
     }
 
     #[tokio::test]
