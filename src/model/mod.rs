@@ -14,6 +14,7 @@ mod moment;
 mod multi;
 mod node;
 pub(crate) mod null;
+pub(crate) mod origin;
 pub(crate) mod panics;
 mod partial;
 mod path;

@@ -18,6 +18,7 @@ use super::error::{Error, ErrorKind, Result};
 use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
+use super::origin::Origin;
 use super::path::{IntoPath, Rebase, ZkPath};
 use super::provenance::{BindingPin, Provenance};
 use super::session::Session;
@@ -70,6 +71,7 @@ pub struct Request {
     /// The lease under which this write is made. Once that is [lost](Lease::lapse), the write is not sent again.
     pub(crate) lease: Option<Arc<Lease>>,
     pub(crate) caller: Caller,
+    pub(crate) origin: Origin,
     /// The position of a write among the writes of its cell. The first connection of that cell assigns it.
     pub(crate) turn: Option<WriteTurn>,
 }
@@ -144,7 +146,7 @@ pub enum LeaseFrom {
     /// timeout ago; otherwise a check. Saves a round trip for callers that have just seen the node.
     LastWrite,
     /// Nothing. The lease is never renewed and proves nothing. It only reports the end of the node
-    /// or the session, for contenders that wait.
+    /// or the session, for contenders that wait and for PID nodes.
     Nothing,
 }
 
@@ -484,6 +486,7 @@ impl Request {
             is_release: false,
             lease: None,
             caller: Caller::current(),
+            origin: Origin::current(),
             turn: None,
         }
     }

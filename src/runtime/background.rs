@@ -22,6 +22,7 @@ use tokio::time::Sleep;
 use zkcells_os::process::start_thread;
 
 use super::mute::mute;
+use crate::model::origin::in_background;
 use crate::model::panics::contain_wakeups;
 use crate::model::paused_clock;
 
@@ -105,7 +106,7 @@ impl Background {
         self
     }
 
-    /// Runs `task` on the thread.
+    /// Runs `task` on the thread. Its requests are [not direct calls](crate::model::origin).
     ///
     /// # Errors
     ///
@@ -124,7 +125,7 @@ impl Background {
         } else {
             self.handle()?
         };
-        runtime.spawn(task);
+        runtime.spawn(in_background(task));
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! to do with events, and which errors are final.
 
 use crate::conn::{Conn, ConnExt as _};
+use crate::model::origin::as_direct_call;
 use crate::model::{Error, Result, TreeWatch, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -41,8 +42,10 @@ pub async fn follow(
     mut backoff: Backoff,
     mut consumer: impl WatchConsumer,
 ) {
+    // A caller is probably waiting for the first attempt.
+    let mut watched = as_direct_call(conn.watch_tree(root)).await;
     loop {
-        let ended = match conn.watch_tree(root).await {
+        let ended = match watched {
             Ok(watch) => consumer.consume(watch, &mut backoff).await,
             Err(err) => Err(err),
         };
@@ -51,5 +54,6 @@ pub async fn follow(
             Rewatch::AfterBackoff => sleep(backoff.next_delay()).await,
             Rewatch::Never => return,
         }
+        watched = conn.watch_tree(root).await;
     }
 }

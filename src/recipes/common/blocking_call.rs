@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
+use crate::model::origin::as_long_wait;
 use crate::model::{Error, ErrorKind, IntoDeadline, Moment, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
 
@@ -181,7 +182,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
             limit: limit.map_err(|err| err.with_op(op)),
             stop: None,
             start: Some(Box::new(move |limit, end| {
-                let work = work(limit.clone(), end);
+                let work = as_long_wait(work(limit.clone(), end));
                 Box::pin(async move { work.await.map_err(|err| limit.final_error(err)) })
             })),
             running: Box::pin(std::future::pending()),

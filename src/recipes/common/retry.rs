@@ -11,6 +11,7 @@ use tracing::warn;
 use super::blocking_call::{WaitLimit, outage_detail};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
+use crate::model::origin::as_long_wait;
 use crate::model::{Error, ErrorKind, Moment, Result};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -162,29 +163,76 @@ where
     F: Future<Output = Result<T>>,
 {
     let mut pauses = ACQUIRE_BACKOFF;
-    loop {
-        match acquire().await {
-            Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                if is_bound_to_ended_session(conn, err.path()).await {
-                    return Err(err);
+    let retries = async {
+        loop {
+            match acquire().await {
+                Err(err) if err.kind() == ErrorKind::SessionExpired => {
+                    if is_bound_to_ended_session(conn, err.path()).await {
+                        return Err(err);
+                    }
+                    sleep(RETRY_PAUSE).await;
                 }
-                sleep(RETRY_PAUSE).await;
+                Err(err) if err.is_transient() => sleep(pauses.next_delay()).await,
+                acquired => return acquired,
             }
-            Err(err) if err.is_transient() => sleep(pauses.next_delay()).await,
-            acquired => return acquired,
         }
-    }
+    };
+    as_long_wait(retries).await
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+    use std::ops::ControlFlow;
+    use std::sync::Arc;
+
+    use futures::future::LocalBoxFuture;
+    use futures::{FutureExt as _, StreamExt as _};
+    use parking_lot::Mutex;
     use zkcells_testkit::UntilStalled as _;
 
     use super::*;
     use crate::conn::MemoryConn;
-    use crate::model::Op;
-    use crate::recipes::CyclicBarrier;
+    use crate::model::origin::Origin;
+    use crate::model::{BoxError, Op};
+    use crate::recipes::{CyclicBarrier, Election, Group};
     use crate::spy::Spy;
+
+    /// Uses a connection forever.
+    type User = fn(Arc<Spy>) -> LocalBoxFuture<'static, ()>;
+
+    #[tokio::test(start_paused = true)]
+    async fn in_an_outage_only_the_first_attempt_is_a_direct_call() {
+        const HOUR: Duration = Duration::from_secs(3600);
+        let users: [(&str, User); 4] = [
+            ("join", |conn| {
+                Group::new(conn, "/a").join("a", "").within(HOUR).map(drop).boxed_local()
+            }),
+            ("observe", |conn| Election::new(conn, "/a").observe().count().map(drop).boxed_local()),
+            ("view", |conn| {
+                Group::new(conn, "/a").follow().unwrap().count().map(drop).boxed_local()
+            }),
+            ("run", |conn| {
+                let lead = |_| pending::<Result<ControlFlow<()>, BoxError>>();
+                async move { drop(Election::new(conn, "/a").run(pending(), lead).await) }
+                    .boxed_local()
+            }),
+        ];
+        for (name, user) in users {
+            let conn = MemoryConn::new();
+            conn.lose_connection();
+            let origins = Arc::new(Mutex::new(Vec::new()));
+            let recorded = origins.clone();
+            let spy = Spy::meddling(conn, move |request, _| {
+                recorded.lock().push(request.origin);
+                None
+            });
+            tokio::time::timeout(HOUR / 2, user(Arc::new(spy))).await.unwrap_err();
+            let origins = origins.lock();
+            let direct = origins.iter().filter(|origin| **origin == Origin::Direct).count();
+            assert!((1..=2).contains(&direct) && origins.len() > 50, "{name}: {origins:?}");
+        }
+    }
 
     #[tokio::test]
     async fn the_last_party_must_not_retry_if_an_outage_hides_its_arrival() {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
 use crate::conn::ConnExt as _;
+use crate::model::origin::in_background;
 use crate::model::{Error, ErrorKind, Result, Session, ZkPath, if_exists};
 use crate::recipes::common::{
     Contender, ContenderQueue, Hint, Json, LONG_PAUSE, LockMode, RETRY_PAUSE, Token, contenders,
@@ -39,10 +40,12 @@ impl Observer {
     ///
     /// Fails with `ConnectionLoss` as soon as the session loses its connection.
     pub(super) async fn next(&mut self) -> Result<Option<Leader>> {
+        let is_first_read = self.last.is_none() && self.pause.is_none();
         if let Some(pause) = self.pause.take() {
             sleep(pause).await;
         }
-        let found = self.next_change().await;
+        let change = self.next_change();
+        let found = if is_first_read { change.await } else { in_background(change).await };
         self.last = found.as_ref().ok().cloned();
         if let Err(err) = &found {
             self.session = None;

@@ -1,60 +1,102 @@
-//! `QuorumBackoff`: longer pauses between the probes of an ensemble that stays without a quorum.
+//! `QuorumBackoff`: longer pauses between the probes of an ensemble that refuses connections or has no quorum.
 //!
 //! It goes by the age of the outage, not by a count of dials: beside a silent member, one dial probes the others many
-//! times. A refused connection costs a server nothing, so it starts no backoff.
+//! times. The outage also ages while the backoff is suspended, so an occasional call does not start it again.
 
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::probe_result::ProbeResult;
 use crate::model::Moment;
 use crate::runtime::backoff::between;
 
-/// An ordinary election ends within this time, and must not be noticed late.
+/// An ordinary election or restart ends within this time, and must not be noticed late.
 const ELECTION_TIME: Duration = Duration::from_secs(5);
-/// The longest pause. A call with the default deadline still sees two probes.
+/// The longest pause, whatever the session timeout is.
 const MAX_PAUSE: Duration = Duration::from_secs(4);
-/// An outage is forgotten if no server has reported it for this long.
+/// An outage is forgotten if no probe has shown it for this long.
 const MEMORY: Duration = Duration::from_secs(10);
 
-/// The backoff of one client. By default it is off, as it must be while a lease may depend on the next probe.
+/// The backoff of one client. It is off by default, and while the client is connected.
 #[derive(Default)]
 pub(crate) struct QuorumBackoff {
+    pauses: Mutex<Pauses>,
+    /// Whether a lease or a caller depends on the next probe.
+    is_suspended: watch::Sender<bool>,
+}
+
+/// What decides the length of a pause.
+#[derive(Default)]
+struct Pauses {
+    /// Zero while the backoff is off.
     max_pause: Duration,
-    /// The first and the last report that there is no quorum.
+    /// The first and the last probe that has shown the outage.
     outage: Option<(Moment, Moment)>,
 }
 
 impl QuorumBackoff {
-    /// Turns the backoff on. A new leader waits for one `session_timeout`, so pauses take only a small part of it.
-    pub(crate) fn enable(&mut self, session_timeout: Duration) {
-        self.max_pause = MAX_PAUSE.min(session_timeout / 8);
+    /// Turns the backoff on. A pause takes only a small part of `session_timeout`, because the session may be expiring.
+    pub(crate) fn enable(&self, session_timeout: Duration) {
+        self.pauses.lock().max_pause = MAX_PAUSE.min(session_timeout / 8);
+        self.is_suspended.send_replace(false);
+    }
+
+    /// Ends the current pause, and skips all pauses until the next `enable`.
+    pub(crate) fn suspend(&self) {
+        self.is_suspended.send_replace(true);
     }
 
     /// Turns the backoff off, and forgets the outage.
-    pub(crate) fn disable(&mut self) {
-        *self = QuorumBackoff::default();
+    pub(crate) fn disable(&self) {
+        *self.pauses.lock() = Pauses::default();
     }
 
-    pub(super) fn record(&mut self, result: &ProbeResult, now: Moment) {
+    pub(super) fn record(&self, result: &ProbeResult, now: Moment) {
+        let mut pauses = self.pauses.lock();
         match result {
-            ProbeResult::NoQuorum | ProbeResult::ReadOnly if !self.max_pause.is_zero() => {
-                self.outage = Some((self.outage_start(now).unwrap_or(now), now));
+            ProbeResult::Serves(..) => pauses.outage = None,
+            _ if pauses.max_pause.is_zero() => {}
+            // A load balancer without a server accepts connections, and hangs up.
+            ProbeResult::NoQuorum
+            | ProbeResult::ReadOnly
+            | ProbeResult::Refused(_)
+            | ProbeResult::HungUp => {
+                pauses.outage = Some((pauses.outage_start(now).unwrap_or(now), now));
             }
-            ProbeResult::Serves(..) => self.outage = None,
             _ => {}
         }
     }
 
-    /// Returns the least time to wait before the next probe. It prolongs an outage by a fifth at most.
-    pub(crate) fn pause(&self, now: Moment) -> Duration {
-        let age = now.duration_since(self.outage_start(now).unwrap_or(now));
+    /// Waits for the rest of a pause that began at `start`. Cancel-safe.
+    pub(crate) async fn finish_pause(&self, start: Moment) {
+        let rest = start.plus(self.pause(start)).remaining();
+        if rest.is_zero() {
+            return;
+        }
+        let mut is_suspended = self.is_suspended.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_suspended.wait_for(|is_suspended| *is_suspended) => {}
+            () = sleep(rest) => {}
+        }
+    }
+
+    /// Returns the length of a pause that begins `now`. It prolongs an outage by a fifth at most.
+    fn pause(&self, now: Moment) -> Duration {
+        let pauses = self.pauses.lock();
+        let age = now.duration_since(pauses.outage_start(now).unwrap_or(now));
         if age < ELECTION_TIME {
             return Duration::ZERO;
         }
-        let longest = self.max_pause.min(age / 5);
+        let longest = pauses.max_pause.min(age / 5);
         between(longest / 2, longest)
     }
+}
 
+impl Pauses {
     fn outage_start(&self, now: Moment) -> Option<Moment> {
         let (first, last) = self.outage?;
         (now < last.plus(MEMORY)).then_some(first)
@@ -63,12 +105,14 @@ impl QuorumBackoff {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
     use crate::conn::engine::late_copy::ServerKind;
 
     /// Returns a backoff that has seen `result` each second for `seconds`, and the time of the last probe.
     fn after(result: &ProbeResult, seconds: u64, timeout: Option<u64>) -> (QuorumBackoff, Moment) {
-        let mut backoff = QuorumBackoff::default();
+        let backoff = QuorumBackoff::default();
         if let Some(timeout) = timeout {
             backoff.enable(Duration::from_secs(timeout));
         }
@@ -89,7 +133,10 @@ mod tests {
             (ProbeResult::NoQuorum, 100, Some(600), 4000),
             (ProbeResult::NoQuorum, 100, Some(4), 500),
             (ProbeResult::NoQuorum, 100, None, 0),
-            (ProbeResult::Refused(String::new()), 100, Some(30), 0),
+            (ProbeResult::Refused(String::new()), 4, Some(30), 0),
+            (ProbeResult::Refused(String::new()), 100, Some(30), 3750),
+            (ProbeResult::HungUp, 100, Some(30), 3750),
+            (ProbeResult::Silent, 100, Some(30), 0),
         ] {
             let (backoff, now) = after(&result, seconds, timeout);
             let pause = backoff.pause(now).as_millis();
@@ -99,11 +146,23 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_suspension_ends_the_pause_but_not_the_outage() {
+        let (backoff, now) = after(&ProbeResult::NoQuorum, 100, Some(30));
+        let mut pause = Box::pin(backoff.finish_pause(now));
+        assert_eq!(pause.as_mut().now_or_never(), None);
+        backoff.suspend();
+        assert_eq!(pause.now_or_never(), Some(()));
+        assert_eq!(backoff.finish_pause(now).now_or_never(), Some(()));
+        backoff.enable(Duration::from_secs(30));
+        assert_eq!(backoff.finish_pause(now).now_or_never(), None);
+    }
+
     #[test]
     fn an_earlier_outage_does_not_slow_the_next_failover() {
         let serves = ProbeResult::Serves(None, ServerKind::Member);
         for (result, gap) in [(serves, Duration::ZERO), (ProbeResult::Silent, MEMORY)] {
-            let (mut backoff, now) = after(&ProbeResult::NoQuorum, 100, Some(30));
+            let (backoff, now) = after(&ProbeResult::NoQuorum, 100, Some(30));
             backoff.record(&result, now);
             backoff.record(&ProbeResult::NoQuorum, now.plus(gap));
             assert_eq!(backoff.pause(now.plus(gap)), Duration::ZERO, "{result}");

@@ -47,7 +47,7 @@ pub struct Servers {
     tls: Option<Tls>,
     pub(super) handshakes: Handshakes,
     preference: Preference,
-    pub(crate) backoff: Mutex<QuorumBackoff>,
+    pub(crate) backoff: QuorumBackoff,
     pub(super) versions: Arc<MemberVersions>,
     /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
     pub(super) accepted: Mutex<Option<Vec<Auth>>>,
@@ -175,7 +175,7 @@ impl Servers {
             tls,
             handshakes: Handshakes::default(),
             preference: Preference::default(),
-            backoff: Mutex::default(),
+            backoff: QuorumBackoff::default(),
             versions: Arc::default(),
             accepted: Mutex::default(),
             last_survey: tokio::sync::Mutex::default(),
@@ -525,8 +525,9 @@ impl Servers {
     /// Probes an address until its server has started, or has joined a quorum.
     async fn probe_until_up(&self, server: ProbedServer) -> (ProbedServer, ProbeResult) {
         loop {
-            let pause = self.backoff.lock().pause(Moment::now());
-            sleep(pause.max(PROBE_INTERVAL)).await;
+            let failed = Moment::now();
+            sleep(PROBE_INTERVAL).await;
+            self.backoff.finish_pause(failed).await;
             let (server, result) = self.probe_server(server.clone()).await;
             if matches!(
                 result,
@@ -548,7 +549,7 @@ impl Servers {
             match contact.join_probe(probe).await {
                 None | Some((ProbeResult::Silent, _)) => {}
                 Some((result, took)) => {
-                    self.backoff.lock().record(&result, Moment::now());
+                    self.backoff.record(&result, Moment::now());
                     return (ProbedServer { took, ..server }, result);
                 }
             }

@@ -6,6 +6,7 @@ use super::Driver;
 use super::state::leases::{LeaseEvent, renewal_interval};
 use crate::conn::zk::client::ServerReply;
 use crate::conn::zk::queue::Job;
+use crate::model::origin::Origin;
 use crate::model::{
     ErrorKind, LeaseFrom, LeaveWatch, Loss, Moment, MultiOp, Op, Reply, Request, Result, Version,
     ZkPath,
@@ -34,10 +35,10 @@ impl Driver {
         checked: Option<Moment>,
     ) -> Reply {
         let Some(session) = self.sessions.current() else { return Reply::Done };
-        // A lease can also be granted between two dials.
-        self.dials.stop_backoff();
         let lease = self.leases.grant(session, path, czxid, checked);
         if let Some(checked) = checked {
+            // A lease can also be granted between two dials.
+            self.dials.suspend_backoff();
             self.timer.schedule(checked.plus(renewal_interval(session)));
         }
         self.schedule_leases(Moment::now());
@@ -56,6 +57,7 @@ impl Driver {
         self.leases.set_watches(now, |path| {
             let mut request = Request::new(Op::Exists(LeaveWatch::Yes), path.clone());
             request.session = Some(session.id());
+            request.origin = Origin::Background;
             let (mut job, reply) = Job::new(request, None);
             job.meter = Some((self.report.meters().clone(), Instant::now()));
             self.calls.push(job);
@@ -75,7 +77,7 @@ impl Driver {
         }
     }
 
-    /// Sends the write that renews all leases, unless one is pending or all leases are new.
+    /// Sends the write that renews all leases, unless one is pending or no lease needs it yet.
     ///
     /// It bypasses the queue, so no number of calls can delay it by more than the calls in flight.
     pub(super) fn renew(&mut self) {

@@ -43,10 +43,11 @@ impl Driver {
 
     pub(super) fn dial(&mut self) {
         self.report.dialling(self.dials.hosts());
-        // A longer pause could cost a lease.
-        if !self.leases.has_renewed() {
-            let granted = self.sessions.current().map(Session::timeout);
-            self.dials.allow_backoff(granted.unwrap_or(self.options.timeout()));
+        let granted = self.sessions.current().map(Session::timeout);
+        self.dials.allow_backoff(granted.unwrap_or(self.options.timeout()));
+        // A longer pause could cost a lease, or keep a caller waiting.
+        if self.leases.has_renewed() || self.calls.has_direct() {
+            self.dials.suspend_backoff();
         }
         // Only a probe shows the kind of the server, which decides whether a lost write is sent again.
         let probing =

@@ -18,6 +18,7 @@ use crate::conn::zk::queue::Job;
 use crate::conn::zk::read_limits::{Load, ReplySize};
 use crate::conn::zk::read_many::SPLIT;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId};
+use crate::model::origin::Origin;
 use crate::model::{
     ErrorKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, SizeEstimate,
     Stat, WatchKind, ZkPath, largest_request,
@@ -33,12 +34,15 @@ impl Driver {
         } else if let Some(lease) = self.local_lease(&job.request) {
             job.respond(Ok(lease));
         } else if job.request.fails_fast
-            // Only during a pause is the last refusal recent. Otherwise the next dial decides.
+            // Only during the short pause is the last refusal recent. Otherwise the next dial decides.
             && self.link.is_pausing()
             && self.dials.has_refused_for(GIVE_UP_AFTER, Moment::now())
         {
             self.fail_unsent(job);
         } else {
+            if job.request.origin == Origin::Direct && self.link.transport().is_none() {
+                self.dials.suspend_backoff();
+            }
             job.detect_release(|path| self.ephemerals.contains(path));
             self.calls.push(job);
         }

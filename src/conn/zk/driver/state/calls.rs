@@ -28,6 +28,7 @@ use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
 use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
+use crate::model::origin::Origin;
 use crate::model::{
     Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Order, Reply, Request, Scheduling, ZkPath,
 };
@@ -422,6 +423,13 @@ impl Calls {
 
     pub(crate) fn has_pending(&self) -> bool {
         !self.in_flight.is_empty() || self.has_unresolved()
+    }
+
+    /// Whether a direct call is unsent or pending, and its caller still waits.
+    pub(crate) fn has_direct(&self) -> bool {
+        let unsent = self.unsent.starting_at(0).map(|(_, job)| job);
+        let mut all = unsent.chain(self.pending());
+        all.any(|job| job.request.origin == Origin::Direct && !job.is_withdrawn())
     }
 
     /// The time until the earliest deadline of a pending call, which decides when a silent connection is replaced.

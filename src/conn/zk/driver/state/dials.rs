@@ -16,7 +16,7 @@ use crate::conn::zk::dial::{DialError, Dialled, Probing, WantedSession, dial};
 use crate::model::{ErrorKind, Hosts, Moment, Session, Tls};
 use crate::runtime::backoff::Backoff;
 
-/// The pauses between dials. The longest one limits how long a restarted server waits for clients.
+/// The pauses between dials. In a long outage, the next dial begins with the rest of a longer pause; see `QuorumBackoff`.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
 /// The pauses while authentication or TLS fails on all servers. Such a dial costs each server a handshake, and
@@ -39,6 +39,8 @@ pub(crate) struct Dials {
     last_failed_call: Option<Moment>,
     /// Why the last dial has failed; `None` after a success.
     failure: Option<DialError>,
+    /// When that was.
+    failed_at: Option<Moment>,
     /// Since when all dials have failed.
     failing_since: Option<Moment>,
     /// Whether the ensemble has ever responded. Until then, its address may have a typo.
@@ -58,6 +60,7 @@ impl Dials {
             after_failed_calls: PAUSES,
             last_failed_call: None,
             failure: None,
+            failed_at: None,
             failing_since: None,
             was_reached: false,
             attachment: None,
@@ -99,24 +102,31 @@ impl Dials {
         let servers = self.servers();
         let avoided = self.avoided.clone();
         let probing = if self.failure.is_some() { Probing::First } else { probing };
-        async move { dial(&servers, &options, wanted, &avoided, probing).await }.boxed()
+        let failed_at = self.failed_at;
+        let dialling = async move {
+            if let Some(failed_at) = failed_at {
+                servers.backoff.finish_pause(failed_at).await;
+            }
+            dial(&servers, &options, wanted, &avoided, probing).await
+        };
+        dialling.boxed()
     }
 
-    /// Allows longer pauses for an ensemble without a quorum, until a dial succeeds.
+    /// Allows longer pauses in a long outage, until a dial succeeds.
     pub(crate) fn allow_backoff(&self, session_timeout: Duration) {
-        self.servers.backoff.lock().enable(session_timeout);
+        self.servers.backoff.enable(session_timeout);
     }
 
-    pub(crate) fn stop_backoff(&self) {
-        self.servers.backoff.lock().disable();
+    /// Keeps the pauses short until the next `allow_backoff`. A long pause ends at once.
+    pub(crate) fn suspend_backoff(&self) {
+        self.servers.backoff.suspend();
     }
 
     /// Returns the pause before the next dial. Pauses grow until a dial succeeds.
     pub(crate) fn next_pause(&mut self) -> Duration {
         match &self.failure {
             Some(err) if err.is_about_credentials => self.after_rejections.next_delay(),
-            Some(err) if err.is_refusal => self.pauses.next_delay(),
-            _ => self.pauses.next_delay().max(self.servers.backoff.lock().pause(Moment::now())),
+            _ => self.pauses.next_delay(),
         }
     }
 
@@ -132,10 +142,11 @@ impl Dials {
     }
 
     pub(crate) fn succeeded(&mut self) {
-        self.stop_backoff();
+        self.servers.backoff.disable();
         self.pauses.reset();
         self.after_rejections.reset();
         self.failure = None;
+        self.failed_at = None;
         self.failing_since = None;
         self.was_reached = true;
     }
@@ -150,6 +161,7 @@ impl Dials {
             self.failing_since.get_or_insert(now);
         }
         self.failure = Some(err);
+        self.failed_at = Some(now);
     }
 
     /// Whether queued calls should fail now, instead of waiting until their deadlines.
