@@ -444,15 +444,14 @@ pub trait ConnExt: Conn {
 
 impl<C: Conn + ?Sized> ConnExt for C {}
 
-/// Takes a lease that is never renewed, on a node that the caller has seen with this `stat`.
-///
-/// It reports the end of the node or the session ([`Lease::lost`]) and proves nothing.
-pub(crate) fn lease_unrenewed<'a>(
+/// Takes a lease with the proof `from`, on a node that the caller has seen with this `stat` in the same session.
+pub(crate) fn lease_from<'a>(
     conn: &'a dyn Conn,
     path: &ZkPath,
     stat: &Stat,
+    from: LeaseFrom,
 ) -> Call<'a, Lease> {
-    let op = Op::Lease { from: LeaseFrom::Nothing, czxid: Some(stat.czxid) };
+    let op = Op::Lease { from, czxid: Some(stat.czxid) };
     send(conn, op, path.into_path(), expect!(Reply::Lease(lease) => lease))
 }
 

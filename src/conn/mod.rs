@@ -40,7 +40,7 @@ use std::time::Duration;
 
 pub use call::Call;
 pub use ext::ConnExt;
-pub(crate) use ext::lease_unrenewed;
+pub(crate) use ext::lease_from;
 pub use memory::{MemoryConn, MemoryEnsemble};
 pub use pending::Pending;
 pub(crate) use pending::{Responder, yield_once};

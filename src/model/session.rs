@@ -280,6 +280,18 @@ impl Session {
         self.0.contact.lock().request_sent
     }
 
+    /// Returns a number that identifies the current network connection; `None` without one.
+    pub(crate) fn connection(&self) -> Option<u64> {
+        let interruptions = self.interruptions();
+        (self.state() == SessionState::Connected).then_some(interruptions)
+    }
+
+    /// Waits until [`connection`](Self::connection) is no longer `known`, or the session has ended.
+    pub(crate) async fn connection_changed(&self, known: Option<u64>) {
+        let mut states = self.states();
+        while states.next().await.is_some() && self.connection() == known {}
+    }
+
     /// Waits until the session is not connected.
     pub(crate) async fn disconnected(&self) {
         let mut state = self.0.state.clone();

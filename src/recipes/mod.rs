@@ -66,13 +66,15 @@
 //! 2. [`Grant::token`], for a resource that can remember the newest token: [`FencedRegister`] is one. Any
 //!    other resource only has to compare tokens.
 //!
+//! A [`PidGuard`] or a [`Membership`] has no renewals, and [promises no exclusion](PidGuard#no-exclusion).
+//!
 //! # What it costs
 //!
 //! An uncontended lock costs three requests in two round trips: create and list together, then delete. It takes
 //! one more round trip if the servers have deleted its empty directory, which they do within a minute. A waiter costs
 //! two watches and wakes up once, when its turn comes. All guards of a session together cost one
 //! committed write every twelfth of the session timeout: with the default of 30 s, 0.4 writes a second for each
-//! process and cell with a guard. Without a guard nothing is renewed. An unsuccessful `try_acquire` costs one
+//! process and cell with a guard. Nothing is renewed for waiters, PID nodes or members. An unsuccessful `try_acquire` costs one
 //! read.
 //!
 //! # Common rules

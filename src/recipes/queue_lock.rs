@@ -40,8 +40,8 @@ use super::common::{
     foreign_data, retry_after_expiry, wait_for_session,
 };
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{Conn, ConnExt, lease_unrenewed};
-use crate::model::{ErrorKind, IntoPath, MultiReply, Node, Result, Stat, ZkPath};
+use crate::conn::{Conn, ConnExt, lease_from};
+use crate::model::{ErrorKind, IntoPath, LeaseFrom, MultiReply, Node, Result, Stat, ZkPath};
 use crate::recipes::common::LONG_PAUSE;
 use crate::runtime::background::{BACKGROUND, sleep};
 
@@ -220,7 +220,7 @@ impl QueueLock {
             return Err(limit.error(ErrorKind::NoNode));
         };
         // No await may follow the creation of the waiter: dropping it deletes the node.
-        let lease = lease_unrenewed(&conn, &limit.path, &stat).await.ok();
+        let lease = lease_from(&conn, &limit.path, &stat, LeaseFrom::Nothing).await.ok();
         let mut waiter = Waiter::existing(&conn, &session, limit, stat).watched_by(lease);
         // A persistent node survives an expiry, so its deletion must be able to continue in a later session.
         waiter.own_node.outlive_session(self.conn.clone());

@@ -117,6 +117,7 @@ enum Phase {
 fn expected(part: Part, phase: Phase) -> &'static [Status] {
     use Status::{Down, Failed, Held, Live, Starting, Suspended};
     let is_holder = part.held_path().is_some();
+    let is_pid_node = matches!(part, Part::Member | Part::PidNode);
     match phase {
         Phase::DownAtStart => match part {
             Part::Cache | Part::LiveValue | Part::Member | Part::PidNode => &[Starting, Failed],
@@ -124,6 +125,9 @@ fn expected(part: Part, phase: Phase) -> &'static [Status] {
             _ => &[Starting, Down(None)],
         },
         Phase::Up | Phase::Changed if is_holder => &[Held],
+        // Only the session tells a PID node of an outage, and a silent server takes longer to notice.
+        Phase::LeasesValid if is_pid_node => &[],
+        Phase::Noticed if is_pid_node => &[Held, Suspended],
         Phase::LeasesValid if is_holder => &[Starting, Held],
         Phase::LeasesLost if is_holder => &[Held, Suspended],
         Phase::Recovered if is_holder => &[Suspended, Held],

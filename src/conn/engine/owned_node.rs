@@ -23,12 +23,12 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{Conn, ConnExt, Pending, lease_unrenewed};
+use crate::conn::{Conn, ConnExt, Pending, lease_from};
 use crate::model::panics::contain;
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Loss, Moment, Multi, MultiOp,
-    MultiReply, Op, Reply, Request, Result, Session, SessionState, Stat, Unclaimed, Version,
-    ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Loss, Moment, Multi,
+    MultiOp, MultiReply, Op, Reply, Request, Result, Session, SessionState, Stat, Unclaimed,
+    Version, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -54,6 +54,8 @@ struct Owned {
     stat: Stat,
     /// Reports the end of the node.
     lease: Option<Lease>,
+    /// Whether other clients use the same name, so that a read must always identify the node before its deletion.
+    has_shared_name: bool,
     /// Writes for the transaction that deletes the node. They are left out once their deadline has passed.
     release_write: Option<(Multi, Option<Moment>)>,
     /// Notified when the deletion is denied.
@@ -175,6 +177,7 @@ impl OwnedNode {
             path: path.clone(),
             stat: *stat,
             lease: None,
+            has_shared_name: false,
             release_write: None,
             denied: Arc::default(),
             unbound_conn: None,
@@ -194,7 +197,8 @@ impl OwnedNode {
     pub(crate) async fn watch(&mut self) -> Option<Lease> {
         let node = self.0.as_mut()?;
         if node.lease.is_none() {
-            node.lease = lease_unrenewed(&*node.conn, &node.path, &node.stat).await.ok();
+            node.lease =
+                lease_from(&*node.conn, &node.path, &node.stat, LeaseFrom::Nothing).await.ok();
         }
         node.lease.clone()
     }
@@ -205,6 +209,13 @@ impl OwnedNode {
     pub(crate) fn set_lease(&mut self, lease: &Lease) {
         if let Some(node) = &mut self.0 {
             node.lease.get_or_insert_with(|| lease.clone());
+        }
+    }
+
+    /// Notes that another client may replace the node, and that no lease proves otherwise.
+    pub(crate) fn mark_name_shared(&mut self) {
+        if let Some(node) = &mut self.0 {
+            node.has_shared_name = true;
         }
     }
 
@@ -344,8 +355,10 @@ impl Owned {
         let is_unproven = self.lease.as_ref().and_then(Lease::loss) == Some(Loss::Unproven);
         // Another client may have reused the name. So the node is read before it is deleted, unless its lease has not
         // expired, its `czxid` is known, and its session is connected.
-        let may_skip_read =
-            !is_unproven && self.stat.czxid > 0 && self.session.as_ref().is_some_and(is_connected);
+        let may_skip_read = !self.has_shared_name
+            && !is_unproven
+            && self.stat.czxid > 0
+            && self.session.as_ref().is_some_and(is_connected);
         let pending_delete = may_skip_read.then(|| self.send_delete());
         Box::pin(self.delete(pending_delete))
     }

@@ -11,9 +11,10 @@ use super::retry::{LONG_PAUSE, is_session_over};
 use super::token::Token;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{Conn, ConnExt};
+use crate::conn::{Conn, ConnExt, lease_from};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, Op, Reply, Request, Result, Session, Stat, ZkPath,
+    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Op, Reply, Request, Result, Session, Stat,
+    ZkPath,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
@@ -213,8 +214,13 @@ impl Waiter {
     ///
     /// This client's node is deleted, or the session has ended.
     pub(crate) async fn lease(&mut self) -> Result<Lease> {
+        self.lease_from(LeaseFrom::LastWrite).await
+    }
+
+    /// Like [`lease`](Self::lease), with the proof `from`.
+    pub(crate) async fn lease_from(&mut self, from: LeaseFrom) -> Result<Lease> {
         loop {
-            match self.conn.lease_seen(&self.path, &self.stat).await {
+            match lease_from(&self.conn, &self.path, &self.stat, from).await {
                 Ok(lease) if lease.is_valid() => return Ok(lease),
                 // A lease counts from when its proving write was sent, so after a slow reply it has expired already.
                 // The empty pause ends the retries if the node or the session is lost.

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! ```text
-//!   held      ──▶ suspended   the session is lost, or the node is deleted
-//!   suspended ──▶ held        the node is created again
+//!   held      ──▶ suspended   the session is disconnected or lost, or the node is deleted
+//!   suspended ──▶ held        a read finds the node, or it is created again
 //!   suspended ──▶ lost        creating it fails permanently, or another process has the path
 //!                             (`PidPolicy::Wait` stays suspended until that node is deleted)
 //! ```
@@ -16,12 +16,14 @@
 //! process's node. Only [`PidPolicy::Replace`] deletes such a node: one transaction replaces it with this
 //! process's node, so the other process sees the deletion.
 //!
+//! The lease on the node is never renewed, so that an idle fleet commits nothing. A watch reports a deletion, and one
+//! read in each session timeout finds a deletion whose event was lost.
+//!
 //! Based on Vitess's `CreatePidNode`.
 
 mod task;
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,11 +35,11 @@ use self::task::{PidTask, Write};
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
 use crate::model::{
-    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Result, Session, SessionState, Updates,
-    ZkPath, null,
+    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Lease, Result, Session, SessionState,
+    Updates, ZkPath, null,
 };
 use crate::recipes::common::{
-    Grant, Json, NO_RESPONSE, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
+    Json, NO_RESPONSE, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
@@ -64,10 +66,10 @@ pub enum PidPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum PidState {
-    /// The node exists, and the session is valid.
+    /// The session is connected, and the node existed when it was last seen. This is [no proof](PidGuard#no-exclusion).
     Held,
-    /// The node may not exist. It is being created again, or the guard waits for the deletion of another node
-    /// at the path.
+    /// The node may not exist. The session is disconnected or has just reconnected, the node is being created again, or
+    /// the guard waits for the deletion of another node at the path.
     Suspended,
     /// The node is given up; [`PidGuard::lost`] returns the reason. Final.
     Lost,
@@ -88,11 +90,37 @@ pub enum PidLoss {
 /// The state of the background task.
 #[derive(Clone, Debug)]
 enum TaskState {
-    Held(Arc<Grant>),
+    /// The node is not known to be gone.
+    Created(SeenNode),
     /// Has the session of the last node.
-    Suspended(Session),
+    Recreating(Session),
     /// Why it ended, and whether the node was held until then.
     Ended(PidLoss, Released),
+}
+
+/// A node that the task has created.
+#[derive(Clone, Debug)]
+struct SeenNode {
+    /// It is unrenewed.
+    lease: Lease,
+    token: Token,
+    /// The [connection](Session::connection) on which a reply has last shown the node.
+    seen_on: Option<u64>,
+}
+
+impl SeenNode {
+    fn is_held(&self) -> bool {
+        let is_seen = self.seen_on.is_some() && self.seen_on == self.lease.session().connection();
+        is_seen && self.lease.is_valid()
+    }
+
+    /// Waits until a node that is held no longer is.
+    async fn suspended(&self) {
+        tokio::select! {
+            _ = self.lease.lost() => {}
+            () = self.lease.session().connection_changed(self.seen_on) => {}
+        }
+    }
 }
 
 /// A node for this process, not created yet.
@@ -112,6 +140,8 @@ enum TaskState {
 /// ```
 ///
 /// A PID node has no queue. Its waiters have no nodes, and acquire it in no particular order.
+///
+/// An idle PID node commits nothing, so **it is [not a lock](PidGuard#no-exclusion)**.
 #[derive(Clone, Debug)]
 #[doc(alias = "CreatePidNode")]
 pub struct PidNode {
@@ -126,6 +156,14 @@ pub struct PidNode {
 }
 
 /// A pid node that exists until this is released or dropped.
+///
+/// # No exclusion
+///
+/// Two guards of one path can be [`Held`](PidState::Held) at the same time. A server that is cut off from its leader
+/// keeps replying while the session expires, and a process that was paused has not noticed its expiry yet. For work that
+/// must not run twice, use a [`Lock`](super::Lock), whose lease is renewed with committed writes.
+///
+/// A guard notices a deletion of its node at once, or within about a session timeout if the event is lost.
 #[derive(Debug)]
 #[must_use = "dropping it releases the node"]
 pub struct PidGuard {
@@ -216,7 +254,7 @@ impl PidNode {
             PidLoss::Failed(err) => err,
             PidLoss::Released => limit.error(ErrorKind::Closed),
         })?;
-        let (state_sender, task_state) = watch::channel(TaskState::Held(held.clone()));
+        let (state_sender, task_state) = watch::channel(TaskState::Created(held.clone()));
         let (stop, stopped) = oneshot::channel();
         let (writes, to_write) = mpsc::channel(1);
         BACKGROUND
@@ -249,11 +287,11 @@ impl PidGuard {
         state_of(&self.task_state.borrow())
     }
 
-    /// The fencing token of the current node; `None` if there is no node. A later node of another process has a
+    /// The fencing token of the current node; `None` unless the state is `Held`. A later node of another process has a
     /// greater token.
     pub fn token(&self) -> Option<Token> {
         match &*self.task_state.borrow() {
-            TaskState::Held(held) => Some(held.token().clone()),
+            TaskState::Created(node) if node.is_held() => Some(node.token.clone()),
             _ => None,
         }
     }
@@ -280,10 +318,17 @@ impl PidGuard {
     }
 
     /// Records a suspension as the reason for the wait of `limit`. It never returns.
+    ///
+    /// A disconnect after the start is no such reason, because a call that may not wait still outlasts a lost reply.
     pub(super) async fn report_suspension(&self, limit: &WaitLimit) -> Infallible {
         let mut task_state = self.task_state.clone();
-        let suspended = task_state.wait_for(|state| matches!(state, TaskState::Suspended(_)));
-        if let Ok(TaskState::Suspended(session)) = suspended.await.as_deref() {
+        let disconnected =
+            |node: &SeenNode| node.lease.session().state() == SessionState::Disconnected;
+        if matches!(&*task_state.borrow(), TaskState::Created(node) if disconnected(node)) {
+            limit.set_wait_reason(NO_RESPONSE);
+        }
+        let recreating = task_state.wait_for(|state| matches!(state, TaskState::Recreating(_)));
+        if let Ok(TaskState::Recreating(session)) = recreating.await.as_deref() {
             limit.set_wait_reason(match session.state() {
                 SessionState::Disconnected => NO_RESPONSE,
                 state if state.is_over() => "the member is rejoining, or no server is reachable",
@@ -309,7 +354,7 @@ impl PidGuard {
     /// Waits until the node is given up, and returns the reason.
     ///
     /// An outage only suspends the guard, although another process can take the path meanwhile. Work that must be
-    /// exclusive has to follow [`states`](Self::states) instead, or use a [`Lock`](super::Lock).
+    /// exclusive needs a [`Lock`](super::Lock).
     ///
     /// # Cancel safety
     ///
@@ -345,9 +390,9 @@ impl PidGuard {
 
 fn state_of(task_state: &TaskState) -> PidState {
     match task_state {
-        TaskState::Held(held) if held.loss().is_none() => PidState::Held,
+        TaskState::Created(node) if node.is_held() => PidState::Held,
         TaskState::Ended(..) => PidState::Lost,
-        TaskState::Held(_) | TaskState::Suspended(_) => PidState::Suspended,
+        TaskState::Created(_) | TaskState::Recreating(_) => PidState::Suspended,
     }
 }
 
@@ -361,16 +406,16 @@ async fn next_state(
     }
     loop {
         let (state, held) = match &*task_state.borrow_and_update() {
-            now @ TaskState::Held(held) => (state_of(now), Some(held.clone())),
+            now @ TaskState::Created(held) => (state_of(now), Some(held.clone())),
             now => (state_of(now), None),
         };
         if Some(state) != last {
             return Some(state);
         }
-        // A lease can be lost before the background task has noticed.
+        // A lease or a connection can be lost before the background task has noticed.
         let held = held.filter(|_| state == PidState::Held);
         tokio::select! {
-            _ = or_pending(held.as_ref().map(|held| held.lost())) => {}
+            () = or_pending(held.as_ref().map(SeenNode::suspended)) => {}
             changed = task_state.changed() => if changed.is_err() {
                 // The background task has exited, so the node is gone.
                 return Some(PidState::Lost);
@@ -607,7 +652,8 @@ mod tests {
             conn.sync("/").await.unwrap();
             tokio::task::yield_now().await;
         }
-        assert_eq!((guard.state(), guard.token()), (PidState::Held, token));
+        until(&guard, PidState::Held).await;
+        assert_eq!(guard.token(), token);
     }
 
     /// The node of a process `pid` of this host, in a session of its own.

@@ -2,24 +2,25 @@
 //!
 //! A *member* is the `PidNode` of a member of a `Group`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
-use super::{OP, PidLoss, PidNode, PidPolicy, TaskState};
+use super::{OP, PidLoss, PidNode, PidPolicy, SeenNode, TaskState};
 use crate::conn::ConnExt;
-use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::conn::scoped::ScopedConn;
+use crate::model::origin::as_direct_call;
 use crate::model::panics::contain;
 use crate::model::{
-    CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Result, Session, Version, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaseFrom, Loss, Mode, Moment, Multi, Node,
+    Result, Session, SessionState, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Grant, Guard, Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
-    is_bound_to_ended_session, watched_read, with_long_timeout,
+    Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
+    is_bound_to_ended_session, recheck_interval, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -28,7 +29,7 @@ use crate::runtime::backoff::{self, Backoff};
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// The pause before a member restores contents that another client has overwritten.
 const RESTORE_PAUSE: Duration = Duration::from_millis(100);
-/// How often a failed read of the contents is repeated in one session timeout.
+/// How often a failed read of the node is repeated in one session timeout.
 const READ_RETRIES_PER_TIMEOUT: u32 = 6;
 
 /// A request of the guard to set the contents. The task does the write, so that no later node has older contents.
@@ -46,8 +47,8 @@ pub(super) struct PidTask {
     limit: WaitLimit,
     /// The node that this task created last; `None` until the first node exists.
     own_node_id: Option<OwnNodeId>,
-    /// The guard of the last node, which may still exist.
-    guard: Option<Guard>,
+    /// The last node, which may still exist.
+    last_node: Option<(SeenNode, OwnedNode)>,
     /// Whether the outcome of the last create is unknown. If it made a node, the connection deletes that.
     is_create_unconfirmed: bool,
     /// Whether another node was waited for.
@@ -70,7 +71,7 @@ impl PidTask {
             path: limit.path.clone(),
             limit: limit.clone(),
             own_node_id: None,
-            guard: None,
+            last_node: None,
             is_create_unconfirmed: false,
             waited: false,
             stale_node_deadline: None,
@@ -80,12 +81,12 @@ impl PidTask {
     /// Keeps the node until `stop` resolves or the node is given up.
     pub(super) async fn run(
         mut self,
-        held: Arc<Grant>,
+        held: SeenNode,
         task_state: watch::Sender<TaskState>,
         stop: oneshot::Receiver<()>,
         writes: mpsc::Receiver<Write>,
     ) {
-        // The caller's limit is for the first node only. A later one may have to wait for its lease.
+        // The caller's limit is for the first node only.
         self.limit.may_wait = true;
         let lost = tokio::select! {
             biased;
@@ -93,9 +94,11 @@ impl PidTask {
             _ = stop => None,
             why = self.maintain(held, &task_state, writes) => Some(why),
         };
-        let ended = match (lost, self.guard) {
+        let ended = match (lost, self.last_node) {
             (Some(why), _) => TaskState::Ended(why, Released::WasLost),
-            (None, Some(guard)) => TaskState::Ended(PidLoss::Released, guard.release().await),
+            (None, Some((seen, node))) => {
+                TaskState::Ended(PidLoss::Released, release(seen, node).await)
+            }
             (None, None) => TaskState::Ended(PidLoss::Released, Released::WasLost),
         };
         task_state.send_replace(ended);
@@ -104,33 +107,38 @@ impl PidTask {
     /// Creates the node again after each loss. Returns why it is given up.
     async fn maintain(
         &mut self,
-        mut held: Arc<Grant>,
+        mut held: SeenNode,
         task_state: &watch::Sender<TaskState>,
         mut writes: mpsc::Receiver<Write>,
     ) -> PidLoss {
         loop {
             tokio::select! {
                 biased;
-                _ = held.lost() => {}
-                never = self.follow_contents(&held, &mut writes) => match never {},
+                _ = held.lease.lost() => {}
+                () = self.follow_node(&held, task_state, &mut writes) => held.lease.release(),
             }
-            // The guard stays, because its node may still exist: a renewal was late, or an event was about an earlier node.
-            task_state.send_replace(TaskState::Suspended(held.session().clone()));
-            drop(held);
+            // `last_node` stays, because the node may still exist: an event can be about an earlier node.
+            task_state.send_replace(TaskState::Recreating(held.lease.session().clone()));
+            // The connection logs the end of a session.
+            if held.lease.loss() != Some(Loss::SessionEnded) {
+                contain(|| warn!(target: "zkcells::recipes", path = %self.path, "PID node lost"));
+            }
             held = match self.create().await {
                 Ok(held) => held,
                 Err(why) => return why,
             };
-            task_state.send_replace(TaskState::Held(held.clone()));
+            task_state.send_replace(TaskState::Created(held.clone()));
         }
     }
 
-    /// Creates the node, unless it is held, or waits until that is possible.
-    pub(super) async fn create(&mut self) -> Result<Arc<Grant>, PidLoss> {
+    /// Creates the node, unless it has a valid lease, or waits until that is possible.
+    pub(super) async fn create(&mut self) -> Result<SeenNode, PidLoss> {
         let mut pauses = RETRY_BACKOFF;
         loop {
-            if let Some(guard) = self.guard.as_ref().filter(|guard| guard.is_valid()) {
-                return Ok(guard.held().clone());
+            if let Some((seen, _)) =
+                self.last_node.as_ref().filter(|(seen, _)| seen.lease.is_valid())
+            {
+                return Ok(seen.clone());
             }
             match self.attempt().await {
                 Err(PidLoss::Failed(err)) if self.should_retry(&err) => {
@@ -161,16 +169,16 @@ impl PidTask {
     /// Creates the node, or waits until something has changed.
     async fn attempt(&mut self) -> Result<(), PidLoss> {
         let session = self.node.conn.session(&self.path).await?;
-        // The jitter applies only in a new session. The ids are compared because the lease usually ends before the
-        // session, so the reason for its loss does not show an expiry.
-        if self.guard.take_if(|guard| guard.session().id() != session.id()).is_some() {
+        // The jitter applies only in a new session. The ids are compared because servers can report the deletion of the
+        // node before the expiry that has caused it.
+        if self.last_node.take_if(|(seen, _)| seen.lease.session().id() != session.id()).is_some() {
             sleep(backoff::up_to(self.node.jitter)).await;
         }
         let conn = self.node.conn.clone().with_session(&session);
         let node = conn.get_opt(&self.path).await?;
-        // The old guard must not delete the node: the node is either adopted below, or deleted already.
-        if let Some(mut guard) = self.guard.take() {
-            guard.own_node_mut().disown();
+        // The last node must not be deleted: it is either adopted below, or deleted already.
+        if let Some((_, mut last)) = self.last_node.take() {
+            last.disown();
         }
         let Some(node) = node else { return self.create_node(&conn, &session, None).await };
         // If the node has survived the loss of its lease, it only needs a new lease.
@@ -237,28 +245,42 @@ impl PidTask {
             && !is_taken_over
     }
 
-    /// Does the `writes` of the guard, and follows the writes of other clients.
-    async fn follow_contents(
+    /// Reads the node after each change and each reconnect, and does the `writes` of the guard.
+    ///
+    /// Returns when the node is gone or cannot be read.
+    async fn follow_node(
         &mut self,
-        held: &Grant,
+        held: &SeenNode,
+        task_state: &watch::Sender<TaskState>,
         writes: &mut mpsc::Receiver<Write>,
-    ) -> std::convert::Infallible {
+    ) {
+        let session = held.lease.session();
+        let conn = self.node.conn.clone().with_session(session);
         loop {
-            let hint = self.read_contents(held).await.ok();
-            let due = async {
-                match hint {
-                    Some(hint) => drop(hint.due().await),
-                    None => sleep(held.session().timeout() / READ_RETRIES_PER_TIMEOUT).await,
+            // This comes before the read, whose reply may arrive on a later connection. The node is then read again.
+            let seen_on = session.connection();
+            let next_read = if session.state() == SessionState::Disconnected {
+                NextRead::AfterReconnect
+            } else {
+                match self.read_contents(&conn).await {
+                    Ok(next_read) => {
+                        let seen = SeenNode { seen_on, ..held.clone() };
+                        task_state.send_replace(TaskState::Created(seen));
+                        next_read
+                    }
+                    Err(err) if err.has_no_reply() => NextRead::AfterPause,
+                    Err(_) => return,
                 }
             };
             let Write { contents, done } = tokio::select! {
-                () = due => continue,
+                () = session.connection_changed(seen_on) => continue,
+                due = next_read.due(&conn, &self.path, session) => if due.is_ok() { continue } else { return },
                 Some(write) = writes.recv() => write,
             };
             if done.is_closed() {
                 continue;
             }
-            let written = self.write_contents(held, &contents).await;
+            let written = as_direct_call(self.write_contents(&conn, &contents)).await;
             // After a lost reply the guard writes again, so the new contents are not another client's.
             if written.as_ref().err().is_none_or(|err| err.may_have_applied()) {
                 self.node.contents = contents;
@@ -268,12 +290,19 @@ impl PidTask {
         }
     }
 
-    /// Remembers contents that another client has written, so that the next node has them. A member restores
-    /// its own contents instead.
-    async fn read_contents(&mut self, held: &Grant) -> Result<Hint> {
-        let (node, changed) = watched_read::get(&held.conn, self.path.clone()).await?;
-        if !self.is_own(&node) || node.data == self.node.contents {
-            return Ok(changed);
+    /// Reads and watches the node. Remembers contents that another client has written, so that the next node has them.
+    /// A member restores its own contents instead.
+    ///
+    /// # Errors
+    ///
+    /// `Revoked` if the path has another node. Otherwise the errors of `get`.
+    async fn read_contents(&mut self, conn: &ScopedConn) -> Result<NextRead> {
+        let (node, changed) = watched_read::get(conn, self.path.clone()).await?;
+        if !self.is_own(&node) {
+            return Err(Error::new("get", &self.path, ErrorKind::Revoked));
+        }
+        if node.data == self.node.contents {
+            return Ok(NextRead::AfterChange(node.stat, changed));
         }
         if self.node.is_member {
             contain(|| {
@@ -281,22 +310,24 @@ impl PidTask {
             });
             // Limits the rate of writes if the other client insists.
             sleep(RESTORE_PAUSE).await;
-            self.write_contents(held, &self.node.contents).await?;
+            if self.write_contents(conn, &self.node.contents).await.is_err() {
+                return Ok(NextRead::AfterPause);
+            }
         } else {
             self.node.contents = node.data;
         }
-        Ok(changed)
+        Ok(NextRead::AfterChange(node.stat, changed))
     }
 
     /// Sets the data of the node, unless the path has the node of another process by now.
-    async fn write_contents(&self, held: &Grant, contents: &Bytes) -> Result<()> {
+    async fn write_contents(&self, conn: &ScopedConn, contents: &Bytes) -> Result<()> {
         let error = |kind| Error::new("set", &self.path, kind);
-        let node = held.conn.get_opt(&self.path).await?.filter(|node| self.is_own(node));
+        let node = conn.get_opt(&self.path).await?.filter(|node| self.is_own(node));
         let node = node.ok_or_else(|| error(ErrorKind::Revoked))?;
         if node.data == contents {
             return Ok(());
         }
-        match held.conn.set(&self.path, contents, Version::Exact(node.stat.version)).await {
+        match conn.set(&self.path, contents, Version::Exact(node.stat.version)).await {
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::BadVersion) => {
                 Err(error(ErrorKind::Revoked))
             }
@@ -349,16 +380,89 @@ impl PidTask {
         }
     }
 
-    /// Acquires a lease on the node of `waiter`, and stores its guard.
+    /// Makes the node of `waiter`, which a reply has just shown, the last node.
     async fn hold(&mut self, mut waiter: Waiter) -> Result<(), PidLoss> {
         self.own_node_id =
             Some(OwnNodeId { session: waiter.session.id(), czxid: waiter.stat.czxid });
         self.stale_node_deadline = None;
         self.is_create_unconfirmed = false;
-        let lease = waiter.lease().await?;
+        let seen_on = waiter.session.connection();
+        waiter.own_node.mark_name_shared();
+        let lease = waiter.lease_from(LeaseFrom::Nothing).await?;
+        waiter.own_node.set_lease(&lease);
         let token = Token::of(&waiter.session, LockMode::Exclusive, waiter.stat.czxid);
-        self.guard = Some(waiter.into_guard(lease, token));
+        self.last_node = Some((SeenNode { lease, token, seen_on }, waiter.own_node));
         Ok(())
+    }
+}
+
+/// When the node must be read again, if its connection stays the same.
+enum NextRead {
+    /// When it no longer has this stat.
+    AfterChange(Stat, Hint),
+    /// After a pause, because a request has failed.
+    AfterPause,
+    AfterReconnect,
+}
+
+impl NextRead {
+    /// Waits until the read is due.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `poll_for_change`.
+    async fn due(self, conn: &ScopedConn, path: &ZkPath, session: &Session) -> Result<()> {
+        match self {
+            NextRead::AfterChange(stat, hint) => tokio::select! {
+                _ = hint.due() => Ok(()),
+                changed = poll_for_change(conn, path, session, Some(stat)) => changed,
+            },
+            NextRead::AfterPause => {
+                sleep(session.timeout() / READ_RETRIES_PER_TIMEOUT).await;
+                Ok(())
+            }
+            // Only a request shows that no reconnect will come, because the servers reject the credentials.
+            NextRead::AfterReconnect => poll_for_change(conn, path, session, None).await,
+        }
+    }
+}
+
+/// Returns when a periodic read finds another stat than `known`, because events can be lost.
+///
+/// It reads only the stat, so that an idle member does not download its data.
+///
+/// # Errors
+///
+/// The errors of `exists`, except for a missing reply.
+async fn poll_for_change(
+    conn: &ScopedConn,
+    path: &ZkPath,
+    session: &Session,
+    known: Option<Stat>,
+) -> Result<()> {
+    loop {
+        sleep(recheck_interval(session)).await;
+        match conn.exists(path).await {
+            Ok(found) if found == known => {}
+            Err(err) if err.has_no_reply() => {}
+            changed => return changed.map(drop),
+        }
+    }
+}
+
+/// Deletes `node`, and returns whether it existed until then. A slow deletion continues in the background.
+async fn release(seen: SeenNode, mut node: OwnedNode) -> Released {
+    if !seen.lease.is_valid() {
+        return Released::WasLost;
+    }
+    seen.lease.release();
+    tokio::select! {
+        biased;
+        removed = as_direct_call(node.delete()) => match removed {
+            Removed::ByOwner => Released::Released,
+            Removed::Absent | Removed::WithSession => Released::WasLost,
+        },
+        () = sleep(DEFAULT_TIMEOUT) => Released::Unconfirmed,
     }
 }
 

@@ -19,7 +19,7 @@ use zkcells::{ConnExt as _, ErrorKind, Loss, SessionOptions, ZkConn};
 use zkcells_testkit::servers::Ensemble;
 
 use crate::recipes::{barriers, shard_lock};
-use crate::support::cases::{of_downgrades, of_holders, of_queues};
+use crate::support::cases::{of_downgrades, of_holders, of_queues, of_renewals};
 use crate::support::clients::{PATIENT, TIMEOUT, connect, run_concurrently};
 use crate::support::matrix::{Case, Entry, entries, run};
 use crate::support::random::{random, rounds};
@@ -43,7 +43,7 @@ async fn hold_all(
     healthy: usize,
     session_timeout: Duration,
 ) -> Vec<Holding> {
-    let each = all().into_iter().map(|recipe| async move {
+    let each = all().into_iter().filter(|recipe| recipe.is_renewed()).map(|recipe| async move {
         let rig =
             Rig::new(recipe, ensemble.addr(server), ensemble.addr(healthy), session_timeout).await;
         let guard = rig.acquire(&rig.faulty).await;
@@ -92,11 +92,15 @@ fn matrix() -> Vec<Entry> {
     matrix.extend(queues::matrix());
     for recipe in all() {
         matrix.extend(with_faults(recipe.clone(), of_holders()));
+        if recipe.is_renewed() {
+            matrix.extend(with_faults(recipe.clone(), of_renewals()));
+        }
         if recipe.is_queue() {
             matrix.extend(with_faults(recipe, of_queues()));
         }
     }
     matrix.extend(with_faults(Arc::new(TheReader::for_holders()), of_holders()));
+    matrix.extend(with_faults(Arc::new(TheReader::for_holders()), of_renewals()));
     matrix.extend(with_faults(Arc::new(TheReader::for_waiters()), of_queues()));
     matrix.extend(with_faults(Arc::new(TheWriter), of_downgrades()));
     matrix

@@ -14,6 +14,7 @@ mod loss;
 mod no_waiting;
 mod node_kinds;
 mod pauses;
+mod pid_nodes;
 mod queues;
 mod retries;
 mod round_trips;

@@ -37,12 +37,6 @@ pub fn of_holders() -> Vec<Case<Rig>> {
         "release, request lost" => |rig| release(rig, REQUEST_LOST),
         "connection closed, holding" => |rig| keep(rig, |rig| rig.proxy.cut(), |c| c.cut > 0),
         "connection reset, holding" => |rig| keep(rig, |rig| rig.proxy.reset(), |c| c.cut > 0),
-        "renewal, reply lost" => |rig| keep(rig, |rig| {
-            rig.proxy.swallow_reply(OpKind::Check.below(&*rig.dir));
-        }, |c| c.swallowed > 0),
-        "renewal, request lost" => |rig| keep(rig, |rig| {
-            rig.proxy.drop_request(OpKind::Check.below(&*rig.dir));
-        }, |c| c.dropped > 0),
         "replies 300 ms late, holding" => |rig| keep(rig, |rig| {
             rig.proxy.round_trip(Duration::from_millis(300));
         }, |c| c.delayed > 0),
@@ -54,9 +48,24 @@ pub fn of_holders() -> Vec<Case<Rig>> {
         "false expiry, holding" => false_expiry,
         "partition, holding" => partition,
         "half a partition, holding" => half_partition,
-        "replies later than the lease, holding" => slow_replies,
         "release in a partition" => release_in_partition,
         "own node deleted, holding" => held_node_deleted,
+    ]);
+    cases
+}
+
+/// Faults for holders whose leases are renewed.
+pub fn of_renewals() -> Vec<Case<Rig>> {
+    let mut cases = cases![Rig, PATIENT;
+        "renewal, reply lost" => |rig| keep(rig, |rig| {
+            rig.proxy.swallow_reply(OpKind::Check.below(&*rig.dir));
+        }, |c| c.swallowed > 0),
+        "renewal, request lost" => |rig| keep(rig, |rig| {
+            rig.proxy.drop_request(OpKind::Check.below(&*rig.dir));
+        }, |c| c.dropped > 0),
+    ];
+    cases.extend(cases![Rig, TIMEOUT;
+        "replies later than the lease, holding" => slow_replies,
     ]);
     cases
 }

@@ -92,8 +92,13 @@ impl Rig {
         contender
     }
 
-    /// Waits until the lease of a guard has been renewed.
+    /// Waits until the lease of a guard has been renewed, or until a guard without renewals has found its node again.
     pub async fn until_renewed(&self, guard: &dyn AnyGuard) {
+        if !self.recipe.is_renewed() {
+            // The connection may not have noticed its fault yet.
+            self.faulty.sync("/").await.unwrap();
+            return until("the node", || async { guard.is_valid() }).await;
+        }
         let before = guard.valid_until();
         let is_renewed = || async {
             assert!(guard.is_valid(), "the guard was lost");
@@ -156,7 +161,7 @@ impl Rig {
 
     /// Fails if the guard reports another reason for its loss.
     pub fn assert_loss(&self, loss: Loss, reasons: &[Loss]) {
-        let is_expected = reasons.contains(&loss) || !self.recipe.reports_reason();
+        let is_expected = reasons.contains(&loss) || !self.recipe.is_renewed();
         assert!(is_expected, "{loss:?}, not one of {reasons:?}");
     }
 

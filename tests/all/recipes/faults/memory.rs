@@ -116,6 +116,9 @@ async fn a_holder_survives_a_short_outage() {
         rig.faulty.lose_connection();
         rig.ensemble.advance(TIMEOUT / 4);
         rig.faulty.accept();
+        if !rig.recipe.is_renewed() {
+            until("the read of the node", || async { guard.is_valid() }).await;
+        }
         rig.hand_over(guard, next).await;
     }
 }

@@ -102,7 +102,8 @@ mod real_time {
         for _ in 0..rounds(1, 20) {
             let mut arenas = Vec::new();
             // `shard_lock/history.rs` tests those that several clients hold at the same time.
-            let alone = all().into_iter().filter(|recipe| recipe.is_exclusive());
+            let alone =
+                all().into_iter().filter(|recipe| recipe.is_exclusive() && recipe.is_renewed());
             let readers: Arc<dyn Recipe> = Arc::new(ReadersAndWriters::of(&mut rng));
             for recipe in alone.chain([readers]) {
                 arenas.push(Arena::new(&ensemble, recipe).await);

@@ -105,8 +105,9 @@ pub trait Recipe: Send + Sync + 'static {
         true
     }
 
-    /// Whether the guard reports the reason of its loss.
-    fn reports_reason(&self) -> bool {
+    /// Whether the guard has a renewed lease. Only such a guard excludes other holders under all faults, stays valid
+    /// through a disconnect, and reports the reason of its loss.
+    fn is_renewed(&self) -> bool {
         true
     }
 
@@ -458,7 +459,7 @@ impl Recipe for ThePidNode {
         false
     }
 
-    fn reports_reason(&self) -> bool {
+    fn is_renewed(&self) -> bool {
         false
     }
 
@@ -491,7 +492,7 @@ impl Recipe for TheMember {
         false
     }
 
-    fn reports_reason(&self) -> bool {
+    fn is_renewed(&self) -> bool {
         false
     }
 

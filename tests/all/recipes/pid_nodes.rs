@@ -1,0 +1,132 @@
+//! A PID node knows its state without renewals: from its session, its watch and its own reads.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use zkcells::recipes::{PidLoss, PidNode, PidPolicy, PidState, Released};
+use zkcells::{
+    Acl, ConnExt as _, ErrorKind, MemoryConn, Mode, Multi, Perms, SessionOptions, Version, ZkConn,
+};
+use zkcells_test_server::Server;
+use zkcells_testkit::proxy::{FaultProxy, OpKind};
+
+use crate::support::servers::proxy_to;
+use crate::support::{all_replied, soon, until};
+
+const PATH: &str = "/pid";
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_is_suspended_from_a_disconnect_until_a_read_has_found_its_node() {
+    let conn = MemoryConn::new();
+    let guard = PidNode::new(conn.clone(), PATH).hold().await.unwrap();
+    let token = guard.token();
+    let mut states = guard.states();
+    assert_eq!(states.next().await, Some(PidState::Held));
+    conn.lose_connection();
+    assert_eq!((guard.state(), guard.token()), (PidState::Suspended, None));
+    assert_eq!(soon("the suspension", states.next()).await, Some(PidState::Suspended));
+    conn.delay(SECOND * 2);
+    conn.accept();
+    sleep(SECOND).await;
+    assert_eq!(guard.state(), PidState::Suspended);
+    assert_eq!(soon("the read", states.next()).await, Some(PidState::Held));
+    assert_eq!(guard.token(), token);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_waits_for_its_confirmation_however_long_the_guard_was_idle() {
+    for (outage, expected) in
+        [(SECOND * 5, Released::Released), (SECOND * 15, Released::Unconfirmed)]
+    {
+        let conn = MemoryConn::new();
+        let guard = PidNode::new(conn.clone(), PATH).hold().await.unwrap();
+        sleep(HOUR).await;
+        conn.lose_connection();
+        let recover = async {
+            sleep(outage).await;
+            conn.accept();
+        };
+        assert_eq!(tokio::join!(guard.release(), recover).0, expected);
+        until("the deletion", async || conn.exists(PATH).await.unwrap().is_none()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_that_may_no_longer_read_its_node_gives_up() {
+    let conn = MemoryConn::new();
+    let guard = PidNode::new(conn.clone(), PATH).hold().await.unwrap();
+    conn.set_acl(PATH, [Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+    let loss = soon("the loss", guard.lost()).await;
+    assert!(matches!(&loss, PidLoss::Failed(err) if err.kind() == ErrorKind::NoAuth), "{loss:?}");
+}
+
+/// A client whose next watch event is lost.
+struct Rig {
+    node: PidNode,
+    /// Another client.
+    other: MemoryConn,
+    proxy: FaultProxy,
+    _server: Server,
+}
+
+impl Rig {
+    async fn new(session_timeout: Duration) -> Rig {
+        let server = Server::memory().with_max_session_timeout(session_timeout);
+        let server = server.bind("127.0.0.1:0").await.unwrap();
+        let proxy = proxy_to(&server).await;
+        proxy.late_event(HOUR);
+        let options = SessionOptions::default().with_session_timeout(session_timeout);
+        let conn = ZkConn::new(&proxy.addr(), options).unwrap();
+        let node = PidNode::new(conn, PATH).with_contents("ours");
+        Rig { node, other: server.ensemble().connect(), proxy, _server: server }
+    }
+
+    /// Waits until the guard and its lease have set their watches.
+    async fn until_watched(&self) {
+        until("the watches", async || {
+            let log = self.proxy.log();
+            let after_create = log.iter().skip_while(|it| !it.is_request(OpKind::Create));
+            after_create.filter(|it| it.is_request(OpKind::Read)).count() >= 2 && all_replied(&log)
+        })
+        .await;
+    }
+
+    async fn replace_node(&self) {
+        let delete = Multi::new().delete(PATH, Version::Any);
+        self.other.multi(delete.create(PATH, "theirs", Mode::Ephemeral)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_whose_event_is_lost_is_noticed() {
+    let rig = Rig::new(SECOND * 4).await;
+    let guard = rig.node.hold().await.unwrap();
+    let token = guard.token();
+    rig.until_watched().await;
+    rig.other.delete(PATH, Version::Any).await.unwrap();
+    until("a new node", async || guard.token().is_some_and(|new| Some(new) != token)).await;
+}
+
+#[tokio::test]
+async fn a_replacement_whose_event_is_lost_is_noticed() {
+    let rig = Rig::new(SECOND * 4).await;
+    let guard = rig.node.hold().await.unwrap();
+    rig.until_watched().await;
+    rig.replace_node().await;
+    let loss = soon("the loss", guard.lost()).await;
+    assert!(matches!(&loss, PidLoss::Taken(by) if by == "theirs"), "{loss:?}");
+}
+
+/// A process that was paused still sees `Held`.
+#[tokio::test]
+async fn a_release_spares_a_successor_that_the_guard_has_not_noticed() {
+    let rig = Rig::new(HOUR).await;
+    let guard = rig.node.clone().with_policy(PidPolicy::Replace).hold().await.unwrap();
+    rig.until_watched().await;
+    rig.replace_node().await;
+    assert_eq!(guard.state(), PidState::Held);
+    assert_ne!(guard.release().await, Released::Released);
+    assert_eq!(rig.other.get(PATH).await.unwrap().data, "theirs");
+}
