@@ -10,6 +10,7 @@ mod api;
 mod cells;
 mod conn;
 mod docs;
+mod idle;
 mod mirror;
 mod naming;
 mod outages;
