@@ -7,6 +7,7 @@ mod call_kind;
 mod commits;
 mod error;
 pub mod fault;
+mod guarded_nodes;
 mod hosts;
 mod lease;
 pub(crate) mod limits;

@@ -4,7 +4,7 @@
 //! requests pending, too: views, caches and recipes retry until their cell recovers.
 //!
 //! A request gets its origin from the future that creates it, so that no helper or wrapper has to pass it on. Requests
-//! are direct by default, and every task on the library's own threads runs [`in_background`].
+//! are direct by default, except in the tasks of `Background::spawn`.
 
 use super::moment::{DEFAULT_TIMEOUT, Moment};
 
@@ -36,16 +36,11 @@ impl Origin {
             Ok(Scope::DirectUntil(_)) | Err(_) => Origin::Direct,
         }
     }
-}
 
-/// Runs `work`, for which no caller waits.
-pub(crate) fn in_background<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    SCOPE.scope(Scope::Always(Origin::Background), work)
-}
-
-/// Runs `work`, which a background task does for a caller.
-pub(crate) fn as_direct_call<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    SCOPE.scope(Scope::Always(Origin::Direct), work)
+    /// Runs `work`, whose requests get this origin.
+    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        SCOPE.scope(Scope::Always(self), work)
+    }
 }
 
 /// Runs `work`, which may wait for hours, as a standby does. It is a direct call only for as long as an ordinary call
@@ -67,7 +62,7 @@ mod tests {
             let first = as_long_wait(async { Origin::current() }).await;
             tokio::time::sleep(DEFAULT_TIMEOUT).await;
             let retry = as_long_wait(async { Origin::current() }).await;
-            [first, retry, as_direct_call(async { Origin::current() }).await]
+            [first, retry, Origin::Direct.scope(async { Origin::current() }).await]
         });
         assert_eq!(origins.await, [Origin::Direct, Origin::Background, Origin::Direct]);
         assert_eq!(Origin::current(), Origin::Direct);

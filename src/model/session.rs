@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::commits::Commits;
+use super::guarded_nodes::GuardedNodes;
 use super::moment::Moment;
 use super::node::Stat;
 use super::panics::contain_wakeups;
@@ -71,6 +72,7 @@ struct SessionData {
     commits: Arc<Mutex<Commits>>,
     contact: Arc<Mutex<Contact>>,
     ask_version: Arc<Mutex<Option<AskVersion>>>,
+    guarded_nodes: GuardedNodes,
     is_keeper: Arc<AtomicBool>,
     is_read_only: Arc<AtomicBool>,
     /// Becomes `true` when the connection of one cell is closed, while others still use the
@@ -108,6 +110,7 @@ impl Session {
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
             contact: Arc::default(),
             ask_version: Arc::default(),
+            guarded_nodes: GuardedNodes::default(),
             is_keeper: Arc::default(),
             is_read_only: Arc::default(),
             cell_ended: None,
@@ -176,6 +179,11 @@ impl Session {
     pub async fn server_version(&self) -> Option<String> {
         let ask = self.0.ask_version.lock().clone()?;
         ask().await
+    }
+
+    /// The PID nodes of this session.
+    pub(crate) fn guarded_nodes(&self) -> &GuardedNodes {
+        &self.0.guarded_nodes
     }
 
     /// Whether the servers are ClickHouse Keeper.

@@ -160,8 +160,8 @@ impl Members {
 /// - A member has exactly one node, even after a lost request or reply.
 /// - After an expiry or a deletion, lists show the member as gone until it has joined again. If another member has its
 ///   id by then, it is lost as `Taken`, and the other node is not changed.
-/// - A member is `Suspended` while its session is disconnected. An id is [not a lock](PidGuard#no-exclusion), because an
-///   idle member commits nothing.
+/// - A member is `Suspended` while its session is disconnected. An id is [not a lock](PidGuard#no-exclusion), because a
+///   member renews no lease.
 /// - If another client overwrites a member's data, lists can show that data until the member has written its own again.
 /// - `join` checks the layout once, before it creates its node. So two layouts that begin at the same moment are
 ///   noticed only by the lists.

@@ -22,7 +22,7 @@ use tokio::time::Sleep;
 use zkcells_os::process::start_thread;
 
 use super::mute::mute;
-use crate::model::origin::in_background;
+use crate::model::origin::Origin;
 use crate::model::panics::contain_wakeups;
 use crate::model::paused_clock;
 
@@ -125,7 +125,7 @@ impl Background {
         } else {
             self.handle()?
         };
-        runtime.spawn(in_background(task));
+        runtime.spawn(Origin::Background.scope(task));
         Ok(())
     }
 

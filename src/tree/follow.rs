@@ -4,7 +4,7 @@
 //! to do with events, and which errors are final.
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::origin::as_direct_call;
+use crate::model::origin::Origin;
 use crate::model::{Error, Result, TreeWatch, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -43,7 +43,7 @@ pub async fn follow(
     mut consumer: impl WatchConsumer,
 ) {
     // A caller is probably waiting for the first attempt.
-    let mut watched = as_direct_call(conn.watch_tree(root)).await;
+    let mut watched = Origin::Direct.scope(conn.watch_tree(root)).await;
     loop {
         let ended = match watched {
             Ok(watch) => consumer.consume(watch, &mut backoff).await,

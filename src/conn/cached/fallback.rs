@@ -21,6 +21,7 @@ use super::subtree::WatchedSubtree;
 use super::ticket::{Connectivity, Ticket};
 use super::{CacheState, Hit};
 use crate::conn::Pending;
+use crate::model::origin::Origin;
 use crate::model::{
     Caller, DEFAULT_TIMEOUT, Error, ErrorKind, LeaveWatch, Moment, Op, Read, Reply, Request,
     Result, ZkPath,
@@ -121,7 +122,12 @@ impl CacheState {
 
     /// Repeats `request` for the entries that it leaves, with a new deadline and outside the order of its caller's task.
     async fn fetch_again(self: &Arc<Self>, request: Request, fetch: &Fetch) {
-        let request = Request { caller: Caller::current(), allowance: None, ..request };
+        let request = Request {
+            caller: Caller::current(),
+            origin: Origin::Background,
+            allowance: None,
+            ..request
+        };
         // No caller waits for the reply.
         let _ = fetch(self, request.with_timeout(DEFAULT_TIMEOUT)).await;
     }

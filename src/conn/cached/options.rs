@@ -124,14 +124,15 @@ impl CacheOptions {
     /// Adds a subtree that is read in advance, and checked again after each half of the [ACL bound](Self::with_acl_bound).
     ///
     /// - **With [`with_max_stale`](Self::with_max_stale)**, the preload keeps the subtree for outages. It reads only
-    ///   nodes without a valid entry, so it sends nothing while nothing changes. So **it does not notice a revoked ACL**,
-    ///   and an outage can serve such a node. While the cell replies, your read of an entry that is older than the ACL
-    ///   bound still goes to the servers, and notices the ACL.
+    ///   nodes without a valid entry, so it sends nothing while nothing changes. However, **it does not notice a revoked
+    ///   ACL**, and an outage can serve such a node. Since ZooKeeper 3.8.4 and 3.9.2, it also misses a new child that is
+    ///   unreadable at first. While the cell replies, your read of an entry that is older than the ACL bound still goes
+    ///   to the servers.
     /// - **Without it**, the preload keeps your reads in memory. It downloads the whole subtree for each check, by
     ///   default every 2.5 s. That is about 5 MB a minute for 1,000 nodes of 100 bytes, so prefer a
     ///   [view](crate::view) if you have many clients.
     ///
-    /// In both cases, each check reads the nodes again that were evicted or that the session may not read. A reconnect
+    /// In both cases, each check retries the listed nodes that were evicted or that the session may not read. A reconnect
     /// or a `sync` makes it read the whole subtree.
     ///
     /// # Errors

@@ -26,7 +26,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::mirror::nodes::{MirrorPaths, Record, SourceId};
 use crate::mirror::requests::MAX_REQUEST_PATHS;
-use crate::model::origin::as_direct_call;
+use crate::model::origin::Origin;
 use crate::model::{
     Acl, CreateOptions, DEFAULT_TIMEOUT, ErrorKind, EventKind, GIVE_UP_AFTER, Mode, Moment, Multi,
     Perms, Rebase, Result, Version, ZkPath,
@@ -170,7 +170,7 @@ impl TreeCopy {
     fn enqueue(&self, write: WaitingWrite) -> Result<(), String> {
         let mut queue = self.queue.lock();
         if !queue.has_task {
-            BACKGROUND.spawn(as_direct_call(self.clone().send_requests()))?;
+            BACKGROUND.spawn(Origin::Direct.scope(self.clone().send_requests()))?;
             queue.has_task = true;
         }
         queue.writes.push_back(write);

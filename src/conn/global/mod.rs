@@ -13,7 +13,6 @@ use self::confirm::TreeCopy;
 use super::{Conn, Pending};
 use crate::cells::Cells;
 use crate::mirror::nodes::MirrorPaths;
-use crate::model::origin::as_direct_call;
 use crate::model::{
     Error, ErrorKind, IntoPath, MultiOp, MultiReply, Op, Reply, Request, Result, WriteOrder, ZkPath,
 };
@@ -157,7 +156,7 @@ impl GlobalConn {
             tokio::select! {
                 biased;
                 () = responder.withdrawn() => {}
-                reply = as_direct_call(consult(&copies, &request, reply)) => responder.send(reply),
+                reply = request.origin.scope(consult(&copies, &request, reply)) => responder.send(reply),
             }
             drop(in_flight);
         });

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::ZkConn;
 use crate::conn::options::SessionOptions;
 use crate::conn::{CLOSE_TIMEOUT, Conn, Pending, Responder};
+use crate::model::origin::Origin;
 use crate::model::{Error, ErrorKind, Hosts, Op, Reply, Request, Result, Version, ZkPath};
 use crate::runtime::background::{self, SESSION_IO};
 use crate::runtime::join::join_all;
@@ -227,7 +228,9 @@ fn list_deletes(conn: &dyn Conn, region: &ZkPath) -> Pending<Vec<Request>> {
 }
 
 fn cleanup_request(op: Op, path: ZkPath) -> Request {
-    Request::new(op, path).with_timeout(CLEANUP_TIMEOUT).reorderable()
+    // It outlasts the wait of `close` by far.
+    let request = Request { origin: Origin::Background, ..Request::new(op, path) };
+    request.with_timeout(CLEANUP_TIMEOUT).reorderable()
 }
 
 #[cfg(test)]

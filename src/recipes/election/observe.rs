@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Leader, LeaderRecord};
 use crate::conn::ConnExt as _;
-use crate::model::origin::in_background;
+use crate::model::origin::Origin;
 use crate::model::{Error, ErrorKind, Result, Session, ZkPath, if_exists};
 use crate::recipes::common::{
     Contender, ContenderQueue, Hint, Json, LONG_PAUSE, LockMode, RETRY_PAUSE, Token, contenders,
@@ -45,7 +45,8 @@ impl Observer {
             sleep(pause).await;
         }
         let change = self.next_change();
-        let found = if is_first_read { change.await } else { in_background(change).await };
+        let found =
+            if is_first_read { change.await } else { Origin::Background.scope(change).await };
         self.last = found.as_ref().ok().cloned();
         if let Err(err) = &found {
             self.session = None;

@@ -24,6 +24,7 @@
 mod task;
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +35,7 @@ use tokio::task::unconstrained;
 use self::task::{PidTask, Write};
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
+use crate::model::origin::Origin;
 use crate::model::{
     Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Lease, Result, Session, SessionState,
     Updates, ZkPath, null,
@@ -51,7 +53,7 @@ const OP: &str = "pid_node";
 pub enum PidPolicy {
     /// Fail, unless the node expires within 1.5 session timeouts, as the node of a crashed process does.
     ///
-    /// [`Wait::within`] shortens that wait. There is none if the node is persistent, belongs to this session, or has
+    /// [`Wait::within`] shortens that wait. There is none if the node is persistent, is in use in this session, or has
     /// the default contents of a running process on this host.
     #[default]
     Fail,
@@ -101,7 +103,7 @@ enum TaskState {
 /// A node that the task has created.
 #[derive(Clone, Debug)]
 struct SeenNode {
-    /// It is unrenewed.
+    /// The lease, which is never renewed.
     lease: Lease,
     token: Token,
     /// The [connection](Session::connection) on which a reply has last shown the node.
@@ -114,7 +116,7 @@ impl SeenNode {
         is_seen && self.lease.is_valid()
     }
 
-    /// Waits until a node that is held no longer is.
+    /// Waits until the lease or the connection is lost.
     async fn suspended(&self) {
         tokio::select! {
             _ = self.lease.lost() => {}
@@ -141,7 +143,7 @@ impl SeenNode {
 ///
 /// A PID node has no queue. Its waiters have no nodes, and acquire it in no particular order.
 ///
-/// An idle PID node commits nothing, so **it is [not a lock](PidGuard#no-exclusion)**.
+/// A PID node renews no lease, so it commits nothing while it is idle. But **it is [not a lock](PidGuard#no-exclusion)**.
 #[derive(Clone, Debug)]
 #[doc(alias = "CreatePidNode")]
 pub struct PidNode {
@@ -171,6 +173,8 @@ pub struct PidGuard {
     task_state: watch::Receiver<TaskState>,
     stop: oneshot::Sender<()>,
     writes: mpsc::Sender<Write>,
+    /// Shows at once that this guard was dropped, while the task takes a moment to notice.
+    alive: Arc<()>,
 }
 
 impl PidNode {
@@ -233,6 +237,8 @@ impl PidNode {
     /// If the cell is down, it fails after one request's deadline, so that a wrong address is noticed. With
     /// [`Wait::within`], it waits for the cell until that timeout instead.
     ///
+    /// If the node of a dropped guard of the same connection is still at the path, it waits for that node's deletion.
+    ///
     /// # Errors
     ///
     /// `NodeExists`, with the contents, if the node of another process exists and the policy is to fail.
@@ -248,7 +254,8 @@ impl PidNode {
 
     /// Creates the node at the path of `limit`, and starts the task that keeps it.
     pub(super) async fn start(&self, limit: WaitLimit) -> Result<PidGuard> {
-        let mut task = PidTask::new(self, &limit);
+        let alive = Arc::new(());
+        let mut task = PidTask::new(self, &limit, Arc::downgrade(&alive));
         let held = task.create().await.map_err(|why| match why {
             PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
             PidLoss::Failed(err) => err,
@@ -261,7 +268,7 @@ impl PidNode {
             .spawn(task.run(held, state_sender, stopped, to_write))
             .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
         let path = limit.path;
-        Ok(PidGuard { path, task_state, stop, writes })
+        Ok(PidGuard { path, task_state, stop, writes, alive })
     }
 
     /// The error that names the process with these `contents`.
@@ -300,7 +307,8 @@ impl PidGuard {
     pub(super) async fn write(&self, contents: Bytes, limit: &WaitLimit) -> Result<()> {
         loop {
             let (done, result) = oneshot::channel();
-            if self.writes.send(Write { contents: contents.clone(), done }).await.is_err() {
+            let write = Write { contents: contents.clone(), origin: Origin::current(), done };
+            if self.writes.send(write).await.is_err() {
                 return Err(limit.error(ErrorKind::Revoked).with_detail("the membership is lost"));
             }
             match result.await {
@@ -375,7 +383,7 @@ impl PidGuard {
     ///
     /// The operation continues in the background when the future is dropped.
     pub async fn release(mut self) -> Released {
-        drop(self.stop);
+        drop((self.alive, self.stop));
         let ended = self.task_state.wait_for(|state| matches!(state, TaskState::Ended(..)));
         tokio::select! {
             biased;
@@ -426,8 +434,6 @@ async fn next_state(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::conn::options::SessionOptions;
     use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble};

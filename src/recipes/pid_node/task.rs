@@ -2,6 +2,8 @@
 //!
 //! A *member* is the `PidNode` of a member of a `Group`.
 
+use std::convert::Infallible;
+use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,15 +14,16 @@ use super::{OP, PidLoss, PidNode, PidPolicy, SeenNode, TaskState};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::conn::scoped::ScopedConn;
-use crate::model::origin::as_direct_call;
+use crate::model::origin::Origin;
 use crate::model::panics::contain;
 use crate::model::{
-    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaseFrom, Loss, Mode, Moment, Multi, Node,
-    Result, Session, SessionState, Stat, Version, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaseFrom, Mode, Moment, Multi, Node, Result,
+    Session, SessionState, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{
     Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
-    is_bound_to_ended_session, recheck_interval, watched_read, with_long_timeout,
+    is_bound_to_ended_session, is_session_over, loss_error, recheck_interval, watched_read,
+    with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -36,6 +39,7 @@ const READ_RETRIES_PER_TIMEOUT: u32 = 6;
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) contents: Bytes,
+    pub(super) origin: Origin,
     pub(super) done: oneshot::Sender<Result<()>>,
 }
 
@@ -45,6 +49,8 @@ pub(super) struct PidTask {
     path: ZkPath,
     /// The limit of the wait until the node exists for the first time.
     limit: WaitLimit,
+    /// Lives as long as the guard, or the call that waits for the first node.
+    guard: Weak<()>,
     /// The node that this task created last; `None` until the first node exists.
     own_node_id: Option<OwnNodeId>,
     /// The last node, which may still exist.
@@ -65,11 +71,12 @@ struct OwnNodeId {
 }
 
 impl PidTask {
-    pub(super) fn new(node: &PidNode, limit: &WaitLimit) -> Self {
+    pub(super) fn new(node: &PidNode, limit: &WaitLimit, guard: Weak<()>) -> Self {
         PidTask {
             node: node.clone(),
             path: limit.path.clone(),
             limit: limit.clone(),
+            guard,
             own_node_id: None,
             last_node: None,
             is_create_unconfirmed: false,
@@ -112,16 +119,20 @@ impl PidTask {
         mut writes: mpsc::Receiver<Write>,
     ) -> PidLoss {
         loop {
-            tokio::select! {
+            let reason = tokio::select! {
                 biased;
-                _ = held.lease.lost() => {}
-                () = self.follow_node(&held, task_state, &mut writes) => held.lease.release(),
-            }
+                loss = held.lease.lost() => loss_error(OP, &self.path, loss),
+                Err(err) = self.follow_node(&held, task_state, &mut writes) => err,
+            };
+            held.lease.release();
             // `last_node` stays, because the node may still exist: an event can be about an earlier node.
-            task_state.send_replace(TaskState::Recreating(held.lease.session().clone()));
+            let session = held.lease.session();
+            task_state.send_replace(TaskState::Recreating(session.clone()));
             // The connection logs the end of a session.
-            if held.lease.loss() != Some(Loss::SessionEnded) {
-                contain(|| warn!(target: "zkcells::recipes", path = %self.path, "PID node lost"));
+            if !is_session_over(reason.kind()) {
+                contain(|| {
+                    warn!(target: "zkcells::recipes", cell = session.cell(), %reason, "PID node lost");
+                });
             }
             held = match self.create().await {
                 Ok(held) => held,
@@ -185,11 +196,21 @@ impl PidTask {
         if self.own_node_id == Some(OwnNodeId { session: session.id(), czxid: node.stat.czxid }) {
             return self.hold(Waiter::existing(&conn, &session, &self.limit, node.stat)).await;
         }
+        // The node of a dropped guard is no conflict, whatever the policy.
+        let is_being_deleted = session.guarded_nodes().is_being_deleted(node.stat.czxid);
+        // Its deletion may also have ended since the read.
+        if session.owns(&node.stat) && !is_being_deleted {
+            let found = conn.exists(&self.path).await?;
+            if found.is_none_or(|found| found.czxid != node.stat.czxid) {
+                return Ok(());
+            }
+        }
         let is_from_own_session =
             self.own_node_id.is_some_and(|own| own.session == node.stat.ephemeral_owner);
         // A node that is older than this task's last one has not taken over: the ensemble was restored.
         let is_restored = self.own_node_id.is_some_and(|own| node.stat.czxid < own.czxid);
         let may_expire = is_restored
+            || is_being_deleted
             || (self.node.policy == PidPolicy::Fail && self.may_be_stale(&session, &node));
         let stale_node_deadline = match self.node.policy {
             // The node of an earlier session of this task expires by itself, so every policy waits for it.
@@ -197,7 +218,9 @@ impl PidTask {
             PidPolicy::Wait => None,
             // Only the first node replaces another, or two processes would replace each other forever. A persistent
             // node is never replaced, because it is someone's data.
-            PidPolicy::Replace if self.own_node_id.is_none() && node.stat.is_ephemeral() => {
+            PidPolicy::Replace
+                if self.own_node_id.is_none() && node.stat.is_ephemeral() && !may_expire =>
+            {
                 return self.create_node(&conn, &session, Some(&node)).await;
             }
             _ if may_expire => {
@@ -247,13 +270,15 @@ impl PidTask {
 
     /// Reads the node after each change and each reconnect, and does the `writes` of the guard.
     ///
-    /// Returns when the node is gone or cannot be read.
+    /// # Errors
+    ///
+    /// An error that [shows the loss](shows_loss) of the node.
     async fn follow_node(
         &mut self,
         held: &SeenNode,
         task_state: &watch::Sender<TaskState>,
         writes: &mut mpsc::Receiver<Write>,
-    ) {
+    ) -> Result<Infallible> {
         let session = held.lease.session();
         let conn = self.node.conn.clone().with_session(session);
         loop {
@@ -268,19 +293,22 @@ impl PidTask {
                         task_state.send_replace(TaskState::Created(seen));
                         next_read
                     }
-                    Err(err) if err.has_no_reply() => NextRead::AfterPause,
-                    Err(_) => return,
+                    Err(err) if shows_loss(&err) => return Err(err),
+                    Err(_) => NextRead::AfterPause,
                 }
             };
-            let Write { contents, done } = tokio::select! {
+            let Write { contents, origin, done } = tokio::select! {
                 () = session.connection_changed(seen_on) => continue,
-                due = next_read.due(&conn, &self.path, session) => if due.is_ok() { continue } else { return },
+                due = next_read.due(&conn, &self.path, session) => {
+                    due?;
+                    continue;
+                }
                 Some(write) = writes.recv() => write,
             };
             if done.is_closed() {
                 continue;
             }
-            let written = as_direct_call(self.write_contents(&conn, &contents)).await;
+            let written = origin.scope(self.write_contents(&conn, &contents)).await;
             // After a lost reply the guard writes again, so the new contents are not another client's.
             if written.as_ref().err().is_none_or(|err| err.may_have_applied()) {
                 self.node.contents = contents;
@@ -388,6 +416,8 @@ impl PidTask {
         self.is_create_unconfirmed = false;
         let seen_on = waiter.session.connection();
         waiter.own_node.mark_name_shared();
+        let guarded = waiter.session.guarded_nodes().add(waiter.stat.czxid, self.guard.clone());
+        waiter.own_node.set_cleanup(guarded);
         let lease = waiter.lease_from(LeaseFrom::Nothing).await?;
         waiter.own_node.set_lease(&lease);
         let token = Token::of(&waiter.session, LockMode::Exclusive, waiter.stat.czxid);
@@ -427,13 +457,13 @@ impl NextRead {
     }
 }
 
-/// Returns when a periodic read finds another stat than `known`, because events can be lost.
+/// Returns when a periodic read gets any reply but the `known` stat, because events can be lost.
 ///
 /// It reads only the stat, so that an idle member does not download its data.
 ///
 /// # Errors
 ///
-/// The errors of `exists`, except for a missing reply.
+/// The errors of `exists` that [show a loss](shows_loss).
 async fn poll_for_change(
     conn: &ScopedConn,
     path: &ZkPath,
@@ -443,11 +473,19 @@ async fn poll_for_change(
     loop {
         sleep(recheck_interval(session)).await;
         match conn.exists(path).await {
-            Ok(found) if found == known => {}
-            Err(err) if err.has_no_reply() => {}
-            changed => return changed.map(drop),
+            Ok(Some(found)) if Some(found) == known => {}
+            Ok(_) => return Ok(()),
+            Err(err) if shows_loss(&err) => return Err(err),
+            Err(_) => {}
         }
     }
+}
+
+/// Whether the error of a read shows that the node is gone, or that it can no longer be followed.
+fn shows_loss(err: &Error) -> bool {
+    use ErrorKind::{AuthFailed, NoAuth, NoCellRoot, NoNode, Revoked};
+    is_session_over(err.kind())
+        || matches!(err.kind(), NoNode | NoCellRoot | Revoked | NoAuth | AuthFailed)
 }
 
 /// Deletes `node`, and returns whether it existed until then. A slow deletion continues in the background.
@@ -458,7 +496,7 @@ async fn release(seen: SeenNode, mut node: OwnedNode) -> Released {
     seen.lease.release();
     tokio::select! {
         biased;
-        removed = as_direct_call(node.delete()) => match removed {
+        removed = Origin::Direct.scope(node.delete()) => match removed {
             Removed::ByOwner => Released::Released,
             Removed::Absent | Removed::WithSession => Released::WasLost,
         },

@@ -1,13 +1,18 @@
 //! A PID node knows its state without renewals: from its session, its watch and its own reads.
 
+use std::any::Any;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use zkcells::recipes::{PidLoss, PidNode, PidPolicy, PidState, Released};
+use zkcells::conn::plumbing::{LeaveWatch, Op};
+use zkcells::naming::{self, ServiceEntry};
+use zkcells::recipes::{Group, PidLoss, PidNode, PidPolicy, PidState, Released};
 use zkcells::{
     Acl, ConnExt as _, ErrorKind, MemoryConn, Mode, Multi, Perms, SessionOptions, Version, ZkConn,
 };
 use zkcells_test_server::Server;
+use zkcells_testkit::Spy;
 use zkcells_testkit::proxy::{FaultProxy, OpKind};
 
 use crate::support::servers::proxy_to;
@@ -60,6 +65,56 @@ async fn a_guard_that_may_no_longer_read_its_node_gives_up() {
     conn.set_acl(PATH, [Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
     let loss = soon("the loss", guard.lost()).await;
     assert!(matches!(&loss, PidLoss::Failed(err) if err.kind() == ErrorKind::NoAuth), "{loss:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_watch_neither_loses_the_node_nor_floods_the_server() {
+    let spy = Arc::new(Spy::meddling(MemoryConn::new(), |request, _| {
+        matches!(request.op, Op::Get(LeaveWatch::Yes)).then(|| request.error(ErrorKind::Unexpected))
+    }));
+    let guard = PidNode::new(spy.clone(), PATH).hold().await.unwrap();
+    sleep(SECOND * 60).await;
+    assert_eq!(guard.state(), PidState::Held);
+    assert!(spy.take().len() < 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_guard_reads_only_its_stat_about_once_in_each_session_timeout() {
+    let spy = Arc::new(Spy::new(MemoryConn::new()));
+    let _guard = PidNode::new(spy.clone(), PATH).hold().await.unwrap();
+    sleep(SECOND).await;
+    for _ in 0..100 {
+        spy.take();
+        sleep(SessionOptions::TIMEOUT * 5 / 4 + SECOND).await;
+        let requests = spy.take();
+        assert!(requests == ["exists /pid"] || requests == ["exists /pid"; 2], "{requests:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_guard_waits_for_a_dropped_guard_but_not_for_a_live_one() {
+    let start = async |call: &str, conn: MemoryConn| -> zkcells::Result<Box<dyn Any>> {
+        let guard: Box<dyn Any> = match call {
+            "hold" => Box::new(PidNode::new(conn, PATH).hold().await?),
+            "join" => Box::new(Group::new(conn, "/web").join("me", "").await?),
+            _ => Box::new(naming::register(conn, "/api", ServiceEntry::host("me")).await?),
+        };
+        Ok(guard)
+    };
+    for call in ["hold", "join", "register"] {
+        for delay in [Duration::ZERO, SECOND] {
+            let conn = MemoryConn::new();
+            let mut guard = start(call, conn.clone()).await.unwrap();
+            conn.delay(delay);
+            for _ in 0..3 {
+                drop(guard);
+                guard = start(call, conn.clone()).await.unwrap();
+            }
+            let began = tokio::time::Instant::now();
+            assert_eq!(start(call, conn).await.unwrap_err().kind(), ErrorKind::NodeExists);
+            assert!(began.elapsed() <= delay * 10, "{call}");
+        }
+    }
 }
 
 /// A client whose next watch event is lost.

@@ -35,6 +35,8 @@ struct Pauses {
     max_pause: Duration,
     /// The first and the last probe that has shown the outage.
     outage: Option<(Moment, Moment)>,
+    /// When the last dial began.
+    last_dial: Option<Moment>,
 }
 
 impl QuorumBackoff {
@@ -70,8 +72,19 @@ impl QuorumBackoff {
         }
     }
 
+    /// Waits until the next dial may begin. Cancel-safe.
+    ///
+    /// The pause counts from the start of the last dial, because a long dial has paused between its own probes.
+    pub(crate) async fn before_dial(&self) {
+        let last_dial = self.pauses.lock().last_dial;
+        if let Some(last_dial) = last_dial {
+            self.finish_pause(last_dial).await;
+        }
+        self.pauses.lock().last_dial = Some(Moment::now());
+    }
+
     /// Waits for the rest of a pause that began at `start`. Cancel-safe.
-    pub(crate) async fn finish_pause(&self, start: Moment) {
+    pub(super) async fn finish_pause(&self, start: Moment) {
         let rest = start.plus(self.pause(start)).remaining();
         if rest.is_zero() {
             return;

@@ -433,7 +433,9 @@ impl Servers {
             let (server, result): (ProbedServer, ProbeResult) = tokio::select! {
                 Some((host, lookup)) = lookups.next() => {
                     let addresses = lookup.unwrap_or_else(|why| {
-                        failures.add(&host, ProbeResult::Refused(why));
+                        let result = ProbeResult::Refused(why);
+                        self.backoff.record(&result, Moment::now());
+                        failures.add(&host, result);
                         Vec::new()
                     });
                     for &address in &addresses {

@@ -39,8 +39,6 @@ pub(crate) struct Dials {
     last_failed_call: Option<Moment>,
     /// Why the last dial has failed; `None` after a success.
     failure: Option<DialError>,
-    /// When that was.
-    failed_at: Option<Moment>,
     /// Since when all dials have failed.
     failing_since: Option<Moment>,
     /// Whether the ensemble has ever responded. Until then, its address may have a typo.
@@ -60,7 +58,6 @@ impl Dials {
             after_failed_calls: PAUSES,
             last_failed_call: None,
             failure: None,
-            failed_at: None,
             failing_since: None,
             was_reached: false,
             attachment: None,
@@ -102,11 +99,8 @@ impl Dials {
         let servers = self.servers();
         let avoided = self.avoided.clone();
         let probing = if self.failure.is_some() { Probing::First } else { probing };
-        let failed_at = self.failed_at;
         let dialling = async move {
-            if let Some(failed_at) = failed_at {
-                servers.backoff.finish_pause(failed_at).await;
-            }
+            servers.backoff.before_dial().await;
             dial(&servers, &options, wanted, &avoided, probing).await
         };
         dialling.boxed()
@@ -146,7 +140,6 @@ impl Dials {
         self.pauses.reset();
         self.after_rejections.reset();
         self.failure = None;
-        self.failed_at = None;
         self.failing_since = None;
         self.was_reached = true;
     }
@@ -161,7 +154,6 @@ impl Dials {
             self.failing_since.get_or_insert(now);
         }
         self.failure = Some(err);
-        self.failed_at = Some(now);
     }
 
     /// Whether queued calls should fail now, instead of waiting until their deadlines.

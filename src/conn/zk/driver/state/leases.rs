@@ -58,7 +58,7 @@ pub(crate) struct Leases {
 
 /// The leases on one node, and the watch that detects its deletion for all of them.
 struct LeasedNode {
-    /// The id of its first lease, which tells it from an earlier node at its path.
+    /// The id of its first lease, which distinguishes it from an earlier node at its path.
     id: u64,
     /// The transaction that created the node, if known.
     czxid: Option<i64>,
@@ -141,6 +141,11 @@ impl Leases {
             }
         };
         self.forget_released(path);
+        let known = self.by_path.get(path).and_then(|node| node.czxid);
+        if known.is_some() && czxid > known {
+            // The node of the other leases has been replaced, and its watch would end this lease, too.
+            self.end(path, Loss::Deleted, || {});
+        }
         let node = self.by_path.entry(path.clone()).or_insert_with(|| {
             self.to_watch.insert((Moment::after(WATCH_DELAY), id), path.clone());
             LeasedNode { id, czxid, watch: None, leases: Vec::new() }
@@ -533,10 +538,12 @@ mod tests {
     #[test]
     fn a_later_node_at_the_same_path_gets_its_own_watch() {
         let (session, mut leases, _) = granted(0, Moment::now());
-        for czxid in [1, 2] {
-            let _lease = leases.grant(&session, &ZkPath::root(), Some(czxid), None);
+        let held = [1, 2].map(|czxid| {
+            let lease = leases.grant(&session, &ZkPath::root(), Some(czxid), None);
             assert_eq!(set_watches(&mut leases), 1);
-        }
+            lease
+        });
+        assert_eq!(held.each_ref().map(Lease::loss), [Some(Loss::Deleted), None]);
     }
 
     #[tokio::test]
