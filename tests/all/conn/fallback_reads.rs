@@ -654,7 +654,8 @@ async fn a_preload_retries_only_the_node_that_it_may_not_read() {
     assert_eq!(cache.get("/app/b").await.unwrap_err().kind(), ErrorKind::NoAuth);
     spy.take();
     sleep(MINUTE).await;
-    assert!(spy.take().iter().all(|request| request.starts_with("read_many(1) ")));
+    let retries = spy.take();
+    assert!(retries.len() > 10 && retries.iter().all(|it| it.starts_with("read_many(1) ")));
     // No event reports that the node is readable again.
     other.set_acl("/app/b", [Acl::world(Perms::ALL)], Version::Any).await.unwrap();
     sleep(MINUTE).await;

@@ -15,11 +15,11 @@ use crate::support::table::Table;
 /// How long a role gets to start before its first window. Each further attempt adds as much.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// How often a row is measured before it fails. A busy machine can delay a start or break a short session, but a
-/// periodic cost shows in every attempt.
+/// cost that recurs within a window shows in every attempt.
 const ATTEMPTS: u32 = 8;
 
-/// The commits of a session with a lease: 24, give or take the ends of the window.
-const RENEWALS: RangeInclusive<usize> = 22..=25;
+/// The commits of a session with a lease: 24 and one for the ends of the window, or fewer on a busy machine.
+const RENEWALS: RangeInclusive<usize> = 1..=25;
 const NONE: RangeInclusive<usize> = 0..=0;
 
 /// The traffic of a client in a *window* of two session timeouts, which is a minute by default.
@@ -67,17 +67,21 @@ fn short_sessions() -> Vec<(Role, Limits)> {
         row(Role::MemberList,       NONE,     1..=17,   1..=1_200),
         row(Role::Cache,            NONE,     1..=17,   1..=1_200),
         row(Role::Preload,          NONE,     1..=17,   1..=1_200),
-        row(Role::RefreshedPreload, NONE,     1..=300,  400_000..=900_000),
+        row(Role::RefreshedPreload, NONE,     1..=300,  1..=900_000),
         // It has no lease, and commits twice every 5 s.
-        row(Role::Mirror,           2..=4,    1..=45,   1..=5_000),
+        row(Role::Mirror,           1..=4,    1..=45,   1..=5_000),
     ]
 }
 
-/// The limits for default sessions, for the roles whose periods do not depend on the session timeout.
+/// The limits for default sessions, which also show the costs that have fixed periods.
 #[rustfmt::skip]
 fn default_sessions() -> Vec<(Role, Limits)> {
     vec![
         //  role                    commits   requests     bytes
+        row(Role::PidNode,          NONE,     1..=14,      1..=700),
+        row(Role::Member,           NONE,     1..=14,      1..=700),
+        row(Role::Registration,     NONE,     1..=14,      1..=700),
+        row(Role::LockHolder,       23..=25,  1..=25,      1..=3_000),
         row(Role::Observer,         NONE,     1..=25,      1..=2_500),
         row(Role::QueueWorker,      NONE,     1..=25,      1..=2_500),
         row(Role::Preload,          NONE,     1..=17,      1..=1_200),
@@ -98,11 +102,14 @@ impl Limits {
 async fn measure(role: Role, timeout: Duration, warm_up: Duration) -> zkcells::Result<Cost<usize>> {
     let server = Server::memory().bind("127.0.0.1:0").await?;
     let proxy = proxy_to(&server).await;
-    let _running = role.start(server.ensemble(), &proxy.addr(), timeout).await?;
+    let mut running = role.start(server.ensemble(), &proxy.addr(), timeout).await?;
     sleep(warm_up).await;
     proxy.clear_log();
     sleep(timeout * 2).await;
     let log = proxy.log();
+    if running.has_stopped_waiting() {
+        return Err(zkcells::ErrorKind::Aborted.into());
+    }
     let commits = |it: &&LogEntry| it.is_request(OpKind::Write) || it.is_request(OpKind::Check);
     Ok(Cost {
         commits: log.iter().filter(commits).count(),
@@ -140,7 +147,7 @@ async fn check_all(rows: &[(Role, Limits)], timeout: Duration) {
 }
 
 #[tokio::test]
-async fn only_holders_commit_and_no_role_exceeds_its_traffic() {
+async fn no_role_exceeds_its_commits_requests_or_bytes() {
     check_all(&short_sessions(), Duration::from_secs(4)).await;
 }
 

@@ -8,11 +8,13 @@ use std::future::pending;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::task::JoinSet;
 use zkcells::mirror::Mirror;
 use zkcells::naming::{self, ServiceEntry};
-use zkcells::recipes::{Election, Group, Lock, PidNode, Queue, Semaphore, ShardLock, TypedNode};
+use zkcells::recipes::{
+    Election, Group, Lock, Membership, PidNode, Queue, Semaphore, ShardLock, TypedNode,
+};
 use zkcells::view::{self, TreeView, ViewOptions};
 use zkcells::{
     BoxError, CacheOptions, CachedConn, Cells, ConnExt as _, MemoryConn, MemoryEnsemble, MetaConn,
@@ -34,6 +36,8 @@ enum Role {
     OneOfTenCells,
     PidNode,
     Member,
+    /// A member that sets its data each second.
+    UpdatingMember,
     Registration,
     LockHolder,
     Leader,
@@ -58,13 +62,16 @@ enum Role {
 }
 
 /// Keeps a role running until it is dropped.
-type Running = Box<dyn Any>;
+struct Running {
+    _handles: Box<dyn Any>,
+    /// The calls that wait for as long as nothing changes.
+    waits: JoinSet<()>,
+}
 
-/// Runs `task` until the result is dropped.
-fn spawn(task: impl Future<Output: Send> + Send + 'static) -> Running {
-    let mut tasks = JoinSet::new();
-    tasks.spawn(async { drop(task.await) });
-    Box::new(tasks)
+impl Running {
+    fn has_stopped_waiting(&mut self) -> bool {
+        self.waits.try_join_next().is_some()
+    }
 }
 
 impl Role {
@@ -80,7 +87,8 @@ impl Role {
         let other = ensemble.connect();
         create_config(&other).await?;
         let stale = CacheOptions::default().with_max_stale(Duration::from_secs(3600));
-        Ok(match self {
+        let mut waits = JoinSet::new();
+        let handles: Box<dyn Any> = match self {
             Role::Session => Box::new((conn.session("/").await?, conn)),
             Role::OneOfTenCells => {
                 let cells = (0..10).fold(Cells::builder(), |cells, number| {
@@ -91,6 +99,10 @@ impl Role {
             }
             Role::PidNode => Box::new(PidNode::new(conn, "/pid").hold().await?),
             Role::Member => Box::new(Group::new(conn, "/web").join("me", [0; 10_000]).await?),
+            Role::UpdatingMember => {
+                let member = Group::new(conn, "/web").join("me", "").await?;
+                Box::new(waits.spawn(update_forever(member)))
+            }
             Role::Registration => {
                 Box::new(naming::register(conn, "/web", ServiceEntry::host("me")).await?)
             }
@@ -103,21 +115,32 @@ impl Role {
             }
             Role::LockWaiter => {
                 let holder = Lock::new(other, "/lock").acquire().await?;
-                Box::new((holder, spawn(Lock::new(conn, "/lock").acquire())))
+                waits.spawn(Lock::new(conn, "/lock").acquire().map(drop));
+                Box::new(holder)
             }
             Role::Candidate => {
                 let leader = Election::new(other, "/led").campaign().await?;
                 let lead = |_| pending::<Result<ControlFlow<()>, BoxError>>();
                 let run = async move { Election::new(conn, "/led").run(pending(), lead).await };
-                Box::new((leader, spawn(run)))
+                waits.spawn(run.map(drop));
+                Box::new(leader)
             }
             Role::Observer => {
                 let leader = Election::new(other, "/led").campaign().await?;
-                Box::new((leader, spawn(Election::new(conn, "/led").observe().count())))
+                waits.spawn(Election::new(conn, "/led").observe().count().map(drop));
+                Box::new(leader)
             }
-            Role::QueueWorker => spawn(Queue::new(conn, "/queue").take()),
-            Role::TreeView => Box::new(TreeView::new(conn, CONFIG, ViewOptions::default())?),
-            Role::WildcardView => Box::new(view::watch(conn, "/config/*", ViewOptions::default())?),
+            Role::QueueWorker => Box::new(waits.spawn(Queue::new(conn, "/queue").take().map(drop))),
+            Role::TreeView => {
+                let view = TreeView::new(conn, CONFIG, ViewOptions::default())?;
+                view.ready().await?;
+                Box::new(view)
+            }
+            Role::WildcardView => {
+                let view = view::watch(conn, "/config/*", ViewOptions::default())?;
+                view.ready().await?;
+                Box::new(view)
+            }
             Role::LiveValue => Box::new(TypedNode::<String>::new(conn, VALUE).follow().await?),
             Role::MemberList => {
                 let member = Group::new(other, "/web").join("other", "").await?;
@@ -137,7 +160,15 @@ impl Role {
                 mirror.ready().await?;
                 Box::new(mirror)
             }
-        })
+        };
+        Ok(Running { _handles: handles, waits })
+    }
+}
+
+async fn update_forever(member: Membership) {
+    for load in 0_u64.. {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        member.set_json(&load).await.unwrap();
     }
 }
 

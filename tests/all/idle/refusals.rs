@@ -7,10 +7,9 @@ mod real_time {
 
     use futures::FutureExt as _;
     use futures::future::{LocalBoxFuture, join_all};
-    use tokio::net::TcpListener;
     use tokio::time::sleep;
     use zkcells::recipes::{Group, PidState, TypedNode};
-    use zkcells::view::{self, TreeView, ViewOptions};
+    use zkcells::view::{self, TreeView, ViewOptions, WildcardView};
     use zkcells::{Cells, ConnExt as _, MetaConn, SessionOptions, ZkConn, wildcard};
     use zkcells_test_server::Server;
 
@@ -22,7 +21,7 @@ mod real_time {
     /// After this time of refusals, a pause lasts from 1.9 s to 3.75 s, an eighth of the default session timeout.
     const RAMP_UP: Duration = Duration::from_secs(20);
 
-    /// Returns how many connections a client in `role` opens in the 20 s after `RAMP_UP`.
+    /// Returns how many connections a client in `role` opens in 20 s of a long outage.
     async fn late_connections(role: Role, timeout: Duration) -> u64 {
         let server = Server::memory().with_max_session_timeout(timeout);
         let server = server.bind("127.0.0.1:0").await.unwrap();
@@ -31,7 +30,8 @@ mod real_time {
         sleep(Duration::from_secs(2)).await;
         // The proxy can count connections only if it accepts them.
         proxy.down();
-        sleep(RAMP_UP).await;
+        // A wait that begins now is a direct call for 10 s, and its last such request waits for as long again.
+        sleep(RAMP_UP + Duration::from_secs(2)).await;
         let before = proxy.fault_counts().refused;
         sleep(Duration::from_secs(20)).await;
         proxy.fault_counts().refused - before
@@ -42,6 +42,7 @@ mod real_time {
         let roles = [
             Role::Session,
             Role::Member,
+            Role::UpdatingMember,
             Role::LockWaiter,
             Role::Candidate,
             Role::Observer,
@@ -69,7 +70,7 @@ mod real_time {
 
     #[tokio::test]
     async fn a_member_keeps_its_node_through_refusals_of_half_its_session_timeout() {
-        let check = async |seconds: u64| {
+        let check = async |(seconds, phase): (u64, u32)| {
             let timeout = Duration::from_secs(seconds);
             let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
             let proxy = proxy_to(&server).await;
@@ -77,39 +78,45 @@ mod real_time {
             let conn = ZkConn::new(&proxy.addr(), options).unwrap();
             let member = Group::new(conn, "/web").join("me", "").await.unwrap();
             let token = member.token();
-            // The session timeout counts from the last ping, so the refusals begin at any time between two pings.
-            sleep(timeout.mul_f64(fastrand::f64() / 4.0)).await;
+            // The session timeout counts from the last ping, so the refusals begin at several times between two pings.
+            sleep(timeout * phase / 20).await;
             proxy.down();
             sleep(timeout / 2).await;
             assert_eq!(member.state(), PidState::Suspended);
             proxy.accept();
             until("the reconnect", async || member.state() == PidState::Held).await;
-            assert_eq!(member.token(), token, "a session of {seconds} s");
+            assert_eq!(member.token(), token, "a session of {seconds} s, phase {phase}");
         };
-        join_all([4, 12, 30, 30, 30, 40].map(check)).await;
+        let rows =
+            [12, 30, 40].into_iter().flat_map(|seconds| (0..5).map(move |phase| (seconds, phase)));
+        join_all(rows.map(check)).await;
     }
 
     /// A call on a connection with the cell `nyc`, which has the node `/zk/nyc/value`.
     type DirectCall = fn(MetaConn) -> LocalBoxFuture<'static, ()>;
 
-    /// Returns how long `call` takes just after its cell has recovered from long refusals.
-    async fn delay_after_refusals(call: DirectCall) -> Duration {
+    /// Returns the longest time that `call` takes in several clients, shortly after their cell has recovered from long
+    /// refusals. Without a call, it is the time until a view has recovered by itself.
+    async fn delay_after_refusals(call: Option<DirectCall>) -> Duration {
         let server = Server::memory().with_tree(r#"{"/zk/nyc/value": "7"}"#).unwrap();
         let server = server.bind("127.0.0.1:0").await.unwrap();
-        let conn =
-            MetaConn::new(Cells::builder().cell("nyc", server.connect_string()).build().unwrap());
         server.stop().await;
-        // This view fails fast, and tries again three times a second.
-        let _view = view::watch(conn.clone(), "/zk/*/value", ViewOptions::default()).unwrap();
+        let clients = [(); 20].map(|()| {
+            let cells = Cells::builder().cell("nyc", server.connect_string());
+            let conn = MetaConn::new(cells.build().unwrap());
+            // This view fails fast, and tries again three times a second.
+            (view::watch(conn.clone(), "/zk/*/value", ViewOptions::default()).unwrap(), conn)
+        });
         sleep(RAMP_UP).await;
-        // The next dial shows when a long pause begins.
-        let listener = TcpListener::bind(server.address()).await.unwrap();
-        let probe = listener.accept().await.unwrap();
-        drop((listener, probe));
-        sleep(Duration::from_millis(600)).await;
         server.start().await.unwrap();
+        // Now no refusal is recent enough for a wildcard to fail at once.
+        sleep(Duration::from_millis(600)).await;
         let start = Instant::now();
-        call(conn).await;
+        let recover = async |(view, conn): (WildcardView, MetaConn)| match call {
+            Some(call) => call(conn).await,
+            None => until("the view", async || view.nodes().failed.is_empty()).await,
+        };
+        join_all(clients.map(recover)).await;
         start.elapsed()
     }
 
@@ -136,15 +143,19 @@ mod real_time {
                 follow.map(|value| drop(value.unwrap())).boxed_local()
             }),
             ("join", |conn| {
-                let join = Group::new(conn, "/zk/nyc/web").join("me", "");
+                let join =
+                    Group::new(conn, "/zk/nyc/web").join(&format!("m{}", fastrand::u32(..)), "");
                 join.map(|member| drop(member.unwrap())).boxed_local()
             }),
         ];
-        let delays = join_all(calls.map(|(_, call)| delay_after_refusals(call))).await;
+        let delays = join_all(calls.map(|(_, call)| delay_after_refusals(Some(call))));
+        let (delays, control) = tokio::join!(delays, delay_after_refusals(None));
+        println!("{delays:?}; without a call: {control:?}");
         let mut table = Table::default();
+        table.check("without a call, some client is late", control > Duration::from_secs(1), true);
         for ((name, _), delay) in calls.into_iter().zip(delays) {
             if delay > Duration::from_secs(1) {
-                table.fail(name, delay, "less than the 1.3 s that the pause has left");
+                table.fail(name, delay, "less than a second");
             }
         }
     }
