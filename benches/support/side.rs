@@ -25,6 +25,15 @@ pub(crate) struct Side {
 impl Side {
     /// Installs the other libraries, and starts a process of Kazoo and one of Curator.
     pub(crate) async fn both(servers: &str) -> Result<[Side; 2], Failure> {
+        let [kazoo, curator] = Side::install().await?;
+        Ok([
+            Side::start("Kazoo", &kazoo, servers).await?,
+            Side::start("Curator", &curator, servers).await?,
+        ])
+    }
+
+    /// Installs the other libraries, and returns the command lines of Kazoo and of Curator.
+    pub(crate) async fn install() -> Result<[String; 2], Failure> {
         let script = Path::new(env!("ZKCELLS_REPOSITORY")).join("tests/rivals/install");
         let output = Command::new(&script)
             .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).join(".."))
@@ -38,15 +47,15 @@ impl Side {
         let lines = String::from_utf8(output.stdout)?;
         let mut lines = lines.lines();
         let mut line = || lines.next().ok_or("the install script printed too few lines");
-        let kazoo = line()?;
-        let curator = line()?;
-        Ok([
-            Side::start("Kazoo", kazoo, servers).await?,
-            Side::start("Curator", curator, servers).await?,
-        ])
+        Ok([line()?.to_owned(), line()?.to_owned()])
     }
 
-    async fn start(name: &'static str, line: &str, servers: &str) -> Result<Side, Failure> {
+    /// Starts a process with the command line `line`, whose clients connect to `servers`.
+    pub(crate) async fn start(
+        name: &'static str,
+        line: &str,
+        servers: &str,
+    ) -> Result<Side, Failure> {
         let mut child = Command::new("bash")
             .args(["-c", &format!("exec {line} {servers}")])
             .stdin(Stdio::piped())

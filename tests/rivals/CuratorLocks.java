@@ -123,6 +123,8 @@ public final class CuratorLocks {
                 return permits(args[0], Integer.parseInt(args[1]), Integer.parseInt(args[2]), Integer.parseInt(args[3]));
             case "round-trips":
                 return CuratorRoundTrips.run(servers, args[0], args[1]);
+            case "fleet":
+                return CuratorFleet.run(args[0], args[1], Integer.parseInt(args[2]), Long.parseLong(args[3]));
             default:
                 return CuratorQueues.run(sessions(1).get(0), name, args);
         }
@@ -357,7 +359,7 @@ public final class CuratorLocks {
     }
 
     /** Returns the requested number of this process's clients. Missing clients connect concurrently. */
-    private static List<CuratorFramework> sessions(int count) throws Exception {
+    static List<CuratorFramework> sessions(int count) throws Exception {
         List<CuratorFramework> started = new ArrayList<>();
         while (clients.size() < count) {
             CuratorFramework client =

@@ -55,6 +55,7 @@ import kazoo.version
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, SessionExpiredError
 
+import kazoo_fleet
 import kazoo_queues
 import kazoo_round_trips
 
@@ -280,6 +281,10 @@ def round_trips(operation, top):
     return kazoo_round_trips.run(SERVERS, event, operation, top)
 
 
+def fleet(kind, path, count, spread_ms):
+    return kazoo_fleet.run(sessions, kind, path, int(count), int(spread_ms))
+
+
 COMMANDS = {
     "version": version,
     "exists": exists,
@@ -294,6 +299,7 @@ COMMANDS = {
     "permit": permit,
     "permits": permits,
     "round-trips": round_trips,
+    "fleet": fleet,
 }
 
 for words in map(str.split, iter(sys.stdin.readline, "")):
