@@ -21,8 +21,8 @@ use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, MultiOp, Node, Read, ReadReply, Result,
-    Session, Stat, Version, ZkPath, if_exists, wall_clock,
+    Acl, CreateOptions, Error, ErrorKind, Loss, Mode, Multi, MultiOp, Node, Read, ReadReply,
+    Result, Session, Stat, Version, ZkPath, if_exists, wall_clock,
 };
 use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::{
@@ -403,7 +403,9 @@ impl Attempt {
             .map(|(path, (_, stat))| self.conn.lease_seen(path, stat).start());
         let leases = try_join_all(leases).await?;
         if let Some(late) = leases.iter().find(|lease| !lease.is_valid()) {
-            return Err(Error::new("take", late.path(), ErrorKind::Timeout));
+            let has_expired = late.loss() == Some(Loss::SessionEnded);
+            let kind = if has_expired { ErrorKind::SessionExpired } else { ErrorKind::Timeout };
+            return Err(Error::new("take", late.path(), kind));
         }
         // `items` starts with the claim that was read for its stat.
         let parts = tickets.into_iter().zip(items.into_iter().skip(1)).zip(owned).zip(leases);

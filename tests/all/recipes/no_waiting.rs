@@ -452,6 +452,22 @@ async fn a_deletion_that_precedes_its_expiry_is_not_reported_as_revoked() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_take_continues_after_an_expiry_that_overtakes_its_lease() {
+    let own = MemoryConn::new();
+    Queue::new(own.clone(), PATH).put("job").await.unwrap();
+    let mut to_expire = Some(own.clone());
+    let conn = Intercept::new(Arc::new(own)).on(move |request| {
+        let Op::Lease { .. } = request.op else { return None };
+        let own = to_expire.take()?;
+        Some(own.call(request.clone()).and_then(move |lease| {
+            own.expire();
+            Ok(lease)
+        }))
+    });
+    assert!(Queue::new(conn, PATH).try_take().await.unwrap().is_some());
+}
+
 /// Returns a handler with which `other` deletes the nodes of `own` after so many `replies`. The next `sync` shows that
 /// the session has expired. As before ZooKeeper 3.8.2, the reply to a `multi` lacks the stats of created nodes.
 fn delete_before_expiry(
