@@ -62,14 +62,15 @@ async fn compare(mut words: Vec<&str>) -> Result<(), Failure> {
     let has_rivals = !words.contains(&"zkcells");
     let has_rollout = words.contains(&"rollout");
     words.retain(|word| *word != "zkcells" && !word.starts_with('-'));
+    if let Some(word) = words.iter().find(|it| **it != "rollout" && Row::select(&[it]).is_empty()) {
+        return Err(format!("no row matches {word:?}").into());
+    }
     if !Row::select(&words).is_empty() {
         let mut lines = vec![clients::command_line()?];
         if has_rivals {
             lines.extend(Side::install().await?);
         }
         print_table(&measure_libraries(lines, &words).await?);
-    } else if !has_rollout {
-        return Err(format!("no row matches {words:?}").into());
     }
     if has_rollout {
         rollout::check().await?;
