@@ -383,7 +383,14 @@ impl Owned {
         let synced = conn.sync(&self.path).start();
         let read = conn.exists(&self.path).start();
         synced.await?;
-        read.await
+        match read.await {
+            // Newer servers check the ACL, but a session can always list its own nodes.
+            Err(err) if err.kind() == ErrorKind::NoAuth && self.has_shared_name => {
+                let own_nodes = conn.ephemerals(&self.path).await?;
+                Ok(own_nodes.contains(&self.path).then_some(self.stat))
+            }
+            found => found,
+        }
     }
 
     fn is_same_node(&self, found: &Stat) -> bool {

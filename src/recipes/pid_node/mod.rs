@@ -294,11 +294,11 @@ impl PidGuard {
         state_of(&self.task_state.borrow())
     }
 
-    /// The fencing token of the current node; `None` unless the state is `Held`. A later node of another process has a
-    /// greater token.
+    /// The fencing token of the current node; `None` once that is known to be gone, until there is a new one. A later
+    /// node of another process has a greater token.
     pub fn token(&self) -> Option<Token> {
         match &*self.task_state.borrow() {
-            TaskState::Created(node) if node.is_held() => Some(node.token.clone()),
+            TaskState::Created(node) if node.lease.is_valid() => Some(node.token.clone()),
             _ => None,
         }
     }

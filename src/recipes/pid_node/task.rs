@@ -330,7 +330,7 @@ impl PidTask {
             return Err(Error::new("get", &self.path, ErrorKind::Revoked));
         }
         if node.data == self.node.contents {
-            return Ok(NextRead::AfterChange(node.stat, changed));
+            return Ok(NextRead::OnChange(node.stat, changed));
         }
         if self.node.is_member {
             contain(|| {
@@ -344,7 +344,7 @@ impl PidTask {
         } else {
             self.node.contents = node.data;
         }
-        Ok(NextRead::AfterChange(node.stat, changed))
+        Ok(NextRead::OnChange(node.stat, changed))
     }
 
     /// Sets the data of the node, unless the path has the node of another process by now.
@@ -429,7 +429,7 @@ impl PidTask {
 /// When the node must be read again, if its connection stays the same.
 enum NextRead {
     /// When it no longer has this stat.
-    AfterChange(Stat, Hint),
+    OnChange(Stat, Hint),
     /// After a pause, because a request has failed.
     AfterPause,
     AfterReconnect,
@@ -443,7 +443,7 @@ impl NextRead {
     /// The errors of `poll_for_change`.
     async fn due(self, conn: &ScopedConn, path: &ZkPath, session: &Session) -> Result<()> {
         match self {
-            NextRead::AfterChange(stat, hint) => tokio::select! {
+            NextRead::OnChange(stat, hint) => tokio::select! {
                 _ = hint.due() => Ok(()),
                 changed = poll_for_change(conn, path, session, Some(stat)) => changed,
             },
@@ -494,12 +494,14 @@ async fn release(seen: SeenNode, mut node: OwnedNode) -> Released {
         return Released::WasLost;
     }
     seen.lease.release();
+    let denied = node.delete_denied();
     tokio::select! {
         biased;
         removed = Origin::Direct.scope(node.delete()) => match removed {
             Removed::ByOwner => Released::Released,
             Removed::Absent | Removed::WithSession => Released::WasLost,
         },
+        () = denied => Released::Unconfirmed,
         () = sleep(DEFAULT_TIMEOUT) => Released::Unconfirmed,
     }
 }

@@ -4,12 +4,13 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use zkcells::conn::plumbing::{LeaveWatch, Op};
 use zkcells::naming::{self, ServiceEntry};
 use zkcells::recipes::{Group, PidLoss, PidNode, PidPolicy, PidState, Released};
 use zkcells::{
-    Acl, ConnExt as _, ErrorKind, MemoryConn, Mode, Multi, Perms, SessionOptions, Version, ZkConn,
+    Acl, ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Multi, Perms, SessionOptions,
+    Version, ZkConn,
 };
 use zkcells_test_server::Server;
 use zkcells_testkit::Spy;
@@ -30,7 +31,7 @@ async fn a_guard_is_suspended_from_a_disconnect_until_a_read_has_found_its_node(
     let mut states = guard.states();
     assert_eq!(states.next().await, Some(PidState::Held));
     conn.lose_connection();
-    assert_eq!((guard.state(), guard.token()), (PidState::Suspended, None));
+    assert_eq!((guard.state(), guard.token()), (PidState::Suspended, token.clone()));
     assert_eq!(soon("the suspension", states.next()).await, Some(PidState::Suspended));
     conn.delay(SECOND * 2);
     conn.accept();
@@ -65,6 +66,31 @@ async fn a_guard_that_may_no_longer_read_its_node_gives_up() {
     conn.set_acl(PATH, [Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
     let loss = soon("the loss", guard.lost()).await;
     assert!(matches!(&loss, PidLoss::Failed(err) if err.kind() == ErrorKind::NoAuth), "{loss:?}");
+}
+
+/// Since ZooKeeper 3.8.4 and 3.9.2, `exists` needs the permission `READ`.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_may_no_longer_be_read_is_still_deleted() {
+    for is_released in [true, false] {
+        let conn = MemoryEnsemble::new().with_version([3, 9, 5]).connect();
+        let guard = PidNode::new(conn.clone(), PATH).hold().await.unwrap();
+        sleep(SECOND).await;
+        conn.set_acl(PATH, [Acl::world(Perms::ADMIN)], Version::Any).await.unwrap();
+        if is_released {
+            assert_eq!(guard.release().await, Released::Released);
+        } else {
+            guard.lost().await;
+        }
+        until("the deletion", async || conn.ephemerals("/").await.unwrap().is_empty()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_does_not_wait_for_a_deletion_that_is_denied() {
+    let conn = MemoryConn::new();
+    let guard = PidNode::new(conn.clone(), PATH).hold().await.unwrap();
+    conn.set_acl("/", [Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    assert_eq!(timeout(SECOND, guard.release()).await, Ok(Released::Unconfirmed));
 }
 
 #[tokio::test(start_paused = true)]
