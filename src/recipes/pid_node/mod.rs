@@ -294,7 +294,7 @@ impl PidGuard {
         state_of(&self.task_state.borrow())
     }
 
-    /// The fencing token of the current node; `None` once that is known to be gone, until there is a new one. A later
+    /// The fencing token of the current node; `None` while the node is recreated, and after a loss. A later
     /// node of another process has a greater token.
     pub fn token(&self) -> Option<Token> {
         match &*self.task_state.borrow() {
