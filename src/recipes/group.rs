@@ -15,12 +15,13 @@ use std::collections::HashSet;
 use std::fmt;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha1::{Digest as _, Sha1};
@@ -372,19 +373,22 @@ impl Group {
         Ok(members.sorted())
     }
 
-    /// Follows the members. It needs one recursive watch in each cell, which servers before 3.6 do not have.
+    /// Follows the members in the background; [`LiveMembers::ready`] waits for the first reads.
+    ///
+    /// It needs one recursive watch in each cell, which servers before 3.6 do not have.
     ///
     /// # Errors
     ///
     /// `BadPattern`. All other errors are in [`Partial::failed`].
     pub fn follow(&self) -> Result<LiveMembers> {
-        let members =
-            view::watch(self.conn.clone(), self.member_pattern()?, ViewOptions::default())?;
+        let view = view::watch(self.conn.clone(), self.member_pattern()?, ViewOptions::default())?;
         let mut unread = Members::default();
         unread.fail(ZkPath::root(), still_reading(&ZkPath::root()));
         let (sender, latest) = watch::channel(Arc::new(unread));
-        view::task::spawn(publish(members, self.layout, sender));
-        Ok(LiveMembers { latest: Latest::new(latest) })
+        let publisher = Arc::new(Publisher { layout: self.layout, sender, turn: Mutex::new(()) });
+        let weak_publisher = Arc::downgrade(&publisher);
+        view::task::spawn(publisher.run(view.clone()));
+        Ok(LiveMembers { latest: Latest::new(latest), view, publisher: weak_publisher })
     }
 
     fn member_pattern(&self) -> Result<Pattern> {
@@ -494,9 +498,44 @@ impl Deref for Membership {
 #[must_use = "members are followed only while this exists"]
 pub struct LiveMembers {
     latest: Latest<Arc<Members>>,
+    view: WildcardView,
+    /// Weak, so that `latest` ends with the publisher's task.
+    publisher: Weak<Publisher>,
 }
 
 impl LiveMembers {
+    /// Waits until each cell has been read or has failed, and returns the list's [`Partial::failed`].
+    ///
+    /// Afterwards, [`get`](Self::get) has the members of every cell that was read. A cell that is down delays this
+    /// call as much as it delays [`WildcardView::ready`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// let group = zkcells::recipes::Group::new(zkcells::MemoryConn::new(), "/svc/web");
+    /// let _me = group.join("web-7", "").await?;
+    /// let members = group.follow()?;
+    /// assert!(members.ready().await?.is_empty());
+    /// assert_eq!(members.get().found[0].id, "web-7");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The error of the first cell, if no cell could be read. After an outage, the list still fills when a cell returns.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn ready(&self) -> Result<Vec<Failed>> {
+        let ready = self.view.ready().await;
+        // The task may not have seen the last changes yet. In the child of a `fork`, it may hold the lock forever.
+        if let Some(publisher) = self.publisher.upgrade().filter(|_| check_not_forked().is_ok()) {
+            publisher.publish(&self.view);
+        }
+        ready.map_err(|err| err.with_op("members"))?;
+        Ok(self.get().failed.clone())
+    }
+
     /// Returns the current list. No I/O.
     ///
     /// Until [`next`](Self::next) has a first list, this one is empty, with a `Timeout` in [`Partial::failed`].
@@ -513,7 +552,8 @@ impl LiveMembers {
 
     /// Returns the current list, and on later calls waits for a change. A clone continues where its original is.
     ///
-    /// The first list comes when one cell has been read or has failed; while no cell matches, there is none.
+    /// The first list comes when one cell has been read or has failed, so call [`ready`](Self::ready) first if you need
+    /// all cells. While no cell matches, there is no list.
     /// Returns `None` after the list with a final error, such as `Closed`.
     ///
     /// # Cancel safety
@@ -537,37 +577,52 @@ fn still_reading(root: &ZkPath) -> Error {
     Error::new("members", root, ErrorKind::Timeout).with_detail("it is still being read")
 }
 
-/// Sends each new list of the members in `view` to `latest`, until the view ends or no `LiveMembers` is left.
-async fn publish(view: WildcardView, layout: Layout, latest: watch::Sender<Arc<Members>>) {
-    let mut changes = view.changes();
-    // The first list waits until a cell has been read or has failed.
-    let mut has_list = false;
-    let ends_read = |change: &Change| matches!(change, Change::State(_, state) if !matches!(state, State::Reading));
-    loop {
-        let change = tokio::select! {
-            change = changes.next() => change,
-            () = latest.closed() => None,
-        };
-        let Some(change) = change else { return };
-        has_list |= ends_read(&change);
-        for _ in 0..MAX_COMBINED_CHANGES {
-            let Some(change) = changes.next().now_or_never().flatten() else { break };
+/// Turns the nodes of a view into the lists of a `LiveMembers`.
+struct Publisher {
+    layout: Layout,
+    sender: watch::Sender<Arc<Members>>,
+    /// Held while a list is built and sent, so that an older list cannot replace a newer one.
+    turn: Mutex<()>,
+}
+
+impl Publisher {
+    /// Publishes each new list, until `view` ends or no `LiveMembers` is left.
+    async fn run(self: Arc<Self>, view: WildcardView) {
+        let mut changes = view.changes();
+        // The first list waits until a cell has been read or has failed.
+        let mut has_list = false;
+        let ends_read = |change: &Change| matches!(change, Change::State(_, state) if !matches!(state, State::Reading));
+        loop {
+            let change = tokio::select! {
+                change = changes.next() => change,
+                () = self.sender.closed() => None,
+            };
+            let Some(change) = change else { return };
             has_list |= ends_read(&change);
+            for _ in 0..MAX_COMBINED_CHANGES {
+                let Some(change) = changes.next().now_or_never().flatten() else { break };
+                has_list |= ends_read(&change);
+            }
+            if has_list {
+                self.publish(&view);
+            }
         }
-        if !has_list {
-            continue;
-        }
+    }
+
+    /// Sends the members that `view` has now, unless the last list is the same.
+    fn publish(&self, view: &WildcardView) {
+        let _turn = self.turn.lock();
         let nodes = view.nodes();
         let mut members = Members::default();
         for failed in nodes.failed {
             members.fail(failed.prefix, failed.error);
         }
         for (path, node) in nodes.found {
-            members.add(layout, path, node.data, node.stat);
+            members.add(self.layout, path, node.data, node.stat);
         }
         let members = members.sorted();
-        if !latest.borrow().is_same(&members) {
-            latest.send_replace(Arc::new(members));
+        if !self.sender.borrow().is_same(&members) {
+            self.sender.send_replace(Arc::new(members));
         }
     }
 }

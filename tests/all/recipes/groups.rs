@@ -107,6 +107,48 @@ async fn a_member_joins_again_with_its_latest_data() {
     assert_eq!((conn.fault_counts().swallowed, conn.fault_counts().dropped), (1, 1));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_ready_list_has_the_members_of_every_cell_that_was_read() {
+    let cells =
+        Cells::builder().cell("down", "memory:").cell("fast", "memory:").cell("slow", "memory:");
+    let mut conn = MetaConn::new(cells.build().unwrap());
+    let mut members = Vec::new();
+    let conns = [(); 3].map(|()| MemoryConn::new());
+    for (name, memory) in ["down", "fast", "slow"].into_iter().zip(&conns) {
+        let other = memory.ensemble().connect();
+        members.push(Group::new(other, format!("/zk/{name}/g")).join(name, "").await.unwrap());
+        conn = conn.with_conn(name, memory.clone()).unwrap();
+    }
+    let [down, _, slow] = &conns;
+    down.lose_connection();
+    slow.delay(Duration::from_secs(1));
+    let mut live = Group::new(conn.clone(), "/zk/*/g").follow().unwrap();
+    // The control: the first list does not wait for all cells.
+    assert_eq!(texts(&live.next().await.unwrap().found), ["fast="]);
+    let failed = live.ready().await.unwrap();
+    assert_eq!(texts(&live.get().found), ["fast=", "slow="]);
+    assert_eq!(failed.iter().map(|it| it.prefix.as_str()).collect::<Vec<_>>(), ["/zk/down/g"]);
+
+    let mut live = Group::new(conn.clone(), "/zk/down/g").follow().unwrap();
+    assert!(live.ready().await.unwrap_err().is_unavailable());
+    down.accept();
+    assert_eq!(texts(&until_list(&mut live, |list| list.failed.is_empty()).await.found), ["down="]);
+
+    let live = Group::new(conn, "/zk/none*/g").follow().unwrap();
+    assert!(live.ready().await.unwrap().is_empty() && live.get().failed.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_never_lags_behind_ready() {
+    let conn = Arc::new(MemoryConn::new());
+    let _member = group(&conn).join("a", "").await.unwrap();
+    for _ in 0..200 {
+        let live = group(&conn).follow().unwrap();
+        assert!(live.ready().await.unwrap().is_empty());
+        assert_eq!(live.get().found.len(), 1);
+    }
+}
+
 #[tokio::test]
 async fn data_that_a_rejoin_could_not_write_is_refused() {
     let member = group(&Arc::new(MemoryConn::new())).join("a", "").await.unwrap();
