@@ -11,7 +11,7 @@ use zkcells_testkit::servers::Ensemble;
 use zkcells_testkit::support::until;
 
 use crate::clients::{self, Kind};
-use crate::servers::{self, SESSION_TIMEOUT};
+use crate::servers::{self, EXPIRY, SESSION_TIMEOUT};
 use crate::side::Failure;
 
 const PATH: &str = "/rollout";
@@ -21,8 +21,6 @@ const LISTS: usize = 20;
 const IDLE: Duration = Duration::from_secs(120);
 /// How long all servers serve between two restarts.
 const BETWEEN_RESTARTS: Duration = Duration::from_secs(5);
-/// How long after the last restart a session that it has cut off may expire: its timeout, and two ticks.
-const EXPIRY: Duration = SESSION_TIMEOUT.saturating_add(Duration::from_secs(4));
 
 /// Runs the check and prints its figures. Fails unless all of them are 0.
 pub(crate) async fn check() -> Result<(), Failure> {

@@ -123,12 +123,15 @@ impl Library {
     /// Counts the commits and the traffic of members in a minute.
     async fn idle(&self) -> Result<Figures, Failure> {
         let proxies = Proxies::start(&self.ensemble, PORT).await?;
-        let _members = self.start_members(&proxies, "/idle").await?;
+        let members = self.start_members(&proxies, "/idle").await?;
         sleep(WARM_UP).await;
         proxies.take_traffic();
         let commits = servers::count_commits(&self.ensemble, MINUTE).await?;
         let traffic = proxies.take_traffic();
         proxies.check_sessions(MEMBERS)?;
+        // A cache watches its whole cell, so the next row would count the events of these members' expiries.
+        drop(members);
+        sleep(servers::EXPIRY).await;
         Ok(vec![
             average("idle member: commits a minute", commits as f64, MEMBERS),
             average("idle member: requests a minute", traffic.requests as f64, MEMBERS),

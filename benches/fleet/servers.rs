@@ -10,6 +10,8 @@ use crate::side::Failure;
 
 /// The session timeout of all clients. It is also the default of the other libraries' processes.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a session can outlive its last contact: its timeout, and two ticks.
+pub(crate) const EXPIRY: Duration = SESSION_TIMEOUT.saturating_add(Duration::from_secs(4));
 /// How long the leader stalls. Its followers wait for 10 s.
 const STALL: Duration = Duration::from_secs(8);
 /// How long clients may still react to a stall after its end.
