@@ -73,7 +73,7 @@ impl MemoryConn {
 
     /// Breaks the connection until [`accept`](Self::accept), as if all servers were down.
     ///
-    /// Calls wait, and fail with `NotSent` at their deadlines. The session is
+    /// Calls wait, and fail with `NotSent` at their deadlines; a wildcard gives up on such a cell after 1 s. The session is
     /// `Disconnected`, and watches wait. Leases are lost as [`Unproven`](crate::Loss::Unproven)
     /// after half a session timeout, and the session expires after a full timeout, as time passes or when
     /// the [clock is advanced](crate::MemoryEnsemble::advance).

@@ -36,8 +36,8 @@ use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::model::fault::{FaultCounts, OpKind, Target};
 use crate::model::{
-    ErrorKind, Moment, MultiOp, Op, Reply, Request, Result, Session, SessionState, ZkPath,
-    largest_request, paused_clock,
+    ErrorKind, GIVE_UP_AFTER, Moment, MultiOp, Op, Reply, Request, Result, Session, SessionState,
+    ZkPath, largest_request, paused_clock,
 };
 
 pub use conn::MemoryConn;
@@ -135,7 +135,7 @@ impl MemoryLink {
         link
     }
 
-    fn call(self: &Arc<Self>, request: Request) -> Pending<Reply> {
+    fn call(self: &Arc<Self>, mut request: Request) -> Pending<Reply> {
         paused_clock::follow();
         let mut state = self.state();
         if let Err(err) = self.check(&state, &request) {
@@ -155,6 +155,9 @@ impl MemoryLink {
         }
         if matches!(state.status, LinkStatus::Lost(_)) {
             state.counts.held += 1;
+            // A `ZkConn` gives up as soon, if its servers refuse connections.
+            let give_up = request.fails_fast.then(|| Moment::after(GIVE_UP_AFTER));
+            request = request.no_later_than(give_up);
         }
         let abandon = self.abandon_callback(&request);
         let (mut job, pending) = Job::new(request, abandon);
