@@ -151,7 +151,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     /// # Errors
     ///
     /// The errors of [`get`](Self::get), because there is no good value yet, and of [`TreeView::ready`]. It does not
-    /// wait for a missing node to be created.
+    /// wait for a missing node to be created; for a node that may be missing, use [`follow_or`](Self::follow_or).
     ///
     /// # Cancel safety
     ///
@@ -168,11 +168,61 @@ impl<T: DeserializeOwned> TypedNode<T> {
             let options = ViewOptions::default().with_depth(0);
             let view = TreeView::new(this.conn.clone(), &limit.path, options)?;
             until_ready(&view, &limit).await?;
-            let first = LastGood { value: Arc::new(value), write: last_write(&stat), error: None };
-            let (sender, latest) = watch::channel(first);
-            view::task::spawn(this.clone().run(limit.path.clone(), view, sender));
-            Ok(LiveValue { path: limit.path, latest: Latest::new(latest) })
+            let mut follower = Follower::new(this, limit.path, Arc::new(value));
+            follower.seen = Some(Ok(last_write(&stat)));
+            Ok(follower.spawn(view))
         })
+    }
+
+    /// Follows a node that may be missing. While it is missing, the value is `default`, and there is no error.
+    ///
+    /// It returns once the node has been read or its cell has failed: within 2 s if the servers refuse connections, and
+    /// after one request's deadline if they are silent. Bad data, `NoAuth` and outages do not fail the call. They are in
+    /// [`LiveValue::error`], and the value is the last good one, or else `default`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::TypedNode;
+    /// use zkcells::{ConnExt, MemoryConn, Version};
+    /// let conn = MemoryConn::new();
+    /// let node = TypedNode::<u32>::new(conn.clone(), "/app/rate_limit");
+    /// let mut limit = node.follow_or(100).await?;
+    /// assert_eq!(*limit.get(), 100);
+    /// node.set(&5).await?;
+    /// assert_eq!(*limit.next().await.unwrap()?, 5);
+    /// conn.delete("/app/rate_limit", Version::Any).await?;
+    /// assert_eq!(*limit.next().await.unwrap()?, 100);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `BadPath`, `Config`, `UnknownCell`, `Closed`, and `Unsupported` for servers before 3.6.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn follow_or(&self, default: T) -> Result<LiveValue<T>>
+    where
+        T: Send + Sync + 'static,
+    {
+        let path = self.path("follow")?;
+        let conn = ScopedConn::new(self.conn.clone()).failing_fast();
+        let view = TreeView::new(conn, path, ViewOptions::default().with_depth(0))?;
+        let default = Arc::new(default);
+        let mut follower = Follower::new(self.clone(), path.clone(), default.clone());
+        follower.default = Some(default);
+        // The view may be reading again by the time of the update.
+        while follower.seen.is_none() {
+            match view.settled().await {
+                State::Ended(err) => return Err(err.with_op("follow")),
+                State::Down(Some(err)) if is_misconfigured(&err) => {
+                    return Err(err.with_op("follow"));
+                }
+                _ => follower.update(&view).await,
+            }
+        }
+        Ok(follower.spawn(view))
     }
 
     /// Reads the node in a specific session, which bypasses a cache. A stale read would hide that the cell is down.
@@ -181,75 +231,18 @@ impl<T: DeserializeOwned> TypedNode<T> {
         ScopedConn::new(self.conn.clone()).with_session(&session).get(path).await
     }
 
-    /// Publishes `view`, and then drops the last value on a helper thread, because its `Drop` is user code.
-    async fn run(self, path: ZkPath, view: TreeView, latest: watch::Sender<LastGood<T>>)
-    where
-        T: Send + Sync + 'static,
-    {
-        self.publish(path, view, &latest).await;
-        drop_on_helper((latest, self)).await;
-    }
-
-    /// Sends each state of `view` to `latest`, until the view ends or no `LiveValue` is left.
-    async fn publish(&self, path: ZkPath, view: TreeView, latest: &watch::Sender<LastGood<T>>)
-    where
-        T: Send + Sync + 'static,
-    {
-        let error = |kind| Error::new("follow", &path, kind);
-        let mut changes = view.changes();
-        // The write that was seen last, or the kind of error that hides the node.
-        let mut seen = Ok(latest.borrow().write);
-        loop {
-            tokio::select! {
-                change = changes.next() => if change.is_none() { return },
-                () = latest.closed() => return,
-            }
-            let node = match view.state() {
-                State::Reading => continue,
-                State::Down(err) => Err(err.unwrap_or_else(|| error(ErrorKind::ConnectionLoss))),
-                State::Ended(err) => Err(err),
-                State::Partial(_) => Err(error(ErrorKind::NoAuth)),
-                // The nodes of a view change before its state.
-                State::Live if !view.unreadable().is_empty() => Err(error(ErrorKind::NoAuth)),
-                State::Live => view.get(&path).ok_or_else(|| error(ErrorKind::NoNode)),
-            };
-            let current = node.as_ref().map(|node| last_write(&node.stat)).map_err(Error::kind);
-            if std::mem::replace(&mut seen, current) == current {
-                continue;
-            }
-            let decoded = match node {
-                Ok(node) => self.decode_on_helper(&path, node).await,
-                Err(err) => Err(err),
-            };
-            match decoded {
-                Ok(good) => drop_on_helper(latest.send_replace(good)).await,
-                Err(err) => {
-                    // The connection reports its own outages.
-                    if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
-                        let reason = err.clone();
-                        reports::send(Level::WARN, move || {
-                            warn!(target: "zkcells::recipes", %reason, "last good value kept");
-                        });
-                    }
-                    latest.send_modify(|latest| latest.error = Some(err));
-                }
-            }
-        }
-    }
-
     /// Decodes `node` on a helper thread, because the check and the deserializer are user code and may block.
-    async fn decode_on_helper(&self, path: &ZkPath, node: Node) -> Result<LastGood<T>>
+    async fn decode_on_helper(&self, path: &ZkPath, node: Node) -> Result<Arc<T>>
     where
         T: Send + 'static,
     {
         let typed = self.clone();
-        let write = last_write(&node.stat);
         let decoded = USER_CODE.run(move || typed.decode("follow", &node.data));
         let value = decoded.await.map_err(|_| {
             let err = Error::new("follow", path, ErrorKind::BadData);
             err.with_detail("the check or the deserializer panicked")
         })??;
-        Ok(LastGood { value: Arc::new(value), write, error: None })
+        Ok(Arc::new(value))
     }
 
     fn decode(&self, op: &'static str, data: &[u8]) -> Result<T> {
@@ -423,6 +416,91 @@ impl<T> fmt::Debug for TypedNode<T> {
     }
 }
 
+/// Turns the states of a view of one node into the values of a `LiveValue`.
+struct Follower<T> {
+    node: TypedNode<T>,
+    path: ZkPath,
+    /// The value while the node is missing. Without it, that is an error.
+    default: Option<Arc<T>>,
+    /// The write that was seen last, or the kind of error that hides the node.
+    seen: Option<Result<(i64, i64), ErrorKind>>,
+    latest: watch::Sender<LastGood<T>>,
+}
+
+impl<T: DeserializeOwned + Send + Sync + 'static> Follower<T> {
+    fn new(node: TypedNode<T>, path: ZkPath, first: Arc<T>) -> Self {
+        let latest = watch::Sender::new(LastGood { value: first, error: None });
+        Follower { node, path, default: None, seen: None, latest }
+    }
+
+    /// Follows `view` in the background. The current value and error count as seen.
+    fn spawn(mut self, view: TreeView) -> LiveValue<T> {
+        let live =
+            LiveValue { path: self.path.clone(), latest: Latest::new(self.latest.subscribe()) };
+        view::task::spawn(async move {
+            self.run(view).await;
+            // The `Drop` of the last value is user code.
+            drop_on_helper(self).await;
+        });
+        live
+    }
+
+    /// Publishes each state of `view`, until the view ends or no `LiveValue` is left.
+    async fn run(&mut self, view: TreeView) {
+        let mut changes = view.changes();
+        loop {
+            tokio::select! {
+                change = changes.next() => if change.is_none() { return },
+                () = self.latest.closed() => return,
+            }
+            self.update(&view).await;
+        }
+    }
+
+    /// Publishes the current state of `view`, unless that was done before or the view is being read.
+    async fn update(&mut self, view: &TreeView) {
+        let error = |kind| Error::new("follow", &self.path, kind);
+        let node = match view.state() {
+            State::Reading => return,
+            State::Down(err) => Err(err.unwrap_or_else(|| error(ErrorKind::ConnectionLoss))),
+            State::Ended(err) => Err(err),
+            State::Partial(_) => Err(error(ErrorKind::NoAuth)),
+            // The nodes of a view change before its state.
+            State::Live if !view.unreadable().is_empty() => Err(error(ErrorKind::NoAuth)),
+            State::Live => view.get(&self.path).ok_or_else(|| error(ErrorKind::NoNode)),
+        };
+        let current = node.as_ref().map(|node| last_write(&node.stat)).map_err(Error::kind);
+        if self.seen.replace(current) == Some(current) {
+            return;
+        }
+        let value = match node {
+            Ok(node) => self.node.decode_on_helper(&self.path, node).await,
+            Err(err) if err.kind() == ErrorKind::NoNode => self.default.clone().ok_or(err),
+            Err(err) => Err(err),
+        };
+        match value {
+            Ok(value) => {
+                drop_on_helper(self.latest.send_replace(LastGood { value, error: None })).await
+            }
+            Err(err) => {
+                // The connection reports its own outages.
+                if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
+                    let reason = err.clone();
+                    reports::send(Level::WARN, move || {
+                        warn!(target: "zkcells::recipes", %reason, "last good value kept");
+                    });
+                }
+                self.latest.send_modify(|latest| latest.error = Some(err));
+            }
+        }
+    }
+}
+
+/// Whether `err` shows a mistake in the configuration, which a default value must not hide.
+fn is_misconfigured(err: &Error) -> bool {
+    matches!(err.kind(), ErrorKind::Config | ErrorKind::UnknownCell)
+}
+
 /// Waits until `view` is ready. An outage is recorded as the reason for the wait of `limit`.
 async fn until_ready(view: &TreeView, limit: &WaitLimit) -> Result<()> {
     let mut changes = view.changes();
@@ -452,14 +530,13 @@ fn last_write(stat: &Stat) -> (i64, i64) {
 /// The last good value of a node, and why it is not the current one.
 struct LastGood<T> {
     value: Arc<T>,
-    write: (i64, i64),
     error: Option<Error>,
 }
 
 /// The last good value of a [`TypedNode`]. It follows the servers until its last clone is dropped.
 ///
-/// It keeps its value while the node is bad, deleted, unreadable or unreachable. Like any
-/// [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
+/// It keeps its value while the node is bad, unreadable or unreachable. After a deletion, it keeps its value, too, unless
+/// it has a [default](TypedNode::follow_or). Like any [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
 pub struct LiveValue<T> {
     path: ZkPath,
     latest: Latest<LastGood<T>>,

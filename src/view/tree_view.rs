@@ -73,7 +73,7 @@ impl TreeView {
     }
 
     /// Waits until the view is not being read, and returns its state then.
-    pub(super) async fn settled(&self) -> State {
+    pub(crate) async fn settled(&self) -> State {
         let mut states = self.0.shared.state.subscribe();
         let state = states.wait_for(|state| !matches!(state, State::Reading)).await;
         // The sender lives as long as `self`.

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::time::timeout;
 use zkcells::fault::OpKind;
 use zkcells::recipes::{LiveValue, Semaphore, TypedNode};
 use zkcells::{
-    CacheOptions, CachedConn, Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn,
-    MemoryEnsemble, Mode, MountedConn, Version,
+    Acl, CacheOptions, CachedConn, Cells, Conn as _, ConnExt as _, CreateOptions, Error, ErrorKind,
+    MemoryConn, MemoryEnsemble, MetaConn, Mode, MountedConn, Perms, Version,
 };
 
 use crate::support::backends::Backend;
@@ -18,6 +19,7 @@ on_each_backend!(
     concurrent_updates_are_not_lost,
     compare_and_set_notices_any_other_write,
     a_live_value_keeps_the_last_good_value,
+    a_missing_node_gives_the_default,
 );
 
 fn increment(old: Option<u32>) -> Result<u32, zkcells::BoxError> {
@@ -41,6 +43,53 @@ async fn concurrent_updates_are_not_lost(backend: Backend) {
     let refused = node.update(|_| Err(Error::from(ErrorKind::Cancelled).into())).await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Cancelled);
     assert_eq!(node.get().await.unwrap().value, 8);
+}
+
+async fn a_missing_node_gives_the_default(backend: Backend) {
+    let conn = backend.conn().await;
+    let path = backend.at("settings/limit");
+    let node = TypedNode::<u32>::new(conn.clone(), &path);
+    let mut live = node.follow_or(100).await.unwrap();
+    assert_eq!((*live.get(), live.error().map(|err| err.kind())), (100, None));
+    node.set(&5).await.unwrap();
+    assert_eq!(next(&mut live).await, Ok(5));
+    assert_eq!(*node.follow_or(100).await.unwrap().get(), 5);
+
+    conn.set(&path, "many", Version::Any).await.unwrap();
+    assert_eq!((next(&mut live).await, *live.get()), (Err(ErrorKind::BadData), 5));
+    let late = node.follow_or(100).await.unwrap();
+    assert_eq!((*late.get(), late.error().unwrap().kind()), (100, ErrorKind::BadData));
+
+    conn.delete(&path, Version::Any).await.unwrap();
+    assert_eq!(next(&mut live).await, Ok(100));
+    // The deleted value does not return.
+    conn.create(&path, "many", Mode::Persistent).await.unwrap();
+    assert_eq!((next(&mut live).await, *live.get()), (Err(ErrorKind::BadData), 100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_default_hides_outages_and_permissions_but_no_mistake_in_the_configuration() {
+    let unreadable = MemoryConn::new();
+    let options = CreateOptions::from(Mode::Persistent).with_acl([Acl::world(Perms::WRITE)]);
+    unreadable.create("/limit", "5", options).await.unwrap();
+    let live = TypedNode::<u32>::new(unreadable, "/limit").follow_or(100).await.unwrap();
+    assert_eq!((*live.get(), live.error().unwrap().kind()), (100, ErrorKind::NoAuth));
+
+    let down = MemoryConn::new();
+    down.lose_connection();
+    let node = TypedNode::<u32>::new(down.clone(), "/limit");
+    let mut live = timeout(Duration::from_secs(2), node.follow_or(100)).await.unwrap().unwrap();
+    assert!(live.error().unwrap().is_unavailable());
+    down.accept();
+    assert_eq!(next(&mut live).await, Ok(100));
+
+    let config =
+        r#"{"nyc": {"addrs": "127.0.0.1:1", "auth": [{"scheme": "digest", "file": "/missing"}]}}"#;
+    let conn = MetaConn::new(Cells::builder().config_json(config).build().unwrap());
+    for (path, kind) in [("/zk/nyc/a", ErrorKind::Config), ("/zk/ams/a", ErrorKind::UnknownCell)] {
+        let err = TypedNode::<u32>::new(conn.clone(), path).follow_or(100).await.unwrap_err();
+        assert_eq!(err.kind(), kind, "{err}");
+    }
 }
 
 async fn compare_and_set_notices_any_other_write(backend: Backend) {
