@@ -14,8 +14,8 @@ use bytes::Bytes;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     Acl, BindingPin, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaveWatch, Mode,
-    Moment, Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request, Result, Stat, Version,
-    ZkPath, if_exists, wall_clock,
+    Moment, Multi, MultiOp, MultiReply, Op, Read, ReadReply, Reply, Request, Result, Session, Stat,
+    Version, ZkPath, if_exists, wall_clock,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
@@ -300,6 +300,44 @@ impl<'a> Receipt<'a> {
             "",
             CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec()),
         )
+    }
+
+    /// Returns the current session, and keeps all later requests in its cell.
+    pub(crate) async fn pin_session(&mut self) -> Result<Session> {
+        self.pin.get_or_insert_default();
+        match self.call(Request::new(Op::Session, self.path.clone())).await? {
+            Reply::Session(session) => Ok(session),
+            _ => Err(Error::unexpected_reply("session", &self.path)),
+        }
+    }
+
+    /// Returns whether the transaction was applied. If it was not, a late copy can no longer be applied either.
+    ///
+    /// The transaction must have failed with `unknown`, and must check the ephemeral node `fence`. While that node
+    /// exists, an ephemeral node takes the receipt's name. After an error, call this again.
+    pub(crate) async fn settle(
+        &mut self,
+        unknown: &Error,
+        fence: &ZkPath,
+        acl: &[Acl],
+    ) -> Result<bool> {
+        self.lost_copies = vec![unknown.clone()];
+        let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl.to_vec());
+        let ops = Multi::new().create(&self.path, "", options).check(fence, Version::Any);
+        let request = Request::new(Op::Multi(ops.into_ops()?), self.path.clone());
+        let Err(err) = self.call(request).await else { return Ok(false) };
+        let is_applied = match (err.kind(), err.index()) {
+            (ErrorKind::NoNode, Some(1)) => false,
+            // An earlier call may have created the node. If its session has ended since, the node is gone.
+            (ErrorKind::NodeExists, Some(0)) => {
+                self.committed().await?.is_some_and(|stat| !stat.is_ephemeral())
+            }
+            _ => return Err(err),
+        };
+        if is_applied {
+            self.lost_copies.clear();
+        }
+        Ok(is_applied)
     }
 
     /// Returns the stat of the receipt, if the transaction was applied.

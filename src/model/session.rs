@@ -173,6 +173,11 @@ impl Session {
         }))
     }
 
+    /// Whether both are the same session. Ids can be equal in different ensembles.
+    pub(crate) fn is_same(&self, other: &Session) -> bool {
+        Arc::ptr_eq(&self.0.commits, &other.0.commits)
+    }
+
     /// Asks the servers for their version, for example `3.8.0`; several with commas if they differ.
     ///
     /// `None` if they do not report it.

@@ -18,6 +18,7 @@
 
 mod backlog;
 mod claim;
+mod fenced;
 mod idle;
 mod layout;
 mod list;
@@ -39,15 +40,16 @@ use tracing::warn;
 
 use self::backlog::{Backlog, Choice, Local};
 pub use self::claim::Claim;
+use self::fenced::Fence;
 use self::idle::IdlePlace;
 use self::layout::{Dirs, acl_for_move};
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 use super::common::Layout;
-use super::common::{Wait, WaitLimit, wait_for_session};
+use super::common::{Grant, Wait, WaitLimit, wait_for_session};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Result, Session, ZkPath};
+use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Multi, Result, Session, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
@@ -267,7 +269,58 @@ impl Queue {
         let items: Vec<NewItem> = items.into_iter().take(MAX_BATCH + 1).map(Into::into).collect();
         let this = self.clone();
         Wait::with_end("put", &self.path, async move |limit, end| {
-            put::put(&this, items, limit, end).await
+            put::put(&this, items, None, limit, end).await
+        })
+    }
+
+    /// Stores `item` and applies `ops` in one transaction, which the servers apply only while `grant` is held.
+    ///
+    /// So a leader can queue a job and record its progress, and its successor neither repeats nor skips that job. It is
+    /// the counterpart of [`Claim::ack_with`]. The grant must come from the queue's connection and cell, and the limits
+    /// of [`Grant::multi`] apply.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::{Election, Queue};
+    /// use zkcells::{ConnExt, MemoryConn, Mode, Multi, Version};
+    /// let conn = MemoryConn::new();
+    /// conn.create("/last_job", "0", Mode::Persistent).await?;
+    /// let leader = Election::new(conn.clone(), "/scheduler").campaign().await?;
+    /// let progress = Multi::new().set("/last_job", "1", Version::Exact(0));
+    /// Queue::new(conn, "/jobs").put_with("job 1", &leader, progress).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - `OutcomeUnknown` if a reply was lost, and no server could be reached for a minute. An expiry alone does not
+    ///   hide the outcome.
+    ///
+    /// After all other errors, nothing is written:
+    ///
+    /// - `Revoked` or `SessionExpired` if the grant is lost, also during a wait for room.
+    /// - `CrossCell` if the grant is in another cell, and `BadArguments` if it has another session.
+    /// - The errors of [`multi`](crate::ConnExt::multi), with indexes into `ops`. They are not retried.
+    /// - The other errors of [`put`](Self::put).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the whole transaction is applied once or not at all.
+    pub fn put_with<'a>(
+        &self,
+        item: impl Into<NewItem>,
+        grant: &Grant,
+        ops: impl Into<Multi>,
+    ) -> Wait<'a, ()> {
+        let fence = match ops.into().into_ops() {
+            Ok(ops) => Fence::new(self, grant, ops),
+            Err(err) => return Wait::failed(err.with_op("put")),
+        };
+        let items = vec![item.into()];
+        let this = self.clone();
+        Wait::with_end("put", &self.path, async move |limit, end| {
+            fence.check(this.conn.session(&limit.path).into_future()).await?;
+            put::put(&this, items, Some(&fence), limit, fence.or_lost(end)).await
         })
     }
 
@@ -390,7 +443,7 @@ impl Queue {
             new.replaces = Some(item.path.clone());
             let acl = acl_for_move(&self.conn, &item.path, &self.acl).await;
             let queue = self.clone().with_acl(acl.map_err(|err| err.with_op("requeue"))?);
-            put::put(&queue, vec![new], limit, end).await
+            put::put(&queue, vec![new], None, limit, end).await
         })
     }
 

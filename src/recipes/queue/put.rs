@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join};
 use serde::Serialize;
 
+use super::fenced::Fence;
 use super::layout::Dirs;
 use super::{MAX_BATCH, Queue};
 use crate::conn::ConnExt;
@@ -124,13 +125,14 @@ impl<T: AsRef<[u8]>> From<T> for NewItem {
 pub(super) async fn put(
     queue: &Queue,
     items: Vec<NewItem>,
+    fence: Option<&Fence>,
     limit: WaitLimit,
     end: BoxFuture<'_, Error>,
 ) -> Result<()> {
     let dirs = queue.dirs()?;
     // All attempts share one receipt, so that only one of them is applied.
     let mut receipt = Receipt::new(queue.conn.clone(), &dirs.receipts);
-    let stored = store(queue, dirs, items, &mut receipt, limit, end).await;
+    let stored = store(queue, dirs, items, fence, &mut receipt, limit, end).await;
     stored.map_err(|err| receipt.final_error(err))
 }
 
@@ -138,6 +140,7 @@ async fn store(
     queue: &Queue,
     dirs: Dirs,
     items: Vec<NewItem>,
+    fence: Option<&Fence>,
     receipt: &mut Receipt<'_>,
     limit: WaitLimit,
     mut end: BoxFuture<'_, Error>,
@@ -170,9 +173,16 @@ async fn store(
         let first_replaced = ops.len();
         let replaced = items.iter().filter_map(|item| item.replaces.clone());
         ops.extend(replaced.map(|path| MultiOp::Delete { path, version: Version::Any }));
-        let written = write_once(receipt, &queue.acl, ops).await;
+        let first_of_caller = ops.len();
+        let written = match fence {
+            Some(fence) => fence.write(queue, &dirs, ops).await,
+            None => write_once(receipt, &queue.acl, ops).await.map(drop),
+        };
         queue.shared.local.send_modify(|local| local.changed_lanes.extend(lanes.iter().cloned()));
         let Err(err) = written else { break };
+        if let Some(index) = err.index().and_then(|index| index.checked_sub(first_of_caller)) {
+            return Err(err.with_index(index));
+        }
         match err.kind() {
             // The node that a requeued item replaces could not be deleted.
             _ if err.index() >= Some(first_replaced) => return Err(err.at_index(None)),

@@ -3,6 +3,7 @@
 mod barriers;
 mod cancel;
 mod faults;
+mod fenced_puts;
 mod fleet;
 mod foreign_data;
 mod groups;
