@@ -198,6 +198,8 @@ struct ErrorData {
     index: Option<usize>,
     /// Whether another request of the same call may have written something.
     is_after_write: bool,
+    /// Whether a read-only session has caused it.
+    lacks_quorum: bool,
     cause: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -211,6 +213,7 @@ impl Error {
             detail: None,
             index: None,
             is_after_write: false,
+            lacks_quorum: false,
             cause: None,
         }))
     }
@@ -353,6 +356,23 @@ impl Error {
                 | ErrorKind::ConnectionLoss
                 | ErrorKind::OutcomeUnknown
         )
+    }
+
+    /// Marks a `ReadOnly` as caused by a read-only session, so that it passes when the servers have a quorum again.
+    #[must_use]
+    pub(crate) fn for_lack_of_quorum(mut self) -> Self {
+        Arc::make_mut(&mut self.0).lacks_quorum = true;
+        self
+    }
+
+    /// Whether no server has replied, or the session is read-only. Recipes treat both alike.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.has_no_reply() || self.0.lacks_quorum
+    }
+
+    /// Whether it [is transient](Self::is_transient), or shows an [outage](Self::is_outage).
+    pub(crate) fn may_pass(&self) -> bool {
+        self.is_transient() || self.is_outage()
     }
 
     /// Whether the cell does not serve this client now, so that the error reveals nothing about the node.

@@ -41,7 +41,7 @@ use super::common::{
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, lease_from};
-use crate::model::{ErrorKind, IntoPath, LeaseFrom, MultiReply, Node, Result, Stat, ZkPath};
+use crate::model::{Error, ErrorKind, IntoPath, LeaseFrom, MultiReply, Node, Result, Stat, ZkPath};
 use crate::recipes::common::LONG_PAUSE;
 use crate::runtime::background::{BACKGROUND, sleep};
 
@@ -172,7 +172,7 @@ impl QueueLock {
         let found = self.look_up(limit).await;
         // After a success, the waiter deletes the node. After a permanent error, there is no node to delete, or it
         // cannot have a turn and must stay.
-        let is_definite = !found.as_ref().is_err_and(|err| err.is_transient());
+        let is_definite = !found.as_ref().is_err_and(Error::may_pass);
         // A try keeps the node in any case, because its caller may try again before the deletion.
         if is_definite || self.keeps_node_on_timeout {
             cleanup.is_armed.store(false, Ordering::Relaxed);
@@ -195,7 +195,9 @@ impl QueueLock {
             ErrorKind::Revoked => waiter.own_node.confirm_gone(),
             // The node was deleted with its session, or the wait continues.
             ErrorKind::SessionExpired => waiter.own_node.disown(),
-            ErrorKind::Timeout | ErrorKind::NotSent if self.keeps_node_on_timeout => {
+            ErrorKind::Timeout | ErrorKind::NotSent | ErrorKind::ReadOnly
+                if self.keeps_node_on_timeout =>
+            {
                 waiter.own_node.disown()
             }
             // The parent is not a queue, so this node may be someone's data, too.
@@ -258,7 +260,7 @@ impl Drop for LookupCleanup<'_> {
                     // Dropping it deletes the node.
                     Ok(_) => return,
                     // A server may be reachable later.
-                    Err(err) if err.is_transient() => sleep(LONG_PAUSE).await,
+                    Err(err) if err.may_pass() => sleep(LONG_PAUSE).await,
                     Err(_) => return,
                 }
             }

@@ -4,8 +4,9 @@
 //! `etc/docs/outages.md` shows to users.
 
 use std::cell::RefCell;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,17 +15,19 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zkcells::recipes::{
-    Election, Group, Guard, Membership, PidGuard, PidNode, PidState, ShardLock, TypedNode, Wait,
+    Barrier, Election, Group, Guard, LiveValue, Lock, Membership, PidGuard, PidNode, PidState,
+    Semaphore, ShardLock, TypedNode, Wait,
 };
 use zkcells::view::{self, Change, State, TreeView, ViewOptions};
 use zkcells::{
-    BoxError, CacheOptions, CachedConn, Conn, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, MemoryConn,
-    MemoryEnsemble, Mode, Read, ReadReply, Result, SessionOptions, Version, ZkPath, tree,
+    BoxError, CacheOptions, CachedConn, Conn, ConnExt as _, DEFAULT_TIMEOUT, ErrorKind, Intercept,
+    MemoryConn, MemoryEnsemble, Mode, Pending, Read, ReadReply, Result, SessionOptions, Version,
+    ZkPath, tree,
 };
 
-use crate::support::LIMIT;
 use crate::support::link::{Fault, Link, SILENCE_NOTICED};
 use crate::support::table::Table;
+use crate::support::{LIMIT, soon, until};
 
 const SESSION_TIMEOUT: Duration = SessionOptions::TIMEOUT;
 /// An outage that each lease outlasts.
@@ -36,6 +39,8 @@ const FOREVER: Duration = Duration::from_secs(3600);
 
 /// The node that the views follow, and that the cache preloads.
 const VALUE: &str = "/config/value";
+/// The default of `VALUE`.
+const DEFAULT: u32 = 0;
 /// The node that the cache has only because it was read.
 const MOTD: &str = "/motd";
 
@@ -46,6 +51,7 @@ enum Part {
     TreeView,
     WildcardView,
     LiveValue,
+    ValueWithDefault,
     MemberList,
     Observer,
     Member,
@@ -55,11 +61,12 @@ enum Part {
 }
 
 impl Part {
-    const ALL: [Part; 10] = [
+    const ALL: [Part; 11] = [
         Part::Cache,
         Part::TreeView,
         Part::WildcardView,
         Part::LiveValue,
+        Part::ValueWithDefault,
         Part::MemberList,
         Part::Observer,
         Part::Member,
@@ -122,6 +129,7 @@ fn expected(part: Part, phase: Phase) -> &'static [Status] {
         Phase::DownAtStart => match part {
             Part::Cache | Part::LiveValue | Part::Member | Part::PidNode => &[Starting, Failed],
             Part::ElectionRun | Part::ShardRun => &[Starting],
+            Part::ValueWithDefault => &[Starting, Down(Some(DEFAULT))],
             _ => &[Starting, Down(None)],
         },
         Phase::Up | Phase::Changed if is_holder => &[Held],
@@ -171,7 +179,13 @@ async fn run_part(part: Part, conn: Arc<dyn Conn>, history: &History) -> Result<
         Part::Cache => unreachable!("it needs a `CachedConn`"),
         Part::TreeView => follow_tree(conn, history).await,
         Part::WildcardView => follow_pattern(conn, history).await,
-        Part::LiveValue => follow_value(conn, history).await,
+        Part::LiveValue => {
+            let node = TypedNode::new(conn, VALUE);
+            follow_value(start(|| node.follow(), history).await?, history).await
+        }
+        Part::ValueWithDefault => {
+            follow_value(TypedNode::new(conn, VALUE).follow_or(DEFAULT).await?, history).await
+        }
         Part::MemberList => follow_members(conn, history).await,
         Part::Observer => follow_leaders(conn, history).await,
         Part::Member => {
@@ -205,7 +219,9 @@ async fn start<T: Send + 'static>(
     history: &History,
 ) -> Result<T> {
     match call().await {
-        Err(err) if err.is_unavailable() => history.push(Status::Failed),
+        Err(err) if err.is_unavailable() || err.kind() == ErrorKind::ReadOnly => {
+            history.push(Status::Failed)
+        }
         started => return started,
     }
     call().within(FOREVER).await
@@ -260,10 +276,8 @@ async fn follow_pattern(conn: Arc<dyn Conn>, history: &History) -> Result<()> {
     Ok(())
 }
 
-async fn follow_value(conn: Arc<dyn Conn>, history: &History) -> Result<()> {
-    let node = TypedNode::<u32>::new(conn, VALUE);
-    let mut value = start(|| node.follow(), history).await?;
-    history.push(Status::Live(*value.get()));
+async fn follow_value(mut value: LiveValue<u32>, history: &History) -> Result<()> {
+    history.push_data(Some(*value.get()), value.error().is_none());
     while let Some(next) = value.next().await {
         history.push_data(Some(*value.get()), next.is_ok());
     }
@@ -356,6 +370,8 @@ fn length(fault: Fault) -> Option<Duration> {
     match fault {
         Fault::Refused => Some(Duration::from_secs(25)),
         Fault::RefusedUntilExpiry | Fault::Silent => Some(Duration::from_secs(35)),
+        // A session that was open before becomes read-only after its timeout.
+        Fault::ReadOnly => Some(Duration::from_secs(45)),
         Fault::Expiry => None,
     }
 }
@@ -437,11 +453,16 @@ impl Row<'_> {
         session.lost().await;
     }
 
-    /// Ends the outage at `end`, after a control: it fails a plain read.
+    /// Ends the outage at `end`, after a control: it fails a plain read, or has made the session read-only.
     async fn recover_at(&self, end: Instant) {
         sleep_until(end - READ_LIMIT).await;
-        let read = timeout(READ_LIMIT, self.link.conn().get(MOTD)).await;
-        self.assert("a plain read fails", !read.is_ok_and(|read| read.is_ok()));
+        if self.fault == Fault::ReadOnly {
+            let session = self.link.conn().session("/").await;
+            self.assert("the session is read-only", session.is_ok_and(|it| it.is_read_only()));
+        } else {
+            let read = timeout(READ_LIMIT, self.link.conn().get(MOTD)).await;
+            self.assert("a plain read fails", !read.is_ok_and(|read| read.is_ok()));
+        }
         self.link.recover();
     }
 
@@ -509,13 +530,18 @@ impl Row<'_> {
     }
 }
 
-/// Runs each part alone, and all parts together, in each fault. Each row gets a new link from `connect`.
-async fn check_table(onset: Onset, connect: impl AsyncFn() -> Link) {
+/// Runs each of `parts` alone, and all together, in each of `faults`. Each row gets a new link from `connect`.
+async fn check_table(
+    onset: Onset,
+    faults: &[Fault],
+    parts: &[Part],
+    connect: impl AsyncFn() -> Link,
+) {
     let table = &RefCell::new(Table::default());
     let mut rows = Vec::new();
-    for fault in Fault::ALL {
-        let alone = Part::ALL.map(|part| ("alone", vec![part]));
-        for (company, parts) in alone.into_iter().chain([("together", Part::ALL.to_vec())]) {
+    for &fault in faults {
+        let alone = parts.iter().map(|part| ("alone", vec![*part]));
+        for (company, parts) in alone.chain([("together", parts.to_vec())]) {
             let name = format!("{fault:?}, {company}");
             let link = connect().await;
             let tasks = JoinSet::new();
@@ -528,24 +554,83 @@ async fn check_table(onset: Onset, connect: impl AsyncFn() -> Link) {
 
 #[tokio::test(start_paused = true)]
 async fn each_part_can_start_during_an_outage() {
-    check_table(Onset::BeforeStart, async || Link::Memory(MemoryConn::new())).await;
+    check_table(Onset::BeforeStart, &Fault::ALL, &Part::ALL, async || {
+        Link::Memory(MemoryConn::new())
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_part_reports_an_outage_and_recovers() {
-    check_table(Onset::WhileRunning, async || Link::Memory(MemoryConn::new())).await;
+    check_table(Onset::WhileRunning, &Fault::ALL, &Part::ALL, async || {
+        Link::Memory(MemoryConn::new())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn in_a_read_only_session_calls_wait_for_a_quorum_only_if_they_outlast_outages() {
+    let link = Link::read_only_port().await;
+    link.fail(Fault::ReadOnly);
+    let conn = link.conn();
+    until("a read-only session", async || {
+        conn.session("/").await.is_ok_and(|it| it.is_read_only())
+    })
+    .await;
+    let err = Group::new(conn.clone(), "/web").join("me", "").await.unwrap_err();
+    assert_eq!((err.kind(), err.is_transient()), (ErrorKind::ReadOnly, false));
+    let lock = Lock::new(conn.clone(), "/lock");
+    assert_eq!(lock.try_acquire().await.unwrap_err().kind(), ErrorKind::ReadOnly);
+
+    let election = Election::new(conn.clone(), "/led");
+    let shards = ShardLock::new(conn.clone(), "/shards").with_wait_time(READ_INTERVAL);
+    let done = || ready(Ok(ControlFlow::Break(())));
+    let mut calls = pin!(async {
+        tokio::try_join!(
+            election.run(pending(), |_| done()),
+            shards.run(pending(), |_| done()),
+            lock.acquire().within(FOREVER),
+            Group::new(conn.clone(), "/web").join("me", "").within(FOREVER),
+            PidNode::new(conn.clone(), "/pid").hold().within(FOREVER),
+            Semaphore::new(conn.clone(), "/permits", 1).acquire().within(FOREVER),
+            Barrier::new(conn.clone(), "/barrier").wait().within(FOREVER),
+        )
+        .map(drop)
+    });
+    timeout(Duration::from_secs(1), &mut calls).await.unwrap_err();
+    link.recover();
+    soon("the calls", calls).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_fails_at_once_if_anything_but_its_session_is_read_only() {
+    let conn = Intercept::new(Arc::new(MemoryConn::new())).on(|request| {
+        request.op.is_write().then(|| Pending::ready(Err(request.error(ErrorKind::ReadOnly))))
+    });
+    let election = Election::new(conn, "/led");
+    let run = election.run(pending(), |_| ready(Ok(ControlFlow::Break(()))));
+    let err = timeout(READ_LIMIT, run).await.unwrap().unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::ReadOnly);
 }
 
 mod real_time {
     use super::*;
 
     #[tokio::test]
+    async fn each_holder_outlasts_read_only_mode() {
+        let mut holders = Part::ALL.to_vec();
+        holders.retain(|part| part.held_path().is_some());
+        let check = |onset| check_table(onset, &[Fault::ReadOnly], &holders, Link::read_only_port);
+        tokio::join!(check(Onset::BeforeStart), check(Onset::WhileRunning));
+    }
+
+    #[tokio::test]
     async fn each_part_can_start_during_an_outage() {
-        check_table(Onset::BeforeStart, Link::port).await;
+        check_table(Onset::BeforeStart, &Fault::ALL, &Part::ALL, Link::port).await;
     }
 
     #[tokio::test]
     async fn each_part_reports_an_outage_and_recovers() {
-        check_table(Onset::WhileRunning, Link::port).await;
+        check_table(Onset::WhileRunning, &Fault::ALL, &Part::ALL, Link::port).await;
     }
 }

@@ -20,7 +20,7 @@ use crate::runtime::backoff::Backoff;
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause after an error that needs a change elsewhere, such as another ACL, and for retries that are not urgent.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// The pause before a retry when no server replied.
+/// The pause before a retry when no server replied, or none has a quorum.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// How many lost replies a call that may not wait outlasts.
@@ -60,6 +60,7 @@ impl WaitLimit {
                 RETRY_PAUSE
             }
             _ if err.has_no_reply() => RETRY_PAUSE,
+            _ if err.is_outage() => UNREACHABLE_PAUSE,
             _ => return Err(err),
         };
         self.pause_for(pause, err).await
@@ -91,7 +92,7 @@ impl WaitLimit {
     /// Records an outage as the reason for the wait, if `err` shows one.
     pub(crate) fn note_outage(&self, err: &Error) {
         // A reason would end a call that may not wait as if another client were in its way.
-        if self.may_wait && err.has_no_reply() {
+        if self.may_wait && err.is_outage() {
             self.set_wait_reason(outage_detail(err));
         }
     }
@@ -141,7 +142,7 @@ where
             (ErrorKind::NoNode | ErrorKind::BadArguments, Some((_, expiry))) => {
                 return Err(expiry.clone());
             }
-            _ if err.has_no_reply() && retries_outages => {
+            _ if err.is_outage() && retries_outages => {
                 limit.note_outage(&err);
                 limit.pause_for(UNREACHABLE_PAUSE, err).await?;
             }
@@ -172,7 +173,7 @@ where
                     }
                     sleep(RETRY_PAUSE).await;
                 }
-                Err(err) if err.is_transient() => sleep(pauses.next_delay()).await,
+                Err(err) if err.may_pass() => sleep(pauses.next_delay()).await,
                 acquired => return acquired,
             }
         }

@@ -219,7 +219,8 @@ impl Party {
             self.arrived = Some(Arrived { is_confirmed: true, ..arrived });
             return Ok(Some((node, next)));
         };
-        let is_unapplied = err.index().is_some() || err.kind() == ErrorKind::NotSent;
+        let is_unapplied =
+            err.index().is_some() || matches!(err.kind(), ErrorKind::NotSent | ErrorKind::ReadOnly);
         if is_unapplied {
             self.arrived = before;
         }

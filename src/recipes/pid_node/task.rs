@@ -170,7 +170,7 @@ impl PidTask {
     fn should_retry(&self, err: &Error) -> bool {
         match err.kind() {
             ErrorKind::SessionExpired | ErrorKind::Revoked | ErrorKind::OutcomeUnknown => true,
-            kind if err.is_transient() || kind == ErrorKind::UnknownCell => {
+            kind if err.may_pass() || kind == ErrorKind::UnknownCell => {
                 self.own_node_id.is_some() || self.waited || self.limit.deadline.is_some()
             }
             _ => false,
@@ -186,6 +186,10 @@ impl PidTask {
             sleep(backoff::up_to(self.node.jitter)).await;
         }
         let conn = self.node.conn.clone().with_session(&session);
+        // A server without a quorum may show a node that is long gone. It rejects a `sync`.
+        if session.is_read_only() {
+            conn.sync(&self.path).await?;
+        }
         let node = conn.get_opt(&self.path).await?;
         // The last node must not be deleted: it is either adopted below, or deleted already.
         if let Some((_, mut last)) = self.last_node.take() {

@@ -362,6 +362,7 @@ fn allowed_errors(call: Call, fault: Fault) -> Vec<ErrorKind> {
         Fault::Refused | Fault::RefusedUntilExpiry => vec![OutcomeUnknown, NotSent],
         Fault::Silent => vec![OutcomeUnknown, NotSent, Timeout],
         Fault::Expiry => vec![OutcomeUnknown, SessionExpired],
+        Fault::ReadOnly => unreachable!("the tables have no such rows"),
     };
     match call {
         // They would have to wait until their background task has recovered.

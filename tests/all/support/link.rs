@@ -26,9 +26,12 @@ pub enum Fault {
     Silent,
     /// The session expires, although the servers are reachable.
     Expiry,
+    /// The servers have no quorum, and grant read-only sessions. Only [`Link::read_only_port`] has it.
+    ReadOnly,
 }
 
 impl Fault {
+    /// The faults that every link has.
     pub const ALL: [Fault; 4] =
         [Fault::Refused, Fault::RefusedUntilExpiry, Fault::Silent, Fault::Expiry];
 }
@@ -43,8 +46,18 @@ impl Link {
     /// Returns a link to a new test server.
     pub async fn port() -> Link {
         let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
+        Link::to(server, SessionOptions::default()).await
+    }
+
+    /// Like [`port`](Self::port), with read-only mode on both sides.
+    pub async fn read_only_port() -> Link {
+        let server = Server::memory().with_read_only_mode().bind("127.0.0.1:0").await.unwrap();
+        Link::to(server, SessionOptions::default().with_read_only_allowed()).await
+    }
+
+    async fn to(server: Server, options: SessionOptions) -> Link {
         let proxy = proxy_to(&server).await;
-        let conn = ZkConn::new(&proxy.addr(), SessionOptions::default()).unwrap();
+        let conn = ZkConn::new(&proxy.addr(), options).unwrap();
         Link::Port { conn, proxy: Box::new(proxy), server: Box::new(server) }
     }
 
@@ -75,10 +88,12 @@ impl Link {
                     conn.lose_connection();
                 });
             }
+            (Link::Memory(_), Fault::ReadOnly) => panic!("a `MemoryConn` has no read-only mode"),
             (Link::Memory(conn), _) => conn.lose_connection(),
             (Link::Port { proxy, server, .. }, Fault::Expiry) => {
                 assert!(proxy.sessions().into_iter().any(|session| server.expire(session)));
             }
+            (Link::Port { server, .. }, Fault::ReadOnly) => server.lose_quorum(),
             (Link::Port { proxy, .. }, Fault::Silent) => proxy.black_hole(Direction::Both),
             (Link::Port { proxy, .. }, _) => proxy.down(),
         }
@@ -90,7 +105,8 @@ impl Link {
                 conn.delay(Duration::ZERO);
                 conn.accept();
             }
-            Link::Port { proxy, .. } => {
+            Link::Port { proxy, server, .. } => {
+                server.restore_quorum();
                 proxy.heal();
                 proxy.accept();
             }

@@ -116,7 +116,7 @@ impl Sessions {
             || matches!(request.op, Op::Sync | Op::Lease { .. });
         if needs_quorum && session.is_read_only() {
             let why = "the server has no quorum, and is in read-only mode; start more servers of this ensemble";
-            return Err(request.error(ErrorKind::ReadOnly).with_detail(why));
+            return Err(request.error(ErrorKind::ReadOnly).with_detail(why).for_lack_of_quorum());
         }
 
         keeper.as_ref().map_or(Ok(()), |keeper| keeper.check(request))
