@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Conn, Pending};
-use crate::model::{DEFAULT_TIMEOUT, Lease, Reply, Request, Scheduling, Session};
+use crate::model::{Cleanup, DEFAULT_TIMEOUT, Lease, Reply, Request, Scheduling, Session};
 use crate::runtime::background::sleep;
 
 /// A connection that gives its settings to each request, and forwards the request.
@@ -32,6 +32,7 @@ pub struct ScopedConn<C = Arc<dyn Conn>> {
     has_bulk_reads: bool,
     fails_fast: bool,
     lease: Option<Arc<Lease>>,
+    cleanup: Option<Cleanup>,
     before_close: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
@@ -48,6 +49,7 @@ impl<C: Conn> ScopedConn<C> {
             has_bulk_reads: false,
             fails_fast: false,
             lease: None,
+            cleanup: None,
             before_close: None,
         }
     }
@@ -179,6 +181,15 @@ impl<C: Conn> ScopedConn<C> {
         self
     }
 
+    /// Drops `cleanup` once all clones of this wrapper are dropped, and the `OwnedNode`s made with them are deleted.
+    ///
+    /// That includes the nodes of creates that were abandoned in flight.
+    #[must_use]
+    pub(crate) fn with_cleanup(mut self, cleanup: impl fmt::Debug + Send + Sync + 'static) -> Self {
+        self.cleanup = Some(Arc::new(cleanup));
+        self
+    }
+
     /// Calls `action` at each `close`, before the inner connection is closed.
     #[must_use]
     pub(crate) fn before_close(mut self, action: impl Fn() + Send + Sync + 'static) -> Self {
@@ -220,6 +231,9 @@ impl<C: Conn> Conn for ScopedConn<C> {
             && !request.is_atomic
         {
             request.scheduling = Scheduling::Short;
+        }
+        if request.delete_if_abandoned {
+            request.cleanup = request.cleanup.or_else(|| self.cleanup.clone());
         }
         request.is_idempotent |= self.is_idempotent;
         request.fails_fast |= self.fails_fast;

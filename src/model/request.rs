@@ -25,6 +25,9 @@ use super::session::Session;
 use super::watch::{TreeWatch, Watch, WatchKind};
 use super::write_order::{Caller, WriteTurn};
 
+/// A value whose drop shows that some nodes are deleted.
+pub(crate) type Cleanup = Arc<dyn fmt::Debug + Send + Sync>;
+
 /// One operation on one path, with a deadline for the reply.
 ///
 /// For the rules about order, a request belongs to the task that has created it, whichever task forwards it.
@@ -43,6 +46,8 @@ pub struct Request {
     /// Whether its ephemeral nodes are deleted if the caller does not claim the reply. Then the reply is
     /// [`Reply::Unclaimed`].
     pub delete_if_abandoned: bool,
+    /// Kept until the nodes of an abandoned request are deleted, or known not to exist.
+    pub(crate) cleanup: Option<Cleanup>,
     /// How many operations at the start of a multi may be applied twice.
     ///
     /// If their replies are lost, they are reported as `Checked`.
@@ -472,6 +477,7 @@ impl Request {
             timing: Timing { deadline, is_default: true, limit: None },
             session: None,
             delete_if_abandoned: false,
+            cleanup: None,
             retryable_prefix: 0,
             is_atomic: false,
             has_timeout_per_reply: false,
@@ -500,6 +506,7 @@ impl Request {
             allowance: self.allowance.clone(),
             provenance: self.provenance.clone(),
             pin: self.pin.clone(),
+            cleanup: self.cleanup.clone(),
             op,
             path,
             delete_if_abandoned: false,

@@ -490,9 +490,12 @@ pub(crate) fn unclaimed(
     let session = request.session.filter(|_| request.op.creates_ephemeral());
     let in_session = move |request| call(Request { session, ..request });
     let conn: Arc<dyn Conn> = Arc::new(CallbackConn(Arc::new(in_session)));
+    let cleanup = request.cleanup.clone();
     let abandon = move || {
         for (path, stat) in created {
-            drop(OwnedNode::from_parts(conn.clone(), None, &path, &stat));
+            let mut node = OwnedNode::from_parts(conn.clone(), None, &path, &stat);
+            node.set_cleanup(cleanup.clone());
+            drop(node);
         }
     };
     result.map(|reply| Reply::Unclaimed(Unclaimed::new(reply, abandon)))

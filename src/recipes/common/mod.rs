@@ -47,7 +47,7 @@ pub use owner::Owner;
 pub(crate) use read_nodes::{NodeRead, read_nodes};
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{
-    LONG_PAUSE, RETRY_PAUSE, acquire_with_retries, is_bound_to_ended_session, is_session_over,
+    LONG_PAUSE, RETRY_PAUSE, acquire_unless_stopped, is_bound_to_ended_session, is_session_over,
     retry_after_expiry,
 };
 pub use token::Token;

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::blocking_call::{WaitLimit, outage_detail};
@@ -31,6 +32,9 @@ const MIN_SESSION_LIFETIME: Duration = Duration::from_millis(100);
 
 /// The pauses after failed attempts to acquire.
 const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+/// How long a run that ends without a grant waits for the deletion of its node.
+const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 
 /// Whether the session is unusable: it expired, or its connection or cell is gone.
 pub(crate) fn is_session_over(kind: ErrorKind) -> bool {
@@ -151,14 +155,40 @@ where
     }
 }
 
-/// Calls `acquire` until it succeeds, with pauses after transient errors.
+/// Calls `acquire` with a clone of `conn` until it succeeds, with pauses after errors that may pass.
+///
+/// Returns `None` if `stop` completes first. Without a success, it waits up to `CLEANUP_WAIT` until the nodes of all
+/// attempts are deleted, because the process may be about to exit, and its node would block the next holder.
 ///
 /// # Errors
 ///
-/// Any error that is not transient. `SessionExpired` if the connection is bound to a session that has ended.
-pub(crate) async fn acquire_with_retries<T, F>(
-    conn: &dyn Conn,
-    acquire: impl Fn() -> F,
+/// Any other error. `SessionExpired` if the connection is bound to a session that has ended.
+pub(crate) async fn acquire_unless_stopped<T, F>(
+    conn: &ScopedConn,
+    stop: impl Future<Output = ()>,
+    acquire: impl Fn(ScopedConn) -> F,
+) -> Result<Option<T>>
+where
+    F: Future<Output = Result<T>>,
+{
+    let (cleanup, cleaned_up) = oneshot::channel::<()>();
+    let result = tokio::select! {
+        biased;
+        () = stop => Ok(None),
+        acquired = acquire_with_retries(conn.clone().with_cleanup(cleanup), acquire) => acquired.map(Some),
+    };
+    if !matches!(result, Ok(Some(_))) {
+        tokio::select! {
+            _ = cleaned_up => {}
+            () = sleep(CLEANUP_WAIT) => {}
+        }
+    }
+    result
+}
+
+async fn acquire_with_retries<T, F>(
+    conn: ScopedConn,
+    acquire: impl Fn(ScopedConn) -> F,
 ) -> Result<T>
 where
     F: Future<Output = Result<T>>,
@@ -166,9 +196,9 @@ where
     let mut pauses = ACQUIRE_BACKOFF;
     let retries = async {
         loop {
-            match acquire().await {
+            match acquire(conn.clone()).await {
                 Err(err) if err.kind() == ErrorKind::SessionExpired => {
-                    if is_bound_to_ended_session(conn, err.path()).await {
+                    if is_bound_to_ended_session(&conn, err.path()).await {
                         return Err(err);
                     }
                     sleep(RETRY_PAUSE).await;

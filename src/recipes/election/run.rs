@@ -14,7 +14,8 @@ use tokio::task::unconstrained;
 use super::{Election, OP};
 use crate::model::{BoxError, Moment, Result};
 use crate::recipes::common::{
-    Grant, Released, acquire_with_retries, lost_or_signalled, run_held, signal_on_stop, work_result,
+    Grant, Released, acquire_unless_stopped, lost_or_signalled, run_held, signal_on_stop,
+    work_result,
 };
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
@@ -64,6 +65,8 @@ impl Election {
     ///
     /// When `stop` completes, the task is told to stop ([`Leadership::stopped`]), and the run waits for it. The run
     /// notices `stop` only when the task yields, so a loop whose awaits are always ready must call `yield_now`.
+    /// A standby that is stopped waits up to 2 s until its node is deleted, so that its exit delays no failover. After
+    /// that, the deletion continues in the background.
     ///
     /// If the task returns `Continue`, the run resigns and campaigns again. After a task that ran for less than a
     /// second, it pauses first. These pauses double from about 100 ms up to 5 s. If the task never breaks, name the
@@ -122,12 +125,14 @@ impl Election {
         let path = self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop.fuse());
         let mut pauses = SHORT_TASK_BACKOFF;
+        let campaign = |conn| {
+            let mut election = self.clone();
+            election.queue.conn = conn;
+            election.campaign()
+        };
         loop {
-            let leader = tokio::select! {
-                biased;
-                () = &mut stop => return Ok(None),
-                leader = acquire_with_retries(&self.queue.conn, || self.campaign()) => leader?,
-            };
+            let leader = acquire_unless_stopped(&self.queue.conn, stop.as_mut(), campaign).await?;
+            let Some(leader) = leader else { return Ok(None) };
             let started = Moment::now();
             let (stop_sender, signal) = watch::channel(false);
             let leadership = Leadership { held: leader.held().clone(), stop: signal };

@@ -14,7 +14,7 @@ use super::shard::{RunSignals, Shard};
 use super::{OP, ShardLock};
 use crate::model::{BoxError, Result};
 use crate::recipes::common::{
-    RETRY_PAUSE, Released, acquire_with_retries, run_held, signal_on_stop, work_result,
+    RETRY_PAUSE, Released, acquire_unless_stopped, run_held, signal_on_stop, work_result,
 };
 use crate::runtime::background::sleep;
 
@@ -78,7 +78,7 @@ impl ShardLock {
     /// for undone rows in all ranges, and run again while there are any.
     ///
     /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
-    /// released.
+    /// released. A worker without a range waits up to 2 s until its node is deleted, and then leaves that to the background.
     ///
     /// # Errors
     ///
@@ -101,12 +101,10 @@ impl ShardLock {
     {
         self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop.fuse());
+        let acquire = |conn| ShardLock { conn, ..self.clone() }.acquire();
         while !stop.is_terminated() {
-            let guard = tokio::select! {
-                biased;
-                () = &mut stop => break,
-                guard = acquire_with_retries(&self.conn, || self.acquire()) => guard?,
-            };
+            let guard = acquire_unless_stopped(&self.conn, stop.as_mut(), acquire).await?;
+            let Some(guard) = guard else { break };
             if let Some(result) = self.work_on(guard, &mut work, stop.as_mut()).await? {
                 return Ok(Some(result));
             }

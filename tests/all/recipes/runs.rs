@@ -1,14 +1,18 @@
 //! `run` drops its work at a loss, and a shard lock counts no interrupted work as done.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::future::pending;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::sleep;
-use zkcells::recipes::{Election, Queue, ShardLock};
+use tokio::time::{Instant, sleep, sleep_until};
+use zkcells::recipes::{Election, Layout, Queue, ShardLock};
 use zkcells::{ConnExt as _, ErrorKind, MemoryConn};
+
+use crate::support::table::Table;
+use crate::support::until;
 
 const STEP: Duration = Duration::from_secs(1);
 
@@ -93,4 +97,66 @@ async fn a_wait_that_sees_the_shutdown_before_its_run_is_no_error_either() {
     let led = Election::new(conn.clone(), "/e").run(shutdown.notified(), |_| work()).await;
     let worked = ShardLock::new(conn, "/s").run(shutdown.notified(), |_| work()).await;
     assert_eq!([led.unwrap(), worked.unwrap()], [None; 2]);
+}
+
+/// Runs an election or a shard lock as a standby, until `stop`. Its work must never begin.
+async fn stand_by(conn: &MemoryConn, layout: Option<Layout>, stop: impl Future<Output = ()>) {
+    let work = || async { unreachable!("a standby works") };
+    let ended: Option<()> = match layout {
+        Some(layout) => {
+            let election = Election::new(conn.clone(), "/r").with_layout(layout);
+            election.run(stop, |_| work()).await.unwrap()
+        }
+        None => ShardLock::new(conn.clone(), "/r").run(stop, |_| work()).await.unwrap(),
+    };
+    assert_eq!(ended, None);
+}
+
+/// Returns the guard of another client that keeps a standby waiting.
+async fn block(conn: &MemoryConn, layout: Option<Layout>) -> Box<dyn Any> {
+    let other = conn.ensemble().connect();
+    match layout {
+        Some(layout) => {
+            Box::new(Election::new(other, "/r").with_layout(layout).campaign().await.unwrap())
+        }
+        None => Box::new(ShardLock::new(other, "/r").acquire().await.unwrap()),
+    }
+}
+
+/// The process may exit as soon as `run` has returned.
+#[tokio::test(start_paused = true)]
+async fn a_stopped_standby_leaves_no_node_behind() {
+    let round_trip = Duration::from_millis(100);
+    let mut table = Table::default();
+    for layout in [Some(Layout::Vitess), Some(Layout::CuratorLatch), None] {
+        // The stop arrives during each request in turn, and at last while the standby waits.
+        for half_trips in (0..20).chain([200]) {
+            let conn = MemoryConn::new();
+            let _holder = block(&conn, layout).await;
+            conn.delay(round_trip);
+            let stop_at = Instant::now() + round_trip * half_trips / 2;
+            stand_by(&conn, layout, sleep_until(stop_at)).await;
+            table.check((layout, half_trips, "prompt"), stop_at.elapsed() < STEP, true);
+            // This reply follows those of all requests that the run has sent.
+            table.check((layout, half_trips), conn.ephemerals("/").await.unwrap(), Vec::new());
+            conn.delay(Duration::ZERO);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_that_is_stopped_in_an_outage_waits_two_seconds() {
+    for layout in [Some(Layout::Vitess), None] {
+        let conn = MemoryConn::new();
+        let _holder = block(&conn, layout).await;
+        let began = Instant::now();
+        let stop = async {
+            sleep(STEP).await;
+            conn.lose_connection();
+        };
+        stand_by(&conn, layout, stop).await;
+        assert_eq!(began.elapsed().as_secs(), 3, "{layout:?}");
+        conn.accept();
+        until("the deletion", async || conn.ephemerals("/").await.unwrap().is_empty()).await;
+    }
 }
