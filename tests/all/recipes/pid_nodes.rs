@@ -118,6 +118,19 @@ async fn an_idle_guard_reads_only_its_stat_about_once_in_each_session_timeout() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_guard_waits_for_the_node_of_a_cancelled_call() {
+    for half_trips in 0..12 {
+        let conn = MemoryConn::new();
+        conn.delay(SECOND);
+        let node = PidNode::new(conn.clone(), PATH);
+        drop(timeout(SECOND * half_trips / 2, node.hold()).await);
+        let _guard = node.hold().await.unwrap();
+        sleep(HOUR).await;
+        assert_eq!(conn.ephemerals("/").await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_guard_waits_for_a_dropped_guard_but_not_for_a_live_one() {
     let start = async |call: &str, conn: MemoryConn| -> zkcells::Result<Box<dyn Any>> {
         let guard: Box<dyn Any> = match call {
