@@ -3,4 +3,5 @@
 mod examples;
 mod guides;
 mod layers;
+mod partitions;
 mod router;
