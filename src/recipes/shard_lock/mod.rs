@@ -83,14 +83,27 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// usual loop around it. `cargo run --example shards` shows it with a table: one worker dies, and one joins.
 /// Give each row a position that all processes agree on, such as `id as f64 / rows as f64`.
 ///
+/// # When to prefer fixed partitions
+///
+/// Each reshard stops all workers, and assigns all ranges again. That suits a batch job. For a service that is deployed
+/// by rolling restarts, or that keeps state for its rows, copy `examples/partitions` instead. It gives 64 partitions
+/// sticky owners, but needs worker ids that survive a restart. When eight workers are restarted one by one, and each is
+/// down for 2 s:
+///
+/// | | stops of each worker, besides its restart | share of the job that is worked on |
+/// |---|---|---|
+/// | `ShardLock` | 14 | 69 % |
+/// | `examples/partitions` | 0 | 94 % |
+///
 /// # Crashes
 ///
-/// A crashed worker keeps its range until its session expires, and no range can be assigned before then. If it is
-/// restarted, the new process waits, too. **The other holders keep working meanwhile**, because a reshard is
+/// A crashed worker keeps its range until its session expires, and no range is assigned until *no* crashed holder is
+/// left. So crashes in a row extend the wait: eight kills, 10 s apart, left a range idle for 101 s. A restarted
+/// process waits, too. **The other holders keep working meanwhile**, because a reshard is
 /// [requested](Shard::requested) only when all holders have shown that they are alive. For the reshard, they pause for
 /// about the [wait time](Self::with_wait_time). The limits:
 ///
-/// - Until the session expires, the crashed worker's range is not worked on. Neither is a range that is released
+/// - Until the reshard, the crashed worker's range is not worked on. Neither is a range that is released
 ///   meanwhile, and new workers wait. A worker that crashes while it waits is assigned a range, too. Each reshard
 ///   assigns the ranges in random order, so a worker in a crash loop does not always block the same range.
 /// - A holder that crashes after it has shown that it is alive delays all workers until its session expires. A holder
@@ -123,6 +136,10 @@ impl ShardLock {
     /// Sets how long this worker waits for others to join before it assigns the ranges; 500 ms by default. With a
     /// shorter time ranges are assigned sooner, but each worker that joins later causes a reshard. The waiter whose
     /// time expires first decides for all.
+    ///
+    /// **The wait time must exceed several round trips to the servers.** Otherwise the holders of the last ranges rejoin
+    /// too late, and cause the next reshard. With zero, there were up to 39 reshards in 20 s, although no worker started
+    /// or stopped.
     #[must_use]
     pub fn with_wait_time(mut self, wait_time: Duration) -> Self {
         self.wait_time = wait_time;
@@ -148,9 +165,9 @@ impl ShardLock {
     /// use std::time::Duration;
     /// use zkcells::recipes::ShardLock;
     /// use zkcells::{ErrorKind, MemoryConn};
-    /// let shards = ShardLock::new(MemoryConn::new(), "/table").with_wait_time(Duration::ZERO);
+    /// let shards = ShardLock::new(MemoryConn::new(), "/table");
     /// let _slow = shards.acquire().await?;
-    /// let err = shards.acquire().within(Duration::from_millis(50)).await.unwrap_err();
+    /// let err = shards.acquire().within(Duration::from_secs(1)).await.unwrap_err();
     /// assert_eq!(err.kind(), ErrorKind::Timeout);
     /// // Who holds it up?
     /// for holder in shards.contenders().await?.iter().filter(|one| one.holds()) {

@@ -49,6 +49,7 @@ impl ShardLock {
     /// use std::future::pending;
     /// use std::ops::ControlFlow;
     /// use std::sync::{Arc, Mutex};
+    /// use std::time::Duration;
     /// use zkcells::MemoryConn;
     /// use zkcells::recipes::ShardLock;
     /// // A table: the position of each row, and whether it is done.
@@ -64,6 +65,13 @@ impl ShardLock {
     ///                     *is_done = true; // Process the row here.
     ///                 }
     ///             }
+    ///             // Keep the range until the rows of all ranges are done.
+    ///             while table.lock().unwrap().iter().any(|(_, is_done)| !is_done) {
+    ///                 tokio::select! {
+    ///                     () = shard.stopped() => return Ok(ControlFlow::Continue(())),
+    ///                     () = tokio::time::sleep(Duration::from_secs(1)) => {}
+    ///                 }
+    ///             }
     ///             Ok(ControlFlow::Break(()))
     ///         }
     ///     })
@@ -74,8 +82,10 @@ impl ShardLock {
     ///
     /// **`Some` does not mean that all rows are done.** A crash is noticed only when the worker's session expires, and
     /// workers that finish before then return. So a range stays undone if all other workers finish before its worker
-    /// fails or is stopped, or before its crash is noticed. The lock does not know your rows. So after the run, look
-    /// for undone rows in all ranges, and run again while there are any.
+    /// fails or is stopped, or before its crash is noticed. The lock does not know your rows. So keep the range until
+    /// the rows of *all* ranges are done, or until [`Shard::stopped`], as the example does. Do not call `run` again while
+    /// rows are undone: each call causes a reshard, so idle workers keep interrupting the busy ones, and a slow row may
+    /// never be done.
     ///
     /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
     /// released. A worker without a range waits up to 2 s until its node is deleted, and then leaves that to the background.
