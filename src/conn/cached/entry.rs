@@ -13,8 +13,8 @@ use crate::model::{
 
 pub(super) type Entries = moka::sync::Cache<Key, Arc<CacheEntry>>;
 
-/// The estimated bytes of an entry besides its path and its value.
-const ENTRY_OVERHEAD: usize = 200;
+/// The estimated bytes of an entry and its stamp, besides their paths and the value.
+const ENTRY_OVERHEAD: usize = 300;
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -45,7 +45,8 @@ pub(super) struct CacheEntry {
 impl CacheEntry {
     /// Estimates the size of this entry and its `key`, in bytes.
     pub(super) fn size(&self, key: &Key) -> u32 {
-        let size = key.path.as_str().len() + self.value.size() + ENTRY_OVERHEAD;
+        // The stamp has its own copy of the path.
+        let size = 2 * key.path.as_str().len() + self.value.size() + ENTRY_OVERHEAD;
         size.try_into().unwrap_or(u32::MAX)
     }
 }

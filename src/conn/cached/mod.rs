@@ -4,7 +4,7 @@
 //! later reply, so an entry is invalid before its caller can have seen anything newer. That keeps the
 //! guarantees of a ZooKeeper session: callers see their own writes, and never read backwards.
 //!
-//! Correctness does not depend on which entries `moka` keeps. Each entry has the [stamp](stamps) that its
+//! Correctness does not depend on which entries `moka` keeps. Each entry has the [stamp](ticket) that its
 //! path had before the read, and is valid only while that stamp is current. So a late reply cannot hide a
 //! change.
 //!
@@ -16,7 +16,6 @@ mod fallback;
 mod options;
 mod order;
 mod preload;
-mod stamps;
 pub(crate) mod subtree;
 mod ticket;
 

@@ -51,10 +51,11 @@ impl CacheOptions {
         self.acl_bound
     }
 
-    /// Sets the size limit for the entries **of each cell**: paths, data, and 200 bytes per entry. By default 64 MiB.
+    /// Sets the size limit for the entries **of each cell**. By default 64 MiB.
     ///
-    /// A burst of new entries can exceed it for a short time. Each cell in use also needs 256 KiB to track changes,
-    /// and frees its expired entries only when it is read. With `with_max_stale`, entries stay until they are evicted.
+    /// An entry counts as its data, twice its path, and 300 bytes. A burst of new entries can exceed the limit for a
+    /// short time. A cell frees its expired entries only when it is read. With `with_max_stale`, entries stay until
+    /// they are evicted.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;

@@ -7,7 +7,7 @@
 //! all earlier tickets of that subtree.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use super::entry::{Entries, empty_entries};
 use super::options::CacheOptions;
 use super::order::{Callers, InFlightCount};
-use super::stamps::Stamps;
 use super::ticket::{Period, Ticket};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
@@ -76,8 +75,6 @@ pub(super) struct WatchedSubtree {
     is_local: bool,
     pub(super) in_flight: InFlightCount,
     pub(super) entries: Entries,
-    /// Allocated with the first period, because callers can name cells that do not exist.
-    stamps: OnceLock<Arc<Stamps>>,
 }
 
 /// The state of the watch on a `WatchedSubtree`.
@@ -136,7 +133,7 @@ impl Subtrees {
     pub(super) fn ticket(&self, path: &ZkPath) -> Option<Ticket> {
         let subtree = self.of(path.as_str())?;
         let WatchStatus::Watched(period) = &*subtree.status.borrow() else { return None };
-        Some(period.ticket(subtree.relative(path.as_str())))
+        period.ticket(subtree.relative(path.as_str()))
     }
 
     /// Waits until reads of `path` can be cached, or never can.
@@ -292,7 +289,6 @@ impl Subtrees {
             in_flight: InFlightCount::default(),
             entries: shared
                 .unwrap_or_else(|| empty_entries(&self.table.options, self.table.callers)),
-            stamps: OnceLock::new(),
         });
         known.insert(root.into(), subtree.clone());
         let Ok(path) = ZkPath::new(root) else { return subtree };
@@ -437,12 +433,12 @@ impl WatchedSubtree {
 
     /// Invalidates the entries that a change of the relative `path` affects.
     fn invalidate(&self, path: &str, affected: Affected) {
-        let Some(stamps) = self.stamps.get() else { return };
-        stamps.changed(path);
+        let Some(period) = self.period() else { return };
+        period.invalidate(path);
         if affected == Affected::NodeAndParent
             && let Some((parent, _)) = path.rsplit_once('/')
         {
-            stamps.changed(parent);
+            period.invalidate(parent);
         }
     }
 
@@ -465,14 +461,16 @@ impl WatchedSubtree {
 
     /// Starts a period. All earlier entries are outdated.
     fn start_period(&self, session: &Session) {
-        let stamps = self.stamps.get_or_init(|| Arc::new(Stamps::new())).clone();
-        self.set_status(WatchStatus::Watched(Arc::new(Period::new(session.clone(), stamps))));
+        self.set_status(WatchStatus::Watched(Arc::new(Period::new(session.clone()))));
     }
 
     fn set_status(&self, status: WatchStatus) {
-        if let WatchStatus::Watched(period) = self.status.send_replace(status) {
-            period.end();
-        }
+        // The period ends under the channel's lock, because changes stop invalidating its tickets once it is replaced.
+        self.status.send_modify(|current| {
+            if let WatchStatus::Watched(period) = std::mem::replace(current, status) {
+                period.end();
+            }
+        });
     }
 }
 

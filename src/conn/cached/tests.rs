@@ -61,6 +61,28 @@ async fn missing_nodes_and_lists_are_cached_until_they_change() {
     assert!(conn.children("/a").await.unwrap().names.is_empty());
 }
 
+#[tokio::test]
+async fn unrelated_creates_invalidate_no_entry() {
+    let ensemble = MemoryEnsemble::new();
+    let other = ensemble.connect();
+    let paths: Vec<String> = (0..1000).map(|number| format!("/app/{number}")).collect();
+    let nodes = paths.iter().map(|path| (path.as_str(), ""));
+    crate::tree::create_many(&other, nodes, Mode::Persistent).await.unwrap();
+    let conn = CachedConn::new(ensemble.connect(), CacheOptions::default().with_acl_bound(HOUR));
+    conn.watched("/").await;
+    conn.state.preload(ZkPath::new("/app").unwrap()).await;
+
+    let unrelated = (0..100_000).map(|number| (format!("/jobs/{number}"), ""));
+    crate::tree::create_many(&other, unrelated, Mode::Persistent).await.unwrap();
+    // This reply follows all events.
+    conn.exists("/jobs").await.unwrap().unwrap();
+    let mut hits = 0;
+    for path in &paths {
+        hits += usize::from(conn.read(get(path)).await.unwrap().is_cached);
+    }
+    assert_eq!(hits, paths.len());
+}
+
 /// The write was called and not awaited.
 #[tokio::test]
 async fn a_read_sees_earlier_writes_by_any_name_of_the_cell() {
