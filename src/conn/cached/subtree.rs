@@ -455,8 +455,10 @@ impl WatchedSubtree {
     }
 
     /// The part of `path` below the root; empty for the root itself.
+    ///
+    /// The prefix of a sequential node keeps its trailing slash, so that the parent of `/queue/` is `/queue`.
     fn relative<'a>(&self, path: &'a str) -> &'a str {
-        path.get(self.prefix.len()..).unwrap_or_default().trim_end_matches('/')
+        path.get(self.prefix.len()..).filter(|rest| *rest != "/").unwrap_or_default()
     }
 
     /// Starts a period. All earlier entries are outdated.

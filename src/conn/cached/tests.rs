@@ -83,6 +83,16 @@ async fn unrelated_creates_invalidate_no_entry() {
     assert_eq!(hits, paths.len());
 }
 
+#[tokio::test]
+async fn a_sequential_create_without_a_name_invalidates_only_its_parent() {
+    let (conn, _, _) = cached().await;
+    conn.get("/").await.unwrap();
+    conn.get("/a").await.unwrap();
+    conn.create("/a/", "", Mode::PersistentSequential).await.unwrap();
+    assert!(conn.read(get("/")).await.unwrap().is_cached);
+    assert_eq!(conn.get("/a").await.unwrap().stat.num_children, 1);
+}
+
 /// The write was called and not awaited.
 #[tokio::test]
 async fn a_read_sees_earlier_writes_by_any_name_of_the_cell() {
