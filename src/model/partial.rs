@@ -47,6 +47,9 @@ impl<T> Default for Partial<T> {
 #[non_exhaustive]
 pub struct Failed {
     /// The top of this part: `/zk/nyc` for a cell, or the path of a node that denied access.
+    ///
+    /// If a wildcard search loses its connection outside the cells, this is the part of the pattern before its first
+    /// wildcard: `/app` for `/app/*/config`.
     pub prefix: ZkPath,
     /// The reason.
     pub error: Error,

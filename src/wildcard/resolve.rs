@@ -426,8 +426,14 @@ impl<'a> CellSearch<'a> {
         if !node_only && std::mem::replace(&mut self.is_conn_failed, true) {
             return;
         }
-        let is_outside_cells = self.prefix.is_root();
-        let prefix = if node_only || is_outside_cells { path.clone() } else { self.prefix.clone() };
+        let prefix = if node_only {
+            path.clone()
+        } else if self.prefix.is_root() {
+            // The search ends here, so any match outside the cells may be missing, and not only those below `path`.
+            self.pattern.extend_to_wildcard(ZkPath::root())
+        } else {
+            self.prefix.clone()
+        };
         self.failed.push(Failed { prefix, error });
     }
 }
@@ -592,6 +598,28 @@ mod tests {
         let Partial { found, failed } = read(&spy, "/zk/*/*").await.unwrap();
         assert_eq!(found.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>(), ["/zk/b/1"]);
         assert_eq!(failed.iter().map(|it| it.prefix.as_str()).collect::<Vec<_>>(), ["/zk/a"]);
+    }
+
+    #[tokio::test]
+    async fn a_failure_outside_the_cells_names_the_part_before_the_first_wildcard() {
+        for (pattern, prefix) in [
+            ("/app/*", "/app"),
+            ("/app/*/x", "/app"),
+            ("/app/*/*", "/app"),
+            ("/app/{k0,k1}/x", "/app"),
+            ("/app/k0/*", "/app/k0"),
+            ("/a*/k0/x", "/"),
+        ] {
+            let conn = tree_of(&["/app/k0/x", "/app/k1/x", "/other"]).await;
+            let spy = Spy::meddling(conn, |request, _| {
+                let fails = request.path.as_str().starts_with("/app/k0");
+                if fails { refuse(request, ErrorKind::Timeout) } else { None }
+            });
+            let patterns = [Pattern::new(pattern).unwrap(), Pattern::new("/o*").unwrap()];
+            let failed = search_patterns(&spy, &patterns, Goal::Nodes).await.unwrap().failed;
+            let prefixes: Vec<_> = failed.iter().map(|it| it.prefix.as_str()).collect();
+            assert_eq!(prefixes, [prefix], "{pattern}");
+        }
     }
 
     #[tokio::test]
