@@ -59,8 +59,9 @@ const MAX_COMBINED_CHANGES: usize = 100_000;
 /// Returns the recipe that a child with this `name` belongs to, if a group in `layout` must refuse it.
 fn foreign_recipe(layout: Layout, name: &str) -> Option<&'static str> {
     let known = KnownName::parse(name)?;
-    let is_foreign =
-        known.kind == NodeKind::ShallowParty || known.conflicts_with(NodeKind::KazooParty, layout);
+    // In other layouts, such a name is a valid id: the ids of containers often start with 32 hexadecimal digits.
+    let is_shallow_party = layout == Layout::Kazoo && known.kind == NodeKind::ShallowParty;
+    let is_foreign = is_shallow_party || known.conflicts_with(NodeKind::KazooParty, layout);
     is_foreign.then_some(known.recipe)
 }
 
@@ -192,7 +193,8 @@ impl Group {
     /// | `Native`, `Curator` | the name of its node | `GroupMember` |
     /// | `Kazoo` | the data of its node, so members have no other data | `Party` |
     ///
-    /// Kazoo clients that repeat an id are listed twice. The path of a `ShallowParty` is refused.
+    /// Kazoo clients that repeat an id are listed twice. Kazoo's layout refuses the path of a `ShallowParty`. The
+    /// other layouts list its nodes as members, because their names are valid ids.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.dirs = self.dirs.and_then(|dirs| {

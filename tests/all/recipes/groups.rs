@@ -207,7 +207,7 @@ async fn a_path_with_another_layout_is_refused_by_name() {
     let hex = "0123456789abcdef0123456789abcdef";
     for (layout, name, mode, named) in [
         (Layout::Curator, format!("{hex}__party__"), Mode::Ephemeral, "Kazoo's Party"),
-        (Layout::Curator, format!("{hex}-web"), Mode::Ephemeral, "Kazoo's ShallowParty"),
+        (Layout::Kazoo, format!("{hex}-web"), Mode::Ephemeral, "Kazoo's ShallowParty"),
         (Layout::Curator, "leases".into(), Mode::Persistent, "a persistent node"),
         (Layout::Kazoo, "web".into(), Mode::Ephemeral, "Curator's GroupMember"),
     ] {
@@ -226,6 +226,23 @@ async fn a_path_with_another_layout_is_refused_by_name() {
     let conn = Arc::new(MemoryConn::new());
     let _guard = Lock::new(conn.clone(), "/g").acquire().await.unwrap();
     assert!(group(&conn).join("a", "").await.unwrap_err().to_string().contains("a lock"));
+}
+
+#[tokio::test]
+async fn an_id_may_start_with_a_container_id() {
+    let hex = "0123456789abcdef0123456789abcdef";
+    for layout in [Layout::Native, Layout::Curator] {
+        for suffix in ["-8080", "-2495160603", "-web-1", "-", ""] {
+            let id = format!("{hex}{suffix}");
+            let conn = Arc::new(MemoryConn::new());
+            let group = group(&conn).with_layout(layout);
+            let _first = group.join(&id, "").await.unwrap();
+            let _second = group.join("a", "").await.unwrap();
+            let expected = [&format!("{id}="), "a="];
+            assert_eq!(texts(&group.members().await.unwrap()), expected);
+            until_members(&mut group.follow().unwrap(), &expected).await;
+        }
+    }
 }
 
 #[tokio::test]
