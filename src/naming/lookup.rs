@@ -84,7 +84,7 @@ pub fn is_member(node: &Node) -> bool {
 }
 
 /// Finds the targets of a service and its members. `path` may end in the name of a port, as in
-/// `/zk/nyc/zkns/api:_http`.
+/// `/zk/nyc/zkns/api:_http`. Port names start with `_`, so the colon in `/services/druid:broker` is part of the path.
 ///
 /// The first target is the one to use. The order follows priorities and weights as in
 /// [RFC 2782](https://www.rfc-editor.org/rfc/rfc2782), with a new random choice each time.
@@ -95,7 +95,9 @@ pub fn is_member(node: &Node) -> bool {
 #[doc(alias = "LookupName")]
 pub async fn lookup(conn: &dyn Conn, path: &str) -> Result<Vec<ServiceTarget>> {
     let (path, port) = match path.rsplit_once(':') {
-        Some((path, port)) if !port.contains('/') => (path, Some(port.to_ascii_lowercase())),
+        Some((path, port)) if port.starts_with('_') && !port.contains('/') => {
+            (path, Some(port.to_ascii_lowercase()))
+        }
         _ => (path, None),
     };
     let path = ZkPath::new(path).map_err(|err| err.with_op("name"))?;

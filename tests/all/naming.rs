@@ -15,6 +15,22 @@ async fn a_lookup_finds_the_named_port_of_a_member() {
 }
 
 #[tokio::test]
+async fn a_colon_without_an_underscore_is_part_of_the_service_name() {
+    let conn = MemoryConn::new();
+    let entry = ServiceEntry::host("web1").with_port("_http", 8080).with_port("", 80);
+    for name in ["/d/druid:broker", "/d/a:b:c", "/d/a:", "/d/a:_b/c", "/d/a:_b:c", "/d/api"] {
+        let _guard = register(conn.clone(), name, entry.clone()).await.unwrap();
+        for (suffix, port) in [("", 0), (":_http", 8080), (":_other", 80)] {
+            let targets = lookup(&conn, &format!("{name}{suffix}")).await.unwrap();
+            assert_eq!(targets[0].port, port, "{name}{suffix}");
+        }
+        let path = format!("{name}:http");
+        let err = lookup(&conn, &path).await.unwrap_err();
+        assert_eq!((err.kind(), err.path()), (ErrorKind::NoNode, path.as_str()));
+    }
+}
+
+#[tokio::test]
 async fn bad_entries_are_errors_and_hide_no_good_ones() {
     let conn = MemoryConn::new();
     let bad = r#"{"entries": [{"host": "x\nDATA"}, {"ipv4": "10.0.0.9"}]}"#;
