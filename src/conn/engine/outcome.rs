@@ -173,7 +173,7 @@ async fn version_guard(conn: &dyn Conn, request: &Request) -> Result<VersionGuar
         _ => None,
     };
     let Some((path, expected)) = condition else { return Ok(VersionGuard::None) };
-    Ok(match conn.exists(path).await? {
+    Ok(match unless_denied(conn.exists(path).await)?.flatten() {
         Some(stat) if stat.version.wrapping_sub(expected) > 0 => VersionGuard::Passed,
         Some(_) => VersionGuard::Open,
         None => VersionGuard::None,
@@ -281,10 +281,10 @@ impl Resolver<'_> {
         }
     }
 
-    /// Whether the parent of `path` has neither gained nor lost a child since the write was sent.
+    /// Whether the parent of `path` is known to have neither gained nor lost a child since the write was sent.
     async fn is_parent_unchanged(&self, path: &ZkPath) -> Result<bool> {
         let parent = parent_of(path);
-        let stat = self.nodes.stat(&parent).await?;
+        let stat = unless_denied(self.nodes.stat(&parent).await)?.flatten();
         // Once the sequence counter is exhausted, a new child no longer changes `pzxid`.
         Ok(stat.is_some_and(|stat| stat.pzxid <= self.zxid_before && stat.sequences_left() > 0))
     }
@@ -358,7 +358,12 @@ impl Resolver<'_> {
             }
             let mut older = 0;
             for found in batch.iter().rev() {
-                let Some(stat) = self.nodes.stat(found).await? else { continue };
+                let Some(stat) = unless_denied(self.nodes.stat(found).await)? else {
+                    // The search goes on, because this may be a rival's node, and ours may be readable.
+                    may_be_ours = true;
+                    continue;
+                };
+                let Some(stat) = stat else { continue };
                 if stat.czxid <= self.zxid_before {
                     older += 1;
                     continue;
@@ -444,11 +449,13 @@ impl Resolver<'_> {
         for (index, op) in ops.iter().enumerate() {
             self.read_ahead(batch_starting_at(ops, index)).await;
             let step = match op {
-                MultiOp::Create { path, data, options } => self.create(path, data, options).await?,
-                MultiOp::Set { path, data, version } => self.set(path, data, *version).await?,
-                MultiOp::Delete { path, .. } => self.delete(path).await?,
+                MultiOp::Create { path, data, options } => self.create(path, data, options).await,
+                MultiOp::Set { path, data, version } => self.set(path, data, *version).await,
+                MultiOp::Delete { path, .. } => self.delete(path).await,
                 MultiOp::Check { .. } => continue,
             };
+            let denied = || OpOutcome::Unknown("it cannot be read".into());
+            let step = unless_denied(step)?.unwrap_or_else(denied);
             match step {
                 OpOutcome::NotApplied => return Ok(WriteOutcome::NotApplied),
                 OpOutcome::Applied(created) => {
@@ -477,8 +484,8 @@ impl Resolver<'_> {
                     MultiReply::Created { path: created.0.clone(), stat: Some(created.1) }
                 }
                 MultiOp::Create { path, data, options } => {
-                    match self.create(path, data, options).await? {
-                        OpOutcome::Applied((path, stat)) => {
+                    match unless_denied(self.create(path, data, options).await)? {
+                        Some(OpOutcome::Applied((path, stat))) => {
                             MultiReply::Created { path, stat: Some(stat) }
                         }
                         _ if index < self.retryable_prefix => MultiReply::Checked,
@@ -489,25 +496,37 @@ impl Resolver<'_> {
                         _ => MultiReply::Created { path: path.clone(), stat: None },
                     }
                 }
-                MultiOp::Set { path, .. } => match self.nodes.stat(path).await? {
-                    // Another client's version is not ours: a caller who used it would overwrite
-                    // that client's data.
-                    Some(stat) if stat.mzxid == zxid && is_set_once(ops, path) => {
-                        MultiReply::Set(stat)
+                MultiOp::Set { path, .. } => {
+                    match unless_denied(self.nodes.stat(path).await)?.flatten() {
+                        // Another client's version is not ours: a caller who used it would overwrite
+                        // that client's data.
+                        Some(stat) if stat.mzxid == zxid && is_set_once(ops, path) => {
+                            MultiReply::Set(stat)
+                        }
+                        _ if index < self.retryable_prefix => MultiReply::Checked,
+                        _ => {
+                            let lost = format!(
+                                "it was applied, but the resulting stat of {path} is not known"
+                            );
+                            return Ok(WriteOutcome::Unknown(lost));
+                        }
                     }
-                    _ if index < self.retryable_prefix => MultiReply::Checked,
-                    _ => {
-                        let lost = format!(
-                            "it was applied, but the resulting stat of {path} is not known"
-                        );
-                        return Ok(WriteOutcome::Unknown(lost));
-                    }
-                },
+                }
                 MultiOp::Delete { .. } => MultiReply::Deleted,
                 MultiOp::Check { .. } => MultiReply::Checked,
             });
         }
         Ok(WriteOutcome::Applied(Reply::Multi(replies)))
+    }
+}
+
+/// Turns `NoAuth` into `None`, because other nodes may still show the outcome.
+///
+/// Since ZooKeeper 3.8.4 and 3.9.2, even the stat of a node needs the `READ` permission.
+fn unless_denied<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -1,10 +1,14 @@
 //! A create whose reply is lost is applied once, and is never confused with another client's.
 
+use std::time::Duration;
+
 use zkcells::fault::OpKind;
+use zkcells::recipes::Lock;
 use zkcells::{
-    ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Multi, Pending,
-    SessionOptions, Version,
+    Acl, ConnExt as _, CreateOptions, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Multi, Pending,
+    Perms, SessionOptions, Version,
 };
+use zkcells_testkit::UntilStalled as _;
 
 use crate::support::table::Table;
 
@@ -16,7 +20,15 @@ const NODES: [(&str, &str); 2] = [("/jobs/order-1", ""), ("/jobs/job", ID)];
 
 /// Returns a client that stays disconnected after a fault, and another client.
 fn clients() -> (MemoryConn, MemoryConn) {
-    let ensemble = MemoryEnsemble::from_json(r#"{"/jobs": ""}"#).unwrap();
+    clients_of(&MemoryEnsemble::from_json(r#"{"/jobs": ""}"#).unwrap())
+}
+
+/// Like `clients`, on servers whose `exists` needs the `READ` permission.
+fn clients_of_3_9() -> (MemoryConn, MemoryConn) {
+    clients_of(&MemoryEnsemble::from_json(r#"{"/jobs": ""}"#).unwrap().with_version([3, 9, 5]))
+}
+
+fn clients_of(ensemble: &MemoryEnsemble) -> (MemoryConn, MemoryConn) {
     let conn = ensemble.connect_with(SessionOptions::default().assume_no_local_sessions());
     conn.refuse();
     (conn, ensemble.connect())
@@ -106,4 +118,77 @@ async fn an_id_matches_neither_an_older_node_nor_a_longer_id() {
             }
         }
     }
+}
+
+fn unreadable(mode: Mode) -> CreateOptions {
+    let all_but_read = Perms::WRITE | Perms::CREATE | Perms::DELETE | Perms::ADMIN;
+    CreateOptions::from(mode).with_acl([Acl::world(all_but_read)])
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sequential_node_is_found_among_unreadable_siblings() {
+    let mut table = Table::default();
+    for create in Create::all().into_iter().filter(|create| create.mode.is_sequential()) {
+        for is_applied in [true, false] {
+            let (conn, rival) = clients_of_3_9();
+            conn.get("/jobs").await.unwrap();
+            if is_applied {
+                conn.swallow_reply(create.kind);
+            } else {
+                conn.drop_request(create.kind);
+            }
+            let created = create.send(&conn);
+            // The check reads 32 siblings at a time.
+            for _ in 0..40 {
+                rival.create(create.path, "", unreadable(create.mode)).await.unwrap();
+            }
+            conn.accept();
+            let expected = if is_applied { Ok(()) } else { Err(ErrorKind::OutcomeUnknown) };
+            table.check((create, is_applied), created.await.map_err(|err| err.kind()), expected);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_leaks_no_node_beside_an_unreadable_rival() {
+    let (conn, rival) = clients_of_3_9();
+    let lock = Lock::new(conn.clone(), "/jobs");
+    conn.swallow_reply(OpKind::Create);
+    let mut acquiring = lock.acquire();
+    assert!((&mut acquiring).until_stalled().is_none());
+    let options = unreadable(Mode::EphemeralSequential);
+    let (waiter, _) = rival.create("/jobs/lock-", "", options).await.unwrap();
+    conn.accept();
+    let acquired = tokio::time::timeout(Duration::from_secs(60), acquiring).await;
+    acquired.expect("the lock is blocked").unwrap().release().await;
+    assert_eq!(rival.children("/jobs").await.unwrap().names, [waiter.name()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_found_below_an_unreadable_parent() {
+    let mut table = Table::default();
+    for create in Create::all().into_iter().filter(|create| !create.mode.is_sequential()) {
+        let (conn, other) = clients_of_3_9();
+        conn.get("/jobs").await.unwrap();
+        other.set_acl("/jobs", [Acl::world(Perms::CREATE)], Version::Any).await.unwrap();
+        conn.swallow_reply(create.kind);
+        let created = create.send(&conn);
+        conn.accept();
+        table.check(create, created.await.map_err(|err| err.kind()), Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreadable_node_does_not_hide_the_outcome_of_a_multi() {
+    let (conn, _) = clients_of_3_9();
+    conn.get("/jobs").await.unwrap();
+    conn.swallow_reply(OpKind::Multi);
+    let multi = Multi::new().create("/jobs/secret", "", unreadable(Mode::Persistent)).create(
+        "/jobs/order-1",
+        "",
+        CreateOptions::default().with_id(ID),
+    );
+    let written = conn.multi(multi).start();
+    conn.accept();
+    written.await.unwrap();
 }
