@@ -141,7 +141,7 @@ mod tests {
             ("[::1", "\"[::1\" has no closing bracket in \"[::1\""),
             ("[x]:1", "\"x\" is not an IPv6 address in \"[x]:1\""),
             ("[::1]2181", "\"2181\" is not a port in \"[::1]2181\""),
-            ("http://a:1", "\"\" is not a port from 1 to 65535 in \"http://a:1\""),
+            ("http://a:1", "unknown scheme \"http\" (remove it, or write zk://) in \"http://a:1\""),
         ] {
             assert_eq!(parse(given), Err(format!("{why}; {EXPECTED}")));
         }

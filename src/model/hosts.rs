@@ -71,6 +71,7 @@ impl Hosts {
     fn parse_parts(text: &str) -> Result<Hosts, String> {
         let srv = text.strip_prefix(Self::SRV_SCHEME);
         let text = srv.or(Self::after_scheme(text)).or(after_pulsar_prefix(text)).unwrap_or(text);
+        check_no_scheme(text)?;
         let (list, chroot) = text.split_at(text.find('/').unwrap_or(text.len()));
         let hosts = match srv {
             Some(_) => vec![SrvName::parse(list)?.to_string()],
@@ -190,6 +191,18 @@ pub(crate) fn safe_reason(text: &str, why: String) -> String {
     if text.contains('@') { "credentials (see \"auth\") are not allowed".into() } else { why }
 }
 
+/// Fails if the hosts in `text`, whose known scheme has been removed, still have a scheme.
+fn check_no_scheme(text: &str) -> Result<(), String> {
+    match text.split_once("://") {
+        None => Ok(()),
+        Some((before, _)) if before.contains('/') => Ok(()),
+        Some((before, _)) if before.contains([',', ';']) => {
+            Err("a scheme is allowed only before the first host".into())
+        }
+        Some((scheme, _)) => Err(format!("unknown scheme {scheme:?} (remove it, or write zk://)")),
+    }
+}
+
 /// Returns `text` without Pulsar's `zk:`. In `zk:2181`, that is the name of a host.
 fn after_pulsar_prefix(text: &str) -> Option<&str> {
     let rest = text.strip_prefix("metadata-store:").unwrap_or(text).strip_prefix("zk:")?;
@@ -284,6 +297,22 @@ mod tests {
             "address \"a:1,b:0\": bad configuration: \"0\" is not a port from 1 to 65535; \
              expected host:port,host:port/chroot"
         );
+    }
+
+    #[test]
+    fn an_unknown_or_misplaced_scheme_is_reported() {
+        for (given, why) in [
+            ("zookeeper://h1:2181", "unknown scheme \"zookeeper\" (remove it, or write zk://)"),
+            ("zookeeper://h1:2181?backup=h2:2181,h3:2181", "unknown scheme \"zookeeper\""),
+            ("ZK://h1/app", "unknown scheme \"ZK\""),
+            ("jdbc:hive2://h1,h2/db", "unknown scheme \"jdbc:hive2\""),
+            ("zk://h1,zk://h2", "a scheme is allowed only before the first host"),
+            ("zookeeper://app:hunter2@h1", "credentials"),
+            ("h1/a://b", "the chroot"),
+        ] {
+            let reason = Hosts::parse(given).unwrap_err();
+            assert!(reason.starts_with(why), "{given}: {reason}");
+        }
     }
 
     #[cfg(feature = "dns-srv")]
