@@ -3,44 +3,41 @@
 //! This runs it on two cells in memory and one that is down, until Ctrl-C:
 //!
 //! ```text
-//! ZK_CLIENT_CONFIG=examples/router/zk_client.json ZK_CLIENT_LOCAL_CELL=nyc cargo run --example router router-1
+//! ZK_CLIENT_CONFIG=examples/router/zk_client.json ZK_CLIENT_LOCAL_CELL=nyc cargo run --example router nyc-1 10.1.0.1:80
 //! ```
 
 use std::collections::HashSet;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use zkcells::recipes::{LiveValue, PidNode, TypedNode};
-use zkcells::view::{self, ViewOptions, WildcardView};
-use zkcells::{BoxError, Cells, Conn, ErrorKind, MetaConn, Result, ZkPath};
+use zkcells::recipes::{Group, LiveMembers, LiveValue, TypedNode};
+use zkcells::{BoxError, Cells, Conn, MetaConn, Result, ZkPath};
 
 struct Router {
     local: ZkPath,
-    backends: WildcardView,
-    settings: Arc<OnceLock<LiveValue<Settings>>>,
+    backends: LiveMembers,
+    settings: LiveValue<Settings>,
 }
 
 impl Router {
     async fn start(conn: &MetaConn) -> Result<Router> {
         let local = Cells::path_of(&conn.cells().local()?); // for example /zk/nyc
         conn.cells().address_of(&local)?; // fails if that cell is not configured
-        let settings = Arc::new(OnceLock::new());
-        tokio::spawn(follow_settings(conn.clone(), settings.clone()));
-        let backends = view::watch(conn.clone(), "/zk/*/app/backends/*", ViewOptions::default())?;
+        let backends = Group::new(conn.clone(), "/zk/*/app/backends").follow()?;
+        let settings = TypedNode::new(conn.clone(), SETTINGS);
+        let settings = settings.follow_or(Settings::default()).await?;
         backends.ready().await?;
         Ok(Router { local, backends, settings })
     }
 
     /// Returns the address of a local backend, or else of one in another site.
     fn lookup(&self) -> Option<String> {
-        let settings = self.settings.get().map(LiveValue::get).unwrap_or_default();
-        let mut backends = self.backends.nodes().found;
-        backends.retain(|(path, _)| !settings.drained.contains(path.name()));
-        let local = backends.iter().find(|(path, _)| path.is_in(&self.local));
-        let (_, node) = local.or(backends.first())?;
-        Some(String::from_utf8_lossy(&node.data).into_owned())
+        let settings = self.settings.get();
+        let backends = self.backends.get();
+        let usable = || backends.found.iter().filter(|it| !settings.drained.contains(&it.id));
+        let backend = usable().find(|it| it.path.is_in(&self.local)).or(usable().next())?;
+        Some(String::from_utf8_lossy(&backend.data).into_owned())
     }
 }
 
@@ -53,24 +50,11 @@ struct Settings {
     drained: HashSet<String>,
 }
 
-async fn follow_settings(conn: MetaConn, settings: Arc<OnceLock<LiveValue<Settings>>>) {
-    let node = TypedNode::new(conn, SETTINGS);
-    let live = loop {
-        match node.follow().await {
-            Ok(live) => break live,
-            Err(error) if error.kind() == ErrorKind::Closed => return,
-            Err(error) => eprintln!("using the default settings: {error}"),
-        }
-        sleep(Duration::from_secs(5)).await;
-    };
-    settings.get_or_init(|| live);
-}
-
-async fn register(conn: &MetaConn, name: &str) -> Result<(), BoxError> {
-    let node = PidNode::new(conn.clone(), format!("/zk/local/app/routers/{name}"));
-    let guard = node.hold().within(Duration::MAX).await?;
-    println!("registered as {}", guard.path());
-    Err(format!("no longer registered: {:?}", guard.lost().await).into())
+async fn register(conn: &MetaConn, name: &str, address: &str) -> Result<(), BoxError> {
+    let group = Group::new(conn.clone(), "/zk/local/app/backends");
+    let membership = group.join(name, address).within(Duration::MAX).await?;
+    println!("registered as {}", membership.path());
+    Err(format!("no longer registered: {:?}", membership.lost().await).into())
 }
 
 /// Stands in for your request handlers.
@@ -84,12 +68,13 @@ async fn serve(router: &Router) {
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().init(); // logs outages and recoveries
-    let name = std::env::args().nth(1).ok_or("usage: router NAME")?;
+    let args: Vec<String> = std::env::args().collect();
+    let [_, name, address] = &args[..] else { return Err("usage: router NAME ADDRESS".into()) };
     let conn = MetaConn::new(Cells::from_env()?);
     let router = Router::start(&conn).await?;
     let mut sigterm = signal(SignalKind::terminate())?;
     let result = tokio::select! {
-        result = register(&conn, &name) => result,
+        result = register(&conn, name, address) => result,
         () = serve(&router) => Ok(()),
         _ = sigterm.recv() => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
@@ -100,13 +85,14 @@ async fn main() -> Result<(), BoxError> {
 
 #[tokio::test(start_paused = true)]
 async fn lookups_succeed_while_the_local_cell_is_down() -> Result<()> {
-    use zkcells::{MemoryConn, Mode, tree};
-
-    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").local_cell("nyc");
-    let nyc = MemoryConn::new();
-    let conn = MetaConn::new(cells.build()?).with_conn("nyc", nyc.clone())?;
-    tree::create_all(&conn, "/zk/nyc/app/backends/nyc-1", "near:80", Mode::Persistent).await?;
-    tree::create_all(&conn, "/zk/sjc/app/backends/sjc-1", "far:80", Mode::Persistent).await?;
+    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:");
+    let cells = cells.cell("global", "memory:").local_cell("nyc").build()?;
+    let nyc = zkcells::MemoryConn::new();
+    let conn = MetaConn::new(cells).with_conn("nyc", nyc.clone())?;
+    // This backend has its own session, which the faults below do not affect.
+    let near = Group::new(nyc.ensemble().connect(), "/zk/nyc/app/backends");
+    let _near = near.join("nyc-1", "near:80").await?;
+    let _far = Group::new(conn.clone(), "/zk/sjc/app/backends").join("sjc-1", "far:80").await?;
 
     // The router starts without its own cell.
     nyc.lose_connection();

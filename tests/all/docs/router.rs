@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Map, json};
 use tempfile::TempDir;
+use zkcells::recipes::{Group, Membership};
 use zkcells::{Cells, ConnExt as _, MetaConn, Mode, Version, tree};
 use zkcells_testkit::cells::fresh_root;
 
@@ -22,6 +23,8 @@ mod program;
 
 /// The time limit for each step.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// The router's name and address as a backend. The name sorts after those of the other backends in `nyc`.
+const ARGS: [&str; 2] = ["router-1", "router:80"];
 const SETTINGS: &str = "/zk/global/app/settings";
 
 /// Returns the path of a file of the example.
@@ -29,7 +32,7 @@ fn example_file(name: &str) -> PathBuf {
     Path::new(env!("ZKCELLS_REPOSITORY")).join("examples/router").join(name)
 }
 
-/// A running router with the name `router-1`. Dropping it kills the process.
+/// A running router. Dropping it kills the process.
 struct Router {
     child: Child,
     lines: Receiver<String>,
@@ -39,7 +42,7 @@ impl Router {
     fn start(config: &Path, local_cell: &str) -> Router {
         let mut command = example("router");
         command.env("ZK_CLIENT_CONFIG", config).env("ZK_CLIENT_LOCAL_CELL", local_cell);
-        let child = command.arg("router-1").stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+        let child = command.args(ARGS).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
         let mut child = child.expect("build it before: cargo build --examples");
         let (sender, lines) = mpsc::channel();
         let output = BufReader::new(child.stdout.take().unwrap());
@@ -77,6 +80,7 @@ impl Drop for Router {
 struct Deployment {
     config: PathBuf,
     conn: MetaConn,
+    backends: Vec<Membership>,
     _dir: TempDir,
 }
 
@@ -97,7 +101,7 @@ impl Deployment {
         for cell in Self::CELLS {
             conn.create(format!("/zk/{cell}"), "", Mode::Persistent).await.unwrap();
         }
-        let deployment = Deployment { config, conn, _dir: dir };
+        let mut deployment = Deployment { config, conn, backends: Vec::new(), _dir: dir };
         deployment.add_backend("nyc", "nyc-1").await;
         deployment.add_backend("nyc", "nyc-2").await;
         deployment
@@ -109,12 +113,13 @@ impl Deployment {
     }
 
     /// Adds a backend with the address `<name>:80`.
-    async fn add_backend(&self, cell: &str, name: &str) {
-        self.create(&format!("/zk/{cell}/app/backends/{name}"), &format!("{name}:80")).await;
+    async fn add_backend(&mut self, cell: &str, name: &str) {
+        let group = Group::new(self.conn.clone(), format!("/zk/{cell}/app/backends"));
+        self.backends.push(group.join(name, format!("{name}:80")).await.unwrap());
     }
 
     async fn has_router_in(&self, cell: &str) -> bool {
-        let path = format!("/zk/{cell}/app/routers/router-1");
+        let path = format!("/zk/{cell}/app/backends/router-1");
         self.conn.exists(path).await.unwrap().is_some()
     }
 }
@@ -128,19 +133,17 @@ fn the_code_blocks_of_the_guide_are_the_example() {
     };
     let read = |name| fs::read_to_string(example_file(name)).unwrap();
     assert_eq!(blocks("rust\n"), read("main.rs").split_once("\n\n").unwrap().1);
-    for name in ["zk_client.json", "sjc.json"] {
-        assert_eq!(blocks(&format!("json {name}\n")), read(name));
-    }
+    assert_eq!(blocks("json zk_client.json\n"), read("zk_client.json"));
 }
 
 #[test]
 fn the_router_starts_without_the_global_cell_and_stops_at_a_signal() {
     for signal in ["TERM", "INT"] {
         let router = Router::start(&example_file("zk_client.json"), "nyc");
-        router.until("registered as /zk/local/app/routers/router-1");
+        router.until("registered as /zk/local/app/backends/router-1");
         // The first lookup can precede the handler for Ctrl-C.
         for _ in 0..2 {
-            router.until(r#"routing to Some("10.2.0.1:80")"#);
+            router.until(r#"routing to Some("router:80")"#);
         }
         router.stop(signal);
     }
@@ -150,7 +153,7 @@ fn the_router_starts_without_the_global_cell_and_stops_at_a_signal() {
 fn the_router_refuses_a_local_cell_that_is_not_configured() {
     let mut command = example("router");
     command.env("ZK_CLIENT_CONFIG", example_file("zk_client.json"));
-    let output = command.env("ZK_CLIENT_LOCAL_CELL", "ams").arg("router-1").output().unwrap();
+    let output = command.env("ZK_CLIENT_LOCAL_CELL", "ams").args(ARGS).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("ams"), "{output:?}");
 }
@@ -163,7 +166,7 @@ async fn the_router_uses_the_default_settings_until_valid_ones_arrive() {
     router.until("nyc-1:80");
     deployment.conn.set(SETTINGS, r#"{"drained": ["nyc-1"]}"#, Version::Any).await.unwrap();
     router.until("nyc-2:80");
-    deployment.conn.set(SETTINGS, "{}", Version::Any).await.unwrap();
+    deployment.conn.delete(SETTINGS, Version::Any).await.unwrap();
     router.until("nyc-1:80");
 }
 
@@ -183,7 +186,7 @@ mod real_time {
     /// Longer than the session timeout of 30 s, so that the outage is detected and all leases are lost.
     const OUTAGE: Duration = Duration::from_secs(40);
 
-    /// `hold` gives up if the servers expire the old session late.
+    /// `join` gives up if the servers expire the old session late.
     #[tokio::test]
     async fn the_router_registers_again_after_a_crash() {
         let deployment = Deployment::new(Deployment::CELLS.map(addrs)).await;
@@ -233,8 +236,8 @@ mod real_time {
     async fn no_lookup_or_cached_read_fails_while_one_cell_is_killed_and_one_is_frozen() {
         let servers = tokio::try_join!(Ensemble::start(1), Ensemble::start(1), Ensemble::start(1));
         let (nyc, sjc, global) = servers.unwrap();
-        let deployment = Deployment::new([nyc.addrs(), sjc.addrs(), global.addrs()]).await;
-        deployment.create(SETTINGS, r#"{"drained": ["nyc-1"]}"#).await;
+        let mut deployment = Deployment::new([nyc.addrs(), sjc.addrs(), global.addrs()]).await;
+        deployment.create(SETTINGS, r#"{"drained": ["nyc-1", "router-1"]}"#).await;
 
         // One router will lose its own cell, and the other the cell to which it falls back. Both lose their settings.
         let routers = ["nyc", "sjc"].map(|cell| Router::start(&deployment.config, cell));
@@ -293,7 +296,9 @@ mod real_time {
         // The settings are followed again when their cell recovers.
         global.cont(1);
         let conn = MetaConn::new(deployment.conn.cells());
-        conn.set(SETTINGS, r#"{"drained": ["nyc-1", "nyc-2"]}"#, Version::Any).await.unwrap();
+        conn.set(SETTINGS, r#"{"drained": ["nyc-1", "nyc-2", "router-1"]}"#, Version::Any)
+            .await
+            .unwrap();
         in_nyc.until("sjc-1:80");
         in_nyc.stop("TERM");
     }
