@@ -744,7 +744,7 @@ mod tests {
         let mut conn = crate::MetaConn::new(cells.build().unwrap());
         for name in &names {
             let down = MemoryConn::new();
-            down.lose_connection();
+            down.delay(std::time::Duration::from_secs(3600));
             conn = conn.with_conn(name, down).unwrap();
         }
         tree::create_all(&conn, "/zk/up/vt/1", "", Mode::Persistent).await.unwrap();
