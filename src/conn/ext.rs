@@ -400,7 +400,7 @@ pub trait ConnExt: Conn {
             loop {
                 match self.call(sync.clone()).await {
                     Ok(_) => return Ok(()),
-                    Err(err) if !err.is_transient() => return Err(err),
+                    Err(err) if !err.may_pass() => return Err(err),
                     Err(err) if deadline.is_past() => return Err(err),
                     Err(_) => sleep(pauses.next_delay().min(deadline.remaining())).await,
                 }

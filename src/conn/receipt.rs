@@ -184,7 +184,7 @@ pub(crate) async fn write_once(
                     Ok(None) if creates_parent => receipt.lost_copies.clear(),
                     // Another client has deleted the receipt.
                     Ok(None) => {}
-                    Err(err) if err.has_no_reply() => {}
+                    Err(err) if err.is_outage() => {}
                     Err(err) => return Err(receipt.final_error(err.at_index(None))),
                 }
             }
@@ -197,12 +197,12 @@ pub(crate) async fn write_once(
                 if kind == ErrorKind::BadVersion {
                     receipt.lost_copies.clear();
                 }
-                receipt.may_exist = false;
+                receipt.rejected();
                 // The caller's indexes do not count the receipt.
                 let index = index.filter(|index| *index != receipt_index);
                 return Err(err.at_index(index.map(|index| index.saturating_sub(1))));
             }
-            _ if err.has_no_reply() => {}
+            _ if err.is_outage() => {}
             _ => return Err(receipt.final_error(err)),
         }
         sleep(pauses.next_delay().min(give_up.remaining())).await;
@@ -277,7 +277,7 @@ impl<'a> Receipt<'a> {
             match self.call(Request::new(Op::Exists(LeaveWatch::No), self.path.clone())).await {
                 Ok(Reply::Exists(Some(stat), _)) => return Ok(stat),
                 Ok(_) => return Err(Error::new("exists", &self.path, ErrorKind::NoNode)),
-                Err(err) if err.has_no_reply() && !give_up.is_past() => {}
+                Err(err) if err.is_outage() && !give_up.is_past() => {}
                 Err(err) => return Err(err),
             }
             sleep(pauses.next_delay().min(give_up.remaining())).await;
@@ -300,6 +300,11 @@ impl<'a> Receipt<'a> {
             "",
             CreateOptions::from(Mode::Persistent).with_acl(acl.to_vec()),
         )
+    }
+
+    /// Notes that the transaction was not applied, so that there is no node to delete.
+    pub(crate) fn rejected(&mut self) {
+        self.may_exist = false;
     }
 
     /// Returns the current session, and keeps all later requests in its cell.

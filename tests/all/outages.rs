@@ -14,9 +14,10 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{
     Barrier, Election, Group, Guard, LiveValue, Lock, Membership, PidGuard, PidNode, PidState,
-    Semaphore, ShardLock, TypedNode, Wait,
+    Queue, Semaphore, ShardLock, TypedNode, Wait,
 };
 use zkcells::view::{self, Change, State, TreeView, ViewOptions};
 use zkcells::{
@@ -590,6 +591,7 @@ async fn in_a_read_only_session_calls_wait_for_a_quorum_only_if_they_outlast_out
             election.run(pending(), |_| done()),
             shards.run(pending(), |_| done()),
             lock.acquire().within(FOREVER),
+            conn.until_ready("/", FOREVER),
             Group::new(conn.clone(), "/web").join("me", "").within(FOREVER),
             PidNode::new(conn.clone(), "/pid").hold().within(FOREVER),
             Semaphore::new(conn.clone(), "/permits", 1).acquire().within(FOREVER),
@@ -600,6 +602,31 @@ async fn in_a_read_only_session_calls_wait_for_a_quorum_only_if_they_outlast_out
     timeout(Duration::from_secs(1), &mut calls).await.unwrap_err();
     link.recover();
     soon("the calls", calls).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_put_whose_reply_is_lost_outlasts_a_read_only_session() {
+    let link = Link::read_only_port().await;
+    link.fail(Fault::ReadOnly);
+    let read_only = link.conn();
+    until("a read-only session", async || read_only.session("/").await.is_ok()).await;
+    let memory = MemoryConn::new();
+    let mut writes = 0;
+    let conn = Intercept::new(Arc::new(memory.clone()));
+    let queue = Queue::new(conn.clone(), "/jobs");
+    queue.put("first").await.unwrap();
+    conn.on(move |request| {
+        let Op::Multi(_) = request.op else { return None };
+        writes += 1;
+        let lost = request.error(ErrorKind::OutcomeUnknown);
+        match writes {
+            1 => Some(memory.call(request.clone()).and_then(|_| Err(lost))),
+            2 => Some(read_only.call(request.clone())),
+            _ => None,
+        }
+    });
+    queue.put("second").await.unwrap();
+    assert_eq!(queue.list().await.unwrap().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

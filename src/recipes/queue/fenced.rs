@@ -9,7 +9,9 @@ use futures::future::BoxFuture;
 
 use super::Queue;
 use super::layout::Dirs;
+use crate::conn::ConnExt as _;
 use crate::conn::receipt::Receipt;
+use crate::conn::scoped::ScopedConn;
 use crate::model::{Error, ErrorKind, Moment, MultiOp, Result, Session};
 use crate::recipes::common::{Grant, WaitLimit, loss_error};
 
@@ -22,14 +24,17 @@ const MAX_LOST_REQUESTS: u32 = 10;
 pub(super) struct Fence {
     /// The caller's grant, with the queue's connection.
     grant: Grant,
+    /// The connection of the caller's grant.
+    grant_conn: ScopedConn,
     ops: Vec<MultiOp>,
 }
 
 impl Fence {
     pub(super) fn new(queue: &Queue, grant: &Grant, ops: Vec<MultiOp>) -> Fence {
         let conn = queue.conn.clone().with_session(grant.session());
+        let grant_conn = grant.conn.clone();
         let grant = Grant { conn, lease: grant.lease.clone(), token: grant.token.clone() };
-        Fence { grant, ops }
+        Fence { grant, grant_conn, ops }
     }
 
     /// Fails if the grant is lost, or `session`, which is that of the queue, is not its own.
@@ -83,9 +88,13 @@ impl Fence {
             multi.extend(ops.iter().chain(&self.ops).cloned());
             let Err(err) = self.grant.multi_reorderable(multi).await else { return Ok(()) };
             if !err.may_have_applied() {
-                // Operation 0 creates the receipt.
-                let index = err.index().and_then(|index| index.checked_sub(1));
-                return Err(err.at_index(index));
+                receipt.rejected();
+                return Err(self.explain(err).await);
+            }
+            if err.kind() == ErrorKind::NotReplicated {
+                return Err(
+                    Error::new("put", &dirs.root, ErrorKind::OutcomeUnknown).with_cause(err)
+                );
             }
             if self.was_applied(queue, dirs, &mut receipt, &err).await? {
                 return Ok(());
@@ -93,6 +102,22 @@ impl Fence {
         }
         let why = "the connection broke each time that the transaction was sent; check that it is below jute.maxbuffer";
         Err(Error::new("put", &dirs.root, ErrorKind::NotSent).with_detail(why))
+    }
+
+    /// Returns the error for a transaction that was rejected with `err`.
+    async fn explain(&self, err: Error) -> Error {
+        // Two connections can share a session and differ in their roots. Then the check has missed the grant's node.
+        if err.kind() == ErrorKind::Revoked
+            && self.grant.is_valid()
+            && let Ok(Some(stat)) = self.grant_conn.exists(self.grant.path()).await
+            && self.grant.session().owns(&stat)
+        {
+            let why = "the grant's connection has another root; use one connection for both";
+            return Error::new("put", self.grant.path(), ErrorKind::BadArguments).with_detail(why);
+        }
+        // Operation 0 creates the receipt.
+        let index = err.index().and_then(|index| index.checked_sub(1));
+        err.at_index(index)
     }
 
     /// Finds out whether the transaction with `receipt`, which has failed with `unknown`, was applied.

@@ -8,8 +8,8 @@ use zkcells::conn::plumbing::{Op, Request};
 use zkcells::fault::OpKind;
 use zkcells::recipes::{Guard, Layout, Lock, Queue};
 use zkcells::{
-    Cells, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MetaConn, Mode, Multi, Pending,
-    Result, Version,
+    Cells, Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, MetaConn, Mode, MountedConn,
+    Multi, Pending, Result, Version,
 };
 
 use crate::support::backends::Backend;
@@ -88,6 +88,31 @@ async fn a_grant_of_another_cell_or_session_is_refused_unless_it_is_lost() {
         assert_eq!(other.exists("/jobs").await.unwrap(), None);
         conn.expire();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_with_another_root_is_not_reported_as_lost() {
+    let conn = MemoryConn::new();
+    conn.create("/app", "", Mode::Persistent).await.unwrap();
+    let guard = Lock::new(conn.clone(), "/leader").acquire().await.unwrap();
+    let queue = Queue::new(MountedConn::new(conn, "/app"), "/jobs");
+    let err = queue.put_with("job", &guard, Multi::new()).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::BadArguments);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_a_copy_lacks_is_not_reported_as_a_success() {
+    let memory = MemoryConn::new();
+    let conn = Intercept::new(Arc::new(memory.clone()));
+    let scheduler = Scheduler::start(conn.clone(), "/a", Layout::Native).await;
+    scheduler.put(0).await.unwrap();
+    let mut once = Some(memory);
+    conn.on(move |request| {
+        let Op::Multi(_) = request.op else { return None };
+        let err = request.error(ErrorKind::NotReplicated);
+        Some(once.take()?.call(request.clone()).and_then(|_| Err(err)))
+    });
+    assert_eq!(scheduler.put(1).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
 }
 
 #[tokio::test(start_paused = true)]
