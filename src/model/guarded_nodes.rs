@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GuardedNodes(Arc<Mutex<HashMap<Key, Weak<()>>>>);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Czxid(i64),
-    /// A random id, because the node's create has no reply yet.
-    Create(u64),
+    /// The name of the node, because its path depends on the connection, and a random id.
+    Create(String, u64),
 }
 
 /// Keeps a node in `GuardedNodes`. Drop it once the node is deleted.
@@ -24,24 +24,29 @@ pub(crate) struct GuardedNode {
 }
 
 impl GuardedNodes {
-    /// Adds the node with `czxid`. Without that, adds the node that a create is about to make.
-    pub(crate) fn add(&self, czxid: Option<i64>, guard: Weak<()>) -> GuardedNode {
-        let key = czxid.map_or_else(|| Key::Create(fastrand::u64(..)), Key::Czxid);
-        self.0.lock().insert(key, guard);
+    pub(crate) fn add(&self, czxid: i64, guard: Weak<()>) -> GuardedNode {
+        self.insert(Key::Czxid(czxid), guard)
+    }
+
+    /// Adds the node that a create is about to make. Its `czxid` stays unknown if the create is abandoned.
+    pub(crate) fn add_create(&self, name: &str, guard: Weak<()>) -> GuardedNode {
+        self.insert(Key::Create(name.to_owned(), fastrand::u64(..)), guard)
+    }
+
+    fn insert(&self, key: Key, guard: Weak<()>) -> GuardedNode {
+        self.0.lock().insert(key.clone(), guard);
         GuardedNode { nodes: self.clone(), key }
     }
 
-    /// Whether the guard of the session's node with `czxid` was dropped, and the node is not known to be deleted yet.
-    ///
-    /// For a node that was not added, it is whether an abandoned create may have made it.
-    pub(crate) fn is_being_deleted(&self, czxid: i64) -> bool {
+    /// Whether the guard of a node of the session was dropped, and the node is not known to be deleted yet.
+    pub(crate) fn is_being_deleted(&self, name: &str, czxid: i64) -> bool {
         let nodes = self.0.lock();
         let is_dropped = |guard: &Weak<()>| guard.strong_count() == 0;
+        let may_have_made_it =
+            |key: &Key| matches!(key, Key::Create(created, _) if created == name);
         match nodes.get(&Key::Czxid(czxid)) {
             Some(guard) => is_dropped(guard),
-            None => {
-                nodes.iter().any(|(key, guard)| matches!(key, Key::Create(_)) && is_dropped(guard))
-            }
+            None => nodes.iter().any(|(key, guard)| may_have_made_it(key) && is_dropped(guard)),
         }
     }
 }

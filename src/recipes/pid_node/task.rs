@@ -201,8 +201,8 @@ impl PidTask {
             return self.hold(Waiter::existing(&conn, &session, &self.limit, node.stat)).await;
         }
         // The node of a dropped guard is no conflict, whatever the policy.
-        let is_being_deleted =
-            session.owns(&node.stat) && session.guarded_nodes().is_being_deleted(node.stat.czxid);
+        let is_being_deleted = session.owns(&node.stat)
+            && session.guarded_nodes().is_being_deleted(self.path.name(), node.stat.czxid);
         // Its deletion may also have ended since the read.
         if session.owns(&node.stat) && !is_being_deleted {
             let found = conn.exists(&self.path).await?;
@@ -385,7 +385,7 @@ impl PidTask {
         if let Ok(contents) = std::str::from_utf8(&contents) {
             options = options.with_id(contents);
         }
-        let guarded = session.guarded_nodes().add(None, self.guard.clone());
+        let guarded = session.guarded_nodes().add_create(path.name(), self.guard.clone());
         let long_conn = with_long_timeout(conn, session).with_cleanup(guarded);
         let created = match other {
             None => OwnedNode::create(&long_conn, session, path, contents, &options),
@@ -422,8 +422,7 @@ impl PidTask {
         self.is_create_unconfirmed = false;
         let seen_on = waiter.session.connection();
         waiter.own_node.mark_name_shared();
-        let guarded =
-            waiter.session.guarded_nodes().add(Some(waiter.stat.czxid), self.guard.clone());
+        let guarded = waiter.session.guarded_nodes().add(waiter.stat.czxid, self.guard.clone());
         waiter.own_node.set_cleanup(guarded);
         let lease = waiter.lease_from(LeaseFrom::Nothing).await?;
         waiter.own_node.set_lease(&lease);

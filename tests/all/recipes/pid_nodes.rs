@@ -118,6 +118,17 @@ async fn an_idle_guard_reads_only_its_stat_about_once_in_each_session_timeout() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pending_deletion_does_not_delay_a_conflict_at_another_path() {
+    let conn = MemoryConn::new();
+    let guard = PidNode::new(conn.clone(), PATH).hold().await.unwrap();
+    conn.create("/other", "", Mode::Ephemeral).await.unwrap();
+    conn.set_acl("/", [Acl::world(Perms::READ)], Version::Any).await.unwrap();
+    drop(guard);
+    let held = timeout(SECOND, PidNode::new(conn, "/other").hold()).await.unwrap();
+    assert_eq!(held.unwrap_err().kind(), ErrorKind::NodeExists);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_guard_waits_for_the_node_of_a_cancelled_call() {
     for half_trips in 0..12 {
         let conn = MemoryConn::new();
