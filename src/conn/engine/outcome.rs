@@ -351,15 +351,17 @@ impl Resolver<'_> {
         let mut may_be_ours = false;
         // Our node is probably among the newest.
         for batch in candidates.rchunks(BATCH_LEN) {
-            // The id in the name is enough, even if the node is unreadable.
+            // The id in the name is enough, even if the data is unreadable.
             let is_named = has_id_in_name(path, options);
             if !is_named {
                 self.nodes.read(batch.to_vec()).await;
             }
             let mut older = 0;
+            let mut denied = 0;
             for found in batch.iter().rev() {
                 let Some(stat) = unless_denied(self.nodes.stat(found).await)? else {
-                    // The search goes on, because this may be a rival's node, and ours may be readable.
+                    // It may be ours. The search goes on, because a readable node may turn out to be.
+                    denied += 1;
                     may_be_ours = true;
                     continue;
                 };
@@ -383,12 +385,14 @@ impl Resolver<'_> {
                 }
             }
             // This proves nothing, because a name can be given by hand, and the counter can overflow.
-            if older == BATCH_LEN && !self.must_find {
+            if older > 0 && older + denied == BATCH_LEN && !self.must_find {
                 return Ok(OpOutcome::Unknown("none of the newest nodes shows its id".into()));
             }
         }
         Ok(if may_be_ours {
-            OpOutcome::Unknown("a new node may be ours, but does not show its id".into())
+            OpOutcome::Unknown(
+                "a new node may be ours, but is unreadable or does not show its id".into(),
+            )
         } else {
             self.missing(options)
         })

@@ -150,6 +150,24 @@ async fn a_sequential_node_is_found_among_unreadable_siblings() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unreadable_siblings_do_not_prolong_the_search_among_old_nodes() {
+    let (conn, other) = clients_of_3_9();
+    for number in 0..100 {
+        let mode = Mode::PersistentSequential;
+        let options = if number % 10 == 0 { unreadable(mode) } else { mode.into() };
+        other.create("/jobs/job", "", options).await.unwrap();
+    }
+    conn.get("/jobs").await.unwrap();
+    conn.drop_request(OpKind::Create);
+    let options = CreateOptions::from(Mode::PersistentSequential).with_id(ID);
+    let created = conn.create("/jobs/job", ID, options).start();
+    other.create("/jobs/other", "", Mode::Persistent).await.unwrap();
+    conn.accept();
+    let err = created.await.unwrap_err();
+    assert!(err.to_string().contains("none of the newest nodes"), "{err}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lock_leaks_no_node_beside_an_unreadable_rival() {
     let (conn, rival) = clients_of_3_9();
     let lock = Lock::new(conn.clone(), "/jobs");
