@@ -84,7 +84,12 @@ impl fmt::Display for Address {
 
 /// Checks the address of a read server: hosts with ports, without a chroot.
 pub(super) fn parse_read_server(text: &str) -> Result<String, String> {
-    hosts_and_ports(text.trim(), None).map(|hosts| hosts.join(",")).map_err(|why| {
+    let hosts = if text.contains("://") {
+        Err("a scheme is not allowed".into())
+    } else {
+        hosts_and_ports(text.trim(), None)
+    };
+    hosts.map(|hosts| hosts.join(",")).map_err(|why| {
         let why = safe_reason(text, why);
         let text = Hosts::without_credentials(text);
         format!("{why} in {text:?}; expected \"host:port,host:port\"")
@@ -160,6 +165,7 @@ mod tests {
     #[test]
     fn a_read_server_needs_a_port_and_has_no_chroot() {
         assert_eq!(parse_read_server("a:14850, b:2"), Ok("a:14850,b:2".into()));
+        assert!(parse_read_server("zk://a:1").unwrap_err().starts_with("a scheme is not allowed"));
         let expected = "expected \"host:port,host:port\"";
         assert_eq!(parse_read_server("a"), Err(format!("\"a\" has no port in \"a\"; {expected}")));
         assert_eq!(
