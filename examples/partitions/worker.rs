@@ -19,16 +19,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
-use futures::{TryFutureExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zkcells::recipes::{Election, Group, Leadership, LiveMembers, Membership};
-use zkcells::{BoxError, Conn, ErrorKind, Result};
+use zkcells::{BoxError, Conn, Error, ErrorKind, Result};
 
 /// The number of partitions. All workers must agree on it.
 pub(crate) const PARTITIONS: usize = 64;
 /// The longest time for which members that keep changing can postpone a rebalance.
 pub(crate) const MAX_REBALANCE_DELAY: Duration = Duration::from_secs(30);
+/// How long a shutdown waits for the work and for the releases. The rest of the work is dropped.
+const SHUTDOWN_LIMIT: Duration = Duration::from_secs(10);
 
 /// One of the workers that share the partitions at `path`.
 pub(crate) struct Worker {
@@ -44,7 +46,8 @@ impl Worker {
     /// Runs `work` for each partition of this worker, until `stop` completes. Outages do not end the run.
     ///
     /// `work` must return after [`Leadership::stopped`]. It is dropped when its partition is lost, as in
-    /// [`Election::run`]. An error of `work` ends the run, and drops the work on all other partitions.
+    /// [`Election::run`]. If it returns early, or with a transient error of zkcells, it starts again after a new
+    /// election. Any other error ends the run, and drops the work on all other partitions.
     pub(crate) async fn run<F: Future<Output = Result<(), BoxError>>>(
         &self,
         stop: impl Future<Output = ()>,
@@ -74,8 +77,11 @@ impl Worker {
         // The worker leaves last, so that slow work does not use up the settle time.
         assigned.send_replace(BTreeSet::new());
         drop(assigned);
-        elections.await?;
-        membership.leave().await;
+        let shutdown = elections.and_then(|()| membership.leave().map(Ok));
+        match timeout(SHUTDOWN_LIMIT, shutdown).await {
+            Ok(left) => drop(left?),
+            Err(_) => tracing::warn!("exiting anyway: the work or the cell has not responded"),
+        }
         result
     }
 
@@ -130,7 +136,12 @@ impl Worker {
     ) -> Result<()> {
         let path = format!("{}/partitions/{partition}", self.path);
         let election = Election::new(self.conn.clone(), path).with_info(&self.id);
-        let task = |leadership| work(partition, leadership).map_ok(ControlFlow::<()>::Continue);
+        let task = |leadership| {
+            work(partition, leadership).map(|result| match result {
+                Err(error) if !error.downcast_ref().is_some_and(Error::is_transient) => Err(error),
+                _ => Ok(ControlFlow::<()>::Continue(())),
+            })
+        };
         while assigned.wait_for(|own| own.contains(&partition)).await.is_ok() {
             let moved = async {
                 // A closed channel stops the work, too.

@@ -13,7 +13,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use zkcells::recipes::{Group, Leadership};
-use zkcells::{BoxError, Conn as _, ConnExt as _, MemoryConn, MemoryEnsemble, Mode};
+use zkcells::{
+    BoxError, Conn as _, ConnExt as _, Error, ErrorKind, MemoryConn, MemoryEnsemble, Mode,
+};
 
 use self::worker::{MAX_REBALANCE_DELAY, PARTITIONS, Worker, partitions_of};
 use super::examples::example;
@@ -292,6 +294,26 @@ async fn workers_start_and_stop_during_an_outage() {
     }
     sleep(LONG).await;
     fleet.assert_balanced();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_stops_in_time_although_its_cell_has_just_failed() {
+    let mut fleet = Fleet::new(SETTLE_TIME).await;
+    fleet.processes[&0].conn.lose_connection();
+    timeout(11 * SECOND, fleet.stop(0)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transient_error_of_the_work_restarts_it() {
+    let conn = Arc::new(MemoryConn::new());
+    let worker = Worker { conn, path: "/job".into(), id: id(0), settle_time: SETTLE_TIME };
+    let starts = Mutex::new(0);
+    let run = worker.run(sleep(5 * SECOND), async |_, _| {
+        *starts.lock() += 1;
+        Err(Error::from(ErrorKind::NotSent).into())
+    });
+    run.await.unwrap();
+    assert!(*starts.lock() > 2 * PARTITIONS);
 }
 
 #[tokio::test(start_paused = true)]
