@@ -1,6 +1,7 @@
 //! Feeds tower's `Balance` from a group in all cells, and prefers the backends of its own site.
 //!
 //! Copy `discover.rs` and this file's `follow_backends`. Then add `balance` for tower, or `grpc.rs` for tonic.
+//! They need `futures`, `tracing`, and `tower` with the features `balance` and `util`.
 //!
 //! This runs it on two cells in memory and one that is down, until Ctrl-C. The arguments join as local backends:
 //!

@@ -555,7 +555,7 @@ impl LiveMembers {
     /// Returns the current list, and on later calls waits for a change. A clone continues where its original is.
     ///
     /// The first list comes when one cell has been read or has failed, so call [`ready`](Self::ready) first if you need
-    /// all cells. While no cell matches, there is no list.
+    /// all cells. If no cell matches, only `ready` gives a first list, which is empty.
     /// Returns `None` after the list with a final error, such as `Closed`.
     ///
     /// # Cancel safety
