@@ -44,7 +44,7 @@ impl Router {
 const SETTINGS: &str = "/zk/global/app/settings";
 
 #[derive(Default, serde::Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)] // a mistyped name is invalid data
 struct Settings {
     /// The names of the backends that get no requests.
     drained: HashSet<String>,

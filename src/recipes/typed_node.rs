@@ -487,7 +487,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Follower<T> {
                 if !err.is_unavailable() && err.kind() != ErrorKind::Closed {
                     let reason = err.clone();
                     reports::send(Level::WARN, move || {
-                        warn!(target: "zkcells::recipes", %reason, "last good value kept");
+                        warn!(target: "zkcells::recipes", %reason, "last good value or default kept");
                     });
                 }
                 self.latest.send_modify(|latest| latest.error = Some(err));
