@@ -43,7 +43,7 @@ async fn a_common_name_is_refused_only_by_another_layout_of_its_recipe() {
         ("entries", "queue"),
         ("queue-worker", "queue"),
         ("qn-7", "queue"),
-        ("0123456789abcdef0123456789abcdef-web", "group"),
+        ("0123456789abcdef0123456789abcdef-web", "none"),
         ("web-7", "none"),
     ] {
         for recipe in RECIPES {
