@@ -506,10 +506,10 @@ impl Request {
             allowance: self.allowance.clone(),
             provenance: self.provenance.clone(),
             pin: self.pin.clone(),
-            cleanup: self.cleanup.clone(),
             op,
             path,
             delete_if_abandoned: false,
+            cleanup: None,
             retryable_prefix: 0,
             is_atomic: false,
             ..*self

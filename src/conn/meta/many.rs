@@ -143,6 +143,7 @@ impl MetaConn {
         let path = rebased_ops.first().map_or_else(|| request.path.clone(), |op| op.path().clone());
         let mut sent = request.subrequest(Op::Multi(rebased_ops), path);
         sent.delete_if_abandoned = request.delete_if_abandoned;
+        sent.cleanup = request.cleanup.clone();
         sent.retryable_prefix = request.retryable_prefix;
         let response = route.conn.call(sent);
         Ok(Pending::new(async move {

@@ -7,9 +7,9 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zkcells::recipes::{Election, Layout, Queue, ShardLock};
-use zkcells::{ConnExt as _, ErrorKind, MemoryConn};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, MountedConn};
 
 use crate::support::table::Table;
 use crate::support::until;
@@ -158,5 +158,21 @@ async fn a_standby_that_is_stopped_in_an_outage_waits_two_seconds() {
         assert_eq!(began.elapsed().as_secs(), 3, "{layout:?}");
         conn.accept();
         until("the deletion", async || conn.ephemerals("/").await.unwrap().is_empty()).await;
+    }
+}
+
+/// A mount checks its root with a request of its own, which it keeps.
+#[tokio::test(start_paused = true)]
+async fn a_standby_under_a_mount_stops_as_soon_as_its_node_is_deleted() {
+    let conn = MemoryConn::new();
+    conn.create("/app", "", Mode::Persistent).await.unwrap();
+    conn.delay(STEP / 10);
+    for half_trips in 1..6 {
+        let election = Election::new(MountedConn::new(conn.clone(), "/app"), "/r");
+        let run = election.run(sleep(STEP * half_trips / 20), async |leader| {
+            leader.stopped().await;
+            Ok(ControlFlow::Break(()))
+        });
+        timeout(STEP * 3 / 2, run).await.unwrap().unwrap();
     }
 }
