@@ -27,8 +27,10 @@ impl Router {
         let backends = Group::new(conn.clone(), "/zk/*/app/backends").follow()?;
         let settings = TypedNode::new(conn.clone(), SETTINGS);
         let settings = settings.follow_or(Settings::default()).await?;
-        backends.ready().await?;
-        Ok(Router { local, backends, settings })
+        match backends.ready().await {
+            Err(error) if !error.is_transient() => Err(error),
+            _ => Ok(Router { local, backends, settings }),
+        }
     }
 
     /// Returns the address of a local backend, or else of one in another site.

@@ -177,7 +177,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     /// Follows a node that may be missing. While it is missing, the value is `default`, and there is no error.
     ///
     /// It returns once the node has been read or its cell has failed: within 2 s if the servers refuse connections, and
-    /// after one request's deadline if they are silent. Bad data, `NoAuth` and outages do not fail the call. They are in
+    /// after one request's deadline if they are silent or have no quorum. Bad data, `NoAuth` and outages do not fail the call. They are in
     /// [`LiveValue::error`], and the value is the last good one, or else `default`.
     ///
     /// ```
@@ -537,6 +537,7 @@ struct LastGood<T> {
 ///
 /// It keeps its value while the node is bad, unreadable or unreachable. After a deletion, it keeps its value, too, unless
 /// it has a [default](TypedNode::follow_or). Like any [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
+/// It gets no events for a node that has become unreadable, not even for its deletion.
 pub struct LiveValue<T> {
     path: ZkPath,
     latest: Latest<LastGood<T>>,

@@ -150,6 +150,14 @@ fn the_router_starts_without_the_global_cell_and_stops_at_a_signal() {
 }
 
 #[test]
+fn the_router_starts_while_all_cells_are_down() {
+    let dir = TempDir::new().unwrap();
+    let config = dir.path().join("zk_client.json");
+    fs::write(&config, r#"{"nyc": "127.0.0.1:1", "global": "127.0.0.1:1"}"#).unwrap();
+    Router::start(&config, "nyc").until("routing to None");
+}
+
+#[test]
 fn the_router_refuses_a_local_cell_that_is_not_configured() {
     let mut command = example("router");
     command.env("ZK_CLIENT_CONFIG", example_file("zk_client.json"));
