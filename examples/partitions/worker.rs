@@ -46,7 +46,9 @@ impl Worker {
     /// Runs `work` for each partition of this worker, until `stop` completes. Outages do not end the run.
     ///
     /// `work` must return after [`Leadership::stopped`]. It is dropped when its partition is lost, as in
-    /// [`Election::run`]. If it returns early, or with a transient error of zkcells, it starts again after a new
+    /// [`Election::run`], and `SHUTDOWN_LIMIT` after `stop`.
+    ///
+    /// If it returns early, or with a transient error of zkcells, it starts again after a new
     /// election. Any other error ends the run, and drops the work on all other partitions.
     pub(crate) async fn run<F: Future<Output = Result<(), BoxError>>>(
         &self,

@@ -46,7 +46,7 @@ impl Router {
 const SETTINGS: &str = "/zk/global/app/settings";
 
 #[derive(Default, serde::Deserialize)]
-#[serde(default, deny_unknown_fields)] // a mistyped name is invalid data
+#[serde(default)] // unknown fields are ignored, so that a later release can add some
 struct Settings {
     /// The names of the backends that get no requests.
     drained: HashSet<String>,

@@ -294,13 +294,14 @@ impl Queue {
     /// # Errors
     ///
     /// - `OutcomeUnknown` if a reply was lost, and no server could be reached for a minute, or the queue's receipts
-    ///   could not be written. An expiry hides the outcome only if the queue's connection is bound to the session. It also
-    ///   replaces the `NotReplicated` of a `GlobalConn`.
+    ///   could not be written. An expiry hides the outcome only if the queue's connection is bound to the session.
+    /// - `OutcomeUnknown` with the source `NotReplicated`, if a `GlobalConn` has written it, but a copy lacks it.
     ///
     /// After all other errors, nothing is written:
     ///
     /// - `Revoked` or `SessionExpired` if the grant is lost, also during a wait for room.
-    /// - `CrossCell` if the grant is in another cell, and `BadArguments` if it has another session or root.
+    /// - `CrossCell` if the grant is in another cell, and `BadArguments` if it has another session. Another
+    ///   root is detected only if that has no node at the grant's path.
     /// - The errors of [`multi`](crate::ConnExt::multi), with indexes into `ops`. They are not retried.
     /// - The other errors of [`put`](Self::put).
     ///
