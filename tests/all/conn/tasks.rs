@@ -185,6 +185,27 @@ async fn a_read_is_resent_unless_its_own_task_has_overwritten_it() {
     }
 }
 
+/// A recursive watch feeds the watches on its path. A read is repeated if an event has arrived before its reply.
+#[tokio::test]
+async fn a_read_that_races_with_a_recursive_watch_does_not_show_a_later_write() {
+    // Without a later write of its task, the read is repeated. That is the control.
+    for (caller, expected) in
+        CALLERS.map(|it| (it, if it == Caller::SameTask { "earlier" } else { "later" }))
+    {
+        let rig = Rig::network().await;
+        let Link::Network(_, proxy, _) = &rig.link else { unreachable!() };
+        let _tree = rig.conn.watch_tree("/b").await.unwrap();
+        rig.hold_replies();
+        rig.witness.set("/b", "earlier", Version::Any).await.unwrap();
+        let read = rig.conn.get_watch("/b").start();
+        let _write =
+            rig.call_from(caller, |conn| done(conn.set("/b", "later", Version::Any).start())).await;
+        until("the write", async || rig.witness.get("/b").await.unwrap().data == "later").await;
+        proxy.heal();
+        assert_eq!(read.await.unwrap().0.data, expected, "{caller:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_throttled_write_fails_only_behind_its_own_task_or_a_release() {
     let mut table = Table::default();
