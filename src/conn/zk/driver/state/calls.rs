@@ -17,6 +17,7 @@
 //! - The driver is *cautious* for a while after the server has throttled a call; see [`Throttle`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,8 +53,8 @@ pub(crate) struct Calls {
     idempotent: BTreeSet<(ZkPath, bool, u64)>,
     /// What the calls in flight count as, by their line.
     loads: [Load; Line::COUNT],
-    /// How many of them are writes. Without reads among them, a new write need not examine them all.
-    writes_in_flight: usize,
+    /// The writes among them, so that a lost read need not examine the other reads.
+    writes: BTreeSet<u64>,
     /// When a reply, or a part of one, has last arrived. It shows whether a connection is only slow.
     last_reply: Option<Moment>,
     /// Writes whose replies were lost, until their outcomes are resolved.
@@ -246,12 +247,7 @@ impl Calls {
         debug_assert!(Line::BULK.contains(&Line::of(&job)) || self.has_room(load));
         if job.request.op.is_write() {
             job.zxid_before = self.zxids.lock().bound(&job.request.path);
-            let has_reads_in_flight = self.writes_in_flight < self.in_flight.len();
-            if has_reads_in_flight {
-                // If an earlier read loses its reply, it must not be repeated and then show this write.
-                job.mark_overwritten(self.in_flight.range_mut(..seq).map(|(_, job)| &mut **job));
-            }
-            self.writes_in_flight += 1;
+            self.writes.insert(seq);
             self.idempotent.extend(idempotent_keys(seq, &job));
         }
         let keeps_order = self.is_cautious(now) && job.kind.rules().order != Order::Exempt;
@@ -280,6 +276,10 @@ impl Calls {
     /// Removes a call in flight. The caller completes it, or gives it back.
     pub(crate) fn replied(&mut self, seq: u64) -> Option<Box<Job>> {
         let job = self.in_flight.remove(&seq)?;
+        if self.writes.remove(&seq) {
+            // Replies arrive in order, so the earlier calls that are left are mostly bulk reads that this write has passed.
+            mark_overwritten_by(&job, self.in_flight.range_mut(..seq).map(|(_, it)| &mut **it));
+        }
         if let Some(own) = self.awaited.get_mut(&job.request.caller)
             && own.remove(&seq)
             && own.is_empty()
@@ -290,13 +290,24 @@ impl Calls {
         for key in idempotent_keys(seq, &job) {
             self.idempotent.remove(&key);
         }
-        self.writes_in_flight -= usize::from(job.request.op.is_write());
         if self.in_flight.is_empty() {
             debug_assert_eq!(self.loads, [Load::default(); Line::COUNT]);
             debug_assert!(self.awaited.is_empty() && self.idempotent.is_empty());
-            debug_assert_eq!(self.writes_in_flight, 0);
+            debug_assert!(self.writes.is_empty());
         }
         Some(job)
+    }
+
+    /// Marks the read `seq` if a repetition would show a write in flight. Call it before such a repetition.
+    ///
+    /// Writes do not mark the reads before them when they are sent, because each would have to examine all calls.
+    pub(crate) fn mark_if_overwritten(&self, seq: u64, read: &mut Job) {
+        for later in self.writes.range(seq..).filter_map(|write| self.in_flight.get(write)) {
+            mark_overwritten_by(later, once(&mut *read));
+            if read.is_overtaken {
+                return;
+            }
+        }
     }
 
     /// Records that the call `seq` has succeeded.
@@ -331,10 +342,16 @@ impl Calls {
     pub(crate) fn disconnected(&mut self) -> BTreeMap<u64, Box<Job>> {
         self.zxids = Arc::default();
         self.loads = Default::default();
-        self.writes_in_flight = 0;
+        self.writes.clear();
         self.awaited.clear();
         self.idempotent.clear();
-        std::mem::take(&mut self.in_flight)
+        // The state is reset first, because this also runs after a panic.
+        let mut lost = std::mem::take(&mut self.in_flight);
+        let mut earlier: Vec<&mut Job> = lost.values_mut().map(Box::as_mut).collect();
+        while let Some(later) = earlier.pop() {
+            mark_overwritten_by(later, earlier.iter_mut().map(|it| &mut **it));
+        }
+        lost
     }
 
     // --- throttled ----------------------------------------------------------------------------
@@ -467,6 +484,11 @@ impl Calls {
     }
 }
 
+/// If `later` is a write, marks those of the `earlier` reads that were in flight when it was sent, and would show it.
+fn mark_overwritten_by<'a>(later: &Job, earlier: impl Iterator<Item = &'a mut Job>) {
+    later.mark_overwritten(earlier.filter(|job| job.state.sent <= later.state.sent));
+}
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
@@ -526,6 +548,36 @@ mod tests {
             calls.sent(seq, job, Load::default(), Moment::after(Duration::from_secs(seconds)));
         }
         assert!(calls.first_in_flight().unwrap().request.op.is_write());
+    }
+
+    #[test]
+    fn a_lost_read_is_overtaken_only_by_a_write_that_was_sent_behind_it() {
+        for first_to_end in ["read", "write", "connection"] {
+            for (order, is_overtaken) in [([1, 2], true), ([2, 1], false)] {
+                let mut calls = Calls::default();
+                let _replies = [READ, WRITE].map(|op| push(&mut calls, op, "/a"));
+                for (seconds, seq) in (0..).zip(order) {
+                    let job = calls.unsent.remove(seq).unwrap();
+                    calls.sent(
+                        seq,
+                        job,
+                        Load::default(),
+                        Moment::after(Duration::from_secs(seconds)),
+                    );
+                }
+                if first_to_end == "write" {
+                    succeed(&mut calls, 2);
+                }
+                let read = if first_to_end == "connection" {
+                    calls.disconnected().remove(&1).unwrap()
+                } else {
+                    let mut read = calls.replied(1).unwrap();
+                    calls.mark_if_overwritten(1, &mut read);
+                    read
+                };
+                assert_eq!(read.is_overtaken, is_overtaken, "{first_to_end}, {order:?}");
+            }
+        }
     }
 
     #[test]
