@@ -44,6 +44,9 @@ pub fn trusted_certificates() -> Vec<rustls_pki_types::CertificateDer<'static>> 
     rustls_native_certs::load_native_certs().certs
 }
 
+/// Whether timers are known to be precise to well below a millisecond. On Windows, they take 16 ms.
+pub const HAS_PRECISE_TIMERS: bool = cfg!(target_os = "linux");
+
 /// The default configuration file. On Windows, any user could create `\etc`.
 pub const DEFAULT_CONFIG: &str = if cfg!(windows) {
     r"C:\Program Files\zookeeper\zk_client.json"

@@ -35,6 +35,33 @@ async fn a_call_on_a_silent_connection_fails_over_to_another_server() {
     assert_eq!(conn.session("/").await.unwrap().id(), session.id());
 }
 
+/// A busy session pauses between its polls, which must not hide a silence.
+#[tokio::test]
+async fn a_silent_server_is_left_with_many_writes_in_flight() {
+    let server = server().await;
+    let address = server.address().to_string();
+    let (first, second) =
+        tokio::try_join!(FaultProxy::start(&address), FaultProxy::start(&address)).unwrap();
+    let options = SessionOptions::default().with_session_timeout(LONG);
+    let conn =
+        ZkConn::connect(&format!("{},{}", first.addr(), second.addr()), options).await.unwrap();
+    let id = conn.session("/").await.unwrap().id();
+    let (used, other) =
+        if first.sessions().contains(&id) { (&first, &second) } else { (&second, &first) };
+    used.black_hole(Direction::Both);
+    let conn = ScopedConn::new(conn).with_timeout(LONG);
+    let write = || conn.set("/", "", Version::Any).start();
+    let mut writes: Vec<_> = (0..100).map(|_| write()).collect();
+    // Further writes make the session poll, and so pause.
+    while !other.sessions().contains(&id) {
+        assert!(writes.len() < 900, "the session stays at the silent server");
+        writes.push(write());
+        tokio::task::yield_now().await;
+        writes.push(write());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// Sends a call whose deadline is so early that a silent connection is replaced as soon as possible.
 fn impatient_call(conn: &ZkConn) -> Pending<Option<Stat>> {
     ScopedConn::new(conn.clone()).with_timeout(Duration::from_secs(1)).exists("/").start()

@@ -62,6 +62,7 @@ use super::queue::Command;
 use super::read_limits::ReadLimits;
 use super::report::SessionReporter;
 use super::watches::{OneShotId, SessionWatches};
+use crate::conn::engine::unsent::Line;
 use crate::conn::options::SessionOptions;
 use crate::model::{Hosts, Moment, Result};
 
@@ -162,6 +163,9 @@ impl Driver {
                 self.handle_command(command);
             }
             self.send();
+            if let Some(transport) = self.link.transport() {
+                transport.traffic.set_in_flight(self.calls.load(Line::Single).requests);
+            }
             self.reconnect_if_unhealthy();
             if self.may_end() {
                 return;
