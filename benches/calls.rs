@@ -56,10 +56,11 @@ struct Cost {
 const CACHE_HITS: Row = Row { name: "get-cached", in_flight: 1, calls: 500_000 };
 const CACHED_NODES: usize = 2000;
 
-const ROWS: [Row; 7] = [
+const ROWS: [Row; 8] = [
     Row { name: "get-local-64", in_flight: 64, calls: 40_000 },
     Row { name: "get-local-1", in_flight: 1, calls: 3000 },
     Row { name: "set-local-64", in_flight: 64, calls: 10_000 },
+    Row { name: "get-and-set-local-2000", in_flight: 2000, calls: 20_000 },
     Row { name: "get-far-2000", in_flight: 2000, calls: 40_000 },
     Row { name: "get-far-64", in_flight: 64, calls: 1280 },
     Row { name: "set-far-2000", in_flight: 2000, calls: 20_000 },
