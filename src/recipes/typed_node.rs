@@ -537,7 +537,7 @@ struct LastGood<T> {
 ///
 /// It keeps its value while the node is bad, unreadable or unreachable. After a deletion, it keeps its value, too, unless
 /// it has a [default](TypedNode::follow_or). Like any [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
-/// It gets no events for a node that has become unreadable, not even for its deletion.
+/// Since ZooKeeper 3.8.4 and 3.9.2, it gets no events for a node that has become unreadable, not even for its deletion.
 pub struct LiveValue<T> {
     path: ZkPath,
     latest: Latest<LastGood<T>>,
