@@ -87,8 +87,8 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 ///
 /// Each reshard stops all workers, and assigns all ranges again. That suits a batch job. For a service that is deployed
 /// by rolling restarts, or that keeps state for its rows, copy `examples/partitions` instead. It gives 64 partitions
-/// sticky owners, but needs worker ids that survive a restart. When eight workers are restarted one by one, each is
-/// down for 2 s, and the next one is stopped 2 s later:
+/// sticky owners, but needs worker ids that survive a restart. When eight workers are restarted one by one, and each is
+/// down for 2 s, two separate runs had these results. The example's run had a pause of 2 s between two restarts.
 ///
 /// | | stops of each worker, besides its restart | share of the job that is worked on |
 /// |---|---|---|
