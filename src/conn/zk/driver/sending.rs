@@ -94,9 +94,10 @@ impl Driver {
                 let stats = client.send_stats(&read);
                 let on_replies = move |stats: Vec<Result<Option<Stat>>>| {
                     callback(move |driver| {
-                        driver.reads.size_replied(&read, line);
                         let bytes = driver.reads.limits().reply_bytes(&read, &stats);
-                        driver.on_size(seq, SizeEstimate { bytes, at: now }, &stats);
+                        let size = SizeEstimate { bytes, at: now };
+                        driver.reads.size_replied(&read, line, size);
+                        driver.on_size(seq, size, &stats);
                     })
                 };
                 self.own_requests.sent();

@@ -13,7 +13,8 @@
 //! **Sizes.** A node counts with the largest size until its stat is known, so few such nodes fit the budget. While bulk
 //! reads wait for a distant server, the driver requests their stats, which have small replies. On a near server, that would
 //! cost more than it saves. A size holds for a few round trips, because nodes cannot grow faster than the ensemble accepts
-//! writes. A reply that exceeds its size voids all sizes.
+//! writes. A reply that exceeds its size voids all sizes. On a slow link, sizes would expire in the queue, so a scan
+//! requests them only for the data of the next seconds.
 //!
 //! **Fairness.** Scans and short reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so scans request little more data and names than it has lately carried in a second.
@@ -56,6 +57,8 @@ const MAX_MERGE_DELAY: Duration = Duration::from_millis(10);
 /// A size holds for this many round trips, and for `SIZE_GRACE`.
 const SIZE_ROUND_TRIPS: u32 = 4;
 const SIZE_GRACE: Duration = Duration::from_millis(250);
+/// A scan requests sizes for the data of so many seconds. With fewer than two, its rate could not double.
+const SIZED_SECONDS: usize = 2;
 /// A node of a bulk read has room to grow by this fraction of the largest size.
 const MARGIN_DIVISOR: usize = 128;
 /// The reads of unknown size that a scan has in flight at a distant gateway. Its allowance stops only later reads.
@@ -142,6 +145,8 @@ pub(crate) struct Reads {
     lengths: BatchLengths,
     /// Older sizes are void.
     sizes_since: Moment,
+    /// The expected data of the read of a scan whose size has arrived last.
+    latest_data: usize,
     /// For each line, its requests for sizes in flight.
     size_requests: [usize; Line::COUNT],
     /// For each line, the call at which the search for unknown sizes continues.
@@ -164,6 +169,7 @@ impl Reads {
             window_expiry: None,
             lengths: BatchLengths::ALONE,
             sizes_since: now,
+            latest_data: 0,
             size_requests: [0; Line::COUNT],
             next_unsized: [0; Line::COUNT],
         }
@@ -396,12 +402,12 @@ impl Reads {
             }
             _ => nodes * self.limits.node_bytes(),
         };
-        Load { requests: 1, nodes, bytes, data: self.expected_data(job, size) }
+        Load { requests: 1, nodes, bytes, data: self.expected_data(&job.request, size) }
     }
 
-    /// How many bytes of data and names the reply to `job` will probably have.
-    fn expected_data(&self, job: &Job, size: ReplySize) -> usize {
-        let (gets, lists) = match &job.request.op {
+    /// How many bytes of data and names the reply to `request` will probably have.
+    fn expected_data(&self, request: &Request, size: ReplySize) -> usize {
+        let (gets, lists) = match &request.op {
             Op::Get(_) => (1, 0),
             Op::Children(_) => (0, 1),
             Op::ReadMany(reads) => (count_gets(reads), count_lists(reads)),
@@ -546,7 +552,13 @@ impl Reads {
             self.next_unsized[line as usize].max(first)
         };
         // Behind the head of the FIFO, sizes could miss a write, or become void before their reads are sent.
-        let end = single.unwrap_or(calls.last_seq() + 1);
+        let mut end = single.unwrap_or(calls.last_seq() + 1);
+        if line == Line::Scan {
+            let data = self.round_trip.bytes_per_second(now).max(MIN_BULK_DATA);
+            let ahead = (data / self.latest_data.max(1)).saturating_mul(SIZED_SECONDS);
+            let ahead = ahead.max(self.limits.nodes_per_request());
+            end = end.min(first.saturating_add(ahead as u64)).max(start);
+        }
         let found = calls
             .unsent()
             .starting_at(start)
@@ -560,9 +572,12 @@ impl Reads {
         Some((seq, request))
     }
 
-    /// Notes that the stats for `request`, a call of `line`, are no longer in flight.
-    pub(crate) fn size_replied(&mut self, request: &Request, line: Line) {
+    /// Notes that the stats for `request`, a call of `line`, have arrived and show `size`.
+    pub(crate) fn size_replied(&mut self, request: &Request, line: Line, size: SizeEstimate) {
         self.size_requests[line as usize] -= nodes_in(request);
+        if line == Line::Scan {
+            self.latest_data = self.expected_data(request, ReplySize::Known(size));
+        }
     }
 }
 
@@ -694,6 +709,7 @@ mod tests {
         calls: Calls,
         now: Moment,
         callers: Vec<Pending<Reply>>,
+        sizes_requested: usize,
     }
 
     fn stat(data_length: i32) -> Reply {
@@ -722,7 +738,7 @@ mod tests {
             for _ in 0..32 {
                 reads.replied(&stat(0), now, now.plus(round_trip));
             }
-            Rig { reads, calls: Calls::default(), now, callers: Vec::new() }
+            Rig { reads, calls: Calls::default(), now, callers: Vec::new(), sizes_requested: 0 }
         }
 
         fn push(&mut self, request: Request, count: usize) {
@@ -769,12 +785,13 @@ mod tests {
                     requested.push((line, call));
                 }
             }
+            self.sizes_requested += requested.len();
             for (line, (seq, request)) in requested {
                 let stat = Stat { data_length: size, ..Stat::default() };
-                self.reads.size_replied(&request, line);
                 let bytes = self.reads.limits.reply_bytes(&request, &[Ok(Some(stat))]);
-                *self.calls.size_mut(seq).unwrap() =
-                    ReplySize::Known(SizeEstimate { bytes, at: self.now });
+                let size = SizeEstimate { bytes, at: self.now };
+                self.reads.size_replied(&request, line, size);
+                *self.calls.size_mut(seq).unwrap() = ReplySize::Known(size);
             }
             self.now = self.now.plus(FAR);
             self.calls.disconnected().len()
@@ -853,6 +870,16 @@ mod tests {
         }
     }
 
+    /// Only the first 1,000 sizes are requested blindly, and expire.
+    #[test]
+    fn sizes_are_not_requested_long_before_a_slow_link_can_carry_their_nodes() {
+        let mut rig = Rig::new(FAR);
+        rig.push(bulk(GET), 3000);
+        while rig.round_trip(5000) > 0 {}
+        assert!(rig.calls.unsent().is_empty());
+        assert!(rig.sizes_requested <= 3000 + MAX_IN_FLIGHT, "{}", rig.sizes_requested);
+    }
+
     #[test]
     fn a_slow_link_holds_back_only_large_bulk_reads() {
         for (request, size, expected) in [
@@ -926,9 +953,9 @@ mod tests {
     fn reads_that_never_get_a_size_do_not_count_as_filling_the_link() {
         let mut rig = Rig::new(FAR);
         let (job, _caller) = Job::new(bulk(GET), None);
-        assert!(rig.reads.expected_data(&job, rig.reads.size(&job, rig.now)) > 1_000_000);
+        assert!(rig.reads.expected_data(&job.request, rig.reads.size(&job, rig.now)) > 1_000_000);
         rig.reads.multi_reads = MultiReads::BypassCache;
-        assert_eq!(rig.reads.expected_data(&job, rig.reads.size(&job, rig.now)), 0);
+        assert_eq!(rig.reads.expected_data(&job.request, rig.reads.size(&job, rig.now)), 0);
     }
 
     /// An allowance is spent only by replies, so it cannot stop the reads that are sent before the first one.
