@@ -11,7 +11,7 @@ use crate::model::{
     Error, ErrorKind, Failed, Node, Partial, Read, ReadReply, Request, Result, Scheduling, ZkPath,
 };
 use crate::runtime::join::join_all;
-use crate::tree::read::send_batch;
+use crate::tree::read::{Window, send_batch};
 
 /// The result of a search, even if no cell has replied.
 #[derive(Debug, Default)]
@@ -39,9 +39,6 @@ enum Goal {
 /// How many searches run at the same time, unless there are more cells. Each cell always has one, because a cell
 /// that is down would keep others waiting for a whole deadline.
 const MAX_CONCURRENT_SEARCHES: usize = 32;
-
-/// How many reads one call contains. This limits the size of its reply.
-const MAX_READS_PER_CALL: usize = 1000;
 
 /// The most paths that braces may add below the matches of a wildcard. Beyond that, those matches are listed instead.
 const MAX_CANDIDATES: usize = 100_000;
@@ -338,29 +335,19 @@ impl<'a> CellSearch<'a> {
     }
 
     async fn list(&mut self, wild: &Component) {
-        let parents = std::mem::take(&mut self.found);
-        for parents in parents.chunks(MAX_READS_PER_CALL) {
-            if self.is_conn_failed {
-                return;
+        self.read(Read::Children, |search, parent, reply| match reply {
+            ReadReply::Children(listed) if parent.as_str() == "/zk" => {
+                let cells = search.pattern.cells(listed);
+                search.found.extend(cells.iter().map(|cell| parent.child(cell)));
             }
-            let replies = self.read(parents, Read::Children).await;
-            for (parent, reply) in parents.iter().zip(replies) {
-                match reply {
-                    Ok(ReadReply::Children(listed)) if parent.as_str() == "/zk" => {
-                        let cells = self.pattern.cells(listed);
-                        self.found.extend(cells.iter().map(|cell| parent.child(cell)));
-                    }
-                    Ok(ReadReply::Children(mut names)) => {
-                        names.retain(|name| wild.matches(name));
-                        names.sort_unstable();
-                        self.found.extend(names.iter().map(|name| parent.child(name)));
-                    }
-                    Ok(_) => self.fail(parent, Error::unexpected_reply("children", parent)),
-                    Err(err) if err.kind() == ErrorKind::NoNode => {}
-                    Err(err) => self.fail(parent, err),
-                }
+            ReadReply::Children(mut names) => {
+                names.retain(|name| wild.matches(name));
+                names.sort_unstable();
+                search.found.extend(names.iter().map(|name| parent.child(name)));
             }
-        }
+            _ => search.fail(parent, Error::unexpected_reply("children", parent)),
+        })
+        .await;
     }
 
     /// Reads what `goal` needs from the paths that match, and returns the result. Missing nodes are left out.
@@ -371,52 +358,50 @@ impl<'a> CellSearch<'a> {
                 Goal::Paths => Read::Exists,
                 Goal::Nodes => Read::Get,
             };
-            let candidates = std::mem::take(&mut self.found);
-            for paths in candidates.chunks(MAX_READS_PER_CALL) {
-                if self.is_conn_failed {
-                    break;
-                }
-                let replies = self.read(paths, read).await;
-                for (path, reply) in paths.iter().zip(replies) {
-                    match (goal, reply) {
-                        (Goal::Paths, Ok(ReadReply::Exists(Some(_)))) => {
-                            self.found.push(path.clone());
-                        }
-                        (Goal::Paths, Ok(ReadReply::Exists(None))) => {}
-                        (Goal::Nodes, Ok(ReadReply::Node(node))) => {
-                            nodes.push((path.clone(), node));
-                        }
-                        (Goal::Nodes, Err(err)) if err.kind() == ErrorKind::NoNode => {}
-                        (_, Ok(_)) => {
-                            let operation = read(path.clone()).name();
-                            self.fail(path, Error::unexpected_reply(operation, path));
-                        }
-                        (_, Err(err)) => self.fail(path, err),
-                    }
-                }
-            }
+            self.read(read, |search, path, reply| match (goal, reply) {
+                (Goal::Paths, ReadReply::Exists(Some(_))) => search.found.push(path.clone()),
+                (Goal::Paths, ReadReply::Exists(None)) => {}
+                (Goal::Nodes, ReadReply::Node(node)) => nodes.push((path.clone(), node)),
+                _ => search.fail(path, Error::unexpected_reply(read(path.clone()).name(), path)),
+            })
+            .await;
         }
         let searched = usize::from(self.failed.is_empty() && is_cell(&self.prefix));
         let CellSearch { found, failed, has_reply, .. } = self;
         Resolved { found, nodes, failed, searched, has_reply }
     }
 
-    /// Reads `paths` in one call. If the whole call fails, the result is that one error.
-    async fn read(&mut self, paths: &[ZkPath], read: fn(ZkPath) -> Read) -> Vec<Result<ReadReply>> {
-        let reads: Vec<Read> = paths.iter().cloned().map(read).collect();
-        let fails_fast = self.fails_fast;
-        let replies = if let [read] = &reads[..] {
-            let request = Request { fails_fast, ..Request::new(read.op(), read.path().clone()) };
-            vec![self.conn.call(request).await.and_then(|reply| read.reply(reply))]
-        } else {
-            let adjust = |request| Request { fails_fast, scheduling: Scheduling::Short, ..request };
-            send_batch(self.conn, reads, adjust).await.unwrap_or_else(|err| vec![Err(err)])
-        };
-        self.has_reply |= paths.iter().zip(&replies).any(|(path, reply)| match reply {
-            Ok(_) => path.as_str() != "/zk",
-            Err(err) => matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth),
+    /// Takes the paths out of `found`, and reads them in overlapping batches, until the connection fails.
+    ///
+    /// `accept` gets the replies in order. Missing nodes are skipped, and other errors are recorded.
+    async fn read(
+        &mut self,
+        read: fn(ZkPath) -> Read,
+        mut accept: impl FnMut(&mut Self, &ZkPath, ReadReply),
+    ) {
+        let paths = std::mem::take(&mut self.found);
+        let CellSearch { conn, fails_fast, .. } = *self;
+        let batches = paths.chunks(Window::BULK.reads).map(|paths| async move {
+            let reads = paths.iter().cloned().map(read).collect();
+            (paths, read_in_one_call(conn, reads, fails_fast).await)
         });
-        replies
+        let batches: Vec<_> = batches.collect();
+        let mut batches = stream::iter(batches).buffered(Window::BULK.batches);
+        while !self.is_conn_failed
+            && let Some((paths, replies)) = batches.next().await
+        {
+            for (path, reply) in paths.iter().zip(replies) {
+                self.has_reply |= match &reply {
+                    Ok(_) => path.as_str() != "/zk",
+                    Err(err) => matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth),
+                };
+                match reply {
+                    Ok(reply) => accept(self, path, reply),
+                    Err(err) if err.kind() == ErrorKind::NoNode => {}
+                    Err(err) => self.fail(path, err),
+                }
+            }
+        }
     }
 
     /// Records an error at `path`. If the connection has failed, the search ends.
@@ -436,6 +421,20 @@ impl<'a> CellSearch<'a> {
         };
         self.failed.push(Failed { prefix, error });
     }
+}
+
+/// Returns the replies to `reads`. If the whole call fails, the result is that one error.
+async fn read_in_one_call(
+    conn: &dyn Conn,
+    reads: Vec<Read>,
+    fails_fast: bool,
+) -> Vec<Result<ReadReply>> {
+    if let [read] = &reads[..] {
+        let request = Request { fails_fast, ..Request::new(read.op(), read.path().clone()) };
+        return vec![conn.call(request).await.and_then(|reply| read.reply(reply))];
+    }
+    let adjust = |request| Request { fails_fast, scheduling: Scheduling::Short, ..request };
+    send_batch(conn, reads, adjust).await.unwrap_or_else(|err| vec![Err(err)])
 }
 
 /// Whether `path` is the path of a cell, such as `/zk/nyc`.
@@ -638,6 +637,26 @@ mod tests {
                 "read_many(500) /d/2000/x"
             ]
         );
+    }
+
+    #[tokio::test]
+    async fn batches_overlap_until_the_first_one_fails() {
+        let conn = MemoryConn::new();
+        let nodes = (0..5000).map(|n| (format!("/d/{n:04}/x"), ""));
+        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        for pattern in ["/d/*/x", "/d/*/*"] {
+            let spy = Spy::slow(conn.clone());
+            assert_eq!(read(&spy, pattern).await.unwrap().complete().unwrap().len(), 5000);
+            assert_eq!(spy.most_in_flight(), 3, "{pattern}");
+
+            let spy = Spy::meddling(conn.clone(), |request, _| {
+                let is_batch = matches!(request.op, Op::ReadMany(_));
+                if is_batch { refuse(request, ErrorKind::Timeout) } else { None }
+            });
+            let Partial { found, failed } = read(&spy, pattern).await.unwrap();
+            assert_eq!((found.len(), failed.len()), (0, 1), "{pattern}");
+            assert!(spy.take().len() <= 1 + 3, "{pattern}");
+        }
     }
 
     #[tokio::test]

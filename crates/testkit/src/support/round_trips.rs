@@ -81,7 +81,7 @@ impl Fixture {
 }
 
 /// All scenarios.
-pub const SCENARIOS: [Scenario; 17] = {
+pub const SCENARIOS: [Scenario; 18] = {
     use Fixture::{Directory, Empty, Tablets};
     const fn row(
         name: &'static str,
@@ -105,6 +105,7 @@ pub const SCENARIOS: [Scenario; 17] = {
         row("wildcard resolve, 1,000 tablets", Operation::Resolve, Tablets(1000), 2),
         row("wildcard resolve, 10,000 tablets", Operation::Resolve, Tablets(10_000), 11),
         row("wildcard read, 1,000 tablets", Operation::ReadMatches, Tablets(1000), 3),
+        row("wildcard read, 10,000 tablets", Operation::ReadMatches, Tablets(10_000), 14),
         row("view, 1,000 tablets", Operation::View, Tablets(1000), 4),
         row("view, 10,000 tablets", Operation::View, Tablets(10_000), 14),
         row("tree read, 1,000 tablets", Operation::ReadTree, Tablets(1000), 9),
