@@ -18,7 +18,8 @@ use futures::future::{Either, TryFutureExt as _};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use rustix::time::{ClockId, clock_gettime};
 use zkcells::{
-    CacheOptions, CachedConn, Cells, Conn as _, ConnExt as _, MetaConn, Mode, Version, ZkPath, tree,
+    CacheOptions, CachedConn, Cells, Conn as _, ConnExt as _, MetaConn, Mode, Multi, Version,
+    ZkPath, tree,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::FaultProxy;
@@ -56,10 +57,15 @@ struct Cost {
 const CACHE_HITS: Row = Row { name: "get-cached", in_flight: 1, calls: 500_000 };
 const CACHED_NODES: usize = 2000;
 
+const SETS: Row = Row { name: "set-local-64", in_flight: 64, calls: 10_000 };
+/// This row is compared with `SETS`, and not with the bare crate.
+const MULTIS: Row = Row { name: "multi-local-64", in_flight: 64, calls: 3000 };
+const SETS_PER_MULTI: usize = 16;
+
 const ROWS: [Row; 8] = [
     Row { name: "get-local-64", in_flight: 64, calls: 40_000 },
     Row { name: "get-local-1", in_flight: 1, calls: 3000 },
-    Row { name: "set-local-64", in_flight: 64, calls: 10_000 },
+    SETS,
     Row { name: "get-and-set-local-2000", in_flight: 2000, calls: 20_000 },
     Row { name: "get-far-2000", in_flight: 2000, calls: 40_000 },
     Row { name: "get-far-64", in_flight: 64, calls: 1280 },
@@ -118,6 +124,26 @@ async fn compare(server: &str, paths: &Arc<[String]>) -> Result<(), Failure> {
             CACHE_HITS.name, hits.calls_per_second, "", hits.cpu_micros
         );
     }
+    if is_chosen(&MULTIS) {
+        compare_multis(server, paths).await?;
+    }
+    Ok(())
+}
+
+/// Prints the rate of sets in multis, and its ratio to the rate of single sets.
+async fn compare_multis(server: &str, paths: &Arc<[String]>) -> Result<(), Failure> {
+    let mut multis = Vec::new();
+    let mut sets = Vec::new();
+    for _ in 0..=ROUNDS {
+        multis.push(tokio::spawn(with_multis(server.into(), paths.clone())).await??);
+        sets.push(tokio::spawn(with_zkcells(SETS, server.into(), paths.clone())).await??);
+    }
+    let rate = median(&multis[1..]).calls_per_second * SETS_PER_MULTI as f64;
+    let ratio = rate / median(&sets[1..]).calls_per_second;
+    println!(
+        "{:24} {rate:9.0} sets in multis, {ratio:.1} times as many as single sets",
+        MULTIS.name
+    );
     Ok(())
 }
 
@@ -131,6 +157,18 @@ async fn with_zkcells(row: Row, address: String, paths: Arc<[String]>) -> Result
     let conn = connect(&address).await?;
     let set = |n: usize| conn.set(&paths[n], DATA, Version::Any).map_ok(drop);
     let cost = measure(row, |n| conn.get(&paths[n]).map_ok(drop), set).await?;
+    conn.close().await?;
+    Ok(cost)
+}
+
+async fn with_multis(address: String, paths: Arc<[String]>) -> Result<Cost, Failure> {
+    let conn = connect(&address).await?;
+    let multi = |n: usize| {
+        let paths = &paths[n * SETS_PER_MULTI % NODES..][..SETS_PER_MULTI];
+        let ops = paths.iter().fold(Multi::new(), |ops, path| ops.set(path, DATA, Version::Any));
+        conn.multi(ops).map_ok(drop)
+    };
+    let cost = measure(MULTIS, multi, multi).await?;
     conn.close().await?;
     Ok(cost)
 }
