@@ -381,9 +381,18 @@ impl<'a> CellSearch<'a> {
     ) {
         let paths = std::mem::take(&mut self.found);
         let CellSearch { conn, fails_fast, .. } = *self;
+        // A lone read is an ordinary call. Its deadline is fixed, so it must not wait behind other batches.
+        let lone = if let [path] = &paths[..] { &Some(read(path.clone())) } else { &None };
         let batches = paths.chunks(Window::BULK.reads).map(|paths| async move {
+            if let Some(read) = lone {
+                let request = Request::new(read.op(), read.path().clone());
+                let reply = conn.call(Request { fails_fast, ..request }).await;
+                return (paths, vec![reply.and_then(|reply| read.reply(reply))]);
+            }
             let reads = paths.iter().cloned().map(read).collect();
-            (paths, read_in_one_call(conn, reads, fails_fast).await)
+            let adjust = |request| Request { fails_fast, scheduling: Scheduling::Short, ..request };
+            // If the whole call fails, only its first path gets the error.
+            (paths, send_batch(conn, reads, adjust).await.unwrap_or_else(|err| vec![Err(err)]))
         });
         let batches: Vec<_> = batches.collect();
         let mut batches = stream::iter(batches).buffered(Window::BULK.batches);
@@ -421,20 +430,6 @@ impl<'a> CellSearch<'a> {
         };
         self.failed.push(Failed { prefix, error });
     }
-}
-
-/// Returns the replies to `reads`. If the whole call fails, the result is that one error.
-async fn read_in_one_call(
-    conn: &dyn Conn,
-    reads: Vec<Read>,
-    fails_fast: bool,
-) -> Vec<Result<ReadReply>> {
-    if let [read] = &reads[..] {
-        let request = Request { fails_fast, ..Request::new(read.op(), read.path().clone()) };
-        return vec![conn.call(request).await.and_then(|reply| read.reply(reply))];
-    }
-    let adjust = |request| Request { fails_fast, scheduling: Scheduling::Short, ..request };
-    send_batch(conn, reads, adjust).await.unwrap_or_else(|err| vec![Err(err)])
 }
 
 /// Whether `path` is the path of a cell, such as `/zk/nyc`.
@@ -637,6 +632,17 @@ mod tests {
                 "read_many(500) /d/2000/x"
             ]
         );
+    }
+
+    /// An ordinary call has a fixed deadline, which could pass behind the earlier batches.
+    #[tokio::test]
+    async fn a_last_batch_of_one_read_is_no_ordinary_call() {
+        let conn = MemoryConn::new();
+        let nodes = (0..1001).map(|n| (format!("/d/{n:04}"), ""));
+        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+        let spy = Spy::new(conn);
+        read(&spy, "/d/*").await.unwrap().complete().unwrap();
+        assert_eq!(spy.take(), ["children /d", "read_many(1000) /d/0000", "read_many(1) /d/1000"]);
     }
 
     #[tokio::test]

@@ -72,11 +72,11 @@ impl Driver {
         self.closing.replied();
         self.ephemerals.unreserve(&job.request);
         let feed = self.settle_watch(seq, &job, &result);
-        // A read is overtaken if a later write was sent, which a repetition must not show.
         let is_lost = result.as_ref().is_err_and(|err| err.kind() == ErrorKind::ConnectionLoss);
         if (is_lost || feed == WatchFeed::Raced) && !job.request.op.is_write() {
             self.calls.mark_if_overwritten(seq, &mut job);
         }
+        // A read is overtaken if a later write was sent, which a repetition must not show.
         let may_reread = job.state.rereads < MAX_REREADS && !job.is_overtaken;
         match result {
             // The read has overtaken a throttled call, so it may lack the effect of that call.

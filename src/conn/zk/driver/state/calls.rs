@@ -53,7 +53,7 @@ pub(crate) struct Calls {
     idempotent: BTreeSet<(ZkPath, bool, u64)>,
     /// What the calls in flight count as, by their line.
     loads: [Load; Line::COUNT],
-    /// The writes among them, so that a lost read need not examine the other reads.
+    /// The writes in flight, so that a lost read need not examine the other reads.
     writes: BTreeSet<u64>,
     /// When a reply, or a part of one, has last arrived. It shows whether a connection is only slow.
     last_reply: Option<Moment>,
@@ -304,9 +304,6 @@ impl Calls {
     pub(crate) fn mark_if_overwritten(&self, seq: u64, read: &mut Job) {
         for later in self.writes.range(seq..).filter_map(|write| self.in_flight.get(write)) {
             mark_overwritten_by(later, once(&mut *read));
-            if read.is_overtaken {
-                return;
-            }
         }
     }
 

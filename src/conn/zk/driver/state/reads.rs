@@ -14,7 +14,7 @@
 //! reads wait for a distant server, the driver requests their stats, which have small replies. On a near server, that would
 //! cost more than it saves. A size holds for a few round trips, because nodes cannot grow faster than the ensemble accepts
 //! writes. A reply that exceeds its size voids all sizes. On a slow link, sizes would expire in the queue, so a scan
-//! requests them only for the data of the next seconds.
+//! requests them only for the data of the next seconds, as estimated from its latest size.
 //!
 //! **Fairness.** Scans and short reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so scans request little more data and names than it has lately carried in a second.
@@ -145,7 +145,7 @@ pub(crate) struct Reads {
     lengths: BatchLengths,
     /// Older sizes are void.
     sizes_since: Moment,
-    /// The expected data of the read of a scan whose size has arrived last.
+    /// The expected bytes of the latest scan read that got its size.
     latest_data: usize,
     /// For each line, its requests for sizes in flight.
     size_requests: [usize; Line::COUNT],
@@ -223,10 +223,11 @@ impl Reads {
         self.window_expiry
     }
 
-    /// Shrinks the window if scans have paused.
+    /// Starts afresh if scans have paused.
     pub(crate) fn check_window(&mut self, now: Moment) {
         if self.window_expiry.take_if(|expiry| *expiry <= now).is_some() {
             self.window = INITIAL_WINDOW;
+            self.latest_data = 0;
             self.publish_lengths();
         }
     }
@@ -557,6 +558,7 @@ impl Reads {
             let data = self.round_trip.bytes_per_second(now).max(MIN_BULK_DATA);
             let ahead = (data / self.latest_data.max(1)).saturating_mul(SIZED_SECONDS);
             let ahead = ahead.max(self.limits.nodes_per_request());
+            // Positions stand in for a count of reads. `start` may be beyond the bound, and must not move back.
             end = end.min(first.saturating_add(ahead as u64)).max(start);
         }
         let found = calls
@@ -878,6 +880,17 @@ mod tests {
         while rig.round_trip(5000) > 0 {}
         assert!(rig.calls.unsent().is_empty());
         assert!(rig.sizes_requested <= 3000 + MAX_IN_FLIGHT, "{}", rig.sizes_requested);
+    }
+
+    #[test]
+    fn the_large_nodes_of_an_earlier_scan_hold_back_no_sizes() {
+        let mut rig = Rig::new(FAR);
+        rig.push(bulk(GET), 2);
+        while rig.round_trip(500_000) > 0 {}
+        rig.reads.completed(&Job::new(bulk(GET), None).0, None);
+        rig.reads.check_window(rig.now.plus(Duration::from_secs(3600)));
+        rig.push(bulk(GET), 500);
+        assert_eq!([rig.round_trip(100), rig.round_trip(100)], [1, 499]);
     }
 
     #[test]
