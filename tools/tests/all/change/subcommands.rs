@@ -1226,7 +1226,7 @@ async fn neither_a_cell_that_is_down_nor_the_alias_local_hides_a_wrong_exclude()
         "--local-cell b restore b.zst /zk/local/app --exclude b/app/dir",
     ] {
         let (code, _, stderr) = fleet.sh(&format!("zk {arguments} --yes"));
-        assert!(code == Some(2) && stderr.contains("use --exclude dir\n"), "{stderr}");
+        assert!(code == Some(2) && stderr.contains("matches nothing"), "{stderr}");
     }
 }
 
@@ -1242,35 +1242,42 @@ async fn show_prints_the_old_acl_if_only_the_acl_has_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exclude_that_matches_nothing_does_not_pass_for_a_deeper_path() {
+async fn an_exclude_that_matches_nothing_stops_a_plan_that_deletes_or_overwrites() {
+    for write in [
+        "touch /zk/b/copy/dir/order",
+        "set /zk/b/copy/dir/leaf newer",
+        "acl add ip:10.0.0.1:r /zk/b/copy/dir/leaf",
+    ] {
+        let fleet = Fleet::start().await;
+        let copy = "zk sync /zk/a/app /zk/b/copy --exclude none --yes";
+        fleet.assert_all(&[(copy, 0, "--exclude none matches nothing")]);
+        fleet.ok(&format!("zk {write}; zk backup /zk/b/copy -o written.zst"));
+        for command in ["zk sync /zk/a/app /zk/b/copy", "zk restore before.zst /zk/b/copy"] {
+            fleet.assert_all(&[
+                (&format!("{command} --exclude a/app/dir --yes"), 2, "relative to the top"),
+                (&format!("{command} --exclude dir/leaves --yes"), 2, "zk touch"),
+                (&format!("{command} --exclude name --exclude dri --save p"), 2, "dri matches"),
+                (&format!("{command} --exclude dri --dry-run"), 3, "dri matches nothing"),
+                (&format!("{command} --exclude dir --yes"), 0, ""),
+            ]);
+        }
+        fleet.ok("zk diff written.zst /zk/b/copy");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_or_a_snapshot_only_warns_of_an_exclude_that_matches_nothing() {
     let fleet = Fleet::start().await;
-    fleet.ok("zk create -p /zk/a/app/drill/orders/1 old; zk backup /zk/a -o a.zst
-        zk sync /zk/a/app /zk/b/copy --yes; zk set /zk/b/copy/drill/orders/1 new
-        zk create /zk/a/app/drill/orders/2 new");
-    for (command, meant, exclude) in [
-        ("restore a.zst --exclude drill/orders", "/zk/a/app/drill/orders", "app/drill/orders"),
-        ("sync /zk/a/app /zk/b/copy --exclude orders", "/zk/b/copy/drill/orders", "drill/orders"),
-        ("sync /zk/a/app /zk/b/copy --exclude copy/drill", "/zk/b/copy/drill", "drill"),
-    ] {
-        let (code, _, stderr) = fleet.sh(&format!("zk {command} --yes"));
-        let advice = format!("use --exclude {exclude}\n");
-        assert!(code == Some(2) && stderr.contains(meant) && stderr.contains(&advice), "{stderr}");
+    for command in ["zk backup /zk -o all.zst", "zk restore all.zst /zk --data-dir data"] {
+        let (code, _, stderr) = fleet.sh(&format!("{command} --exclude app/dir --exclude b/app"));
+        assert!(code == Some(0) && stderr.contains("app/dir matches nothing"), "{stderr}");
+        let is_backup = command.contains("backup");
+        assert_eq!(stderr.contains("b/app matches nothing"), !is_backup, "{stderr}");
     }
-    fleet.ok("zk backup /zk -o all.zst; zk touch -p /zk/a/app/new/orders /zk/b/app/new/orders");
-    for (exclude, advice) in [
-        ("new/orders", "use --exclude a/app/new/orders --exclude b/app/new/orders"),
-        ("local/app/new", "in place of local"),
-    ] {
-        let (code, _, stderr) =
-            fleet.sh(&format!("zk --local-cell a restore all.zst --exclude {exclude} --yes"));
-        assert!(code == Some(2) && stderr.contains(advice), "{stderr}");
-    }
-    let (code, _, stderr) = fleet.sh("zk --local-cell a backup /zk --exclude local/app -o b.zst");
-    assert!(code == Some(2) && stderr.contains("in place of local"), "{stderr}");
-    let (code, _, stderr) = fleet.sh("zk restore a.zst --exclude app/drill --exclude rill --yes");
-    assert!(code == Some(0) && stderr.contains("--exclude rill matches nothing"), "{stderr}");
-    assert!(!stderr.contains("app/drill matches"), "{stderr}");
-    fleet.ok("zk cat /zk/a/app/drill/orders/2");
+    fleet.assert_all(&[
+        ("zk restore all.zst --exclude local/app --yes", 2, "in place of local"),
+        ("zk backup /zk --exclude local/app -o b.zst", 2, "in place of local"),
+    ]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

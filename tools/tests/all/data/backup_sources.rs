@@ -326,8 +326,8 @@ fn a_copy_of_the_list_of_cells_does_not_lock_its_target() {
     site.zk("backup /zk -o cells", 0);
     site.zk("--server GATEWAY backup / -o gateway", 0);
     site.zk("--server HOST backup /foreign -o before", 0);
-    for backup in ["cells", "gateway"] {
-        site.zk(&format!("--server HOST restore {backup} /foreign --yes --exclude zk/all"), 0);
+    for backup in ["cells", "gateway --exclude zk/all"] {
+        site.zk(&format!("--server HOST restore {backup} /foreign --yes"), 0);
         site.zk("--server HOST restore before --yes", 0);
         site.zk("--server HOST diff before /foreign", 0);
     }

@@ -1,6 +1,6 @@
 //! The subtrees that a copy of a tree leaves out: the values of `--exclude`, and mirrors' copies.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use futures::StreamExt as _;
 use zkcells::internal::tree::Scope;
@@ -10,27 +10,26 @@ use zkcells::{Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::rollout::{Edit, Plan};
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
-use super::Planner;
-use crate::context::Context;
+use super::{ConfirmArgs, Planner};
 use crate::exit::Stop;
-use crate::input::location::{resolve_local, subpath};
+use crate::input::location::subpath;
+use crate::term::describe::printable;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
 
-/// How many excludes a refusal suggests.
-const MAX_ADVISED: usize = 20;
 /// A child of each mirror's `.mirror` node. Ordinary nodes with that suffix lack it.
 const WAIT: &str = "wait";
 
-/// Adds a note for each of the `excludes` that matches no node of `source` or of the `targets`.
+/// Reports each of the `excludes` that matches no node of `source` or of the `targets`.
 ///
-/// Fails instead if the plan deletes or overwrites a deeper path that ends with it, which the user probably meant.
+/// It fails if the plan deletes or overwrites any node, because the user may have meant to protect that one. A dry run
+/// only warns.
 pub(crate) async fn check_excludes(
-    context: &Context,
     planner: &mut Planner<'_>,
     source: &dyn Source,
     targets: &[ZkPath],
     excludes: &[String],
+    confirm: ConfirmArgs,
 ) -> Result<(), Stop> {
     let conn = planner.conn.clone();
     let live = Subtree { conn: &*conn, scope: Scope::new(targets.to_vec()) };
@@ -43,53 +42,48 @@ pub(crate) async fn check_excludes(
         {
             continue;
         }
-        let meant = overwritten_paths(context, planner.plan(), &live_roots, &subpath)?;
-        if let Some((first, _)) = meant.first_key_value() {
-            let options: BTreeSet<_> = meant.values().map(|it| format!("--exclude {it}")).collect();
-            let more = options.len().saturating_sub(MAX_ADVISED);
-            let mut advice = Vec::from_iter(options.into_iter().take(MAX_ADVISED));
-            advice.extend((more > 0).then(|| format!("and {more} more")));
-            let advice = advice.join(" ");
-            let why = format!(
-                "--exclude {text} matches nothing, so this path would be changed; use {advice}"
-            );
-            return Err(Stop::usage(first.as_str(), why));
+        if !confirm.dry_run && overwrites(planner.plan())? {
+            let advice = "if the node may be absent, create it first with zk touch -p";
+            return Err(Stop::usage("", format!("{}; {advice}", matches_nothing(text))));
         }
-        planner.note(format!("--exclude {text} matches nothing"));
+        print_message(matches_nothing(text));
     }
     Ok(())
 }
 
-/// Returns the paths below `roots` that end with `subpath`, if `plan` deletes or overwrites nodes at or below them.
-///
-/// Each path comes with its text relative to its root.
-fn overwritten_paths(
-    context: &Context,
-    plan: &Plan,
+/// Warns of each of the `excludes` that matches no node of `source` below the `roots`.
+pub(crate) async fn warn_of_excludes(
+    source: &dyn Source,
     roots: &[ZkPath],
-    subpath: &ZkPath,
-) -> Result<BTreeMap<ZkPath, String>, Error> {
-    let ends_with_subpath = |path: &ZkPath| {
-        [path, &resolve_local(context, path)]
-            .iter()
-            .any(|it| it.as_str().ends_with(subpath.as_str()))
-    };
-    let mut paths = BTreeMap::new();
+    excludes: &[String],
+) -> Result<(), Stop> {
+    for text in excludes {
+        if !has_match(source, roots, &subpath(text)?).await {
+            print_message(matches_nothing(text));
+        }
+    }
+    Ok(())
+}
+
+fn matches_nothing(exclude: &str) -> String {
+    let exclude = printable(exclude);
+    format!(
+        "--exclude {exclude} matches nothing; excludes are relative to the top of the tree that is read"
+    )
+}
+
+/// Whether `plan` deletes a node, or changes the data or the ACL of an existing one.
+fn overwrites(plan: &Plan) -> Result<bool, Error> {
     for edit in plan.edits() {
         let edit = edit?;
-        let mut ancestors = std::iter::successors(Some(edit.path().clone()), ZkPath::parent);
         // A later ACL alone belongs to a new node.
         if matches!(edit, Edit::Delete(_) | Edit::Set { .. } | Edit::SetAcl { .. })
             && !edit.is_later_acl()
-            && let Some(path) = ancestors.find(ends_with_subpath)
-            && let Some(root) = roots.iter().find(|it| path.is_in(it) && path != **it)
         {
-            let relative =
-                Vec::from_iter(path.components().skip(root.components().count())).join("/");
-            paths.insert(path, relative);
+            return Ok(true);
         }
     }
-    Ok(paths)
+    Ok(false)
 }
 
 fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {

@@ -12,6 +12,7 @@ use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Forma
 use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::Consistency;
 
+use crate::change::excludes::warn_of_excludes;
 use crate::change::guards::zxids_text;
 use crate::change::targets::cell_of;
 use crate::context::Context;
@@ -136,7 +137,7 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
         let why = "name a file, or use --format jsonl without --json";
         return Err(Stop::usage("-", why));
     }
-    let Selection { roots, failed } = select(context, args.paths).await?;
+    let Selection { mut roots, failed } = select(context, args.paths).await?;
     if context.exit_code() != 0 {
         context.exit_with(FAILED);
         print_message("no backup was written");
@@ -144,6 +145,9 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
     }
     let mut source = Location::saved_nodes(context, roots.clone());
     source.exclude(&roots, &args.exclude)?;
+    // Each cell that is down would cost another timeout.
+    roots.retain(|root| failed.iter().all(|(path, _)| path != root));
+    warn_of_excludes(&source, &roots, &args.exclude).await?;
     let output = NewFile::create(&args.output)?;
     let options =
         BackupOptions { format: args.format, ephemerals: args.ephemerals, no_acl: args.no_acl };
