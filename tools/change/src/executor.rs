@@ -26,7 +26,7 @@ use zkcells::{Conn, Error, ErrorKind, Result};
 
 use crate::Fingerprint;
 use crate::damage::{Cases, Damage};
-use crate::journal::{Change, ChangeId, Ending, Header, Journal, JournalFile};
+use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile};
 use crate::rollout::{
     CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     cell_name,
@@ -128,11 +128,6 @@ impl Assessed {
         &self.proposal.change
     }
 
-    /// Sets [`Header::copied_by`], which is known only after the confirmation.
-    pub fn set_copied_by(&mut self, id: Option<ChangeId>) {
-        self.proposal.change.header.copied_by = id;
-    }
-
     /// Stores the change in the journal. Nothing is written to the servers yet.
     ///
     /// # Errors
@@ -173,7 +168,10 @@ impl Assessed {
         }
         Ok(Execution {
             id: file.as_ref().map(|file| file.id),
-            can_be_undone: file.is_some() && !change.header.no_undo && !self.is_wholly_irreversible,
+            can_be_undone: file.is_some()
+                && !change.header.no_undo
+                && change.header.allows_undo()
+                && !self.is_wholly_irreversible,
             change,
             journal_error,
             file: Mutex::new(file),
@@ -223,7 +221,7 @@ impl Execution {
             && !rollout.has_unconfirmed_writes()
         {
             self.id = None;
-            end_without_writes(file, header);
+            file.discard();
         } else if report.failure.is_none() {
             file.end(Ending::Done);
         } else if rollout.is_rolling_back() {
@@ -234,11 +232,10 @@ impl Execution {
         report
     }
 
-    /// Ends the entry of a change that will not be run.
+    /// Discards the entry of a change that will not be run.
     pub fn cancel(mut self) {
-        if let Some(mut file) = self.file.get_mut().take() {
-            self.change.rollout.unwritten().for_each(|event| file.add_event(&event));
-            end_without_writes(file, &self.change.header);
+        if let Some(file) = self.file.get_mut().take() {
+            file.discard();
         }
     }
 
@@ -248,12 +245,6 @@ impl Execution {
             self.change.rollout.unwritten().for_each(|event| file.add_event(&event));
         }
     }
-}
-
-/// Discards the entry of a change that has written nothing. The delete of a move stays, because an undo of the copy
-/// finds the originals in it.
-fn end_without_writes(file: JournalFile, header: &Header) {
-    if header.copied_by.is_some() { file.end(Ending::RolledBack) } else { file.discard() }
 }
 
 /// Writes the events of a rollout to the journal.

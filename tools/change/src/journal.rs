@@ -92,8 +92,6 @@ pub struct Header {
     pub schedule: Schedule,
     /// The change that this one undoes.
     pub undoes: Option<ChangeId>,
-    /// If this change deletes the originals of a move, the change that has made their copies.
-    pub copied_by: Option<ChangeId>,
     /// Whether the paths stand for the nodes in which ZooKeeper stores the quotas of these paths.
     pub is_for_quotas: bool,
     /// Whether the journal stores only the header. The change cannot be undone then, but is still listed, so that `zk
@@ -118,11 +116,27 @@ impl Header {
             kind,
             schedule: Schedule::default(),
             undoes: None,
-            copied_by: None,
             is_for_quotas: false,
             no_undo: false,
             is_partial: false,
             drops_acls: false,
+        }
+    }
+
+    /// Whether it is a move, a part of one, or the undo of either.
+    pub fn is_move(&self) -> bool {
+        matches!(self.kind, Kind::Plan { is_move: true, .. })
+    }
+
+    /// Whether the change may be undone.
+    ///
+    /// The copy of a move in two changes may not, and neither may the undo of a move. Undoing either would delete nodes
+    /// whose other half the plan does not check, and so could delete the only copy of their data.
+    pub fn allows_undo(&self) -> bool {
+        match self.kind {
+            Kind::Plan { is_move: true, deletes, .. } => deletes > 0 && self.undoes.is_none(),
+            Kind::Plan { .. } => true,
+            Kind::Irreversible => false,
         }
     }
 }
@@ -518,14 +532,14 @@ impl Journal {
         Some(Listed { id: ChangeId { number, tag: header.tag }, header, ending, is_running })
     }
 
-    /// Returns those of the last few plans that were interrupted, and are neither undos nor run again since.
+    /// Returns those of the last few plans that were interrupted, can be undone, and are neither undos nor run again since.
     pub fn interrupted(&self) -> impl Iterator<Item = Listed> {
         let mut finished = Vec::new();
         self.changes().into_iter().flatten().take(MAX_SEARCHED_CHANGES).filter(move |it| {
             if it.ending == Some(Ending::Done) {
                 finished.push(it.header.title.clone());
             }
-            let is_plan = matches!(it.header.kind, Kind::Plan { .. }) && it.header.undoes.is_none();
+            let is_plan = it.header.allows_undo() && it.header.undoes.is_none();
             is_plan && it.ending.is_none() && !it.is_running && !finished.contains(&it.header.title)
         })
     }
@@ -675,7 +689,7 @@ impl Content {
             Kind::Plan { is_atomic: true, .. } => Plan::transaction(self.transaction),
             _ => self.plan,
         };
-        plan.is_move = matches!(header.kind, Kind::Plan { is_move: true, .. });
+        plan.is_move = header.is_move();
         plan.put_first(&header.schedule.first);
         let rollout = Rollout::with_state(plan, state);
         Some(Change { header, trees: self.trees, reads: self.reads, rollout })

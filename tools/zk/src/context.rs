@@ -171,16 +171,6 @@ impl Context {
         Ok(self.close_at_end(servers, Arc::new(conn)))
     }
 
-    /// Returns a connection to `servers` with the TLS options of the command line, but without its `--auth`.
-    pub(super) fn connect_without_auth(&self, servers: &str) -> Result<Arc<dyn Conn>, Error> {
-        let tls =
-            connect::ensemble_or_cells(Some(servers), &self.cells)?.cell(&CellName::local())?.tls;
-        let cells = connect::with_single_ensemble(Cells::builder(), servers)?.build()?;
-        let conn = connect::open(cells.with_security(tls, Vec::new())?, true, self.give_up_after)?;
-        let conn = ScopedConn::new(conn).with_reordering().with_timeout(self.timeout);
-        Ok(self.close_at_end(&format!("{servers} without --auth"), Arc::new(conn)))
-    }
-
     /// Returns a connection to `servers`, or else to the cells, that only one side of a copy uses.
     pub(super) fn connect_side(
         &mut self,

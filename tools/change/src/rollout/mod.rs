@@ -68,8 +68,7 @@ use std::ops::Range;
 
 use futures::future::{self, BoxFuture, FutureExt as _};
 use zkcells::internal::tree::TreePin;
-use zkcells::tree::Entry;
-use zkcells::{Acl, Conn, Error, ErrorKind, Read, Result, ZkPath};
+use zkcells::{Acl, Conn, Error, ErrorKind, Result};
 
 pub use self::acls::read_with_acl;
 use self::apply::Part;
@@ -82,8 +81,8 @@ pub(crate) use self::planning::{Removal, add_acls_to_deletes};
 pub use self::planning::{
     add_acls_to_sets, missing_ancestors, plan_create, plan_removal, plan_removal_of_at_most,
 };
+use self::progress::CellProgress;
 pub(crate) use self::progress::is_placeholder;
-use self::progress::{CellProgress, has_data};
 pub use self::progress::{EditState, RolloutEvent};
 pub use self::reverse::{Reversal, Rollback};
 pub(crate) use self::send::{operations, send_ops};
@@ -316,7 +315,7 @@ impl Rollout {
     }
 
     /// Whether any edit is or may have been applied.
-    pub fn has_sent(&self) -> bool {
+    fn has_sent(&self) -> bool {
         self.progress.iter().any(CellProgress::has_sent)
     }
 
@@ -499,6 +498,7 @@ impl Rollout {
                 match found {
                     Ok(found) => {
                         copies = found.unreverted.copies;
+                        all.lacks_created_node |= found.lacks_created_node;
                         all.plan.append(found.plan);
                         all.emptied.append(found.emptied);
                         all.unreverted.extend(found.unreverted.errors);
@@ -511,52 +511,6 @@ impl Rollout {
             }
         }
         all
-    }
-
-    /// Whether the nodes of `half` of this move exist with their planned data, and still do after the plan `undo`.
-    ///
-    /// It leaves out the paths that `is_needed` rejects. A node that was planned as empty may have any data, and so may
-    /// an original that was never deleted. An ephemeral node counts as missing.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a cell is unavailable, a node with data cannot be read, or a plan cannot be read from its file.
-    ///
-    /// # Cancel safety
-    ///
-    /// It only reads.
-    pub async fn has_half(
-        &self,
-        conn: &dyn Conn,
-        half: Half,
-        is_needed: &(dyn Fn(&ZkPath) -> bool + Sync),
-        undo: &Plan,
-    ) -> Result<bool> {
-        // The address of one half may now lead to the other half, so paths cannot tell their nodes apart.
-        let mut deleted = HashSet::new();
-        for edit in undo.edits() {
-            if let Edit::Delete(node) = edit? {
-                deleted.insert(creation(&node));
-            }
-        }
-        for (cell, progress) in self.plan.cells().iter().zip(&self.progress) {
-            for page in cell.edits.pages() {
-                let page = page?;
-                let edits: Vec<_> = page
-                    .edits
-                    .iter()
-                    .filter(|edit| half.node_of(edit).is_some_and(|node| is_needed(&node.path)))
-                    .collect();
-                let nodes = apply::read_with(conn, &progress.pin, &edits, Read::Get).await?;
-                for (edit, found) in edits.iter().zip(nodes) {
-                    let kept = found.map(|it| it.filter(|node| !deleted.contains(&creation(node))));
-                    if !half.is_present(edit, kept)? {
-                        return Ok(false);
-                    }
-                }
-            }
-        }
-        Ok(true)
     }
 
     /// Rolls back every edit, except those that are known to be unsent or refused.
@@ -605,48 +559,6 @@ impl Rollout {
     fn copies(&self) -> Copies {
         if self.plan.is_move && self.has_sent() { Copies::Redundant } else { Copies::None }
     }
-}
-
-/// One half of a move.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Half {
-    /// The nodes that the move deletes.
-    Originals,
-    /// The nodes that the move creates, including missing parents.
-    Copies,
-}
-
-impl Half {
-    /// Returns the node of this half that `edit` deletes or creates.
-    fn node_of(self, edit: &Edit) -> Option<&Entry> {
-        match (self, edit) {
-            (Half::Originals, Edit::Delete(node)) | (Half::Copies, Edit::Create(node)) => {
-                Some(node)
-            }
-            _ => None,
-        }
-    }
-
-    /// Whether `found`, the result of a read, shows that the node of `edit` is safely stored.
-    fn is_present(self, edit: &Edit, found: Result<Option<Entry>>) -> Result<bool> {
-        let Some(planned) = self.node_of(edit) else { return Ok(false) };
-        // An empty node, such as a new parent, has no data to lose.
-        let was_empty = planned.data.is_empty();
-        let node = match found {
-            Err(err) if was_empty && err.kind() == ErrorKind::NoAuth => return Ok(true),
-            found => found?,
-        };
-        Ok(node.is_some_and(|node| {
-            let was_never_deleted = self == Half::Originals && creation(&node) == creation(planned);
-            let keeps_data = was_empty || has_data(&node, &planned.data);
-            was_never_deleted || (keeps_data && !node.stat.is_ephemeral())
-        }))
-    }
-}
-
-/// Returns the zxid and time of the transaction that has created `node`. The time tells ensembles apart.
-fn creation(node: &Entry) -> (i64, i64) {
-    (node.stat.czxid, node.stat.ctime)
 }
 
 /// Whether `err` means that a node is not as a plan expects it.

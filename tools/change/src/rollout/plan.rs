@@ -389,6 +389,11 @@ impl Plan {
         self.cells.iter().map(|cell| cell.edits.len()).sum()
     }
 
+    /// Returns the number of edits that create.
+    pub fn creates(&self) -> usize {
+        self.cells.iter().map(|cell| cell.edits.count(EditKind::Create)).sum()
+    }
+
     /// Returns the number of edits that delete.
     pub fn deletes(&self) -> usize {
         self.cells.iter().map(|cell| cell.edits.count(EditKind::Delete)).sum()

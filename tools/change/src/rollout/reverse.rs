@@ -47,6 +47,8 @@ pub struct Reversal {
     pub emptied: Plan,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
+    /// Whether a node that the rollout may have created is missing.
+    pub lacks_created_node: bool,
 }
 
 /// The rounds of a rollback or an undo. In each round, the caller plans a reversal and writes it.
@@ -89,6 +91,7 @@ pub(super) struct CellReversal {
     pub(super) plan: Plan,
     pub(super) unreverted: UnrevertedNodes,
     pub(super) emptied: Plan,
+    pub(super) lacks_created_node: bool,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
     /// The positions of the unconfirmed edits whose nodes show their results.
@@ -335,7 +338,7 @@ impl CellReversal {
             Err(err) => return self.unreverted.add(edit, err),
         };
         match (edit, node) {
-            (Edit::Create(_), None) => {}
+            (Edit::Create(_), None) => self.lacks_created_node = true,
             (Edit::Create(new), Some(mut node)) => {
                 let is_unfinished = state == EditState::Unknown && is_half_created(new, &node);
                 // Some applications use the version as a counter, and raise it without changing the data.

@@ -604,38 +604,6 @@ async fn copies_are_deleted_only_after_a_deleted_original_is_restored_again() {
     assert!(conn.exists(path("a", "b")).await.unwrap().is_none());
 }
 
-#[test]
-fn a_node_of_a_move_is_present_only_if_its_data_is_safe() {
-    let node = |data: &'static str, czxid, ephemeral_owner| {
-        let mut node = after_create(&path("a", "node"), &Acl::open());
-        node.data = data.into();
-        node.stat.czxid = czxid;
-        node.stat.ephemeral_owner = ephemeral_owner;
-        node
-    };
-    // The planned data, the reply, and whether that counts for an original and for a copy. `None` is an error.
-    for (data, found, expected) in [
-        ("data", Ok(Some(node("data", 2, 0))), Some((true, true))),
-        ("data", Ok(Some(node("other", 2, 0))), Some((false, false))),
-        ("data", Ok(Some(node("newer", 1, 0))), Some((true, false))),
-        ("data", Ok(Some(node("data", 2, 7))), Some((false, false))),
-        ("data", Err(ErrorKind::NoAuth.into()), None),
-        ("", Err(ErrorKind::NoAuth.into()), Some((true, true))),
-        ("", Err(ErrorKind::ConnectionLoss.into()), None),
-        ("", Ok(Some(node("other", 2, 0))), Some((true, true))),
-        ("", Ok(None), Some((false, false))),
-    ] {
-        let planned = node(data, 1, 0);
-        let original = Half::Originals.is_present(&Edit::Delete(planned.clone()), found.clone());
-        let copy = Half::Copies.is_present(&Edit::Create(planned), found.clone());
-        assert_eq!(
-            [original.ok(), copy.ok()],
-            <[_; 2]>::from(expected.unzip()),
-            "{data:?}, {found:?}"
-        );
-    }
-}
-
 #[tokio::test]
 async fn a_source_that_is_created_again_does_not_stop_a_move() {
     let conn = fleet().await;

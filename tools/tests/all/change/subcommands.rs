@@ -57,11 +57,14 @@ const CHANGES: [(&str, Writes); 25] = [
 /// The other subcommands with `--dry-run`. They change ensembles, or are the inverse of a change above.
 const OTHERS: [&str; 2] = ["member", "undo"];
 
+const MOVE_IN_TWO_CHANGES: &str =
+    "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes";
+
 /// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
 struct Fleet {
     workdir: Workdir,
     proxy: FaultProxy,
-    servers: [Server; 2],
+    _servers: [Server; 2],
 }
 
 impl Fleet {
@@ -79,7 +82,7 @@ impl Fleet {
         let workdir = Workdir::new(&config(servers[0].connect_string()));
         std::fs::write(workdir.dir.join("slow.json"), config(proxy.addr())).unwrap();
         std::fs::write(workdir.dir.join("dead.json"), config("127.0.0.1:1".into())).unwrap();
-        let fleet = Fleet { workdir, proxy, servers };
+        let fleet = Fleet { workdir, proxy, _servers: servers };
         fleet.ok("export ZK_JOURNAL=off; zk dns set /zk/a/app/name 10.0.0.1; mkdir files; echo new > files/leaf
             zk acl add ip:10.0.0.2:r /zk/a/app/name
             zk touch /zk/a/limited; zk quota set --nodes 5 /zk/a/limited; zk quota get /zk/a > quotas
@@ -225,7 +228,9 @@ async fn each_change_can_be_undone_and_redone_and_prints_its_id_unless_it_is_rou
         let undone = fleet.ok("zk backup /zk/a/app -o after.zst; zk undo 1 --yes --json");
         assert_shape(&undone, &["path", "action", "cell", "outcome", "change"], &[]);
         assert!(fleet.is_unchanged(), "{change}");
-        fleet.ok("zk undo 2 --yes; zk diff after.zst /zk/a/app");
+        if !change.starts_with("mv ") {
+            fleet.ok("zk undo 2 --yes; zk diff after.zst /zk/a/app");
+        }
     }
 }
 
@@ -458,18 +463,6 @@ async fn a_move_between_credentials_keeps_its_copy_if_the_delete_fails() {
         zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes");
     assert!(code == Some(1) && stderr.contains("the copy stays"), "{stderr}");
     assert_eq!(fleet.ok("zk cat /zk/a/app/dir/leaf; zk cat /zk/b/app/moved/leaf"), "datadata");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_a_move_between_credentials_is_not_undone_before_its_delete() {
-    let fleet = Fleet::start().await;
-    let (code, _, stderr) = fleet.sh("echo ann:word > ann
-        zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes");
-    assert!(code == Some(1) && stderr.contains("run zk undo 2 first"), "{stderr}");
-    let (code, _, stderr) = fleet.sh("zk undo 2 --yes; zk undo 3 --yes; zk undo 1 --yes");
-    assert!(code == Some(1) && stderr.contains("run zk undo 4 first"), "{stderr}");
-    fleet.ok("zk undo 4 --yes; zk undo 1 --yes");
-    assert!(fleet.is_unchanged());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -775,28 +768,103 @@ async fn a_repeated_undo_looks_at_every_node_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_undo_of_a_move_leaves_the_data_in_one_place() {
-    for meanwhile in ["true", "zk rm /zk/a/old", "zk mv /zk/a/old /zk/b/new --yes"] {
+    // After the `rm`, the undo restores an original whose copy is gone.
+    for (meanwhile, code) in
+        [("true", 0), ("zk rm /zk/a/old", 3), ("zk mv /zk/a/old /zk/b/new --yes", 0)]
+    {
         let fleet = Fleet::start().await;
         fleet.ok("ZK_JOURNAL=off zk create /zk/a/old data; zk mv /zk/a/old /zk/b/new --yes");
-        fleet.ok(&format!("zk undo 1 --yes; ZK_JOURNAL=off {meanwhile}; zk undo 1 --yes"));
+        let script = format!("zk undo 1 --yes; ZK_JOURNAL=off {meanwhile}; zk undo 1 --yes");
+        fleet.assert_all(&[(&script, code, "")]);
         fleet.ok("zk cat /zk/a/old | grep -x data; ! zk cat /zk/b/new");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_undo_keeps_the_copies_of_a_move_in_two_changes() {
+async fn only_the_delete_of_a_move_in_two_changes_is_undone() {
     let fleet = Fleet::start().await;
-    let mv = "zk mv --target-auth digest:secret /zk/a/app/old /zk/b/app/new --yes";
-    fleet.ok(&format!(
-        "echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
-        {mv}; zk undo 2 --yes; zk undo 1 --yes; ZK_JOURNAL=off {mv}"
-    ));
+    let advice = "undo the delete, compare the trees with zk diff, and only then delete the copies with zk rm -r";
     fleet.assert_all(&[
-        ("zk undo 1 --yes", 1, "copies of a move"),
-        ("zk --config dead.json --timeout 3s undo 1 --yes", 1, "cannot be compared"),
-        ("ZK_JOURNAL=off zk create /zk/a/app/old data; zk undo 1 --yes", 1, "undone before"),
+        (MOVE_IN_TWO_CHANGES, 0, "change 1 cannot be undone"),
+        ("zk undo 1 --yes", 1, advice),
+        ("zk undo 1 --dry-run", 1, advice),
+        ("zk undo 1 --show /zk/b/app/moved", 1, "no old data"),
+        ("zk undo --list | grep 'done, no undo.*moved'", 0, ""),
+        ("zk undo 2 --dry-run", 0, "consumed"),
+        ("zk undo 2 --yes", 0, "change 3 cannot be undone"),
+        ("zk undo 1 --yes", 1, advice),
+        ("zk undo", 1, "name an earlier change by its id"),
+        ("zk diff /zk/a/app/dir /zk/b/app/moved; zk rm -r /zk/b/app/moved", 0, ""),
     ]);
-    fleet.ok("zk cat /zk/b/app/new");
+    assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_undo_of_a_move_is_not_undone() {
+    for (script, undo) in [
+        ("zk mv /zk/a/app/dir /zk/a/app/moved --yes; zk undo 1 --yes".into(), 2),
+        ("zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes".into(), 2),
+        (format!("{MOVE_IN_TWO_CHANGES}; zk undo 2 --yes"), 3),
+    ] {
+        let refused = format!("zk undo {undo} --yes");
+        Fleet::start().await.assert_all(&[
+            (&script, 0, &format!("change {undo} cannot be undone")),
+            (&refused, 1, "zk mv"),
+            (&format!("rm journal/{}.jsonl; {refused}", undo - 1), 1, "zk mv"),
+            ("zk cat /zk/a/app/dir/leaf", 0, ""),
+        ]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_undo_of_a_move_warns_if_it_restores_a_consumed_node() {
+    for cell in ["a", "b"] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!(
+            "zk mv /zk/a/app/dir /zk/{cell}/app/moved --yes; zk undo 1 --dry-run
+            ZK_JOURNAL=off zk rm /zk/{cell}/app/moved/leaf"
+        ));
+        fleet.assert_all(&[
+            ("zk undo 1 --dry-run", 3, "zk mv"),
+            ("zk undo 1 --yes", 3, "zk mv"),
+            ("zk undo --list | grep ' mv ' | grep -v partly | grep 'rolled back'", 0, ""),
+        ]);
+        assert!(fleet.is_unchanged());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_message_advises_the_undo_of_an_interrupted_copy() {
+    for signal in ["TERM", "KILL"] {
+        let fleet = Fleet::start().await;
+        // The copy is applied, and `zk` never learns that.
+        let mut first = Some(Route::Forward);
+        fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
+        fleet.proxy.swallow_reply(OpKind::Write);
+        let mv = "mv --target-auth digest:ann /zk/b/app/dir /zk/a/app/new --yes";
+        let (_, _, stderr) = fleet.sh(&format!(
+            "echo ann:word > ann; zk --config slow.json {mv} &
+            for _ in $(seq 600); do zk stat /zk/a/app/new && break; sleep 0.1; done
+            kill -{signal} $!; wait $! || zk rm -r /zk/a/app/dir --dry-run; zk {mv}"
+        ));
+        assert!(!stderr.contains("zk undo 1") && stderr.contains("interrupted move"), "{stderr}");
+        fleet.assert_all(&[("zk undo 1 --yes", 1, "zk rm -r")]);
+        if signal == "KILL" {
+            // The journal cannot show that the delete has not started.
+            let undo = "ZK_JOURNAL=off zk rm /zk/b/app/dir/leaf; zk undo 2 --yes";
+            fleet.assert_all(&[(undo, 0, "consumed")]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_keeps_the_copies_of_a_later_move_in_two_changes() {
+    let (code, _, stderr) = Fleet::start().await.sh(&format!(
+        "zk cp -r /zk/a/app/dir /zk/b/app/moved --yes; ZK_JOURNAL=off zk rm -r /zk/b/app/moved
+        {MOVE_IN_TWO_CHANGES}; zk undo 1 --yes"
+    ));
+    assert!(code == Some(1) && stderr.contains("a later move"), "{stderr}");
+    assert!(!stderr.contains("zk undo 2"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -824,388 +892,11 @@ async fn an_undo_does_not_overwrite_the_nodes_of_a_partly_undone_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_originals_of_a_move_are_deleted_again_only_after_their_copies_are_back() {
-    for removal in
-        ["zk undo 1 --yes", "zk rm /zk/b/app/new", "zk rm -r /zk/b/app --force-top --yes"]
-    {
-        let fleet = Fleet::start().await;
-        fleet.ok(&format!(
-            "echo ann:word > secret; ZK_JOURNAL=off zk create /zk/a/app/old data
-            zk mv --target-auth digest:secret /zk/a/app/old /zk/b/app/new --yes
-            zk undo 2 --yes; {removal}"
-        ));
-        let (code, _, stderr) = fleet.sh("zk undo 3 --yes");
-        assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
-        fleet.ok("zk undo 4 --yes; zk undo 3 --yes; zk cat /zk/b/app/new; ! zk cat /zk/a/app/old");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_originals_of_a_move_between_addresses_do_not_pass_for_its_copies() {
-    let fleet = Fleet::start().await;
-    let [a, b] = fleet.servers.each_ref().map(Server::connect_string);
-    fleet.ok(&format!(
-        "ZK_JOURNAL=off zk --server {a} create /old data; zk mv zk://{a}/old zk://{b}/old --yes
-        zk --server {a} undo 2 --yes; zk --server {b} undo 1 --yes"
-    ));
-    let (code, _, stderr) = fleet.sh(&format!("zk --server {a} undo 3 --yes"));
-    assert!(code == Some(1) && stderr.contains("originals of a move"), "{stderr}");
-    fleet.ok(&format!("zk --server {b} undo 4 --yes; zk --server {a} undo 3 --yes"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_move_and_a_later_set_can_both_be_undone_and_redone() {
-    let fleet = Fleet::start().await;
-    fleet.ok("zk mv /zk/a/app/dir/leaf /zk/a/app/new --yes; zk set /zk/a/app/new newer
-        zk undo 2 --yes; zk undo 1 --yes; zk undo 4 --yes; zk undo 3 --yes
-        zk cat /zk/a/app/new | grep -x newer");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_move_in_two_changes_and_a_later_set_can_be_undone_and_redone() {
-    let fleet = Fleet::start().await;
-    fleet.ok("echo ann:word > ann
-        zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes; zk set /zk/b/app/new newer
-        zk undo 3 --yes; zk undo 2 --yes; zk undo 5 --yes; zk undo 4 --yes
-        zk cat /zk/b/app/new | grep -x newer");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn moves_into_one_directory_are_undone_independently() {
-    let fleet = Fleet::start().await;
-    fleet.ok(r#"echo ann:word > ann; move="zk mv --target-auth digest:ann --yes"
-        $move /zk/a/app/dir/leaf /zk/b/app/; $move /zk/a/limited /zk/b/app/
-        zk undo 2 --yes; zk undo 1 --yes; zk cat /zk/a/app/dir/leaf /zk/b/app/limited"#);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copies_of_a_move_stay_if_its_restored_originals_are_gone() {
-    let fleet = Fleet::start().await;
-    fleet.ok(
-        "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes
-        zk undo 2 --yes; ZK_JOURNAL=off zk rm -r /zk/a/app/dir --yes",
-    );
-    fleet.assert_all(&[("zk undo 1 --yes", 1, "run zk undo 2 first")]);
-    fleet.ok("zk undo 2 --yes; zk undo 1 --yes");
-    assert!(fleet.is_unchanged());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_a_move_stays_if_its_original_is_replaced_or_has_lost_its_parent() {
-    for removal in ["zk set /zk/a/app/dir/leaf other", "zk rm -r /zk/a/app/dir --yes"] {
-        let fleet = Fleet::start().await;
-        fleet.ok(&format!(
-            "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes
-            zk undo 2 --yes; ZK_JOURNAL=off {removal}"
-        ));
-        fleet.assert_all(&[("zk undo 1 --yes", 1, "copies of a move")]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_undo_of_a_move_that_has_left_its_copies_is_not_undone() {
-    let fleet = Fleet::start().await;
-    fleet.ok("zk mv /zk/a/app/dir/leaf /zk/b/app/new --yes; zk set /zk/b/app/new newer
-        ! zk undo 1 --yes; zk undo 2 --yes; zk undo 1 --yes");
-    fleet.assert_all(&[("zk undo 3 --yes", 1, "originals of a move")]);
-    fleet.ok("zk cat /zk/a/app/dir/leaf");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_parent_does_not_pass_for_a_missing_copy() {
-    for cell in ["a", "b"] {
-        let fleet = Fleet::start().await;
-        fleet.ok(&format!(
-            "zk mv /zk/a/app/dir/leaf /zk/{cell}/app/parent/new --yes
-            ZK_JOURNAL=off zk rm /zk/{cell}/app/parent/new; zk undo 1 --yes"
-        ));
-        fleet.assert_all(&[("zk undo 2 --yes", 1, "originals of a move")]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_move_that_was_undone_in_two_runs_keeps_one_half() {
-    // Change 2 restores the original, 3 deletes the copy, and 4 restores the copy.
-    let undo_twice = "zk mv /zk/a/app/dir/leaf /zk/b/app/new --yes
-        ZK_JOURNAL=off zk touch /zk/b/app/new/child; zk undo 1 --yes && exit 1
-        ZK_JOURNAL=off zk rm /zk/b/app/new/child; zk undo 1 --yes; zk undo 3 --yes";
-    for (undo, refusal, kept, deleted) in [
-        ("zk undo 2 --yes", "originals of a move", "/zk/b/app/new", "/zk/a/app/dir/leaf"),
-        ("zk undo 4 --yes", "copies of a move", "/zk/a/app/dir/leaf", "/zk/b/app/new"),
-    ] {
-        let fleet = Fleet::start().await;
-        fleet.ok(&format!("{undo_twice}; ZK_JOURNAL=off zk rm {kept}"));
-        fleet.assert_all(&[(undo, 1, refusal)]);
-        fleet.ok(&format!("ZK_JOURNAL=off zk create {kept} other"));
-        fleet.assert_all(&[(undo, 1, refusal)]);
-        fleet.ok(&format!("ZK_JOURNAL=off zk set {kept} data; {undo}; ! zk stat {deleted}"));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_move_is_redone_although_other_clients_use_its_new_nodes() {
-    for write in [
-        "touch /zk/b/app/parent/sibling",
-        "touch /zk/b/app/parent/new/child",
-        "set /zk/b/app/parent data",
-    ] {
-        for (credentials, undo, redo) in [("", 1, 2), ("--target-auth digest:ann", 2, 3)] {
-            let fleet = Fleet::start().await;
-            fleet.ok(&format!(
-                "echo ann:word > ann; zk mv {credentials} /zk/a/app/dir/leaf /zk/b/app/parent/new --yes
-                ZK_JOURNAL=off zk {write}; zk undo {undo} --yes || [ $? = 3 ]
-                zk undo {redo} --yes; zk cat /zk/b/app/parent/new | grep -x data; ! zk stat /zk/a/app/dir/leaf"
-            ));
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn copies_in_a_cell_that_is_down_are_not_called_gone() {
-    let script = "zk mv /zk/b/app/dir /zk/a/app/parent/new --yes
-        ZK_JOURNAL=off zk touch /zk/a/app/parent/sibling; zk undo 1 --yes && exit 9
-        zk --config dead.json --timeout 3s undo 2 --yes";
-    Fleet::start().await.assert_all(&[
-        (script, 1, "add --partial"),
-        ("zk --config dead.json --timeout 3s undo 2 --partial --yes", 3, "left unchanged"),
-        ("zk cat /zk/b/app/dir/leaf", 0, ""),
-    ]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn one_half_of_a_move_stays_while_the_cell_of_the_other_is_down_or_elsewhere() {
-    for (from, to, undo) in [("a", "b", 1), ("b", "a", 3)] {
-        let fleet = Fleet::start().await;
-        fleet.ok(&format!(
-            "echo ann:word > ann; export ZK_CLIENT_CONFIG=slow.json
-            zk mv --target-auth digest:ann /zk/{from}/app/dir /zk/{to}/app/new --yes; zk undo 2 --yes"
-        ));
-        fleet.assert_all(&[(&format!("zk undo {undo} --yes"), 1, "has another address")]);
-        fleet.proxy.down();
-        let script = format!("zk --config slow.json --timeout 3s undo {undo} --yes");
-        fleet.assert_all(&[(&script, 1, "cannot be read")]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_undo_reads_the_other_half_of_a_move_at_its_own_address() {
-    // The arguments of `mv`, and the command and path for each half.
-    for (paths, original, copy) in [
-        ("zk://$A/app/dir zk://$B/new", ("zk --server $A", "/app/dir"), ("zk --server $B", "/new")),
-        ("/zk/a/app/dir zk://$B/new", ("zk", "/zk/a/app/dir"), ("zk --server $B", "/new")),
-        ("zk://$A/app/dir /zk/b/new", ("zk --server $A", "/app/dir"), ("zk", "/zk/b/new")),
-        (
-            "--server $A/app /dir zk://$B/app/new",
-            ("zk --server $A/app", "/dir"),
-            ("zk --server $B", "/app/new"),
-        ),
-    ] {
-        for (id, (zk, path), (other_zk, other_path)) in [(1, copy, original), (3, original, copy)] {
-            let fleet = Fleet::start().await;
-            let [a, b] = fleet.servers.each_ref().map(Server::connect_string);
-            let with_addresses = |script: String| format!("A={a} B={b}; {script}");
-            let undo_after = |write: &str, data: &str| {
-                with_addresses(format!(
-                    "ZK_JOURNAL=off {other_zk} {write} {other_path}/leaf {data}; {zk} undo {id} --yes"
-                ))
-            };
-            fleet.ok(&with_addresses(format!("zk mv {paths} --yes; {} undo 2 --yes", original.0)));
-            fleet.assert_all(&[
-                (&undo_after("rm", ""), 1, "may be gone or changed"),
-                (&undo_after("create", "other"), 1, "may be gone or changed"),
-                (&undo_after("set", "data"), 0, "2 deleted"),
-                (&with_addresses(format!("{zk} stat {path}")), 1, "no such node"),
-            ]);
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_copy_does_not_pass_for_its_original_if_the_old_address_leads_to_it() {
-    let fleet = Fleet::start().await;
-    let old = fleet.proxy.addr();
-    let new = fleet.servers[1].connect_string();
-    fleet.ok(&format!(
-        "ZK_JOURNAL=off zk create /zk/a/node data; zk mv zk://{old}/node zk://{new}/node --yes
-        zk --server {old} undo 2 --yes"
-    ));
-    let server = new.parse().unwrap();
-    fleet.proxy.route(move |_| Route::ForwardTo(server));
-    fleet.assert_all(&[(&format!("zk --server {new} undo 1 --yes"), 1, "copies of a move")]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_undo_sends_no_credentials_to_the_address_of_the_other_half() {
-    let fleet = Fleet::start().await;
-    let old = fleet.proxy.addr();
-    let new = fleet.servers[1].connect_string();
-    fleet.ok(&format!(
-        "echo ann:word > ann; zk mv --target-auth digest:ann zk://{old}/app/dir zk://{new}/new --yes
-        zk --server {old} undo 2 --yes; zk acl set --auth digest:ann auth::cdrwa /zk/a/app/dir/leaf"
-    ));
-    let undo = format!("zk --server {new} --auth digest:ann undo 1 --yes");
-    fleet.assert_all(&[(&undo, 1, "cannot be read without --auth")]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copies_of_a_move_stay_unless_its_originals_can_be_read() {
-    let fleet = Fleet::start().await;
-    fleet.ok("echo ann:word > ann; echo bob:word > bob
-        zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/new --yes; zk undo 2 --yes
-        ZK_JOURNAL=off zk --auth digest:bob acl set auth::cdrwa /zk/a/app/dir/leaf");
-    fleet.assert_all(&[
-        ("zk --auth digest:ann undo 1 --yes", 1, "cannot be compared"),
-        ("zk --auth digest:ann,digest:bob undo 1 --yes", 0, "2 deleted"),
-    ]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copies_of_a_failed_move_stay_if_it_was_finished_by_hand() {
-    let fleet = Fleet::start().await;
-    fleet.ok("echo ann:word > ann; ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app/dir
-        zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes && exit 9
-        ZK_JOURNAL=off zk acl set world:anyone:cdrwa /zk/a/app/dir
-        ZK_JOURNAL=off zk rm -r /zk/a/app/dir --yes");
-    fleet.assert_all(&[
-        ("zk undo 1 --yes", 1, "gone or changed; compare the trees"),
-        (
-            "ZK_JOURNAL=off zk cp -r /zk/b/app/moved /zk/a/app/dir --yes; zk undo 1 --yes",
-            0,
-            "2 deleted",
-        ),
-    ]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_a_failed_move_is_undone_although_its_original_has_newer_data() {
-    let fleet = Fleet::start().await;
-    fleet.ok(
-        "echo ann:word > ann; ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app/dir
-        zk mv --no-acl --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes && exit 9
-        ZK_JOURNAL=off zk set /zk/a/app/dir/leaf newer; zk undo 1 --yes; ! zk stat /zk/b/app/moved",
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_an_interrupted_move_is_undone_only_while_its_original_exists() {
-    // After KILL, the journal cannot show that the delete has not started.
-    for (signal, first_step) in [("TERM", "true"), ("KILL", "zk undo 2 --yes")] {
-        let fleet = Fleet::start().await;
-        // The copy is applied, and `zk` never learns that.
-        let mut first = Some(Route::Forward);
-        fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
-        fleet.proxy.swallow_reply(OpKind::Write);
-        fleet.ok(&format!(
-            "echo ann:word > ann
-            zk --config slow.json mv --target-auth digest:ann /zk/b/app/dir/leaf /zk/a/app/new --yes &
-            for _ in $(seq 600); do zk stat /zk/a/app/new && break; sleep 0.1; done
-            kill -{signal} $!; ! wait $!"
-        ));
-        fleet.proxy.route(|_| Route::Forward);
-        let undo_after =
-            |write| format!("ZK_JOURNAL=off zk {write}; zk --config slow.json undo 1 --yes");
-        fleet.assert_all(&[
-            (first_step, 0, ""),
-            (&undo_after("rm /zk/b/app/dir/leaf"), 1, "copies of a move"),
-            ("ZK_JOURNAL=off zk acl set world:anyone:ra /zk/a/app", 0, ""),
-            (&undo_after("create /zk/b/app/dir/leaf data"), 3, "incomplete"),
-            (&undo_after("acl set world:anyone:cdrwa /zk/a/app"), 0, "1 deleted"),
-        ]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_a_move_stays_while_its_delete_may_still_arrive() {
-    let fleet = Fleet::start().await;
-    let mut first = Some(Route::Forward);
-    fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
-    fleet.proxy.drop_request(OpKind::Write);
-    fleet.ok("echo ann:word > ann
-        zk --config slow.json mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes &
-        for _ in $(seq 600); do zk undo --list | grep ' done ' && break; sleep 0.1; done
-        kill -KILL $!; ! wait $!");
-    fleet.proxy.route(|_| Route::Forward);
-    let refused = ("zk --config slow.json undo 1 --yes", 1, "run zk undo 2 first");
-    // A failed undo of the copy must not lift the refusal.
-    let fails = "ZK_JOURNAL=off zk acl set world:anyone:a /zk/b/app/new; zk undo 1 --yes";
-    let is_readable = ("ZK_JOURNAL=off zk acl set world:anyone:cdrwa /zk/b/app/new", 0, "");
-    fleet.assert_all(&[refused, (fails, 3, ""), is_readable, refused]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_a_move_stays_until_its_counter_is_restored() {
-    let fleet = Fleet::start().await;
-    fleet.ok("echo ann:word > ann; ZK_JOURNAL=off zk create -p /zk/a/app/dir/parent/queue
-        ZK_JOURNAL=off zk rm $(ZK_JOURNAL=off zk create -s /zk/a/app/dir/parent/queue/item-)
-        zk mv --target-auth digest:ann /zk/a/app/dir/parent/queue /zk/b/app/new --yes
-        ZK_JOURNAL=off zk rm /zk/a/app/dir/parent");
-    fleet.assert_all(&[
-        ("zk undo 2 --yes", 3, "nothing could be rolled back"),
-        ("ZK_JOURNAL=off zk create -p /zk/a/app/dir/parent/queue", 0, ""),
-        ("zk undo 1 --yes", 1, "run zk undo 2 first"),
-        ("zk undo 2 --yes; zk undo 1 --yes", 0, "1 deleted"),
-        ("zk create -s /zk/a/app/dir/parent/queue/item- | grep item-0000000001", 0, ""),
-    ]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_move_from_an_address_to_a_cell_with_the_same_path_is_undone() {
-    let fleet = Fleet::start().await;
-    let old = fleet.servers[0].connect_string();
-    fleet.ok(&format!(
-        "ZK_JOURNAL=off zk --server {old} create -p /zk/b/node data
-        zk mv zk://{old}/zk/b/node /zk/b/node --yes
-        zk --server {old} undo 2 --yes; zk undo 1 --yes; ! zk stat /zk/b/node"
-    ));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_copies_of_a_move_stay_if_the_journal_lacks_its_delete() {
-    let script =
-        "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/new --yes
-        rm journal/2.jsonl; zk undo 1 --yes";
-    Fleet::start().await.assert_all(&[(script, 1, "cannot be compared")]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_move_that_has_expired_is_not_redone() {
-    let script = "zk mv /zk/a/app/dir /zk/b/app/moved --yes; zk undo 1 --yes
-        rm journal/1.jsonl; zk undo 2 --yes";
-    Fleet::start().await.assert_all(&[(script, 1, "has expired")]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_move_between_credentials_that_finds_no_source_is_not_called_done() {
     let (code, _, stderr) = Fleet::start().await.sh(
         "echo ann:word > ann; zk mv --target-auth digest:ann '/zk/a/app/none*' /zk/b/app/ --yes",
     );
     assert!(code == Some(1) && !stderr.contains("moved to"), "{stderr}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn one_half_of_a_move_stays_if_the_other_is_deleted_during_the_confirmation() {
-    for (undo, deleted, kept) in [
-        ("undo 1", "/zk/a/app/dir/leaf", "/zk/b/app/new"),
-        ("undo 3", "/zk/b/app/new", "/zk/a/app/dir/leaf"),
-    ] {
-        let fleet = Fleet::start().await;
-        fleet.ok(
-            "echo ann:word > ann
-            zk mv --target-auth digest:ann /zk/a/app/dir/leaf /zk/b/app/new --yes; zk undo 2 --yes",
-        );
-        fleet.ok(&while_asking(undo, &format!("ZK_JOURNAL=off zk rm {deleted}")));
-        fleet.ok(&format!("grep 'of a move' out; zk cat {kept}"));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_undo_of_a_redone_copy_keeps_the_nodes_of_a_redone_move() {
-    let fleet = Fleet::start().await;
-    fleet.ok("zk mv /zk/a/app/dir /zk/a/app/new --yes; zk undo 1 --yes
-        zk cp -r /zk/a/app/dir /zk/a/app/new --yes; zk undo 3 --yes; zk undo 4 --yes
-        zk rm -r /zk/a/app/new --yes; zk undo 2 --yes");
-    let (code, _, stderr) = fleet.sh("zk undo 5 --yes");
-    assert!(code == Some(1) && stderr.contains("a later move"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1514,13 +1205,6 @@ async fn all_removed_indices_refer_to_the_original_array() {
     let left = Fleet::start().await.ok(r#"node=/zk/a/app/config; zk set $node '{"hosts":[0,1,2]}'
         zk patch $node --remove hosts.0 --remove hosts.1; zk cat $node"#);
     assert_eq!(left, r#"{"hosts":[2]}"#);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn undo_keeps_the_only_copies_of_a_repeated_move() {
-    let script = r#"echo ann:word > ann; move="zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes"
-        $move; zk undo 2 --yes; zk rm -r /zk/b/app/moved; $move; zk undo 1 --yes"#;
-    Fleet::start().await.assert_all(&[(script, 1, "run zk undo 6 first")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

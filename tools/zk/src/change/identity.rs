@@ -16,7 +16,7 @@ use zkcells_change::rollout::CellPlan;
 use zkcells_change::trees::{default_acl, lasting_identity};
 use zkcells_data::sources::Place;
 
-use super::routes::{Route, Routes};
+use super::routes::Routes;
 use super::targets::{cell_of, cell_top};
 use crate::context::Context;
 use crate::input::address;
@@ -105,39 +105,6 @@ pub(crate) fn connect(context: &Context, change: &Change) -> Arc<dyn Conn> {
     conn_to_nodes(context, change)
 }
 
-/// Returns a connection on which the paths in `tree`, a tree of `change`, lead to the address that they had then.
-///
-/// If the command line does not lead there, the connection lacks its `--auth`, which is meant for other servers.
-/// Returns `None` if the configuration has moved the cell, because its old servers may have been retired.
-pub(crate) fn connect_to_address(
-    context: &Context,
-    change: &Change,
-    tree: &Tree,
-) -> Result<Option<Arc<dyn Conn>>, Error> {
-    if has_same_address(context, tree) {
-        return Ok(Some(conn_to_nodes(context, change)));
-    }
-    let path = ZkPath::new(&tree.path)?;
-    // The path of a `zk://` address may look like the path of a cell, but it has no default ACL.
-    let was_configured = tree.default_acl.is_some();
-    if was_configured && !context.is_single_ensemble && place_of(context, &path).is_some() {
-        return Ok(None);
-    }
-    let rebase = mount_of(path.clone(), ZkPath::new(&tree.server_path)?);
-    let route = Route { conn: context.connect_without_auth(&tree.servers)?, rebase };
-    Ok(Some(Arc::new(Routes::single(&path, route))))
-}
-
-/// Returns the mapping that takes `path` to `server_path`, and applies to all other paths of its cell as well.
-fn mount_of(mut path: ZkPath, mut server_path: ZkPath) -> Rebase {
-    while path.name() == server_path.name()
-        && let Some(parents) = path.parent().zip(server_path.parent())
-    {
-        (path, server_path) = parents;
-    }
-    Rebase::new(path, server_path)
-}
-
 /// Returns the connection to the cells of `change`, by the names that they had then.
 fn conn_to_nodes(context: &Context, change: &Change) -> Arc<dyn Conn> {
     let renames = renames_of(context, change);
@@ -176,7 +143,7 @@ fn is_address_of(tree: &Tree, Place { servers, server_path, .. }: &Place) -> boo
 }
 
 /// Whether the cell of `tree`, by its old or new name, still has the stored address.
-pub(crate) fn has_same_address(context: &Context, tree: &Tree) -> bool {
+fn has_same_address(context: &Context, tree: &Tree) -> bool {
     let place = ZkPath::new(&tree.path).ok().and_then(|path| place_of(context, &path));
     place.is_some_and(|place| is_address_of(tree, &place)) || rename_of(context, tree).is_some()
 }

@@ -58,8 +58,6 @@ pub(crate) struct View {
     pub(crate) is_undo: bool,
     /// Whether the edits are for quotas, of which only the limits are shown.
     pub(crate) is_for_quotas: bool,
-    /// Whether it is the copy of a move whose delete is another change, so that it must not be undone by itself.
-    pub(crate) is_first_half: bool,
 }
 
 impl View {

@@ -111,12 +111,6 @@ impl Routes {
         Routes { cells: renames.into_iter().map(route).collect(), others: Some(conn.clone()) }
     }
 
-    /// Returns a connection with the single route of `path`.
-    pub(super) fn single(path: &ZkPath, route: Route) -> Routes {
-        let cells = HashMap::from([(Routes::key(path.as_str()).to_owned(), Ok(route))]);
-        Routes { cells, others: None }
-    }
-
     fn key(path: &str) -> &str {
         if cell_depth() == 0 { "" } else { cell_of(path) }
     }

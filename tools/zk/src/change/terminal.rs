@@ -203,9 +203,7 @@ fn save(change: &Change, name: &Path) -> Result<(), Stop> {
 
 /// Returns the end of the message about the applied change `id`, which can be undone.
 fn undo_hint(id: ChangeId, view: &View) -> String {
-    if view.is_first_half {
-        format!("; this is change {id}")
-    } else if view.is_undo {
+    if view.is_undo {
         format!("; zk undo {id} reverts this undo")
     } else {
         format!("; zk undo {id} reverts it")

@@ -45,7 +45,11 @@ A move is a plan that creates the copies, and then deletes the originals. Within
 cell it is one transaction, if that fits into 512 KiB. If another client writes to the
 source meanwhile, its write is kept, and the move is rolled back. Between different
 addresses or credentials, the copy and the delete are two changes, each with its own
-id. If the delete fails, the copy stays. Undo the delete before the copy.
+id. If the delete fails, the copy stays.
+
+Undo an interrupted move before you repeat it. The copy of a move in two changes cannot
+be undone: undo its delete, if there is one, compare the trees with zk diff, and only
+then delete the copies with zk rm -r.
 
 Data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use as
 counters are kept. Other versions restart at 0, unless --versions is given. The nodes
@@ -287,14 +291,12 @@ impl Moves<'_> {
             originals.accept(&from, Ok(()));
         }
         let copy = copies.approve(context).await?;
-        let Some((mut copy, mut delete)) = copy.zip(originals.approve(context).await?) else {
+        let Some((copy, delete)) = copy.zip(originals.approve(context).await?) else {
             return Ok(());
         };
-        copy.view.is_first_half = true;
         let (copy, copy_view) = copy.begin(&*self.destination.conn).await?;
         let copy = scopeguard::guard(copy, Execution::cancel);
-        // The delete is stored before the copy is written, so that an undo of any part of the copy knows the originals.
-        delete.assessed.set_copied_by(copy.id);
+        // The delete is stored before the copy is written, so that a full journal cannot stop the move halfway.
         let (delete, delete_view) = delete.begin(&*self.source.conn).await?;
         let delete = scopeguard::guard(delete, Execution::cancel);
         let copy = ScopeGuard::into_inner(copy);
@@ -312,7 +314,7 @@ impl Moves<'_> {
             // The usual advice to try again would find the copy in the way.
             Err(Stop::Failed(err)) if err.kind() == ErrorKind::Cancelled => Err(err
                 .with_detail(
-                    "the originals were not deleted; revert the copy with zk undo, and move again",
+                    "the originals were not deleted; compare the trees with zk diff, delete the copy with zk rm -r, and move again",
                 )
                 .into()),
             deleted => deleted.map(drop),
@@ -323,7 +325,7 @@ impl Moves<'_> {
 fn explain(err: Error) -> Error {
     match err.kind() {
         ErrorKind::NodeExists => {
-            err.with_detail("choose another name, or end it with / to move into it")
+            err.with_detail("if an interrupted move has left it, see zk mv --help; otherwise choose another name, or end it with / to move into it")
         }
         _ => err,
     }

@@ -1,6 +1,6 @@
 //! `zk undo` and `zk apply`: revert a change in the journal, and apply a saved plan.
 //!
-//! An undo is a change of its own, so it can be undone, too. A change is *in place* until it is rolled back.
+//! An undo is a change of its own, so it can be undone, too, unless it reverts a move. A change is *in place* until it is rolled back.
 //!
 //! The name of a cell may lead to other servers than when the change was planned. So both subcommands first identify
 //! the tree of each cell, and then *pin* it, which keeps their writes in that tree.
@@ -14,12 +14,11 @@ use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
-use zkcells_change::rollout::{Edit, Half, Plan, Reversal, Rollback, RolloutEvent, Unsupervised};
+use zkcells_change::rollout::{Edit, Plan, Reversal, Rollback, RolloutEvent, Unsupervised};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::identity::{self, Pins};
 use crate::change::report::{self, View};
-use crate::change::targets::cell_of;
 use crate::change::terminal::{self, Executed};
 use crate::change::{ConfirmArgs, PlanArgs, quotas};
 use crate::context::Context;
@@ -27,19 +26,22 @@ use crate::exit::Stop;
 use crate::input::location::resolve_local;
 use crate::input::target;
 use crate::term::describe::{counted, printable, time};
-use crate::term::names::{cell_depth, display_name};
+use crate::term::names::cell_depth;
 use crate::term::output::{print_message, table_with_header};
 use crate::term::prompt;
 
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
-const OTHER_ADDRESS: &str = "its cell has another address than during the move";
+const ORIGINALS_NOTE: &str =
+    "the copies stay, and nodes that were consumed since the move may return";
+const COPY_GONE_WARNING: &str = "some copies of this move are gone, so the undo restores nodes that were consumed or deleted since; to move the present nodes back, use zk mv instead";
 const REPEAT_NOTE: &str = "a rollback has run before, so this reverts a later run of the change, and restores nodes that were consumed since";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Each write prints the id of its change; a create or set of one node does so only on a
-terminal. An undo is a change, too, and can be undone.
+terminal. An undo is a change, too, and can be undone, unless it reverts a move. The copy
+of a move in two changes cannot be undone either; see zk mv --help.
 
 A node that is as before the change is skipped. A node that is as the change left it is
 reverted, even if another client has made the same write or delete. Any other node stays,
@@ -114,7 +116,7 @@ fn state(change: &Listed) -> &'static str {
     match change.ending {
         None if change.is_running => "running",
         None => "interrupted",
-        Some(Ending::Done) if change.header.kind == Kind::Irreversible => "done, no undo",
+        Some(Ending::Done) if !change.header.allows_undo() => "done, no undo",
         Some(Ending::Done) => "done",
         Some(Ending::Failed) => "failed",
         Some(Ending::RolledBack) => "rolled back",
@@ -186,180 +188,17 @@ fn reverted_changes(journal: &Journal, change: &Listed) -> impl Iterator<Item = 
     std::iter::successors(change.header.undoes, undone)
 }
 
-/// Returns the change with which the chain of undos that ends in `change` has begun.
-fn first_of_chain(journal: &Journal, change: &Listed) -> ChangeId {
-    reverted_changes(journal, change).last().unwrap_or(change.id)
-}
-
-/// Returns the change that made the copies, if the chain of `change` begins with the delete of a move.
-fn copied_by(journal: &Journal, change: &Listed) -> Option<ChangeId> {
-    journal.find(first_of_chain(journal, change))?.header.copied_by
-}
-
-/// Checks that an undo does not delete one half of a move while the other half may be missing.
-///
-/// The halves are the originals and the copies. They are in separate changes if the move has used two connections, or
-/// if an undo has reverted only one of them. Only a read shows that a half exists, because the journal lacks the writes
-/// of other clients.
-struct HalfCheck<'a> {
-    context: &'a Context,
-    journal: &'a Journal,
-    /// The result of [`places_of`] for the change that is undone.
-    places: &'a [(String, String)],
-    /// The plan of the undo.
-    undo: &'a Plan,
-}
-
-impl HalfCheck<'_> {
-    /// Fails unless the other half exists. The undo reverts `change`, which is `listed`.
-    async fn run(&self, listed: &Listed, change: &Change) -> Result<(), Error> {
-        let HalfCheck { journal, undo, .. } = self;
-        let plan = change.rollout.plan();
-        if !plan.is_move || undo.deletes() == 0 {
-            return Ok(());
-        }
-        let first = first_of_chain(journal, listed);
-        if !is_undo(journal, listed) {
-            let is_redo = first != listed.id;
-            if is_redo && !self.will_have_half(first, Half::Originals, plan).await? {
-                return Err(missing_originals(""));
-            }
-            return self.check_originals(first).await;
-        }
-        let has_copies = match copied_by(journal, listed) {
-            None => self.will_have_half(first, Half::Copies, plan).await?,
-            Some(id) => self.read_half(&self.load(id)?, Half::Copies, &HashSet::new()).await?,
-        };
-        if !has_copies {
-            return Err(refusal(
-                "it has restored the originals of a move, whose copies may be gone or changed; \
-                 compare the trees, and delete the originals with zk rm -r",
-            ));
-        }
-        Ok(())
-    }
-
-    fn load(&self, id: ChangeId) -> Result<Change, Error> {
-        if self.journal.find(id).is_none() {
-            return Err(incomparable("an earlier change of the move has expired from the journal"));
-        }
-        Ok(self.journal.load(id)?.0)
-    }
-
-    /// Whether each node of `half` of the move `first` either exists, or is restored by the undo of `plan`.
-    async fn will_have_half(
-        &self,
-        first: ChangeId,
-        half: Half,
-        plan: &Plan,
-    ) -> Result<bool, Error> {
-        let context = self.context;
-        let moved = self.load(first)?;
-        let restored = deleted_paths(context, plan)?;
-        let nodes = match half {
-            Half::Copies => created_paths(context, moved.rollout.plan())?,
-            Half::Originals => deleted_paths(context, moved.rollout.plan())?,
-        };
-        // Such a change is the delete of a move whose copy the journal has not recorded.
-        if half == Half::Copies && nodes.is_empty() {
-            return Ok(false);
-        }
-        // Usually nothing needs to be read, so `--partial` and `--other-tree` work.
-        if nodes.is_subset(&restored) {
-            return Ok(true);
-        }
-        // The undo writes to the present address, so the nodes at the old one prove nothing.
-        if !moved.trees.values().all(|tree| identity::has_same_address(context, tree)) {
-            return Err(incomparable(OTHER_ADDRESS));
-        }
-        self.read_half(&moved, half, &restored).await
-    }
-
-    /// Fails if the change `first` is the copy of a move in two changes, whose originals are missing.
-    async fn check_originals(&self, first: ChangeId) -> Result<(), Error> {
-        let journal = self.journal;
-        // A repeated move has made the same copies, even if it has named them by another address.
-        let is_same_move =
-            |id| id == first || journal.load(id).is_ok_and(|(it, _)| places_of(&it) == self.places);
-        let is_delete =
-            |it: &Listed| !is_undo(journal, it) && copied_by(journal, it).is_some_and(is_same_move);
-        let later = journal.changes()?.take_while(|it| it.id > first);
-        let deletes: Vec<_> = later.filter(is_delete).collect();
-        let only_copies = |it: Listed| matches!(it.header.kind, Kind::Plan { deletes: 0, .. });
-        if deletes.is_empty() && journal.find(first).is_some_and(only_copies) {
-            return Err(incomparable("the journal lacks the delete of the originals"));
-        }
-        for delete in deletes {
-            let advice = format!("run zk undo {} first, or ", delete.id);
-            // The journal cannot show that an interrupted delete never started, and its requests may still arrive.
-            // A partial rollback may lack counters or ACLs, which the read below does not compare.
-            if delete.ending != Some(Ending::RolledBack) {
-                return Err(missing_originals(&advice));
-            }
-            let change = self.load(delete.id)?;
-            if !self.read_half(&change, Half::Originals, &HashSet::new()).await? {
-                // An undo restores only what its change has deleted.
-                return Err(missing_originals(if change.rollout.has_sent() {
-                    &advice
-                } else {
-                    ""
-                }));
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the nodes of `half` that `change` has created or deleted exist with their data, apart from `restored`.
-    async fn read_half(
-        &self,
-        change: &Change,
-        half: Half,
-        restored: &HashSet<ZkPath>,
-    ) -> Result<bool, Error> {
-        for (cell, tree) in &change.trees {
-            let conn = identity::connect_to_address(self.context, change, tree)?;
-            let conn = conn.ok_or_else(|| incomparable(OTHER_ADDRESS))?;
-            let is_needed = |path: &ZkPath| {
-                cell_of(path.as_str()) == cell
-                    && !restored.contains(&resolve_local(self.context, path))
-            };
-            let found = change.rollout.has_half(&*conn, half, &is_needed, self.undo).await;
-            let unreadable = |err: Error| {
-                let path = display_name(err.path());
-                let why = if err.is_unavailable() {
-                    "until its servers reply".into()
-                } else if identity::has_same_address(self.context, tree) {
-                    format!("({})", err.kind())
-                } else {
-                    format!("without --auth, which undo does not send there ({})", err.kind())
-                };
-                incomparable(&format!("{path} on {} cannot be read {why}", tree.servers))
-            };
-            if !found.map_err(unreadable)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-}
-
-/// Returns the servers and the path on them for each tree of `change`.
-fn places_of(change: &Change) -> Vec<(String, String)> {
-    change.trees.values().map(|it| (it.servers.clone(), it.server_path.clone())).collect()
-}
-
-fn incomparable(why: &str) -> Error {
-    refusal(format!(
-        "it would delete one half of a move, and the other half cannot be compared, because {why}; \
-         you can compare the trees yourself, and delete the nodes with zk rm -r"
-    ))
-}
-
-fn missing_originals(first_advice: &str) -> Error {
-    refusal(format!(
-        "it has made the copies of a move, whose originals may be gone or changed; \
-         {first_advice}compare the trees, and delete the copies with zk rm -r"
-    ))
+/// Returns the error for a change that cannot be undone.
+fn not_undoable(header: &Header) -> Error {
+    let why = if header.kind == Kind::Irreversible {
+        "it cannot be undone"
+    } else if header.undoes.is_some() {
+        "it is the undo of a move, and cannot be undone; to move the nodes again, use zk mv"
+    } else {
+        "it has made the copies of a move in two changes, and cannot be undone; to revert the move, \
+         undo the delete, compare the trees with zk diff, and only then delete the copies with zk rm -r"
+    };
+    refusal(format!("{why}; to go further back, name an earlier change by its id"))
 }
 
 /// Fails if `plan`, which undoes the change `listed`, deletes or overwrites a node that a later move has made.
@@ -370,12 +209,7 @@ fn check_later_moves(
     plan: &Plan,
 ) -> Result<(), Error> {
     let is_move_in_place = |it: &Listed| {
-        matches!(it.header.kind, Kind::Plan { is_move: true, .. })
-            && !is_undo(journal, it)
-            && it.ending != Some(Ending::RolledBack)
-            // Redos follow the order of their original changes.
-            && (!is_undo(journal, listed)
-                || first_of_chain(journal, it) > first_of_chain(journal, listed))
+        it.header.is_move() && it.header.undoes.is_none() && it.ending != Some(Ending::RolledBack)
     };
     for later in
         journal.changes()?.take_while(|later| later.id > listed.id).filter(is_move_in_place)
@@ -387,10 +221,14 @@ fn check_later_moves(
             if let Edit::Delete(node) | Edit::Set { before: node, .. } = edit?
                 && copies.contains(&resolve_local(context, &node.path))
             {
+                let undo = later
+                    .header
+                    .allows_undo()
+                    .then(|| format!("run zk undo {} first, or ", later.id));
                 let why = format!(
                     "a later move has made this node, which may be its only copy; \
-                     run zk undo {} first, or change it with zk rm -r or zk set",
-                    later.id
+                     {}change it with zk rm -r or zk set",
+                    undo.unwrap_or_default()
                 );
                 return Err(refusal(why).at(&node.path));
             }
@@ -400,23 +238,10 @@ fn check_later_moves(
 }
 
 fn created_paths(context: &Context, plan: &Plan) -> Result<HashSet<ZkPath>, Error> {
-    paths_of(context, plan, |edit| matches!(edit, Edit::Create(_)))
-}
-
-fn deleted_paths(context: &Context, plan: &Plan) -> Result<HashSet<ZkPath>, Error> {
-    paths_of(context, plan, |edit| matches!(edit, Edit::Delete(_)))
-}
-
-fn paths_of(
-    context: &Context,
-    plan: &Plan,
-    is_wanted: fn(&Edit) -> bool,
-) -> Result<HashSet<ZkPath>, Error> {
     let mut paths = HashSet::new();
     for edit in plan.edits() {
-        let edit = edit?;
-        if is_wanted(&edit) {
-            paths.insert(resolve_local(context, edit.path()));
+        if let Edit::Create(node) = edit? {
+            paths.insert(resolve_local(context, &node.path));
         }
     }
     Ok(paths)
@@ -512,11 +337,11 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return Err(Stop::Usage(refusal(why)));
     }
     let listed = select(&journal, args.change)?;
-    if listed.header.kind == Kind::Irreversible {
-        return Err(refusal("it cannot be undone; name an earlier change by its id").into());
-    }
-    if let Some(path) = &args.show {
+    if let Some(path) = args.show.as_ref().filter(|_| listed.header.kind != Kind::Irreversible) {
         return show(context, &journal.load(listed.id)?.0, path);
+    }
+    if !listed.header.allows_undo() {
+        return Err(not_undoable(&listed.header).into());
     }
     let mut rollback = Rollback::default();
     while !rollback.is_over {
@@ -549,11 +374,9 @@ async fn undo_round(
 ) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
-    // `pin_trees` replaces the stored addresses.
-    let places = &places_of(&original);
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
-    let Reversal { plan, mut unreverted, unreachable, .. } =
+    let Reversal { plan, mut unreverted, unreachable, lacks_created_node, .. } =
         original.rollout.reversal(&*conn).await;
     // An I/O error is a problem of this machine, not an outage that `--partial` may skip.
     if let Some(io_error) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
@@ -564,16 +387,13 @@ async fn undo_round(
         let why = "nothing was changed; add --partial to roll back the other cells";
         return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
-    HalfCheck { context, journal, places, undo: &plan }.run(listed, &original).await?;
     let done = original.rollout.plan();
-    let restores_originals = done.is_move && done.deletes() > 0;
-    // After the first undo, these nodes may come from another move, whose originals this journal does not know.
-    if is_undone(listed) && done.is_move && !restores_originals && plan.deletes() > 0 {
-        let why = "it was undone before, and its nodes may now be the only copies of a move; compare the trees, and delete the nodes with zk rm -r";
-        return Err(refusal(why).into());
-    }
-    if !restores_originals {
+    let is_only_delete = done.is_move && done.creates() == 0;
+    if !done.is_move {
         check_later_moves(context, journal, listed, &plan)?;
+    } else if lacks_created_node && plan.creates() > 0 {
+        print_message(COPY_GONE_WARNING);
+        context.count_difference();
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
@@ -592,6 +412,7 @@ async fn undo_round(
         }
         let is_repeated = original.rollout.is_rolling_back();
         view.notes.extend((is_repeated && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
+        view.notes.extend((is_only_delete && !plan.is_empty()).then(|| ORIGINALS_NOTE.into()));
         let plan_args = PlanArgs::confirming(args.confirm);
         let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
         change.header.no_undo = args.no_undo;
@@ -604,12 +425,12 @@ async fn undo_round(
         let plan = approved.assessed.change().rollout.plan();
         // While the user reviewed the plan, another client may have deleted the nodes of the move that are to stay.
         // The plan has no edits for them, so only reading them again shows that.
-        if plan.is_move && approved.approval == Approval::AfterReview {
-            HalfCheck { context, journal, places, undo: plan }.run(listed, &original).await?;
-            if !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan) {
-                let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
-                return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
-            }
+        if plan.is_move
+            && approved.approval == Approval::AfterReview
+            && !original.rollout.reversal(&*conn).await.plan.has_same_edits(plan)
+        {
+            let why = "nothing was changed, because the nodes have changed since the plan was made; try again";
+            return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
         }
         run = Some(approved.begin(&*conn).await?);
     } else if asks_if_empty && !args.confirm.yes {
