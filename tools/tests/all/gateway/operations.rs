@@ -17,7 +17,7 @@ use zkcells::{CacheOptions, CellName, Cells, ConnExt as _, MemoryConn, Mode};
 use zkcells_server::{Gateway, GatewayBuilder};
 use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
-use zkcells_wire::{ErrorCode, OpCode, Request, Response};
+use zkcells_wire::{ErrorCode, OpCode, Request, Response, ServerFrame, xid};
 
 use crate::support::raw::{RawClient, Refusal, acl, add_auth, create, get, set, sync};
 use crate::support::servers::ask;
@@ -191,6 +191,49 @@ async fn a_gateway_without_its_cells_and_its_cache_fails_health_checks() {
     assert_eq!(client.reply().await, None);
     let refusal = RawClient::handshake(&running.read_port, &client.session).await.err();
     assert_eq!(refusal, Some(Refusal::Closed));
+}
+
+async fn receives_ping_reply(client: &mut RawClient) -> bool {
+    let frame = soon("a reply", client.receive()).await.unwrap();
+    matches!(frame, ServerFrame::Reply { xid: xid::PING, .. })
+}
+
+/// The crates zookeeper 0.8 and zookeeper-async match replies to requests by their position, even for pings.
+#[tokio::test]
+async fn the_reply_to_a_ping_keeps_its_position() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    for (port, top) in running.ports() {
+        for credentials in [None, Some(add_auth("ann:secret"))] {
+            let mut client = RawClient::connect(port).await;
+            if let Some(credentials) = credentials {
+                client.call(credentials).await.unwrap();
+            }
+            // A reply that takes a second is overtaken, as it should be. So a busy machine needs further attempts.
+            let mut is_ping = [false; 4];
+            for _ in 0..5 {
+                let read = || get(&format!("{top}/a"));
+                client.send(&[read(), read(), Request::Ping {}, read()]).await;
+                for place in &mut is_ping {
+                    *place = receives_ping_reply(&mut client).await;
+                }
+                if is_ping[2] {
+                    break;
+                }
+            }
+            assert_eq!(is_ping, [false, false, true, false], "{port}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_ping_overtakes_a_request_that_has_waited_a_second() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut client = RawClient::connect(&running.read_port).await;
+    proxy.black_hole(Direction::ToClient);
+    client.send(&[get("/zk/nyc/a"), Request::Ping {}]).await;
+    assert!(receives_ping_reply(&mut client).await);
 }
 
 #[tokio::test]

@@ -35,6 +35,9 @@ const IDLE_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that only reads much waits for a dedicated session. Then it stays on the shared link.
 const BULK_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A ping overtakes a request that has waited this long, so that a slow cell does not time the client out.
+const MAX_PING_DELAY: Duration = Duration::from_secs(1);
+
 pub(super) struct Machine {
     cx: Context,
     dispatcher: Dispatcher,
@@ -43,7 +46,10 @@ pub(super) struct Machine {
     commands: Vec<Command>,
     /// The bytes that the client's socket has not taken yet.
     unsent: usize,
-    /// The pings without a reply. They are only counted, so that they take no memory while the client does not read.
+    /// When the ping arrived that waits for earlier requests. No later request is read meanwhile, because some clients
+    /// match replies by their position.
+    waiting_ping: Option<Moment>,
+    /// The pings whose replies are due. They are only counted, so that they take no memory while the client does not read.
     pongs_due: usize,
 }
 
@@ -69,6 +75,7 @@ impl Machine {
             dialing: None,
             commands: Vec::new(),
             unsent: 0,
+            waiting_ping: None,
             pongs_due: 0,
         })
     }
@@ -98,8 +105,10 @@ impl Machine {
         cx.clock.reset_wake(cx.clock.last_heard.plus(cx.client.timeout));
         self.take_messages()?;
         self.drop_silent_links()?;
+        self.reply_to_pings();
         while self.step()? {}
         self.dispatcher.limit_sync(&mut self.cx);
+        self.release_ping();
         self.reply_to_pings();
         self.tend_routes();
         let watches = self.dispatcher.own_watches(&self.cx).paths;
@@ -136,7 +145,7 @@ impl Machine {
     }
 
     pub(super) fn accepts_requests(&self) -> bool {
-        !self.dispatcher.queue.is_full() && !self.is_leaving()
+        !self.dispatcher.queue.is_full() && !self.is_leaving() && self.waiting_ping.is_none()
     }
 
     /// Returns the size of the frames for the client that have not been sent.
@@ -254,9 +263,8 @@ impl Machine {
                 if !self.has_link() && cx.client.should_leave(cx.clock.now) {
                     return Err(Stop::Disconnect);
                 }
-                // Pings bypass the queue, so that a request that waits for its cell does not time the client
-                // out.
-                self.pongs_due += 1;
+                self.waiting_ping = Some(cx.clock.now);
+                self.release_ping();
                 return Ok(());
             }
             Ok(request) => Work::Request(request),
@@ -264,6 +272,19 @@ impl Machine {
         };
         self.dispatcher.queue.push(QueuedRequest { xid, arrived: cx.clock.now, bytes, work });
         Ok(())
+    }
+
+    /// Makes the reply to the waiting ping due, once the earlier requests have replies or the oldest has waited too long.
+    fn release_ping(&mut self) {
+        let Some(arrived) = self.waiting_ping else { return };
+        let queued = self.dispatcher.queue.first().map(|step| step.arrived);
+        let busy = self.cx.routes.sessions().filter(|session| !session.is_idle());
+        let oldest = busy.filter_map(|session| session.relay.oldest()).chain(queued).min();
+        if oldest.is_none_or(|at| self.cx.clock.poll_reached(at.min(arrived).plus(MAX_PING_DELAY)))
+        {
+            self.waiting_ping = None;
+            self.pongs_due += 1;
+        }
     }
 
     fn reply_to_pings(&mut self) {
