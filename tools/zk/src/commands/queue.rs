@@ -581,10 +581,14 @@ async fn process(
         Ok(Next::Again)
     } else if signal.is_some() {
         // Even the code 0 proves nothing, because a trap can exit with it halfway through the work.
-        report("zk was asked to stop, so the item is given back");
+        let given_back = "zk was asked to stop, so the item is given back";
         if matches!(code, 0 | TEMPORARY_FAILURE) && claim.attempt().is_some() {
+            report(given_back);
             claim.postpone(Duration::ZERO).await.map(|()| Next::Again)
         } else {
+            let fate = last_attempt
+                .map(|_| "; that was its last attempt, so the next worker sets it aside");
+            report(&format!("{given_back}{}", fate.unwrap_or_default()));
             claim.release().await;
             Ok(Next::Again)
         }
