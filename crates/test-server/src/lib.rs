@@ -91,6 +91,8 @@ const MAX_MEMBERS: usize = 99;
 /// - TTL nodes from [`with_nodes`](ServerBuilder::with_nodes) keep their TTL even without
 ///   [`with_ttl_nodes`](ServerBuilder::with_ttl_nodes), whereas ZooKeeper would delete them.
 /// - No write is applied after its session has expired, even with local sessions.
+/// - An expiring session always gets the events for the deletion of its own ephemeral nodes. ZooKeeper usually closes
+///   the connection first, so a client must not rely on them.
 /// - Advancing the clock expires only disconnected sessions.
 /// - Four-letter words report latencies and directory sizes as 0, and count only connections with a session. `dump`
 ///   prints RFC 3339 dates.
