@@ -45,6 +45,8 @@ pub struct CellConfig {
     /// The [bound for bulk reads](crate::promises#merged-and-bulk-reads) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
     pub(crate) give_up_after: Option<Duration>,
+    /// Whether `address` is the cell's read server, and not its ensemble.
+    pub(crate) is_read_server: bool,
     /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
     pub(crate) gateway_port: Option<u16>,
     /// Why a secret of `auth` could not be read. [`Cells::cell`] never returns such a cell, so nothing connects to it.
@@ -90,6 +92,7 @@ impl CellConfig {
             merge_reads: true,
             max_read_bytes: None,
             give_up_after: None,
+            is_read_server: false,
             gateway_port: None,
             unreadable_auth: None,
             unreadable_tls: None,

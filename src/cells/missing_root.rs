@@ -72,6 +72,12 @@ impl CellConfig {
 
     /// Explains why the root of this cell should not be missing. Returns `None` if the ensemble is empty.
     pub fn explain_missing_root(&self, top: &TopLevel) -> Option<String> {
+        if self.is_read_server {
+            return Some(format!(
+                "its read server {} lacks this cell; check that address",
+                self.address
+            ));
+        }
         let create = format!(
             "or start a new tree by creating {} directly, not through a gateway",
             Cells::path_of(&self.name)

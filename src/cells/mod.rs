@@ -47,8 +47,8 @@
 //!   1 MiB need both settings.
 //! * `global` is the cell that spans all sites. Instead of this key, each site can have a key `<cell>-global`, for
 //!   example for its observers. All of them need the same root, and none can be part of a path.
-//! * `<cell>:_zkocc` is the read server of a cell: a `zk gateway` through which
-//!   [`MetaConn`](crate::MetaConn) reads. A cell that has only a read server is not a known cell, and cannot
+//! * `<cell>:_zkocc` is the read server of a cell: a `zk gateway`. Only
+//!   [`MetaConn::from_read_servers`](crate::MetaConn::from_read_servers) uses it. A cell that has only a read server is not a known cell, and cannot
 //!   be used. The cell's `auth` and `tls` apply to its read server, too.
 //! * `memory:` is an empty ensemble in this process. `memory:<file>` starts with the tree in the file. All
 //!   connections that are made from the same [`Cells`] share it.
@@ -396,6 +396,24 @@ impl Cells {
     /// `UnknownCell` if `cell` is `local` and the local cell is unknown.
     pub fn read_server_of(&self, cell: &CellName) -> Result<Option<&str>> {
         Ok(self.0.read_servers.get(&self.resolve(cell)?).map(String::as_str))
+    }
+
+    /// Like [`cell`](Self::cell), but for the read server of `cell`. Fails with `Config` if there is none.
+    pub(crate) fn read_server_config(&self, cell: &CellName) -> Result<CellConfig> {
+        let config = self.cell(cell)?;
+        let Some(address) = self.read_server_of(cell)? else {
+            let why = format!("it has no read server; add the key \"{}:_zkocc\"", config.name);
+            return Err(Error::new("cell", cell.as_str(), ErrorKind::Config).with_detail(why));
+        };
+        Ok(CellConfig {
+            address: Address::Zk(address.parse()?),
+            // A read port shows each cell at `/zk/<cell>`.
+            root: None,
+            is_read_server: true,
+            allow_read_only: true,
+            follow_members: false,
+            ..config
+        })
     }
 }
 

@@ -4,8 +4,8 @@
 //!
 //! One `exists` for the root follows the first request of each session, in the same round trip. Only replies such as
 //! "no such node" wait for it, and become errors if the root is missing. The result holds only for that session, because
-//! the address may lead to another ensemble afterwards. Only a read server's result outlasts its sessions, which end when
-//! the cell fails. An `exists` for the root itself is always checked, because callers create the root if that finds
+//! the address may lead to another ensemble afterwards. Only a read server's read-only session, in which the root may be
+//! unreadable, keeps the earlier result. An `exists` for the root itself is always checked, because callers create the root if that finds
 //! nothing.
 //!
 //! That first `exists` is the *probe*. Unless it has found the root, a suspicious reply causes a second check. For a
@@ -133,7 +133,7 @@ impl Root {
         send: &(dyn Fn(Request) -> Pending<Reply> + Sync),
     ) -> Result<Reply> {
         let CheckedCall { op, path, is_write, asks_for_root, exists } = call;
-        let was_seen = probe.found.clone().await;
+        probe.found.clone().await;
         // This cannot be decided at the call, because a read may be resent in a later session.
         if self.is_seen() && !asks_for_root {
             return reply;
@@ -141,14 +141,6 @@ impl Root {
         let provenance = Provenance::default();
         let exists = Request { provenance: Some(provenance.clone()), ..exists };
         let found = match &self.kind {
-            // The root existed earlier, so try the usual route first. A lookup bypasses the read server, so each
-            // restart of that server would make all its clients connect to the ensemble.
-            RootKind::Cell(lookup) if was_seen && !asks_for_root => {
-                match shows_node(send(exists.clone()).await) {
-                    Ok(true) => Ok(true),
-                    _ => lookup(exists).await,
-                }
-            }
             RootKind::Cell(lookup) => lookup(exists).await,
             _ => shows_node(send(exists).await),
         };

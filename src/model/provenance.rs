@@ -1,8 +1,7 @@
 //! `Provenance`: whether requests still go where an earlier request went.
 //!
 //! A remembered reply is valid only while that is so. The route changes with the session, or at a *reload* of the
-//! cells' configuration. A wrapper cannot just compare sessions, because the request for the session would bypass a
-//! server that is configured for reads, and would miss a reload.
+//! cells' configuration. A wrapper cannot just compare sessions, because it would miss a reload.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -23,12 +23,13 @@ use serde::{Deserialize, Serialize};
 
 use super::common::{
     Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, mark_outage, node_names,
-    wait_for_session, watched_read,
+    watched_read,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Result, Stat, Version, ZkPath, if_exists,
+    Acl, CreateOptions, Error, ErrorKind, IntoPath, Mode, Op, Request, Result, Stat, Version,
+    ZkPath, if_exists,
 };
 use crate::tree;
 
@@ -283,7 +284,8 @@ impl Barrier {
     pub fn wait<'a>(&self) -> Wait<'a, ()> {
         let this = self.clone();
         Wait::new("wait", &self.path, async move |limit| {
-            match wait_for_session(&this.conn, &limit).await {
+            let session = Request::new(Op::Session, limit.path.clone());
+            match this.conn.call(session.no_later_than(limit.deadline)).await {
                 // The address may be wrong. Later outages do not end the wait.
                 Err(err) if err.has_no_reply() => Err(err),
                 // The first read reports any other error.

@@ -168,7 +168,7 @@ impl TreePin {
     ///
     /// # Errors
     ///
-    /// It fails only if the cell is unavailable. The operation itself reports all other errors.
+    /// It fails only if the cell is unavailable, or at a read server. The operation itself reports all other errors.
     pub async fn take(conn: &dyn Conn, path: &ZkPath) -> Result<TreePin> {
         // The session comes first. If it ends before the reads, no write is sent in it.
         let session = conn.session(path).start();
@@ -176,8 +176,11 @@ impl TreePin {
         let synced = conn.call(Request::new(Op::Sync, path.clone()).pinned(&binding));
         let paths: Vec<_> = std::iter::successors(Some(path.clone()), ZkPath::parent).collect();
         let stats = join_all(paths.iter().map(|path| conn.exists(path).start()));
+        match synced.await {
+            Err(err) if err.kind() == ErrorKind::Unsupported => return Err(err),
+            synced => unless_unavailable(synced)?,
+        };
         let session = unless_unavailable(session.await)?;
-        unless_unavailable(synced.await)?;
         let mut anchors = Vec::new();
         for (path, stat) in paths.into_iter().zip(stats.await) {
             let stat = unless_unavailable(stat)?.flatten();

@@ -165,7 +165,7 @@ impl<'a> BatchReader<'a> {
         self
     }
 
-    /// Bypasses caches and read servers, because the replies decide what is written.
+    /// Bypasses caches, because the replies decide what is written.
     pub(super) fn pinned(self) -> Self {
         BatchReader { pin: Some(BindingPin::default()), ..self }
     }

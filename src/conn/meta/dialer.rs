@@ -20,11 +20,6 @@ pub trait Dialer: Debug + Send + Sync + 'static {
     ///
     /// Does no network I/O: the connection dials when it is first used.
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection>;
-
-    /// Whether reads may go to read servers. Their sessions bypass `dial`, and have the configured credentials.
-    fn allows_read_servers(&self) -> bool {
-        false
-    }
 }
 
 /// A connection to a cell, which may be able to move to another address.
@@ -70,16 +65,14 @@ struct CellDialer {
 impl Dialer for CellDialer {
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection> {
         match &cell.address {
+            // A read port serves a session's requests in order, so in a shared session one cell could delay another.
+            _ if cell.is_read_server => dial_ensemble(cell, None).map(CellConnection::new),
             Address::Zk(hosts) => self
                 .sessions
                 .conn(hosts, cell.mount().to(), cell.session_options(self.give_up_after))
                 .map(|conn| CellConnection { conn: Arc::new(conn.clone()), movable: Some(conn) }),
             Address::Memory(_) => in_memory(cell),
         }
-    }
-
-    fn allows_read_servers(&self) -> bool {
-        true
     }
 }
 
@@ -112,7 +105,8 @@ pub(crate) fn share_session(one: &CellConfig, other: &CellConfig) -> bool {
 impl CellConfig {
     /// Returns the options of the cell's sessions. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
     pub fn session_options(&self, give_up_after: Option<Duration>) -> SessionOptions {
-        let options = SessionOptions::default().with_label(self.name.as_str());
+        let suffix = if self.is_read_server { ":_zkocc" } else { "" };
+        let options = SessionOptions::default().with_label(format!("{}{suffix}", self.name));
         let options = self.auth.iter().cloned().fold(options, SessionOptions::with_auth);
         SessionOptions {
             session_timeout: self.session_timeout.or(Some(SessionOptions::TIMEOUT)),
@@ -127,6 +121,7 @@ impl CellConfig {
             merges_reads: self.merge_reads,
             max_read_bytes: self.max_read_bytes,
             acl: self.acl.clone(),
+            accepts_stale_reads: self.is_read_server,
             ..options
         }
     }

@@ -23,12 +23,8 @@ use pool::{CellRoute, ConnCache};
 /// `/zk/global/…` is in the cell that spans all sites. `/zk` itself is virtual and read-only; its children
 /// are the known cells.
 ///
-/// If a cell has a read server (`"<cell>:_zkocc"` in the configuration, a `zk gateway`), reads go there. The
-/// first request of any other kind opens a session with the cell, which then serves all later requests. They can overtake
-/// pending reads, so await a read before a write that it must not show.
-/// **While the gateway cannot reach the cell, it serves stale nodes from its cache**, even if this client can reach the
-/// cell. A read falls back to the cell when it misses that cache, or when the gateway is down.
-/// A read by which this library decides what to write, as in `retry_change`, counts as a write.
+/// All calls go to the cells' ensembles. To read through gateways instead, use
+/// [`from_read_servers`](Self::from_read_servers).
 ///
 /// The root of a cell must exist, and a create of `/zk/<cell>` itself makes it. On an empty ensemble,
 /// [`create_all`](crate::tree::create_all) and the recipes do that for you. If the ensemble has other nodes, even those
@@ -87,7 +83,37 @@ impl MetaConn {
         MetaConn(Arc::new(Router { cache }))
     }
 
-    /// Uses any connection for the configured `cell`, in place of its address, credentials and read server.
+    /// A read-only tree of `cells`, which dials each cell's *read server* instead of its ensemble. Does no I/O.
+    ///
+    /// A read server is the read port of a `zk gateway`, and its key in the configuration is `"<cell>:_zkocc"`. The cell
+    /// still needs its own entry, whose TLS settings and credentials apply. Reads, watches and `sync` go to the read
+    /// server, and never fall back to the ensemble. `/zk/local`, `/zk/global` and reloads work as in any other tree.
+    /// This is Vitess's `NewMetaConn(true)`. A program that also writes needs a second tree, from [`new`](Self::new).
+    ///
+    /// **While the gateway cannot reach a cell, it serves stale nodes from its cache**, until its `--max-stale` has
+    /// passed. These can be older than earlier reads, and reads of other nodes fail. A connection gets no stale nodes if
+    /// the gateway gives it a dedicated session, as it does for credentials, views, a `CachedConn` and bulk reads.
+    ///
+    /// | call | error |
+    /// |---|---|
+    /// | a write, a read that decides a write, or a recipe that writes | `Unsupported`, at once |
+    /// | to a cell without the key; wildcards list that cell as failed | `Config` |
+    /// | to a read server that lacks the cell | `ConnectionLoss` or `NoCellRoot`, but never `NoNode` |
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{Cells, ConnExt, ErrorKind, MetaConn, Version};
+    /// let json = r#"{"nyc": "db1.nyc:2181", "nyc:_zkocc": "gateway.nyc:2181"}"#;
+    /// let reader = MetaConn::from_read_servers(Cells::builder().config_json(json).build()?);
+    /// let err = reader.set("/zk/nyc/motd", "hello", Version::Any).await.unwrap_err();
+    /// assert_eq!(err.kind(), ErrorKind::Unsupported);
+    /// # Ok(()) }
+    /// ```
+    pub fn from_read_servers(cells: Cells) -> Self {
+        Self::from_cache(ConnCache::for_read_servers(cells))
+    }
+
+    /// Uses any connection for the configured `cell`, in place of its address and credentials.
     ///
     /// `conn` gets paths as the cell's servers would: `/zk/nyc/app`, or `/app` below the cell's `root`. It stays
     /// through reloads, and is closed with this tree. A test keeps a clone, to inject faults into one cell:

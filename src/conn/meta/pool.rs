@@ -8,8 +8,8 @@
 //! |---|---|---|
 //! | [`CellRoute`], [`BoundConn`] | name in paths | maps paths; ends watches if a reload redirects the name |
 //! | [`RootCheck`], if needed | cell | reports a missing root |
-//! | [`ReadServer`], if configured | cell | sends reads to a gateway |
-//! | [`CellConnection`] | cell | talks to the ensemble |
+//! | [`ReadServer`], in a pool of read servers | cell | refuses writes |
+//! | [`CellConnection`] | cell | talks to the servers |
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::binding::{Binding, BoundConn};
 use super::cell_list::CellList;
 use super::dialer::{self, CellConnection, Dialer, default_dialer};
-use super::read_server::{ReadServer, ReadState};
+use super::read_server::ReadServer;
 use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::scoped::ScopedConn;
@@ -64,6 +64,8 @@ struct Pool {
 /// The configuration and the existing connections of a `ConnCache`.
 struct PoolState {
     cells: Cells,
+    /// Returns what to dial for a name: its ensemble, or its read server.
+    config_of: fn(&Cells, &CellName) -> Result<CellConfig>,
     reload_error: Option<Error>,
     /// It has the same lock as `cells`, so that no change falls between a listing and its watch.
     cell_list: CellList,
@@ -73,8 +75,6 @@ struct PoolState {
     slots: Option<BTreeMap<CellName, Slot>>,
     /// Keyed by the name that callers use. Cleared when a connection is outdated.
     routes: HashMap<Box<str>, Arc<CellRoute>>,
-    /// For each cell, whether reads go to its read server or to its ensemble.
-    read_states: HashMap<CellName, Arc<Mutex<ReadState>>>,
     /// Connections that the user has supplied in place of an address.
     supplied: HashMap<CellName, Arc<dyn Conn>>,
 }
@@ -93,8 +93,8 @@ pub(crate) struct CellRoute {
 struct Slot {
     cell: CellConfig,
     dialled: CellConnection,
-    /// The connection of the cell's routes, with the address of the read server that it uses.
-    routed: Option<(Option<String>, Arc<dyn Conn>)>,
+    /// The connection of the cell's routes.
+    routed: Option<Arc<dyn Conn>>,
 }
 
 impl ConnCache {
@@ -109,15 +109,22 @@ impl ConnCache {
     pub fn with_dialer(cells: Cells, dialer: Arc<dyn Dialer>) -> Self {
         let state = PoolState {
             cells,
+            config_of: Cells::cell,
             reload_error: None,
             cell_list: CellList::default(),
             bindings: HashMap::new(),
             slots: Some(BTreeMap::new()),
             routes: HashMap::new(),
-            read_states: HashMap::new(),
             supplied: HashMap::new(),
         };
         ConnCache(Arc::new(Pool { dialer, state: Mutex::new(state) }))
+    }
+
+    /// Returns a pool that dials the read servers of `cells`.
+    pub(super) fn for_read_servers(cells: Cells) -> Self {
+        let pool = Self::new(cells);
+        pool.0.state.lock().config_of = Cells::read_server_config;
+        pool
     }
 
     /// The current cells.
@@ -142,10 +149,10 @@ impl ConnCache {
         state.cell_list.respond(&state.cells, request)
     }
 
-    /// Uses `conn` for the cell `name`, in place of its address and read server.
+    /// Uses `conn` for the cell `name`, in place of its address.
     pub(super) fn supply(&self, name: &str, conn: Arc<dyn Conn>) -> Result<()> {
         let state = &mut *self.0.state.lock();
-        let cell = state.cells.cell(&CellName::new(name)?)?;
+        let cell = (state.config_of)(&state.cells, &CellName::new(name)?)?;
         let Some(slots) = state.slots.as_mut() else {
             return Err(Error::new("cell", name, ErrorKind::Closed));
         };
@@ -167,7 +174,7 @@ impl ConnCache {
             return Ok(route.clone());
         }
         let cell_name = CellName::new(name)?;
-        let config = state.cells.cell(&cell_name)?;
+        let config = (state.config_of)(&state.cells, &cell_name)?;
         let rebase = Rebase::new(Cells::path_of(&cell_name), config.mount().to().clone());
         let cell = config.name.clone();
         let conn = self.0.routed_conn(state, &config)?;
@@ -189,9 +196,7 @@ impl ConnCache {
     #[doc(alias = "ConnForPath")]
     pub fn conn(&self, cell: &CellName) -> Result<Arc<dyn Conn>> {
         let state = &mut *self.0.state.lock();
-        let config = state.cells.cell(cell)?;
-        // The caller may write through this connection, and a read server might not show those writes yet.
-        state.read_states.entry(config.name.clone()).or_default().lock().bypass();
+        let config = (state.config_of)(&state.cells, cell)?;
         self.0.conn(state, config)
     }
 
@@ -231,10 +236,11 @@ impl ConnCache {
         state.cells = cells.clone();
         state.reload_error = None;
         state.routes.clear();
+        let config_of = |name: &CellName| (state.config_of)(&cells, name);
         // The cells with ephemeral nodes whose paths now lead elsewhere. Only the end of the session releases those.
         let mut stranded = Vec::new();
         for (name, binding) in &state.bindings {
-            let is_current = cells.cell(name).is_ok_and(|cell| binding.points_to(&cell));
+            let is_current = config_of(name).is_ok_and(|cell| binding.points_to(&cell));
             if !is_current && binding.end() {
                 stranded.push(binding.cell.clone());
             }
@@ -246,7 +252,7 @@ impl ConnCache {
             let mut others = before.iter().filter(|other| dialer::share_session(other, from));
             others.all(|other| {
                 // A removed cell is closed, so it does not matter.
-                cells.cell(&other.name).map_or(true, |other| dialer::share_session(&other, to))
+                config_of(&other.name).map_or(true, |other| dialer::share_session(&other, to))
             })
         };
         slots.retain(|name, slot| {
@@ -256,7 +262,7 @@ impl ConnCache {
                 return true;
             }
             let stays = !stranded.contains(name)
-                && cells.cell(name).is_ok_and(|cell| slot.reconfigure(cell, may_move_together));
+                && config_of(name).is_ok_and(|cell| slot.reconfigure(cell, may_move_together));
             if !stays {
                 for binding in state.bindings.values().filter(|binding| binding.cell == *name) {
                     binding.end();
@@ -323,33 +329,14 @@ impl Pool {
         state: &mut PoolState,
         cell: &CellConfig,
     ) -> Result<Arc<dyn Conn>> {
-        let read_server = state.cells.read_server_of(&cell.name)?.map(String::from);
-        let read_server = read_server.filter(|_| {
-            self.dialer.allows_read_servers() && !state.supplied.contains_key(&cell.name)
-        });
-        let ensemble = self.conn(state, cell.clone())?;
+        let mut conn = self.conn(state, cell.clone())?;
         let Some(slot) = state.slots.as_mut().and_then(|slots| slots.get_mut(&cell.name)) else {
             return Err(Error::new("cell", cell.name.as_str(), ErrorKind::Closed));
         };
-        if let Some((address, conn)) = &slot.routed
-            && *address == read_server
-        {
-            return Ok(conn.clone());
+        if cell.is_read_server {
+            conn = Arc::new(ReadServer(conn));
         }
-        // Earlier reads went to another connection, which may have been ahead of this one.
-        let target = state.read_states.entry(cell.name.clone());
-        let target = target.and_modify(|target| target.lock().require_sync()).or_default().clone();
-        let conn = match &read_server {
-            Some(address) => Arc::new(ReadServer::new(ensemble.clone(), cell, address, target)?),
-            None => {
-                // If a reload adds a read server, reads must stay with the ensemble, which may have received writes.
-                target.lock().bypass();
-                ensemble.clone()
-            }
-        };
-        let conn = RootCheck::wrap(conn, ensemble, cell);
-        slot.routed = Some((read_server, conn.clone()));
-        Ok(conn)
+        Ok(slot.routed.get_or_insert_with(|| RootCheck::wrap(conn, cell)).clone())
     }
 
     /// Returns the connection to a cell. Creates it if there is none.

@@ -19,17 +19,14 @@ pub(super) struct RootCheck {
 }
 
 impl RootCheck {
-    /// Wraps `inner`, unless the cell needs no check. `ensemble` bypasses a read server, which shows only the cell.
-    pub(super) fn wrap(
-        inner: Arc<dyn Conn>,
-        ensemble: Arc<dyn Conn>,
-        config: &CellConfig,
-    ) -> Arc<dyn Conn> {
+    /// Wraps `inner`, unless the cell needs no check.
+    pub(super) fn wrap(inner: Arc<dyn Conn>, config: &CellConfig) -> Arc<dyn Conn> {
         if !config.may_lack_root() {
             return inner;
         }
         let path = config.mount().to().clone();
         let config = Arc::new(config.clone());
+        let ensemble = inner.clone();
         let lookup = move |exists: Request| look_up(&*ensemble, config.clone(), exists);
         Arc::new(RootCheck { inner, root: Root::new(path, RootKind::Cell(Box::new(lookup))) })
     }

@@ -118,7 +118,7 @@ impl ContenderQueue {
 
     /// Whether the names alone show that a new contender would have to wait. Costs one read.
     async fn is_taken(&self, limit: &WaitLimit) -> Result<bool> {
-        // No cache or read server may serve this read, because a stale holder would prevent the attempt.
+        // No cache may serve this read, because a stale holder would prevent the attempt.
         let list = Request::new(Op::Children(LeaveWatch::No), limit.path.clone());
         let listed = self.conn.call(list.pinned(&BindingPin::default())).await;
         let Some(Reply::Children(children, _)) = if_exists(listed)? else {

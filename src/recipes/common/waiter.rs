@@ -13,8 +13,8 @@ use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, lease_from};
 use crate::model::{
-    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Op, Reply, Request, Result, Session, Stat,
-    ZkPath,
+    BindingPin, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Op, Reply, Request, Result,
+    Session, Stat, ZkPath,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
@@ -267,12 +267,22 @@ pub(crate) fn with_long_timeout(conn: &ScopedConn, session: &Session) -> ScopedC
     conn.clone().with_timeout(session.timeout() * 2)
 }
 
-/// Returns the session that serves `limit.path`, by the deadline of `limit`.
+/// Returns the session in which the caller is going to write `path`. A read server refuses that at once.
+pub(crate) async fn session_for_writes(conn: &dyn Conn, path: &ZkPath) -> Result<Session> {
+    session_of(conn, Request::new(Op::Session, path.clone()).pinned(&BindingPin::default())).await
+}
+
+/// Like [`session_for_writes`] for `limit.path`, by the deadline of `limit`.
 pub(crate) async fn wait_for_session(conn: &ScopedConn, limit: &WaitLimit) -> Result<Session> {
     let request = Request::new(Op::Session, limit.path.clone()).no_later_than(limit.deadline);
+    session_of(conn, request.pinned(&BindingPin::default())).await
+}
+
+async fn session_of(conn: &dyn Conn, request: Request) -> Result<Session> {
+    let path = request.path.clone();
     match conn.call(request).await? {
         Reply::Session(session) => Ok(session),
-        _ => Err(Error::new("session", &limit.path, ErrorKind::Unexpected)),
+        _ => Err(Error::new("session", &path, ErrorKind::Unexpected)),
     }
 }
 

@@ -18,7 +18,8 @@ use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::{
-    Hint, Json, Owner, WaitLimit, is_bound_to_ended_session, node_names, watched_read,
+    Hint, Json, Owner, WaitLimit, is_bound_to_ended_session, node_names, session_for_writes,
+    watched_read,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -65,7 +66,7 @@ impl Party {
             let err = limit.error(ErrorKind::BadArguments);
             return Err(err.with_detail("expected at least one party"));
         }
-        let session = barrier.conn.session(&limit.path).await?;
+        let session = session_for_writes(&barrier.conn, &limit.path).await?;
         let conn = if barrier.tolerant {
             barrier.conn.clone()
         } else {

@@ -32,7 +32,7 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, foreign_data, node_names,
-    recheck_interval, watched_read, with_long_timeout,
+    recheck_interval, session_for_writes, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
@@ -136,7 +136,7 @@ impl<'a> Entrant<'a> {
         let options =
             CreateOptions::from(Mode::Ephemeral).with_acl(barrier.acl.clone()).with_id(id.as_str());
         // All attempts use one session: other parties may have counted the node of an expired session.
-        let session = barrier.conn.session(dir).await?;
+        let session = session_for_writes(&barrier.conn, dir).await?;
         let conn = barrier.conn.clone().with_session(&session);
         let long_conn = with_long_timeout(&conn, &session);
         let mut has_awaited_deletion = false;

@@ -22,8 +22,8 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Hint, LockMode, Owner, Released, Token, WaitLimit, Waiter, directory,
-    is_bound_to_ended_session, is_session_over, loss_error, recheck_interval, watched_read,
-    with_long_timeout,
+    is_bound_to_ended_session, is_session_over, loss_error, recheck_interval, session_for_writes,
+    watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
@@ -179,7 +179,7 @@ impl PidTask {
 
     /// Creates the node, or waits until something has changed.
     async fn attempt(&mut self) -> Result<(), PidLoss> {
-        let session = self.node.conn.session(&self.path).await?;
+        let session = session_for_writes(&self.node.conn, &self.path).await?;
         // The jitter applies only in a new session. The ids are compared because servers can report the deletion of the
         // node before the expiry that has caused it.
         if self.last_node.take_if(|(seen, _)| seen.lease.session().id() != session.id()).is_some() {

@@ -14,6 +14,7 @@ use crate::model::{Acl, Error, ErrorKind, Mode, Multi, Perms, Result, Version, Z
 use crate::recipes::common::Layout;
 use crate::recipes::common::NodeKind::QueueChild;
 use crate::recipes::common::directory::create_if_missing;
+use crate::recipes::common::session_for_writes;
 
 /// The priority of an item that names none. It is Kazoo's default too.
 const DEFAULT_PRIORITY: u16 = 100;
@@ -115,8 +116,7 @@ impl Dirs {
 
     /// Checks the layout, and creates the directories that are missing.
     pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<()> {
-        // This also keeps the reads below away from a read server.
-        let session = conn.session(&self.root).await?;
+        let session = session_for_writes(conn, &self.root).await?;
         if self.is_curator() && session.cell() != conn.session(&self.claims).await?.cell() {
             let why = "the lock path must be in the cell of the queue";
             return Err(Error::new("queue", &self.claims, ErrorKind::CrossCell).with_detail(why));

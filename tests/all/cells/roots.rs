@@ -120,12 +120,6 @@ async fn the_check_costs_one_request_per_session_and_no_round_trip() {
         }
         link.expire();
     }
-    // A read that outlives its session needs no full lookup, which would bypass a read server.
-    let read = conn.exists("/zk/nyc/a").start();
-    link.expire();
-    sent.store(0, Ordering::Relaxed);
-    assert_eq!(read.await.unwrap(), None);
-    assert_eq!(sent.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]

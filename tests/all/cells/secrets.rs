@@ -59,6 +59,8 @@ async fn a_cell_without_its_secret_fails_alone_and_never_connects() {
         let conn = MetaConn::from_cache(pool.clone());
         conn.create("/zk/nyc/app", "", Mode::Persistent).await.unwrap();
 
+        let reader = MetaConn::from_read_servers(cells.clone());
+        assert_error_explains(reader.get("/zk/sjc/app").await, why);
         let err = conn.get("/zk/sjc/app").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Config, "{sjc}");
         assert_error_explains(Err::<(), _>(err), why);

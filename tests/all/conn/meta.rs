@@ -91,27 +91,6 @@ fn nyc() -> CellName {
 // --- sessions ---------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn many_reads_fall_back_from_a_read_server_that_is_down() {
-    let cells = Cells::builder().cell("nyc", "memory:").cell("nyc:_zkocc", "127.0.0.1:1");
-    let conn = MetaConn::new(cells.build().unwrap());
-    let reads = [Read::Get(path("/zk/nyc")), Read::Children(path("/zk/nyc"))];
-    let replies = conn.read_many(reads).await.unwrap();
-    assert!(replies.iter().all(|reply| reply.is_ok()), "{replies:?}");
-}
-
-#[tokio::test]
-async fn a_read_server_does_not_bypass_a_custom_dialer() {
-    let server = zkcells_test_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
-    let direct = server.ensemble().connect();
-    tree::create_all(&direct, "/zk/nyc/private", "", Mode::Persistent).await.unwrap();
-    let cells = Cells::builder().cell("nyc", "memory:").cell("nyc:_zkocc", server.connect_string());
-    // The HTTP API has such a dialer, which removes the configured credentials.
-    let dialer = Arc::<Memories>::default();
-    let conn = MetaConn::from_cache(ConnCache::with_dialer(cells.build().unwrap(), dialer));
-    assert_eq!(conn.exists("/zk/nyc/private").await.unwrap(), None);
-}
-
-#[tokio::test]
 async fn local_and_the_name_of_the_cell_share_one_session() {
     let (dialer, conn) = meta();
     let at = path("/zk/local/a");

@@ -22,6 +22,7 @@ mod meta;
 mod old_ensembles;
 mod outcomes;
 mod read_only;
+mod read_servers;
 mod round_trips;
 mod secured;
 mod sessions;

@@ -153,8 +153,8 @@ fn a_break_with_a_read_server_is_not_logged_as_an_expiry() {
         let relay = FaultProxy::start(&nyc()).await.unwrap();
         let label = "nyc:_zkocc";
         let cells = Cells::builder().cell("nyc", "memory:").cell(label, relay.addr());
-        let conn = MetaConn::new(cells.build().unwrap());
-        conn.exists("/zk/nyc/none").await.unwrap();
+        let conn = MetaConn::from_read_servers(cells.build().unwrap());
+        conn.session("/zk/nyc").await.unwrap();
         event(label, "session opened").await;
         relay.cut();
         let abandoned = event(label, "session abandoned").await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use zkcells::internal::{CellConfig, CellConnection, Dialer, default_dialer};
+use zkcells::internal::{Dialer, default_dialer};
 use zkcells::{Address, CellName, Cells, CellsBuilder, Conn, ConnCache, Error, Hosts, MetaConn};
 
 use crate::copy_advice::CopyAdvice;
@@ -24,21 +24,6 @@ pub(super) fn open(
     Ok(Arc::new(CopyAdvice::new(open_with(cells, is_single_ensemble, dialer)?)))
 }
 
-/// Returns a connection to all `cells`, which uses no read servers.
-pub(super) fn all_cells(cells: Cells, dialer: Arc<dyn Dialer>) -> MetaConn {
-    MetaConn::from_cache(ConnCache::with_dialer(cells, Arc::new(DirectDialer(dialer))))
-}
-
-/// A dialer that allows no read servers, whose stale replies would look live.
-#[derive(Debug)]
-struct DirectDialer(Arc<dyn Dialer>);
-
-impl Dialer for DirectDialer {
-    fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
-        self.0.dial(cell)
-    }
-}
-
 /// Like [`open`], with another `dialer`.
 pub(super) fn open_with(
     cells: Cells,
@@ -46,7 +31,7 @@ pub(super) fn open_with(
     dialer: Arc<dyn Dialer>,
 ) -> Result<Arc<dyn Conn>, Error> {
     if !is_single_ensemble {
-        return Ok(Arc::new(all_cells(cells, dialer)));
+        return Ok(Arc::new(MetaConn::from_cache(ConnCache::with_dialer(cells, dialer))));
     }
     let cell = cells.cell(&CellName::local())?;
     let conn = ConnCache::with_dialer(cells, dialer).conn(&CellName::local())?;

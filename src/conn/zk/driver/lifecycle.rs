@@ -140,6 +140,8 @@ impl Driver {
         if client.is_read_only() {
             sender.mark_read_only();
             self.report.read_only(session, host);
+        } else {
+            self.sessions.mark_writable();
         }
     }
 

@@ -149,12 +149,13 @@ impl Driver {
             job.respond(result);
             return None;
         }
-        // A read server ends its sessions when its cell fails. What it has shown must outlast that.
-        if let Some(provenance) = &job.request.provenance
-            && !self.options.accepts_stale_reads
-            && let Some(session) = self.sessions.current()
-        {
-            provenance.add_session(session.clone());
+        if let Some(provenance) = &job.request.provenance {
+            if self.options.accepts_stale_reads {
+                // A read server makes its sessions read-only when its cell fails. What it has shown must outlast that.
+                provenance.add(self.sessions.until_next_writable());
+            } else if let Some(session) = self.sessions.current() {
+                provenance.add_session(session.clone());
+            }
         }
         Some(job)
     }

@@ -61,7 +61,6 @@ async fn check_cell(
     let config = cells.cell(cell)?;
     problems.extend(check_servers(&config).await.err());
     let top = Cells::path_of(cell);
-    // Asking for the session also keeps later reads away from a read server.
     if conn.session(&top).await?.is_read_only() {
         let why =
             "its servers have no quorum, so only clients that allow read-only mode are served";

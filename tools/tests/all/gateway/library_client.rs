@@ -430,19 +430,41 @@ async fn cells_are_read_through_their_read_server() {
         "nyc:_zkocc": server.addr(),
     });
     let cells = Cells::builder().config_json(config.to_string()).local_cell("nyc").build();
-    let conn = MetaConn::new(cells.unwrap());
+    let conn = MetaConn::from_read_servers(cells.unwrap());
     let path = format!("/zk/local{root}");
     assert_eq!(conn.get(&path).await.unwrap().data, "1");
     assert_eq!(conn.get(format!("{path}/a")).await.unwrap_err().path(), format!("{path}/a"));
     assert_eq!((cell.opened(), server.sessions().len()), (0, 1));
-    // Without the read server, the cell replies.
-    server.down();
     direct.set(&root, "2", Version::Any).await.unwrap();
+    conn.sync(&path).await.unwrap();
     assert_eq!(conn.get(&path).await.unwrap().data, "2");
-    server.accept();
-    // From the first write on, reads must show it.
-    conn.set(&path, "3", Version::Any).await.unwrap();
-    assert_eq!(conn.get(&path).await.unwrap().data, "3");
+    // No read falls back to the cell.
+    server.down();
+    conn.get(&path).within(Duration::from_millis(500)).await.unwrap_err();
+    assert_eq!(cell.opened(), 0);
+}
+
+#[tokio::test]
+async fn a_gateway_without_the_cell_reports_no_missing_node() {
+    let (gateway, ..) = rig().await;
+    let cells = Cells::builder().cell("ams", "memory:");
+    let cells = cells.cell("ams:_zkocc", gateway.address().to_string()).build().unwrap();
+    let err = MetaConn::from_read_servers(cells).exists("/zk/ams/a").await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::ConnectionLoss);
+}
+
+#[tokio::test]
+async fn a_read_server_gets_the_credentials_of_its_cell() {
+    let (gateway, _proxy, _direct, root) = rig().await;
+    let options = SessionOptions::default().with_auth(zkcells::Auth::digest("ann", "secret"));
+    let cells = read_through(&gateway).session_options(options).build().unwrap();
+    let path = format!("/zk/nyc{root}/private");
+    let private = CreateOptions::from(Mode::Ephemeral).with_acl([Acl::creator(Perms::ALL)]);
+    let owner = MetaConn::new(cells.clone());
+    owner.create(&path, "", private).await.unwrap();
+    MetaConn::from_read_servers(cells).get(&path).await.unwrap();
+    let anonymous = MetaConn::from_read_servers(read_through(&gateway).build().unwrap());
+    assert_eq!(anonymous.get(&path).await.unwrap_err().kind(), ErrorKind::NoAuth);
 }
 
 #[tokio::test]
@@ -452,7 +474,9 @@ async fn a_miss_at_the_read_server_fails_alone_while_the_cell_is_down() {
         "nyc": { "addrs": cell.addr(), "root": "/" },
         "nyc:_zkocc": gateway.address().to_string(),
     });
-    let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
+    let conn = MetaConn::from_read_servers(
+        Cells::builder().config_json(config.to_string()).build().unwrap(),
+    );
     let path = format!("/zk/nyc{root}");
     let watcher = client(&gateway).await;
     let _cached = watcher.get_watch(&path).await.unwrap();
@@ -482,35 +506,9 @@ async fn a_read_server_keeps_null_data() {
         .unwrap();
     let path = format!("/zk/nyc{root}");
     MetaConn::new(cells.clone()).set(&path, zkcells::null::data(), Version::Any).await.unwrap();
-    assert!(zkcells::null::is_null(&MetaConn::new(cells).get(&path).await.unwrap().data));
-}
-
-#[tokio::test]
-async fn a_read_server_hides_no_write_under_another_spelling_or_after_a_reload() {
-    let (_gateway, _proxy, _direct, root) = rig().await;
-    // This read server has a tree of its own, so it never learns of the write.
-    let other_tree = Cells::builder().cell("nyc", "memory:").build().unwrap();
-    let stale = Gateway::builder(other_tree.clone()).bind("127.0.0.1:0").await.unwrap();
-    let path = format!("/zk/nyc{root}");
-    MetaConn::new(other_tree).create(&path, "1", Mode::Persistent).await.unwrap();
-
-    let conn = MetaConn::new(read_through(&stale).build().unwrap());
-    assert_eq!(conn.get(&path).await.unwrap().data, "1");
-    conn.set(format!("/zk/local{root}"), "2", Version::Any).await.unwrap();
-    assert_eq!(conn.get(&path).await.unwrap().data, "2");
-    conn.reload().unwrap();
-    assert_eq!(conn.get(&path).await.unwrap().data, "2");
-    // Another timeout needs another session.
-    conn.replace(
-        read_through(&stale)
-            .session_options(
-                SessionOptions::default().with_session_timeout(Duration::from_secs(25)),
-            )
-            .build()
-            .unwrap(),
-    )
-    .unwrap();
-    assert_eq!(conn.get(&path).await.unwrap().data, "2");
+    assert!(zkcells::null::is_null(
+        &MetaConn::from_read_servers(cells).get(&path).await.unwrap().data
+    ));
 }
 
 #[tokio::test]
@@ -560,7 +558,9 @@ async fn a_cell_with_tls_is_not_read_through_a_read_server_without_it() {
         "nyc": { "addrs": "127.0.0.1:1", "root": "/", "tls": true },
         "nyc:_zkocc": gateway.address().to_string(),
     });
-    let conn = MetaConn::new(Cells::builder().config_json(config.to_string()).build().unwrap());
+    let conn = MetaConn::from_read_servers(
+        Cells::builder().config_json(config.to_string()).build().unwrap(),
+    );
     let conn = zkcells::ScopedConn::new(conn).with_timeout(Duration::from_secs(2));
     conn.get(format!("/zk/nyc{root}")).await.unwrap_err();
 }
@@ -809,7 +809,9 @@ mod real_time {
         let watcher = client(&gateway).await;
         let _cached = watcher.get_watch(&path).await.unwrap();
         let _cached_as_missing = watcher.exists_watch(&missing).await.unwrap();
-        let conn = MetaConn::new(cells(json!({ "nyc": cell.addr(), "nyc:_zkocc": address })));
+        let conn = MetaConn::from_read_servers(cells(
+            json!({ "nyc": cell.addr(), "nyc:_zkocc": address }),
+        ));
         conn.get(&path).await.unwrap();
         // The gateway forgets the root, which nobody watches.
         tokio::time::sleep(Duration::from_secs(6)).await;

@@ -229,8 +229,6 @@ async fn serve_metrics(
 }
 
 /// The connection to the source or to the targets. It never gives up on a cell, and reloads the configuration.
-///
-/// Read servers are not used, because each request of a mirror names its session.
 struct MirrorSide {
     conn: Arc<dyn Conn>,
     /// The same connection; `None` for a single ensemble.

@@ -4,6 +4,8 @@
 //! lease, and it cannot move: it ends with its connection, or when a writable server is found. Watches and caches see
 //! an ordinary expiry, and start again.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::conn::zk::keeper::Keeper;
@@ -15,6 +17,8 @@ pub(crate) struct Sessions {
     live: Option<LiveSession>,
     /// How many sessions have been opened.
     generation: u64,
+    /// How many of them were not read-only.
+    writable: Arc<AtomicU64>,
 }
 
 /// A session that has not ended, as far as this process knows.
@@ -57,6 +61,18 @@ impl Sessions {
         let live =
             self.live.insert(LiveSession { session, sender, keeper: None, disconnected_at: None });
         (&live.sender, &live.session)
+    }
+
+    /// Notes that the session that has just been opened is not read-only.
+    pub(crate) fn mark_writable(&self) {
+        self.writable.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a condition that holds until the next session is opened that is not read-only.
+    pub(crate) fn until_next_writable(&self) -> impl Fn() -> bool + Send + 'static {
+        let writable = self.writable.clone();
+        let before = writable.load(Ordering::Relaxed);
+        move || writable.load(Ordering::Relaxed) == before
     }
 
     /// Notes that the session is connected again, with a commit that was sent at `sent`. Returns the session.
@@ -112,7 +128,7 @@ impl Sessions {
         let Some(LiveSession { session, keeper, .. }) = &self.live else { return Ok(()) };
         // A pinned read decides a write. From stale data, its caller could conclude that no write is needed.
         let needs_quorum = request.op.is_write()
-            || request.pin.is_some()
+            || (request.pin.is_some() && !matches!(request.op, Op::Session))
             || matches!(request.op, Op::Sync | Op::Lease { .. });
         if needs_quorum && session.is_read_only() {
             let why = "the server has no quorum, and is in read-only mode; start more servers of this ensemble";

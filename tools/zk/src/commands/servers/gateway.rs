@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{Level, info};
-use zkcells::internal::default_dialer;
 use zkcells::internal::telemetry;
-use zkcells::{CacheOptions, CellName, Cells, Conn, Error, ErrorKind};
+use zkcells::{CacheOptions, CellName, Cells, Conn, Error, ErrorKind, MetaConn};
 use zkcells_server::dns::{Dns, Zone, ZoneOptions};
 use zkcells_server::{Gateway, GatewayBuilder};
 
@@ -195,7 +194,7 @@ pub(super) async fn run(
         let address = gateway.bind_metrics(address, render).await.map_err(at(address))?;
         lines += &format!("metrics on {address}\n");
     }
-    let dns_tree = Arc::new(connect::all_cells(cells.clone(), default_dialer(None)));
+    let dns_tree = Arc::new(MetaConn::new(cells.clone()));
     let dns = match args.dns {
         None => None,
         Some(address) => {
