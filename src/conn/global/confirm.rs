@@ -59,14 +59,30 @@ pub(super) struct TreeCopy {
 #[derive(Debug, Default)]
 struct WriteQueue {
     writes: VecDeque<WaitingWrite>,
-    /// Whether a task sends requests. It ends when `writes` is empty.
-    has_task: bool,
+    sender: SenderState,
     /// The last request, unless it is known to be deleted.
     last_request: Option<ZkPath>,
     /// Why the last request could not be made.
     problem: Option<String>,
-    /// When the mirror's lock was first and last found missing, in the current series of such checks.
-    unlocked: Option<(Moment, Moment)>,
+    mirror: MirrorState,
+}
+
+/// The task that sends the requests. It runs while writes wait.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum SenderState {
+    #[default]
+    Idle,
+    Running,
+}
+
+/// What is known of the copy's mirror.
+#[derive(Clone, Copy, Debug, Default)]
+enum MirrorState {
+    /// The latest check has not found its lock missing.
+    #[default]
+    Presumed,
+    /// Each check from `first` to `last` has found its lock missing.
+    Missing { first: Moment, last: Moment },
 }
 
 #[derive(Debug)]
@@ -90,24 +106,35 @@ enum Outcome {
 impl WriteQueue {
     /// Notes that a check from `start` has found no lock. Returns for how long the lock has been missing.
     fn note_unlocked(&mut self, start: Moment) -> Duration {
-        // After a long time without checks, the series starts again, because a mirror may have run meanwhile.
-        let recent = self.unlocked.filter(|(_, last)| start < last.plus(GIVE_UP_AFTER));
-        let first = recent.map_or_else(Moment::now, |(first, _)| first);
-        self.unlocked = Some((first, Moment::now()));
+        let first = match self.mirror {
+            MirrorState::Missing { first, last } if start < last.plus(GIVE_UP_AFTER) => first,
+            // After a long time without checks, the series starts again, because a mirror may have run meanwhile.
+            _ => Moment::now(),
+        };
+        self.mirror = MirrorState::Missing { first, last: Moment::now() };
         first.elapsed()
+    }
+
+    /// Notes that a request has been created while a mirror held the lock.
+    fn note_request_sent(&mut self) {
+        self.problem = None;
+        self.mirror = MirrorState::Presumed;
     }
 
     /// Takes the writes for the next request. If there are none, the task must end.
     fn take_batch(&mut self) -> Option<Vec<WaitingWrite>> {
         self.writes.retain(|write| !write.outcome.is_closed());
-        self.has_task = !self.writes.is_empty();
+        if self.writes.is_empty() {
+            self.sender = SenderState::Idle;
+            return None;
+        }
         let mut paths = 0;
         let fitting = self.writes.iter().take_while(|write| {
             paths += write.paths.len();
             paths <= MAX_REQUEST_PATHS
         });
         let count = fitting.count();
-        self.has_task.then(|| self.writes.drain(..count).collect())
+        Some(self.writes.drain(..count).collect())
     }
 }
 
@@ -169,9 +196,9 @@ impl TreeCopy {
 
     fn enqueue(&self, write: WaitingWrite) -> Result<(), String> {
         let mut queue = self.queue.lock();
-        if !queue.has_task {
+        if queue.sender == SenderState::Idle {
             BACKGROUND.spawn(Origin::Direct.scope(self.clone().send_requests()))?;
-            queue.has_task = true;
+            queue.sender = SenderState::Running;
         }
         queue.writes.push_back(write);
         Ok(())
@@ -229,7 +256,7 @@ impl TreeCopy {
                 {
                     return Outcome::Refused;
                 }
-                _ => self.queue.lock().unlocked = None,
+                _ => self.queue.lock().mirror = MirrorState::Presumed,
             }
         }
     }
@@ -282,8 +309,7 @@ impl TreeCopy {
             let created = conn.create(&node, paths, options).start();
             tokio::try_join!(checked, created, conn.exists_watch(&node).start())?
         };
-        self.queue.lock().problem = None;
-        self.queue.lock().unlocked = None;
+        self.queue.lock().note_request_sent();
         // It was deleted, changed or replaced before the watch was set.
         if stat.is_none_or(|stat| stat.version != 0 || !session.owns(&stat)) {
             return Ok(None);

@@ -130,45 +130,69 @@ impl ShardLock {
         mut stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
     ) -> Result<Option<T>> {
         loop {
-            let Some(WorkOutcome { ended, has_seen_reshard }) =
-                run_work_once(&guard, work, stop.as_mut()).await
-            else {
+            let Some(ended) = run_work_once(&guard, work, stop.as_mut()).await else {
                 return Ok(None);
             };
-            let ended = match ended {
-                Ok(ended) => ended,
+            let state = match ended {
+                Ok(state) => state,
                 Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
-            let keeps_range = ended.is_continue() && !has_seen_reshard;
-            // Both signals are final and come first, so work that either has stopped is never done.
-            let must_leave = tokio::select! {
-                biased;
-                // A fused future that has completed stays pending.
-                () = std::future::ready(()), if stop.is_terminated() => Ok(true),
-                () = stop.as_mut() => Ok(true),
-                requested = guard.requested() => requested.map(|()| true),
-                needs_reshard = check_for_reshard(&guard), if !keeps_range => needs_reshard,
-            };
+            let next = next_step(&guard, state, stop.as_mut()).await;
             // Without an ack, others take over what this work has left, even if this worker dies.
-            let (released, result) = match (must_leave, ended) {
-                (Ok(false), ControlFlow::Break(result)) if !has_seen_reshard => {
-                    (guard.ack().await, Ok(Some(result)))
-                }
-                // The reshard is no longer pending, so the work continues on this range.
-                (Ok(false), _) => continue,
-                (Ok(true), _) => (guard.release().await, Ok(None)),
-                (Err(err), _) => (guard.release().await, Err(err.with_op(OP))),
+            let (released, result) = match next {
+                Ok(NextStep::WorkAgain) => continue,
+                Ok(NextStep::Ack(result)) => (guard.ack().await, Ok(Some(result))),
+                Ok(NextStep::Release) => (guard.release().await, Ok(None)),
+                Err(err) => (guard.release().await, Err(err.with_op(OP))),
             };
             return unless_lost(released, result);
         }
     }
 }
 
-/// How one call of the work has ended.
-struct WorkOutcome<T> {
-    ended: Result<ControlFlow<T>>,
-    /// Whether `check` has returned `true` to the work, so that it may be unfinished.
-    has_seen_reshard: bool,
+/// The state of the work after one call.
+enum WorkState<T> {
+    /// It has returned `Break`.
+    Done(T),
+    /// It has returned `Continue`, and keeps the range until a reshard.
+    Idle,
+    /// `check` has returned `true` to it, so it may be unfinished, whatever it has returned.
+    Interrupted,
+}
+
+/// What a worker does with its range after one call of the work.
+enum NextStep<T> {
+    Ack(T),
+    Release,
+    /// The reshard that has interrupted the work is no longer pending.
+    WorkAgain,
+}
+
+/// Returns the step after work that has ended in `state`. If the work is idle, it waits for `stop` or a reshard.
+async fn next_step<T>(
+    guard: &ShardGuard,
+    state: WorkState<T>,
+    stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
+) -> Result<NextStep<T>> {
+    // A fused future that has completed stays pending.
+    if stop.is_terminated() {
+        return Ok(NextStep::Release);
+    }
+    let without_signal = async {
+        let step = match state {
+            WorkState::Done(result) => NextStep::Ack(result),
+            WorkState::Interrupted => NextStep::WorkAgain,
+            WorkState::Idle => std::future::pending().await,
+        };
+        Ok(if check_for_reshard(guard).await? { NextStep::Release } else { step })
+    };
+    // Both signals are final and come first, so work that either has stopped is never done.
+    tokio::select! {
+        biased;
+        () = stop => Ok(NextStep::Release),
+        requested = guard.requested() => requested.map(|()| NextStep::Release),
+        step = without_signal => step,
+    }
 }
 
 /// Discards `result` if the release has discovered a loss, which may have happened during the work.
@@ -181,7 +205,7 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     guard: &ShardGuard,
     work: &mut impl FnMut(Shard) -> F,
     stop: Pin<&mut Fuse<impl Future<Output = ()>>>,
-) -> Option<WorkOutcome<T>> {
+) -> Option<Result<WorkState<T>>> {
     let signals = Arc::new(RunSignals::default());
     let shard = guard.shard().in_run(signals.clone());
     let must_stop = async {
@@ -197,8 +221,11 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
     let ended = work_result(ended, guard.lock_path(), &signals.stop);
     // Setting the signal stops the tasks that the work has spawned.
     signals.stop.send_replace(true);
-    let has_seen_reshard = signals.has_seen_reshard.load(Ordering::Relaxed);
-    Some(WorkOutcome { ended, has_seen_reshard })
+    Some(ended.map(|ended| match ended {
+        _ if signals.has_seen_reshard.load(Ordering::Relaxed) => WorkState::Interrupted,
+        ControlFlow::Break(result) => WorkState::Done(result),
+        ControlFlow::Continue(()) => WorkState::Idle,
+    }))
 }
 
 /// Like [`Shard::check`], but transient errors do not end a range that is held.
