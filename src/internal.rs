@@ -30,8 +30,8 @@ pub use crate::recipes::common::mixed_names_warning;
 // Parts of `recipes::inspect`, for tools that search many paths and cannot afford all its requests for each.
 pub use crate::recipes::inspect::{RecipeKind, inspect_only};
 
-// The recipes write this text into their errors, and `zk` chooses its exit code by it.
-pub use crate::recipes::common::NO_RESPONSE;
+// `zk` has one exit code for a lock that is held, and another for an outage.
+pub use crate::model::is_wait_for_servers;
 
 /// The rules for service names, which the DNS server must apply as lookups do.
 pub mod naming {

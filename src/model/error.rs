@@ -200,6 +200,8 @@ struct ErrorData {
     is_after_write: bool,
     /// Whether a read-only session has caused it.
     lacks_quorum: bool,
+    /// Whether an outage has caused the `Timeout` of a wait, and not another client.
+    is_wait_for_servers: bool,
     cause: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -214,6 +216,7 @@ impl Error {
             index: None,
             is_after_write: false,
             lacks_quorum: false,
+            is_wait_for_servers: false,
             cause: None,
         }))
     }
@@ -365,6 +368,19 @@ impl Error {
         self
     }
 
+    /// Marks the `Timeout` of a wait as caused by an outage, and says so before its detail.
+    #[must_use]
+    pub(crate) fn for_lack_of_servers(mut self) -> Self {
+        const WHY: &str = "no server responded in time";
+        if self.kind() == ErrorKind::Timeout && !is_wait_for_servers(&self) {
+            let data = Arc::make_mut(&mut self.0);
+            data.is_wait_for_servers = true;
+            data.detail =
+                Some(data.detail.as_ref().map_or(WHY.into(), |it| format!("{WHY}: {it}")));
+        }
+        self
+    }
+
     /// Whether no server has replied, or the session is read-only. Recipes treat both alike.
     pub(crate) fn is_outage(&self) -> bool {
         self.has_no_reply() || self.0.lacks_quorum
@@ -422,6 +438,11 @@ impl From<ErrorKind> for Error {
     fn from(kind: ErrorKind) -> Self {
         Error::new("", "", kind)
     }
+}
+
+/// Whether `err` is the `Timeout` of a recipe that has waited for its servers, and not for another client.
+pub fn is_wait_for_servers(err: &Error) -> bool {
+    err.0.is_wait_for_servers
 }
 
 /// Turns the error `NoNode` into `Ok(None)`.

@@ -22,8 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, mark_outage, node_names,
-    watched_read,
+    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, node_names, watched_read,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -301,7 +300,7 @@ impl Barrier {
         loop {
             let is_open = async {
                 let (stat, changed) = self.read_stat(path, closed.is_none()).await?;
-                let Some(stat) = stat else { return Ok(true) };
+                let Some(stat) = stat else { return Ok::<_, Error>(true) };
                 if *closed.get_or_insert(stat.czxid) != stat.czxid {
                     return Ok(true);
                 }
@@ -312,7 +311,7 @@ impl Barrier {
             let err: Error = match is_open.await {
                 Ok(true) => return Ok(()),
                 Ok(false) => continue,
-                Err(err) => mark_outage(err),
+                Err(err) => err.for_lack_of_servers(),
             };
             limit.set_timeout_error(match closed {
                 Some(_) => limit.error(ErrorKind::Timeout).with_detail(format!(

@@ -24,9 +24,7 @@ use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
     ZkPath,
 };
-use crate::recipes::common::{
-    Latest, NO_RESPONSE, Turns, Wait, WaitLimit, directory, json, retry_after_expiry,
-};
+use crate::recipes::common::{Latest, Turns, Wait, WaitLimit, directory, json, retry_after_expiry};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::helpers::Helpers;
 use crate::runtime::reports;
@@ -509,7 +507,7 @@ async fn until_ready(view: &TreeView, limit: &WaitLimit) -> Result<()> {
             biased;
             ready = view.ready() => return ready,
             Some(_) = changes.next() => if matches!(view.state(), State::Down(_)) {
-                limit.set_wait_reason(NO_RESPONSE);
+                limit.set_outage_reason(None);
             },
         }
     }

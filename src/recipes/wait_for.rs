@@ -1,6 +1,6 @@
 //! `wait_for`: watches one node until it meets the caller's condition.
 
-use super::common::{Wait, WaitLimit, mark_outage, watched_read};
+use super::common::{Wait, WaitLimit, watched_read};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, IntoPath, Node, Result};
@@ -41,7 +41,7 @@ pub fn wait_for<'a>(
             let err = match check_or_wait(&conn, &limit, &is_met).await {
                 Ok(ConditionCheck::Met(node)) => return Ok(node),
                 Ok(ConditionCheck::Repeat) => continue,
-                Err(err) => mark_outage(err),
+                Err(err) => err.for_lack_of_servers(),
             };
             limit.set_timeout_error(err.clone().with_op(limit.op));
             limit.pause_after(&conn, err).await?;

@@ -20,24 +20,6 @@ use crate::runtime::background::{or_pending, sleep};
 /// Extra time at the deadline, so that the error can report what the wait was for.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
-/// How the detail of a `Timeout` starts if its cause is an outage, and not another client.
-pub const NO_RESPONSE: &str = "no server responded in time";
-
-/// Returns the detail for a wait that has ended because a request failed with `err`.
-pub(super) fn outage_detail(err: &Error) -> String {
-    err.detail().map_or(NO_RESPONSE.into(), |why| format!("{NO_RESPONSE}: {why}"))
-}
-
-/// Adds [`NO_RESPONSE`] to the `Timeout` of a request, so that callers do not take an outage for a lock that is held.
-pub(crate) fn mark_outage(err: Error) -> Error {
-    let is_marked = err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
-    if err.kind() != ErrorKind::Timeout || is_marked {
-        return err;
-    }
-    let detail = outage_detail(&err);
-    err.with_detail(detail)
-}
-
 /// A wait that starts when it is awaited. It has no timeout by default.
 ///
 /// Except for the waits of `Membership` and `Queue::requeue`, it does not borrow its recipe, so
@@ -255,6 +237,15 @@ impl WaitLimit {
         self.set_timeout_error(self.error(ErrorKind::Timeout).with_detail(what))
     }
 
+    /// Records that the recipe waits for its servers. `why` is the detail of the request that has failed, if any.
+    pub(crate) fn set_outage_reason(&self, why: Option<&str>) {
+        let mut err = self.error(ErrorKind::Timeout);
+        if let Some(why) = why {
+            err = err.with_detail(why);
+        }
+        self.set_timeout_error(err.for_lack_of_servers());
+    }
+
     /// Records the error that the wait fails with if the deadline passes now.
     pub(crate) fn set_timeout_error(&self, err: Error) -> Error {
         self.error.send_replace(Some(err.clone()));
@@ -279,7 +270,7 @@ impl WaitLimit {
 
     /// Returns `err` as the caller of the wait gets it.
     fn final_error(&self, err: Error) -> Error {
-        let err = if self.has_waited() { err } else { mark_outage(err) };
+        let err = if self.has_waited() { err } else { err.for_lack_of_servers() };
         err.with_op(self.op).after_write_if(self.has_written.load(Ordering::Relaxed))
     }
 
@@ -309,6 +300,6 @@ impl WaitLimit {
             }
         }
         let error = self.error.borrow().clone();
-        error.unwrap_or_else(|| self.error(ErrorKind::Timeout).with_detail(NO_RESPONSE))
+        error.unwrap_or_else(|| self.error(ErrorKind::Timeout).for_lack_of_servers())
     }
 }

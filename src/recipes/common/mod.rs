@@ -26,8 +26,8 @@ mod waiter;
 pub(super) mod watched_read;
 mod work;
 
-pub use blocking_call::{NO_RESPONSE, Wait};
-pub(crate) use blocking_call::{WaitLimit, mark_outage};
+pub use blocking_call::Wait;
+pub(crate) use blocking_call::WaitLimit;
 pub(crate) use contender_queue::{ContenderQueue, LeaderRead};
 pub use contenders::Contender;
 pub(crate) use contenders::contenders;
@@ -44,7 +44,7 @@ pub use node_kind::NodeKind;
 pub use node_names::LockMode;
 pub(crate) use node_names::{ContenderName, LockRole, random_id};
 pub use owner::Owner;
-pub(crate) use read_nodes::{NodeRead, read_nodes};
+pub(crate) use read_nodes::{NodeRead, if_readable, read_nodes};
 pub(crate) use record::GrantRecord;
 pub(crate) use retry::{
     LONG_PAUSE, RETRY_PAUSE, acquire_unless_stopped, is_bound_to_ended_session, is_session_over,

@@ -62,7 +62,7 @@ pub(crate) async fn read_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<
 }
 
 /// Returns `None` if the node is missing, or may not be read.
-pub(super) fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
+pub(crate) fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
         Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => Ok(None),
         read => read.map(Some),

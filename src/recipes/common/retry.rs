@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::blocking_call::{WaitLimit, outage_detail};
+use super::blocking_call::WaitLimit;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::origin::as_long_wait;
@@ -97,7 +97,7 @@ impl WaitLimit {
     pub(crate) fn note_outage(&self, err: &Error) {
         // A reason would end a call that may not wait as if another client were in its way.
         if self.may_wait && err.is_outage() {
-            self.set_wait_reason(outage_detail(err));
+            self.set_outage_reason(err.detail());
         }
     }
 }

@@ -154,7 +154,10 @@ impl Waiter {
             () = sleep(recheck_interval(&self.session)) => return Ok(Woken::ForRecheck),
         };
         // If the node cannot be watched, the caller polls the directory instead.
-        self.pause_after(err).await?;
+        match err.kind() {
+            ErrorKind::NoAuth => self.pause_for_hidden_node(err).await?,
+            _ => self.pause_after(err).await?,
+        }
         Ok(Woken::ForRecheck)
     }
 
@@ -189,14 +192,17 @@ impl Waiter {
     /// `err`, if the call must not retry. This client's node is deleted, or the session has ended.
     pub(crate) async fn pause_after(&self, err: Error) -> Result<()> {
         match err.kind() {
-            // The list must be readable; the node ahead need not be.
-            ErrorKind::NoAuth if err.op() == "exists" => {
-                self.unless_lost(self.limit.pause_for(LONG_PAUSE, err)).await
-            }
             // The directory is gone, and this client's node with it.
             ErrorKind::NoNode => Err(self.why_missing().await),
             _ => self.unless_lost(self.limit.pause_after(&self.conn, err)).await,
         }
+    }
+
+    /// Like [`pause_after`](Self::pause_after), for the `NoAuth` of a node that the caller waits for.
+    ///
+    /// The directory must be readable, but that node need not be, because the caller can poll the directory.
+    pub(crate) async fn pause_for_hidden_node(&self, denial: Error) -> Result<()> {
+        self.unless_lost(self.limit.pause_for(LONG_PAUSE, denial)).await
     }
 
     /// Awaits `pause`. A loss ends it, but does not replace the error of a pause that fails at once.

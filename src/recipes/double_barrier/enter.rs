@@ -31,8 +31,8 @@ use crate::model::{
     Session, Stat, Version, ZkPath,
 };
 use crate::recipes::common::{
-    Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, foreign_data, node_names,
-    recheck_interval, session_for_writes, watched_read, with_long_timeout,
+    Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, foreign_data, if_readable,
+    node_names, recheck_interval, session_for_writes, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
@@ -58,7 +58,7 @@ pub(super) struct Entrant<'a> {
     /// The random id of this attempt.
     id: String,
     /// The reads that were sent with the create of this party's node, until the first step takes them.
-    early_view: Option<EntryView>,
+    early_view: Option<EntryRead>,
     /// The directory as it was read first.
     first: Option<Children>,
     /// Whether all earlier members expect the same number of parties. That does not change.
@@ -83,13 +83,28 @@ struct EntryView {
     children: Children,
 }
 
+/// The result of [`EntryView::read`].
+enum EntryRead {
+    Complete(EntryView),
+    /// The server has denied the stat of `ready`, with this error.
+    HiddenReady(Error),
+}
+
 impl EntryView {
     /// Reads `dir` and its `ready`. The requests are queued before this returns.
-    fn read<'a>(conn: &'a dyn Conn, dir: &'a ZkPath) -> impl Future<Output = Result<Self>> + Send {
+    fn read<'a>(
+        conn: &'a dyn Conn,
+        dir: &'a ZkPath,
+    ) -> impl Future<Output = Result<EntryRead>> + Send {
         let stat = watched_read::exists(conn, dir.child(READY));
         let listed = conn.children(dir).start();
         async move {
-            let (stat, changed) = stat.await?;
+            let (stat, changed) = match stat.await {
+                Err(err) if err.kind() == ErrorKind::NoAuth => {
+                    return Ok(EntryRead::HiddenReady(err));
+                }
+                found => found?,
+            };
             // The list must not be older than the read of `ready`.
             let listed = match changed {
                 Hint::Watch(_) => listed,
@@ -100,7 +115,7 @@ impl EntryView {
                 None => None,
                 Some(stat) => read_ready(conn, dir, stat).await?,
             };
-            Ok(EntryView { ready, changed, children })
+            Ok(EntryRead::Complete(EntryView { ready, changed, children }))
         }
     }
 }
@@ -254,7 +269,12 @@ impl<'a> Entrant<'a> {
         {
             return self.enter_by_ready(&stat, &ready);
         }
-        let view = self.view().await?;
+        let view = match self.view().await? {
+            EntryRead::Complete(view) => view,
+            EntryRead::HiddenReady(err) => {
+                return self.waiter.pause_for_hidden_node(err).await.map(|()| EntryStep::ReadAgain);
+            }
+        };
         if !view.children.names.contains(&self.barrier.id) {
             return Err(self.waiter.error(ErrorKind::Revoked));
         }
@@ -287,7 +307,7 @@ impl<'a> Entrant<'a> {
     }
 
     /// Reads the directory and `ready`.
-    async fn view(&mut self) -> Result<EntryView> {
+    async fn view(&mut self) -> Result<EntryRead> {
         if let Some(view) = self.early_view.take() {
             return Ok(view);
         }
@@ -412,7 +432,7 @@ impl<'a> Entrant<'a> {
         let stat = self.waiter.conn.exists(self.dir.child(READY)).start();
         let listed = self.waiter.conn.children(self.dir).start();
         let dir_node = dir_read.await?;
-        if stat.await?.is_none_or(|stat| stat.czxid != ready.czxid) {
+        if if_readable(stat.await)?.flatten().is_none_or(|stat| stat.czxid != ready.czxid) {
             return Ok(EntryStep::ReadAgain);
         }
         let names = listed.await?.names;

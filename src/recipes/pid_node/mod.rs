@@ -41,7 +41,7 @@ use crate::model::{
     Updates, ZkPath, null,
 };
 use crate::recipes::common::{
-    Json, NO_RESPONSE, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
+    Json, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 
@@ -333,15 +333,18 @@ impl PidGuard {
         let disconnected =
             |node: &SeenNode| node.lease.session().state() == SessionState::Disconnected;
         if matches!(&*task_state.borrow(), TaskState::Created(node) if disconnected(node)) {
-            limit.set_wait_reason(NO_RESPONSE);
+            limit.set_outage_reason(None);
         }
         let recreating = task_state.wait_for(|state| matches!(state, TaskState::Recreating(_)));
         if let Ok(TaskState::Recreating(session)) = recreating.await.as_deref() {
-            limit.set_wait_reason(match session.state() {
-                SessionState::Disconnected => NO_RESPONSE,
-                state if state.is_over() => "the member is rejoining, or no server is reachable",
-                _ => "the member is rejoining",
-            });
+            let state = session.state();
+            if state == SessionState::Disconnected {
+                limit.set_outage_reason(None);
+            } else if state.is_over() {
+                limit.set_wait_reason("the member is rejoining, or no server is reachable");
+            } else {
+                limit.set_wait_reason("the member is rejoining");
+            }
         }
         std::future::pending().await
     }

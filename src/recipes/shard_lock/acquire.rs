@@ -198,7 +198,12 @@ impl WaitingWorker {
         let holder = node_of(&self.dir, WORKER, holder);
         let reason = format!("it waits for {count} of the older generation's workers");
         self.waiter.limit.set_wait_reason(reason);
-        let (stat, changed) = watched_read::exists(&self.waiter.conn, holder.clone()).await?;
+        let (stat, changed) = match watched_read::exists(&self.waiter.conn, holder.clone()).await {
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                return self.waiter.pause_for_hidden_node(err).await;
+            }
+            found => found?,
+        };
         let Some(stat) = stat else { return Ok(()) };
         check_session(&holder, &stat)?;
         let due = async {

@@ -159,5 +159,5 @@ async fn a_wait_that_an_outage_ends_does_not_look_like_a_taken_lock() {
     conn.lose_connection();
     let lock = zkcells::recipes::Lock::new(conn, "/free");
     let err = lock.acquire().within(std::time::Duration::from_secs(25)).await.unwrap_err();
-    assert!(err.detail().unwrap().starts_with(zkcells::internal::NO_RESPONSE), "{err}");
+    assert!(zkcells::internal::is_wait_for_servers(&err), "{err}");
 }

@@ -444,7 +444,7 @@ async fn a_suspended_member_names_the_reason() {
             MemoryConn::expire as fn(&MemoryConn),
             "the member is rejoining, or no server is reachable",
         ),
-        (MemoryConn::lose_connection, zkcells::internal::NO_RESPONSE),
+        (MemoryConn::lose_connection, "no server responded in time"),
     ];
     for (fault, reason) in faults {
         let conn = MemoryConn::new();

@@ -11,7 +11,7 @@ use futures::executor::block_on;
 use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
 use zkcells::conn::plumbing::{Op, Reply, Request};
-use zkcells::internal::NO_RESPONSE;
+use zkcells::internal::is_wait_for_servers;
 use zkcells::recipes::{
     Barrier, CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, PidNode, PidPolicy,
     Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode, Wait, wait_for,
@@ -119,7 +119,7 @@ fn tried<T>(result: Result<Option<T>>) -> Result<Found> {
 
 /// Awaits `wait` with a timeout of zero. Like `zk`, it recognizes an outage by the detail of a `Timeout`.
 async fn at_once<'a, T: Send + 'a>(wait: Wait<'a, T>) -> Result<Found> {
-    let is_outage = |err: &Error| err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
+    let is_outage = |err: &Error| is_wait_for_servers(err);
     match wait.within(Duration::ZERO).await {
         Err(err) if err.kind() == ErrorKind::Timeout && !is_outage(&err) => Ok(Found::Blocked),
         done => done.map(|_| Found::Free),

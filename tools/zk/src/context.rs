@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use zkcells::internal::tree::{BatchReader, Window};
-use zkcells::internal::{MAX_REQUEST, NO_RESPONSE};
+use zkcells::internal::{MAX_REQUEST, is_wait_for_servers};
 use zkcells::wildcard::Pattern;
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath,
@@ -393,7 +393,7 @@ impl Context {
     async fn report_failure(&self, err: Error) -> u8 {
         let was_held_up = self.waits
             && matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NodeExists)
-            && !err.detail().is_some_and(|why| why.starts_with(NO_RESPONSE));
+            && !is_wait_for_servers(&err);
         let Some(path) = ZkPath::new(err.path()).ok().filter(|_| was_held_up) else {
             self.print(err);
             return FAILED;
