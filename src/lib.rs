@@ -93,7 +93,7 @@
 //! | `dns-srv` | addresses such as `dns-srv://zk.example`: see [`Hosts`] |
 //! | `kerberos` | [`Auth::kerberos`]; building it needs the Debian packages `libkrb5-dev` and `libclang-dev` |
 //!
-//! [`promises`] describes what each operation guarantees under each fault.
+//! [`promises`] describes what each operation guarantees under each fault, and [`limits`] lists the rare exceptions.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -134,6 +134,8 @@ pub mod null {
 }
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
+#[doc = include_str!("../etc/docs/limits.md")]
+pub mod limits {}
 /// The traits and types that nearly every program needs: `use zkcells::prelude::*`.
 pub mod prelude {
     #[doc(no_inline)]

@@ -40,9 +40,9 @@ pub struct CellConfig {
     pub follow_members: bool,
     /// Whether the servers may have [local sessions](crate::SessionOptions::assume_no_local_sessions).
     pub local_sessions: bool,
-    /// Whether sessions [merge reads](crate::promises#merged-and-bulk-reads).
+    /// Whether sessions [merge reads](crate::ZkConn#merged-and-bulk-reads).
     pub merge_reads: bool,
-    /// The [bound for bulk reads](crate::promises#merged-and-bulk-reads) in bytes; `None` is the default.
+    /// The [bound for bulk reads](crate::ZkConn#merged-and-bulk-reads) in bytes; `None` is the default.
     pub max_read_bytes: Option<usize>,
     pub(crate) give_up_after: Option<Duration>,
     /// Whether `address` is the cell's read server, and not its ensemble.

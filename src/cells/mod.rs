@@ -38,9 +38,9 @@
 //! * `"allow_read_only": true` [reads from servers without a quorum](crate::SessionOptions::with_read_only_allowed).
 //! * `"follow_members": true` [follows changes of the members](crate::SessionOptions::with_members_followed).
 //! * `"local_sessions": false` [allows more resends](crate::SessionOptions::assume_no_local_sessions).
-//! * `"merge_reads": false` [sends each read alone](crate::promises#merged-and-bulk-reads).
+//! * `"merge_reads": false` [sends each read alone](crate::ZkConn#merged-and-bulk-reads).
 //! * `"tunnel": true` [makes transactions safe for all server versions](crate::SessionOptions::with_tunnel).
-//! * `max_read_bytes` [bounds the replies to bulk reads](crate::promises#merged-and-bulk-reads).
+//! * `max_read_bytes` [bounds the replies to bulk reads](crate::ZkConn#merged-and-bulk-reads).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above

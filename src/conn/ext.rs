@@ -52,7 +52,7 @@ macro_rules! expect {
 pub trait ConnExt: Conn {
     /// Returns the data and the [`Stat`] of a node.
     ///
-    /// Concurrent gets are [merged](crate::promises#merged-and-bulk-reads) into one request while recent nodes were
+    /// Concurrent gets are [merged](crate::ZkConn#merged-and-bulk-reads) into one request while recent nodes were
     /// small. If they meet large nodes, a small one waits for the others in its reply, and the server needs more
     /// heap: 52 MB instead of 3 MB for 256 gets of 200 kB.
     ///
@@ -324,7 +324,7 @@ pub trait ConnExt: Conn {
     /// order.
     ///
     /// The reads are not one snapshot: writes may happen between them. A [`ZkConn`](crate::ZkConn) sends them as
-    /// multi-reads, all within one deadline. More than 32 reads are [bulk reads](crate::promises#merged-and-bulk-reads):
+    /// multi-reads, all within one deadline. More than 32 reads are [bulk reads](crate::ZkConn#merged-and-bulk-reads):
     /// they get about 1,000 small nodes per round trip, later calls can overtake them, and equal reads share one reply.
     ///
     /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or

@@ -57,7 +57,8 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Contract
 ///
-/// Every connection must follow these rules. [`promises`](crate::promises) has their exceptions.
+/// Every connection must follow these rules. [`promises`](crate::promises) and [`limits`](crate::limits) have their
+/// exceptions.
 ///
 /// - **Order.** `call` queues the request before it returns, and never blocks. A session sends the requests of all
 ///   tasks in that order, also across a reconnect.

@@ -229,7 +229,7 @@ impl SessionOptions {
 
     /// Declares that no server has `localSessionsEnabled`. That is ZooKeeper's default, but clients cannot see it.
     ///
-    /// A lost write is then sent again if its nodes [prove](crate::promises#lost-replies) that it was not applied, instead of
+    /// A lost write is then sent again if its nodes [prove](crate::ZkConn#lost-replies) that it was not applied, instead of
     /// failing with `OutcomeUnknown`. That proof usually needs an earlier read or write since the last reconnect.
     /// If the declaration is wrong, a frozen follower can apply such a write a second time.
     ///

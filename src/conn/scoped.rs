@@ -124,7 +124,8 @@ impl<C: Conn> ScopedConn<C> {
     ///
     /// The declaration also covers `Grant::multi`, `tree::put` and `tree::create_all`. It has no effect on
     /// `retry_change`, on bulk writes, or on the writes that locks, queues and counters make for themselves.
-    /// [`promises`](crate::promises) lists the cases that remain `OutcomeUnknown`, such as the end of the session.
+    /// [`limits`](crate::limits#lost-and-delayed-writes) lists the cases that remain `OutcomeUnknown`, such as the end of
+    /// the session.
     #[must_use]
     #[doc(alias = "idempotent")]
     #[doc(alias = "retry")]

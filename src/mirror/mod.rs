@@ -16,6 +16,7 @@
 //! - **States, not each write.** A *round* reads the changed nodes as they were at one zxid. It is atomic on the copy if
 //!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do resyncs and the rounds
 //!   of a source that is too busy to be read at one zxid. [`Status::is_consistent`] is then `false`.
+//!   A `multi` can also be split if one of its nodes is skipped.
 //!   No node goes back in time, unless the source does. A *resync* compares both trees and copies their differences:
 //!   after a start or an error, and when a skipped subtree can be copied again.
 //! - **Names and data.** Versions, sequence counters and quotas are not copied, and ephemeral nodes only
@@ -50,8 +51,23 @@
 //! - There is no failover. Write and lock at the source.
 //! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
 //!   A recursive delete removes that node last, so it can empty the copy first.
-//! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source.
+//! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source. Once the
+//!   source's zxid has passed the copy's, the mirror overwrites the copy.
+//! - A mirror refuses a source inside a copy, unless a chroot hides the copy's top node. If a source contains a whole
+//!   copy, the age does not cover that part.
+//! - After a copy's `state` is deleted, the first mirror to run records its own source and options. That can be a
+//!   previously refused mirror that has restarted.
+//! - If several sites have the same target path, their metrics have the same `copy` label, so add a label for the site
+//!   to the scrape.
 //! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.
+//!
+//! ## A wrong source address
+//!
+//! - A mirror stops if the source's address leads to another ensemble. It resumes by itself when the address is right
+//!   again, unless the readable nodes are then older than the copy.
+//! - Since ZooKeeper 3.8.4 and 3.9.2, a mirror can identify an unreadable top node only by its parent. If that parent
+//!   is `/` or unreadable, the mirror cannot tell that the address leads to another ensemble. It treats the private node
+//!   there as a revocation until the address is right again.
 //!
 //! ## Security
 //!
@@ -61,6 +77,8 @@
 //!   never chooses what is written, but its round costs the source a `sync`, so a flood stalls the mirror.
 //! - A former mirror's new ACL can arrive after a takeover, if the lock was deleted by hand or the target's servers have
 //!   local sessions. Its version then makes it fail, unless the node's copy was deleted and created again meanwhile.
+//! - A mirror without credentials on the target reverts and logs other clients' writes to the copy, unless their ACL
+//!   locks it out. To protect that copy later, delete it together with its `.mirror` sibling.
 
 // `claim` checks the target and takes its lock. Then three loops run until one fails: `compare` and `requests` put
 // paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. `revoke` removes read access

@@ -83,6 +83,8 @@ impl fmt::Display for Secret {
 /// after four rejections in a row.
 ///
 /// Sessions and watches survive reconnects to servers with `sessionRequireClientSASLAuth`.
+///
+/// A session has one SASL identity, so the last `sasl` or `kerberos` entry wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Auth {
@@ -141,6 +143,17 @@ impl Auth {
     /// let options = SessionOptions::default().with_auth(Auth::kerberos());
     /// assert_eq!(Auth::kerberos().scheme, "kerberos");
     /// ```
+    ///
+    /// # Limits
+    ///
+    /// - An open connection outlives its ticket, but a reconnect needs a valid ticket.
+    /// - With a keytab, any reconnect may need the KDC, even while the tickets are valid. A KDC that does not respond
+    ///   within 4 s then prevents the reconnect, which can cost a lock. To avoid that, renew the tickets with
+    ///   `kinit -k` from a timer instead.
+    /// - Failover from a frozen KDC takes about 4 s over UDP. Over TCP it takes 22 s with `enforce_ok_as_delegate`, and
+    ///   otherwise more than a minute, if it happens at all.
+    /// - The realm comes only from `krb5.conf`. The host in a server's principal is its canonical name in DNS, unless
+    ///   you set `dns_canonicalize_hostname = false` there.
     pub fn kerberos() -> Self {
         Auth::new(Auth::KERBEROS, Secret::new("zookeeper"))
     }

@@ -405,7 +405,7 @@ impl CreateOptions {
     /// If the reply to the create is lost, the node is recognized by it, so the call usually succeeds. If the node is
     /// missing and its parent has changed, another client may have deleted it. The call then fails with
     /// `OutcomeUnknown`, and creates no second node. It also fails that way if the id is in data that has changed.
-    /// [`promises`](crate::promises) lists the other cases.
+    /// [`ZkConn`](crate::ZkConn#lost-replies) lists the other cases.
     #[must_use]
     pub fn with_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.id = Some(id.into());

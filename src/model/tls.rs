@@ -8,6 +8,7 @@ use super::auth::Secret;
 ///
 /// Files are PEM, PKCS12 or JKS, whatever their names. They are read again for each new connection, so replaced
 /// certificates need no restart; open connections continue. The default trusts the operating system's CAs.
+/// Key stores, trust stores and password files cannot be pipes.
 ///
 /// There is no fallback to plain text. Servers are verified by the host name in the address, or by
 /// [`server_name`](Self::server_name).
@@ -33,7 +34,8 @@ use super::auth::Secret;
 /// - a certificate with the host only in its CN, unless it has a SAN with a DNS name or an IP address;
 /// - a chain with `anyExtendedKeyUsage` or critical certificate policies.
 ///
-/// Neither revocation nor the expiry of a trusted CA is checked. Verification is stricter than Java's in these known cases:
+/// Neither revocation nor the expiry of a trusted CA is checked, and a certificate's key usage is checked only with an
+/// explicit `ca`. Verification is stricter than Java's in these known cases:
 ///
 /// - It checks the expiry and key usage of a directly trusted certificate, and the extended key usage of intermediate
 ///   CAs.

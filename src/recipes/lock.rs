@@ -75,7 +75,8 @@ impl Lock {
     ///
     /// **No layout excludes Curator's `InterProcessReadWriteLock`.** Share its path with an [`RwLock`](super::RwLock).
     ///
-    /// [`promises`](crate::promises#shared-lock-paths) has the limits of each layout, and the rules for unknown names.
+    /// [`Layout`](crate::recipes::Layout#shared-lock-paths) has the limits of each layout, and the rules for unknown
+    /// names.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.queue.names = NameChoice::new(layout, Layout::Vitess);

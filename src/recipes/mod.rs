@@ -96,9 +96,9 @@
 //!   [`max_request`](crate::SessionOptions::with_max_request) and `jute.maxbuffer`; 100,000 were tested with 8 MiB.
 //!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
 //! - An older ephemeral child with an unknown name that ends in ten digits counts as a holder, and an [`Election`] in
-//!   the default layout refuses it; see [`promises`](crate::promises). Other foreign children are ignored, except that
-//!   semaphores refuse the paths of locks and groups, and locks refuse the paths of semaphores. If another client
-//!   deletes this client's node, the guard reports it.
+//!   the default layout refuses it; see [shared lock paths](crate::recipes::Layout#shared-lock-paths).
+//!   Other foreign children are ignored, except that semaphores refuse the paths of locks and groups, and locks refuse
+//!   the paths of semaphores. If another client deletes this client's node, the guard reports it.
 //! - Run recipes on the source of a [mirror](crate::mirror), not on a copy or through a
 //!   [`GlobalConn`](crate::GlobalConn).
 

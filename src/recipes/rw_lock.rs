@@ -21,7 +21,7 @@
 //! it would wait for each other.
 //!
 //! When a session ends, its node is deleted, which releases the lock. Children that are not contenders (see
-//! [`promises`](crate::promises)) are ignored here; clients of zksync fail on them.
+//! [shared lock paths](crate::recipes::Layout#shared-lock-paths)) are ignored here; clients of zksync fail on them.
 //!
 //! Clients of zksync, Curator (`InterProcessReadWriteLock`) and Kazoo (`ReadLock`, `WriteLock`) can share a
 //! path with this lock if it has their [`Layout`]. The plain locks of Curator and Kazoo cannot: see

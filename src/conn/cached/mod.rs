@@ -97,6 +97,24 @@ use crate::runtime::join::join_all;
 ///   with `AuthFailed`.
 /// - An unreachable cell does not affect reads of other cells, and their traffic does not evict its entries.
 /// - The cache keeps working while the caller's runtime is idle, blocked or gone.
+///
+/// # Stale reads
+///
+/// [`CacheOptions::with_max_stale`] says which reads fall back to memory in an outage. These limits apply, too:
+///
+/// - A reconnect invalidates all entries of a cell, so a cell that fails again at once has few entries left.
+/// - A change invalidates the entries of its node, and a create or delete also invalidates its parent's. A preload
+///   reads them again in its next round, after a pause of half of `acl_bound`.
+/// - Reads are not cached until their cell is watched. The cache repeats them if the watch is set within 10 s, but
+///   keeps at most 1,000 such requests for all cells together, duplicates included. A preload has no such limit.
+/// - While the cache has no watch on the local cell, a `read_many` that includes `/zk/local` gets no stale data from
+///   any cell.
+/// - The cache cannot tell whether an unwatched cell is local, so writing to it also invalidates that path under
+///   `/zk/local`. Likewise, writing to an unwatched `/zk/local` invalidates that path in every cell.
+/// - A revoked permission is noticed only with the next reply for that node, and a preload does not read valid entries
+///   again. So a node that was not read since then can be served in an outage, however long ago its ACL changed.
+/// - ZooKeeper sends no events for nodes that you cannot read, so the cache may report them and their descendants as
+///   missing. That can happen even after a `sync`, and even if you have seen those nodes before.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
 pub struct CachedConn {

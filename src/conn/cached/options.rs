@@ -88,10 +88,11 @@ impl CacheOptions {
     /// # Ok(()) }
     /// ```
     ///
-    /// Any valid entry will do, whatever its age. An entry ends when its node changes or is written through the cache,
-    /// even by a write that fails. Creating or deleting a child counts as such a write. An entry also ends when a read of
-    /// its node fails with `NoAuth`, at a reconnect, with the session, and by eviction. A valid listing also
-    /// shows which nodes are missing.
+    /// Any valid entry will do, whatever its age. An entry is invalidated when its node changes or is written through
+    /// the cache, even by a write that fails. Creating or deleting a child counts as such a write. An entry is also
+    /// invalidated when a read of its node fails with `NoAuth`, at a reconnect and when the session ends, and it can be
+    /// evicted. A valid listing also shows which nodes are missing. See also the
+    /// [limits of stale reads](crate::CachedConn#stale-reads).
     ///
     /// Calls that only read, such as wildcards, `tree::read`, `naming::lookup` and `TypedNode::get`, fall back, too, if their
     /// subtree is preloaded. Their results do not show it, so a wildcard does not list such a cell as failed.
@@ -105,7 +106,7 @@ impl CacheOptions {
     ///   calls do not count, so an election can run beside your reads.
     ///   But `TypedNode::set` and a guard's `multi` do.
     ///
-    /// Keep recipes outside the subtrees that you scan, because their attempts to write end the entries of their nodes.
+    /// Keep recipes outside the subtrees that you scan, because their attempts to write invalidate their nodes' entries.
     #[must_use]
     pub fn with_max_stale(mut self, time: Duration) -> Self {
         self.max_stale = time;

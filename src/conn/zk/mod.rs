@@ -54,8 +54,8 @@ use shared_session::CellMembership;
 ///
 /// The child of a `fork` lacks that thread. If the parent has used zkcells before, the child's calls fail with `Closed`.
 ///
-/// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases. Its
-/// [last part](crate::promises#details-of-zkconn) covers the choice of a server, lost replies and ClickHouse Keeper.
+/// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases. The sections below
+/// add the details, and [`limits`](crate::limits) has the rare cases, including ClickHouse Keeper.
 ///
 /// Below a missing chroot, calls fail with `NoCellRoot`. Other ZooKeeper clients report missing nodes there, so that a
 /// barrier looks open.
@@ -70,6 +70,97 @@ use shared_session::CellMembership;
 /// conn.close().await?;
 /// # Ok(()) }
 /// ```
+///
+/// # Merged and bulk reads
+///
+/// Up to 16 concurrent calls of `get` and `children` without a watch are merged into one multi-read, unless recent
+/// nodes were large or the server is a read server. Each call keeps its position, its error and its deadline. Under
+/// load, a read can wait for others to join it, for at most 10 ms after the latest reply.
+///
+/// A reply arrives whole, so on a slow network a small read can time out beside large nodes. Multi-reads also bypass
+/// the server's response cache, so they need more of its heap. With `"merge_reads": false`, only mirrors and queue
+/// workers still send them.
+///
+/// `max_read_bytes` bounds the data and names in the replies to [bulk reads](crate::promises#load-on-servers) in
+/// flight. A node of unknown size counts as `max_request`, and the default is 32 MiB, or 8 such nodes if that is more.
+/// At least one node is always read. The timeout of a scan starts again whenever replies arrive. The bound can be
+/// exceeded by:
+///
+/// - nodes that grow within a few round trips after their sizes were read;
+/// - ACLs, which count as small, like stats, so that up to 1,000 are in flight, however many entries each has;
+/// - lone reads, such as the first list of a wildcard or a mirror's own nodes, which are ordinary calls;
+/// - single reads at a read server, which has its own limits, and where a scan of data has up to 256 in flight;
+/// - the lists that restore child watches after a reconnect, 1,000 at a time;
+/// - a list of children, which counts as 4 KiB for each name and at most as one node, although servers limit neither;
+/// - a mirror's read of the nodes that have just changed. That is one request of at most 8 MiB, judged by sizes that
+///   were read a moment earlier, so the nodes may have grown since.
+///
+/// A scan of up to four cells requests up to 8,000 nodes in its first round, and sends no further read once 8 MiB have
+/// arrived. So in a tree of large nodes, the first round of each cell can receive 8 MiB plus the reads in flight:
+/// `max_read_bytes`, or 256 nodes at a distant read server. A `Conn` of your own that does not forward these requests
+/// to a `ZkConn` gets up to 2,048 reads at a time.
+///
+/// # Choice of a server
+///
+/// A session chooses at random among the servers that reply fastest, so a site's members must be able to serve all of
+/// its clients. A session that has failed over to a distant server stays there until its connection breaks.
+///
+/// Failed dials are retried within 0.5 s. Once the servers have refused connections or had no quorum for 5 s, the
+/// backoff grows to an eighth of the session timeout, or 4 s at most. So an idle session can expire that much earlier
+/// in an outage, but it outlasts refusals of half its timeout.
+///
+/// The backoff stays short while the session has a renewed lease or a *direct call* is waiting. Such a call also
+/// interrupts a long backoff. Direct calls are your own: a `get`, a wildcard, the first read of a view or a `follow`,
+/// and the first 10 s of a recipe's wait. The retries of views, caches, mirrors and other background tasks are not
+/// direct calls. A wildcard fails at once for a cell that has refused connections for a second, but only if its last
+/// refusal is under 0.5 s old.
+///
+/// # Silent servers
+///
+/// A connection is *silent* while a request is pending and no bytes arrive.
+///
+/// - After a twentieth of the session timeout, or 1.5 s at most, the servers are probed. The session moves if its
+///   server ignores the probe while another one is serving.
+/// - Behind a load balancer, neither probes nor new connections can choose a member. A frozen member can then delay an
+///   acquire by about 10 s instead of 3.5 s, and other calls may time out. So list every member in `addrs`.
+/// - If its server replies to the probe, the connection is replaced when a renewal has used a sixth of the session
+///   timeout, or a call has used half of its time. Some writes then fail with `OutcomeUnknown`, although the server was
+///   only slow. To make that rare, a call's deadline never replaces the connection within 2 s, or within 8 s if the
+///   next reply needs a commit.
+/// - A call above 4 KiB may still be in transit, so its connection is kept for two fifths of the session timeout. The
+///   same applies while no server responds.
+/// - A client that sends no requests and has no lease notices a frozen server after two fifths of the session timeout.
+///   Its watch events are late until then.
+///
+/// A silent address does not delay connections to the others. If it is the only address, it can cost a short lease,
+/// because each attempt to connect can wait for up to 16 s.
+///
+/// # Lost replies
+///
+/// Other calls wait for the [check of a lost write](crate::promises#unknown-outcomes), which takes one or two round
+/// trips for each 32 operations of a `multi`. Writes that are lost together share their commit and their reads.
+///
+/// A node is *unchanged* if it is no newer than something that the client had read from the same cell since its last
+/// reconnect. It is *old* if it was created by then.
+///
+/// | write | known to be applied | known not to be applied |
+/// |---|---|---|
+/// | create with `CreateOptions::with_id` | a node that is not old has the id in its name, or in readable and unchanged data | as without an id. Only the ephemeral node of a recipe is created again if it is missing; an error is then `OutcomeUnknown` |
+/// | other create | only with `Request::delete_if_abandoned`: a non-sequential ephemeral node of this session has the same data | the parent's children are unchanged, or an old node has the name |
+/// | set | never | the node is unchanged; or it is old, and has the expected version, or the next version with other data |
+/// | delete | never | the old node is still there, or the parent's children are unchanged |
+/// | `set_acl` | never | the old node still has the expected ACL version |
+/// | multi | one of its creates is known to be applied, and the results of the other operations can still be read | one of its operations is known not to be applied |
+///
+/// To find a sequential node with its id in its data, the connection reads the siblings from the newest, 32 at a time.
+/// It gives up with `OutcomeUnknown` at a batch whose readable siblings are all old, so it can miss a node whose number
+/// has overflowed. The search for a recipe's ephemeral node does not stop there. Any other search also covers all
+/// siblings if none of them is readable and old, for example if the client had read nothing since its last reconnect,
+/// or its local session has ended. With thousands of siblings, a search can delay the session's other calls until the
+/// write's deadline. Every search holds all sibling names in memory.
+///
+/// A reply that cannot be decoded fails its call, but the connection stays open. A read then fails with `Unexpected`,
+/// and a write with `OutcomeUnknown`.
 #[doc(alias = "DialZk")]
 #[derive(Clone)]
 pub struct ZkConn {

@@ -24,6 +24,28 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 /// assert!(guard.path().name().contains("__lock__"));
 /// # Ok(()) }
 /// ```
+///
+/// # Shared lock paths
+///
+/// zkcells waits for contenders whose names it does not know, but their clients may not wait for zkcells. An older
+/// ephemeral child with an unknown name that ends in ten digits counts as an exclusive holder, unless the name ends in
+/// `-` and 32 hexadecimal digits. Such children cost one more round trip, even if they are persistent. An unreadable
+/// one counts as ephemeral, so it can block the lock until it is deleted.
+///
+/// - Keep other children out of a directory that `go/zk`, zksync or a `LeaderLatch` uses, because those clients wait
+///   for them or fail.
+/// - Curator's mutex and its read-write lock ignore each other's nodes. So even with `Layout::Curator`, a `Lock` does
+///   not exclude `InterProcessReadWriteLock`, and an `RwLock` does not exclude `InterProcessMutex`.
+/// - A `Lock` cannot tell zksync's clients from an `RwLock`, so it does not report that they need `Layout::Zksync`.
+/// - A `Lock` and a `QueueLock` refuse each other's directory, but can miss each other if they arrive in the same round
+///   trip, or if the lock has the layout `VitessTopo`.
+/// - Kazoo does not recreate a deleted directory, so its layout creates a persistent one. With
+///   `extra_lock_patterns=["lock-"]`, Kazoo also sees `Layout::Vitess`.
+/// - Vitess's `TryLock` fails while the directory `locks` exists. So with `VitessTopo`, the last contender deletes a
+///   directory of that name, unless it has data or a changed ACL. If that contender is killed, the directory can stay
+///   until the next unlock.
+///
+/// Elections have [further limits](crate::recipes::Election#shared-paths).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Layout {

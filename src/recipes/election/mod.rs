@@ -58,6 +58,15 @@ const OP: &str = "campaign";
 /// ```
 ///
 /// [`run`](Self::run) runs a task while this process leads, and campaigns again after a loss.
+///
+/// # Shared paths
+///
+/// In the default layout, candidates queue in `<path>/candidates`, where other libraries do not look. So when its turn
+/// comes, a candidate fails with `BadArguments` if `<path>` has an ephemeral contender, even one with an unknown name.
+/// To share a path with such contenders, use [`Layout::Curator`] if their clients wait for all numbered nodes.
+///
+/// The check is skipped if the candidate may not list `<path>`, and a leader does not notice a contender that arrives
+/// later. Nor does an election notice a Kazoo semaphore at its path, whose clients then count its nodes as permits.
 #[derive(Clone, Debug)]
 #[doc(alias = "ZElector")]
 #[doc(alias = "LeaderSelector")]

@@ -162,8 +162,9 @@ pub struct PidNode {
 /// # No exclusion
 ///
 /// Two guards of one path can be [`Held`](PidState::Held) at the same time. A server that is cut off from its leader
-/// keeps replying while the session expires, and a process that was paused has not noticed its expiry yet. For work that
-/// must not run twice, use a [`Lock`](super::Lock), whose lease is renewed with committed writes.
+/// keeps replying for up to `syncLimit` while the session expires, and a process that was paused has not noticed its
+/// expiry yet. For work that must not run twice, use a [`Lock`](super::Lock), whose lease is renewed with committed
+/// writes.
 ///
 /// A guard notices a deletion of its node at once, or within about a session timeout if the event is lost.
 #[derive(Debug)]
@@ -381,6 +382,9 @@ impl PidGuard {
 
     /// Deletes the node, and returns whether it was held until then. It takes 10 s at most; the rest is done
     /// in the background.
+    ///
+    /// Because servers compare only versions, this can delete a node that has just replaced this one, or an unreadable
+    /// successor from the same session.
     ///
     /// # Cancel safety
     ///

@@ -161,6 +161,9 @@ impl Queue {
     /// Delays, a length limit and an attempt limit need the native layout, because other libraries' clients would not
     /// keep them. In Curator's layout, an item without a priority is taken before all items with one, and the messages
     /// of a `putMulti` are taken one after another, by one worker at a time.
+    ///
+    /// Curator's and Kazoo's item names repeat if their directory is deleted. So for one round trip, an `ack` in those
+    /// layouts could remove a new item of the same name.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         self.path = layout.checked("queue", &[Layout::Curator, Layout::Kazoo], self.path);
@@ -279,6 +282,10 @@ impl Queue {
     /// the counterpart of [`Claim::ack_with`]. The grant must come from the queue's connection and cell, and the limits
     /// of [`Grant::multi`] apply.
     ///
+    /// The transaction is applied at most once. After a lost reply, the call finds out the outcome, even after a session
+    /// expiry, except as listed below or if the queue is deleted. If the request was lost, an ephemeral node blocks late
+    /// copies of it, and stays among the receipts.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells::recipes::{Election, Queue};
@@ -348,7 +355,10 @@ impl Queue {
     ///
     /// Errors and cancel safety are the same as for [`take`](Self::take). An outage ends it like any
     /// [call that may not wait](Wait#calls-that-may-not-wait). An item that it was claiming is free shortly after the connection
-    /// recovers, but the attempt may count. The [promises](crate::promises#queues-and-counters) say when that error is late.
+    /// recovers, but the attempt may count.
+    ///
+    /// That error can be late: after two session timeouts if the call was setting an item aside, and after one more
+    /// request deadline for each clone of the queue that is also taking.
     pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await
     }

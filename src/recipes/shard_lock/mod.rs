@@ -113,6 +113,12 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// While a reshard is pending, each departure makes each holder read the nodes of all holders. So the lock suits up to
 /// about a hundred workers.
 ///
+/// # Limits
+///
+/// New ranges are assigned only after every holder has released or lost its old range. Do not write to the lock's nodes
+/// while it is in use, for example with a restore: ranges may then overlap for a session timeout, or a reshard may
+/// stall. Holders read and write for each reshard, so an exceeded quota or another worker's ACL can make them fail.
+///
 /// The ranges and signals follow npm's `shard-lock` (Manuel Valls, 2017). The nodes differ, so the two cannot share a
 /// path.
 #[derive(Clone, Debug)]

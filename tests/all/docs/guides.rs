@@ -56,10 +56,12 @@ fn the_book_has_every_guide_and_no_link_leaves_it() {
 
 #[test]
 fn the_promises_of_the_library_name_no_tool() {
-    let promises = fs::read_to_string(root().join("etc/docs/promises.md")).unwrap();
-    // A phrase can span two lines.
-    let promises = promises.split_whitespace().collect::<Vec<_>>().join(" ");
-    for phrase in ["`zk`", "`zk ", "`--", "gateway", "read port", "cell port", "web UI"] {
-        assert!(!promises.contains(phrase), "move {phrase:?} to etc/docs/tool-promises.md");
+    for page in ["etc/docs/promises.md", "etc/docs/limits.md"] {
+        let text = fs::read_to_string(root().join(page)).unwrap();
+        // A phrase can span two lines.
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        for phrase in ["`zk`", "`zk ", "`--", "gateway", "read port", "cell port", "web UI"] {
+            assert!(!text.contains(phrase), "move {phrase:?} from {page} to tool-promises.md");
+        }
     }
 }
