@@ -1,28 +1,28 @@
-//! `CallKind`: the kinds of call, and the table of who waits for whom and what may be resent.
+//! `CallKind`: the kinds of call, and the table of which calls wait and which may be resent.
 //!
-//! Callers and wrappers set the flags of a `Request`, and their declarations combine. [`CallKind::of`] derives the kind
-//! from them, and [`CallKind::rules`] is the table. The engine's `Job` adds the rules about paths and tasks.
+//! The table keeps resent calls in a safe order. [`CallKind::of`] derives the kind from the flags that callers and
+//! wrappers set on a `Request`, and [`CallKind::rules`] is the table. `Job` adds the rules about paths and tasks.
 //!
 //! The table covers calls that were sent. In the queue, a release also waits for earlier unsent writes: see
 //! `engine::unsent`. `engine::outcome` decides from the nodes whether a lost create is resent.
 //!
 //! | class | meaning |
 //! |---|---|
-//! | `Read`, `Check`, `Write` | a call that is no write, such as a get or a sync; a multi of checks; any other write |
-//! | `Idempotent…` | declared safe to repeat. That does not cover a write that is reorderable or deletes abandoned nodes, because recipes have their own protocols |
+//! | `Read`, `Check`, `Write` | a get, a sync or another non-write; a multi of checks; any other write |
+//! | `Idempotent…` | declared safe to repeat. This excludes writes that are reorderable or delete abandoned nodes, because recipes have their own protocols |
 //! | `Reorderable…` | independent of the calls around it, as in recipes and bulk writes. Such a check counts as a read |
-//! | `Contender` | a reorderable write that creates an ephemeral node in a given session. It joins a queue or claims an item, so it does not write for a holder |
+//! | `Contender` | a reorderable write that creates an ephemeral node in a given session. It joins a queue or claims an item, so it is not a holder's write |
 //!
-//! A call of any class can also be a *release*, which may hand a lock to another client. Guards move between tasks, so
-//! any earlier write may be the holder's. A release is `Declared` if it deletes the node of a guard, or lists the nodes
-//! of a closed cell. It is `Detected` if the engine finds that it deletes another ephemeral node of the session.
+//! Any call can also be a *release*, which may hand a lock to another client. Guards move between tasks, so any earlier
+//! write may be the holder's. A release is `Declared` if it deletes a guard's node, or lists a closed cell's nodes. It
+//! is `Detected` if the engine finds that it deletes another ephemeral node of the session.
 //!
 //! | rule | meaning |
 //! |---|---|
-//! | `order` | which later writes the call must precede. They can make it fail instead of being resent |
-//! | `may_repeat` | this write is resent even if it may have been applied. Other writes need the evidence of `engine::outcome`. Reads and checks change nothing, so only `order` limits their resending |
-//! | `task_waits` | its task's later writes that have a turn wait for its result. An idempotent one waits only if it would make a second attempt fail |
-//! | `waiting_releases` | these releases of any task wait for its result, because it would be resent after them. None waits for a declared release, and no detected release for another, or a session could send only one per round trip |
+//! | `order` | which later writes the call must precede. If one overtakes it, it fails instead of being resent |
+//! | `may_repeat` | the call is idempotent, so resolving a later lost write does not fail it. Such a write is resent even if it may have been applied, whereas other writes need evidence from `engine::outcome`. Reads and checks need none |
+//! | `task_waits` | its task's later writes with a `WriteTurn` wait for its result. An idempotent one waits only if it would make a retry fail |
+//! | `waiting_releases` | these releases of any task wait for its result, because it would be resent after them. Releases are pipelined to save round trips. The exception: a declared release may wait for a detected one |
 
 use super::request::Request;
 
@@ -59,9 +59,9 @@ pub(crate) enum Order {
     BeforeWrites,
     /// It precedes the later writes of its task that it would show.
     BeforeVisibleWrites,
-    /// It may follow any write. After throttling, later writes still wait for it, as for the calls above.
+    /// It may be resent after any write. After throttling, later writes still wait for it, as for the calls above.
     Preferred,
-    /// It may follow any write, and makes no earlier read fail after a lost reply.
+    /// It may be resent after any write, and makes no earlier read fail after a lost reply.
     Exempt,
 }
 
