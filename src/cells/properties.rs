@@ -10,10 +10,10 @@ use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
 impl Tls {
     /// Reads the settings `zookeeper.ssl.*` from the properties file of a Java client or of Kafka.
     ///
-    /// Other settings are ignored, except `zookeeper.client.secure`. As in Java, relative file names start at the
-    /// working directory. Host names are verified even if the file turns that off; a warning is logged then. The
-    /// stores, their passwords, the enabled protocols and the cipher suites are used, but `zookeeper.ssl.protocol` does
-    /// not limit the TLS version.
+    /// If the file has `zookeeper.client.secure`, it must be `true`. Other settings are ignored, and so is
+    /// `zookeeper.ssl.quorum.*`. As in Java, relative file names start at the working directory. Host names are
+    /// verified even if the file turns that off; a warning is logged then. The stores, their passwords, the enabled
+    /// protocols and the cipher suites are used, but `zookeeper.ssl.protocol` does not limit the TLS version.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

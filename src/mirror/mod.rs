@@ -49,8 +49,8 @@
 //! ## Operations
 //!
 //! - There is no failover. Write and lock at the source.
-//! - A mirror is no backup, because it copies deletions. It stops only if the source's top node is deleted or replaced.
-//!   A recursive delete removes that node last, so it can empty the copy first.
+//! - A mirror is no backup, because it copies deletions. Only the source's top node is exempt: the mirror stops if that
+//!   node is deleted or replaced. A recursive delete removes that node last, so it can empty the copy first.
 //! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source. Once the
 //!   source's zxid has passed the copy's, the mirror overwrites the copy.
 //! - A mirror refuses a source inside a copy, unless a chroot hides the copy's top node. If a source contains a whole
@@ -77,6 +77,8 @@
 //!   never chooses what is written, but its round costs the source a `sync`, so a flood stalls the mirror.
 //! - A former mirror's new ACL can arrive after a takeover, if the lock was deleted by hand or the target's servers have
 //!   local sessions. Its version then makes it fail, unless the node's copy was deleted and created again meanwhile.
+//! - Every identity of a mirror's session on the target may write the copy. Do not share that session or its
+//!   credentials with an application, because the mirror reverts such writes.
 //! - A mirror without credentials on the target reverts and logs other clients' writes to the copy, unless their ACL
 //!   locks it out. To protect that copy later, delete it together with its `.mirror` sibling.
 

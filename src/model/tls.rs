@@ -34,8 +34,10 @@ use super::auth::Secret;
 /// - a certificate with the host only in its CN, unless it has a SAN with a DNS name or an IP address;
 /// - a chain with `anyExtendedKeyUsage` or critical certificate policies.
 ///
-/// Neither revocation nor the expiry of a trusted CA is checked, and a certificate's key usage is checked only with an
-/// explicit `ca`. Verification is stricter than Java's in these known cases:
+/// Neither revocation nor the expiry of a trusted CA is checked. A certificate's extended key usage is always checked,
+/// but its `keyUsage` extension only with an explicit `ca`.
+///
+/// Verification is stricter than Java's in these known cases:
 ///
 /// - It checks the expiry and key usage of a directly trusted certificate, and the extended key usage of intermediate
 ///   CAs.

@@ -113,8 +113,8 @@ use crate::runtime::join::join_all;
 ///   `/zk/local`. Likewise, writing to an unwatched `/zk/local` invalidates that path in every cell.
 /// - A revoked permission is noticed only with the next reply for that node, and a preload does not read valid entries
 ///   again. So a node that was not read since then can be served in an outage, however long ago its ACL changed.
-/// - ZooKeeper sends no events for nodes that you cannot read, so the cache may report them and their descendants as
-///   missing. That can happen even after a `sync`, and even if you have seen those nodes before.
+/// - ZooKeeper sends no events for nodes that you cannot read, so a stale read may report them and their descendants
+///   as missing, or miss their changes. That can happen even after a `sync`, and even if you have seen those nodes.
 #[derive(Clone)]
 #[doc(alias = "zkocc")]
 pub struct CachedConn {
