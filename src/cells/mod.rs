@@ -48,8 +48,8 @@
 //! * `global` is the cell that spans all sites. Instead of this key, each site can have a key `<cell>-global`, for
 //!   example for its observers. All of them need the same root, and none can be part of a path.
 //! * `<cell>:_zkocc` is the read server of a cell: a `zk gateway`. Only
-//!   [`MetaConn::from_read_servers`](crate::MetaConn::from_read_servers) uses it. A cell that has only a read server is not a known cell, and cannot
-//!   be used. The cell's `auth` and `tls` apply to its read server, too.
+//!   [`MetaConn::from_read_servers`](crate::MetaConn::from_read_servers) uses it. A cell that has only a read server is
+//!   not a known cell, and cannot be used. The cell's `auth` and `tls` apply to its read server, too.
 //! * `memory:` is an empty ensemble in this process. `memory:<file>` starts with the tree in the file. All
 //!   connections that are made from the same [`Cells`] share it.
 //! * `local` is not a key, because each process has its own local cell.

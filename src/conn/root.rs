@@ -5,8 +5,8 @@
 //! One `exists` for the root follows the first request of each session, in the same round trip. Only replies such as
 //! "no such node" wait for it, and become errors if the root is missing. The result holds only for that session, because
 //! the address may lead to another ensemble afterwards. Only a read server's read-only session, in which the root may be
-//! unreadable, keeps the earlier result. An `exists` for the root itself is always checked, because callers create the root if that finds
-//! nothing.
+//! unreadable, keeps the earlier result. An `exists` for the root itself is always checked, because callers create the
+//! root if that finds nothing.
 //!
 //! That first `exists` is the *probe*. Unless it has found the root, a suspicious reply causes a second check. For a
 //! cell, this is a *lookup*, which also examines whether the ensemble is empty.
@@ -302,7 +302,7 @@ pub(crate) fn shows_node(reply: Result<Reply>) -> Result<bool> {
 }
 
 /// Whether a missing root would cause `reply`. A recursive watch can be set on any path.
-pub(crate) fn fits_missing_root(reply: &Result<Reply>) -> bool {
+fn fits_missing_root(reply: &Result<Reply>) -> bool {
     match reply {
         Ok(Reply::Exists(None, _) | Reply::Tree(_)) => true,
         Ok(Reply::Many(replies)) => replies.iter().all(|reply| match reply {

@@ -65,7 +65,7 @@ pub struct Request {
     /// Set if the reply will be remembered for as long as requests take the same route.
     pub(crate) provenance: Option<Provenance>,
     /// Set if it is a step of an operation that must not continue in another cell or root after the configuration is
-    /// reloaded. It bypasses caches, and read servers and read-only sessions refuse it.
+    /// reloaded. It bypasses caches, and read servers refuse it. So do read-only sessions, except for `Op::Session`.
     pub(crate) pin: Option<BindingPin>,
     /// Whether it is independent of the requests before and after it. `CallKind` combines this and the next flags.
     pub(crate) is_reorderable: bool,

@@ -22,7 +22,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, node_names, watched_read,
+    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, node_names, sync_for_writes,
+    watched_read,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -244,7 +245,7 @@ impl Barrier {
                 None => err.with_op(OP),
             };
             // Earlier requests are applied before the read, and no server lags.
-            let synced = self.conn.sync(&path).start();
+            let synced = sync_for_writes(&self.conn, &path);
             let read = self.conn.get(&path).start();
             synced.await.map_err(describe)?;
             let closed = match (if_exists(read.await).map_err(describe)?, unknown) {

@@ -39,8 +39,8 @@ use crate::model::{
     null,
 };
 use crate::recipes::common::{
-    KnownName, Latest, NodeKind, Released, Wait, directory, json, retry_after_expiry,
-    session_for_writes,
+    KnownName, Latest, NodeKind, Released, Wait, check_writable, directory, json,
+    retry_after_expiry,
 };
 use crate::runtime::background::check_not_forked;
 use crate::tree;
@@ -316,7 +316,7 @@ impl Group {
 
     /// Creates the directory of `member`, or checks the layout of its children.
     async fn prepare(&self, member: &ZkPath) -> Result<()> {
-        session_for_writes(&self.conn, member).await?;
+        check_writable(&self.conn, member).await?;
         let dir = member.parent().unwrap_or_else(ZkPath::root);
         let Some(found) = if_exists(Directory::read(&self.conn, &dir).await)? else {
             return directory::make(&self.conn, &dir, GROUP_MARKER, &self.acl, Mode::Persistent)

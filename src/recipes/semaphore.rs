@@ -25,7 +25,7 @@ use super::common::unknown::{self, Older};
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
     ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NodeKind, Owner, Token,
-    Wait, WaitLimit, Waiter, directory, node_names, retry_after_expiry,
+    Wait, WaitLimit, Waiter, check_writable, directory, node_names, retry_after_expiry,
 };
 use super::semaphore_layout::{Directory, store_first_limit};
 use crate::conn::change::retry_change;
@@ -254,6 +254,8 @@ impl Semaphore {
     /// If the future is dropped, the limit may or may not be changed.
     pub async fn set_limit(&self, limit: u32) -> Result<()> {
         const OP: &str = "set_limit";
+        let dir = self.queue.dir.clone().map_err(|err| err.with_op(OP))?;
+        check_writable(&self.queue.conn, &dir).await.map_err(|err| err.with_op(OP))?;
         let (dir, found) = self.read_directory(OP).await?;
         let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
         if self.layout != Layout::Native {

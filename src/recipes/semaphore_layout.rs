@@ -18,7 +18,8 @@ use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
     ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, NameChoice, Owner,
-    Token, WaitLimit, Waiter, directory, explain_loss, foreign_data, loss_error, random_id,
+    Token, WaitLimit, Waiter, check_writable, directory, explain_loss, foreign_data, loss_error,
+    random_id,
 };
 use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -351,6 +352,7 @@ impl Semaphore {
         wait: &WaitLimit,
         layout: Layout,
     ) -> Result<Option<Directory>> {
+        check_writable(conn, &wait.path).await?;
         let found = if_exists(Directory::read(conn, &wait.path).await)?;
         match found.as_ref().and_then(|found| layout.conflict(found)) {
             Some(why) => Err(wait.error(ErrorKind::BadArguments).with_detail(why)),

@@ -24,7 +24,9 @@ use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
     ZkPath,
 };
-use crate::recipes::common::{Latest, Turns, Wait, WaitLimit, directory, json, retry_after_expiry};
+use crate::recipes::common::{
+    Latest, Turns, Wait, WaitLimit, directory, json, retry_after_expiry, sync_for_writes,
+};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::helpers::Helpers;
 use crate::runtime::reports;
@@ -359,7 +361,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.acl.clone());
         let conn = ScopedConn::for_recipe(self.conn.clone());
         // After a stale read, a write could be skipped as unchanged, or refused as a conflict.
-        conn.sync(path).await.map_err(|err| err.with_op(op))?;
+        sync_for_writes(&conn, path).await.map_err(|err| err.with_op(op))?;
         // The first `NoNode` takes this, so the ancestors are created at most once.
         let mut parent = path.parent().filter(|parent| !parent.is_root());
         loop {

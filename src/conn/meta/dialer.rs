@@ -66,7 +66,7 @@ impl Dialer for CellDialer {
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection> {
         match &cell.address {
             // A read port serves a session's requests in order, so in a shared session one cell could delay another.
-            _ if cell.is_read_server => dial_ensemble(cell, None).map(CellConnection::new),
+            _ if cell.is_read_server => dial_unshared(cell, None).map(CellConnection::new),
             Address::Zk(hosts) => self
                 .sessions
                 .conn(hosts, cell.mount().to(), cell.session_options(self.give_up_after))
@@ -76,8 +76,8 @@ impl Dialer for CellDialer {
     }
 }
 
-/// Connects to the ensemble of `cell`, with a session that no other cell shares.
-fn dial_ensemble(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<Arc<dyn Conn>> {
+/// Connects to the address of `cell`, with a session that no other cell shares.
+fn dial_unshared(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<Arc<dyn Conn>> {
     match &cell.address {
         Address::Zk(hosts) => {
             Ok(Arc::new(ZkConn::from_hosts(hosts.clone(), cell.session_options(give_up_after))?))
@@ -134,7 +134,7 @@ impl CellConfig {
     ///
     /// The errors of creating a [`ZkConn`], or of [`MemoryEnsemble::load`].
     pub fn connect_to_ensemble(&self) -> Result<Arc<dyn Conn>> {
-        dial_ensemble(self, Some(Duration::ZERO))
+        dial_unshared(self, Some(Duration::ZERO))
     }
 
     /// Connects to the servers of the cell without a chroot. Also returns the root of the cell on those servers.
@@ -151,7 +151,7 @@ impl CellConfig {
             Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
             Address::Memory(_) => (self.address.clone(), top),
         };
-        Ok((dial_ensemble(&CellConfig { address, ..self.clone() }, give_up_after)?, top))
+        Ok((dial_unshared(&CellConfig { address, ..self.clone() }, give_up_after)?, top))
     }
 
     /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`. Its connections share it.

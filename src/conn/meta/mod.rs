@@ -91,8 +91,11 @@ impl MetaConn {
     /// This is Vitess's `NewMetaConn(true)`. A program that also writes needs a second tree, from [`new`](Self::new).
     ///
     /// **While the gateway cannot reach a cell, it serves stale nodes from its cache**, until its `--max-stale` has
-    /// passed. These can be older than earlier reads, and reads of other nodes fail. A connection gets no stale nodes if
-    /// the gateway gives it a dedicated session, as it does for credentials, views, a `CachedConn` and bulk reads.
+    /// passed. These can be older than earlier reads. Other reads fail, and so does `sync`. The gateway keeps a node
+    /// cached only while some client watches it, as with `get_watch`.
+    ///
+    /// A connection gets no stale nodes if the gateway gives it a dedicated session. It does that for credentials, bulk
+    /// reads, a `CachedConn`, and views, which include the `follow` of recipes.
     ///
     /// | call | error |
     /// |---|---|
@@ -133,7 +136,7 @@ impl MetaConn {
     /// # Errors
     ///
     /// `UnknownCell`; `Config` if the cell has an [unreadable secret](crate::cells#unreadable-secrets); `BadArguments`
-    /// if it has a connection already; `Closed`.
+    /// if it has a connection already; `Closed`. In a tree of read servers, `conn` stands for the cell's read server.
     pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self> {
         self.0.cache.supply(cell, Arc::new(conn))?;
         Ok(self)

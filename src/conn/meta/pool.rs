@@ -7,8 +7,8 @@
 //! | layer | one for each | job |
 //! |---|---|---|
 //! | [`CellRoute`], [`BoundConn`] | name in paths | maps paths; ends watches if a reload redirects the name |
-//! | [`RootCheck`], if needed | cell | reports a missing root |
 //! | [`ReadServer`], in a pool of read servers | cell | refuses writes |
+//! | [`RootCheck`], if needed | cell | reports a missing root |
 //! | [`CellConnection`] | cell | talks to the servers |
 
 use std::collections::btree_map::Entry;
@@ -329,14 +329,15 @@ impl Pool {
         state: &mut PoolState,
         cell: &CellConfig,
     ) -> Result<Arc<dyn Conn>> {
-        let mut conn = self.conn(state, cell.clone())?;
+        let conn = self.conn(state, cell.clone())?;
         let Some(slot) = state.slots.as_mut().and_then(|slots| slots.get_mut(&cell.name)) else {
             return Err(Error::new("cell", cell.name.as_str(), ErrorKind::Closed));
         };
-        if cell.is_read_server {
-            conn = Arc::new(ReadServer(conn));
-        }
-        Ok(slot.routed.get_or_insert_with(|| RootCheck::wrap(conn, cell)).clone())
+        let routed = slot.routed.get_or_insert_with(|| {
+            let conn = RootCheck::wrap(conn, cell);
+            if cell.is_read_server { Arc::new(ReadServer(conn)) } else { conn }
+        });
+        Ok(routed.clone())
     }
 
     /// Returns the connection to a cell. Creates it if there is none.

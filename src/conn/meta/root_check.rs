@@ -26,24 +26,24 @@ impl RootCheck {
         }
         let path = config.mount().to().clone();
         let config = Arc::new(config.clone());
-        let ensemble = inner.clone();
-        let lookup = move |exists: Request| look_up(&*ensemble, config.clone(), exists);
+        let servers = inner.clone();
+        let lookup = move |exists: Request| look_up(&*servers, config.clone(), exists);
         Arc::new(RootCheck { inner, root: Root::new(path, RootKind::Cell(Box::new(lookup))) })
     }
 }
 
 /// Returns whether `exists` finds the root. Fails with `NoCellRoot` if it is missing on an ensemble in use.
-fn look_up(ensemble: &dyn Conn, config: Arc<CellConfig>, exists: Request) -> Pending<bool> {
+fn look_up(servers: &dyn Conn, config: Arc<CellConfig>, exists: Request) -> Pending<bool> {
     let list = exists.subrequest(Op::Children(LeaveWatch::No), ZkPath::root());
     // In this order, a root that another client creates meanwhile does not count as a foreign node.
-    let listed = ensemble.call(list).and_then(|reply| match reply {
+    let listed = servers.call(list).and_then(|reply| match reply {
         Reply::Children(children, _) => Ok(children),
         _ => Err(Error::unexpected_reply("children", "/")),
     });
     // An empty `/zk` does not count as a sign of use, so its stat is needed, too.
     let zk = exists.subrequest(Op::Exists(LeaveWatch::No), ZkPath::root().child("zk"));
-    let zk = ensemble.call(zk);
-    let found = ensemble.call(exists);
+    let zk = servers.call(zk);
+    let found = servers.call(exists);
     Pending::new(async move {
         match shows_node(found.await) {
             Ok(false) => {}

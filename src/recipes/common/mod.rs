@@ -53,7 +53,8 @@ pub(crate) use retry::{
 pub use token::Token;
 pub(crate) use turns::Turns;
 pub(crate) use waiter::{
-    Waiter, explain_loss, recheck_interval, session_for_writes, wait_for_session, with_long_timeout,
+    Waiter, check_writable, explain_loss, recheck_interval, session_for_writes, sync_for_writes,
+    wait_for_session, with_long_timeout,
 };
 pub(crate) use watched_read::Hint;
 pub(crate) use work::{lost_or_signalled, run_held, signal_on_stop, work_result};

@@ -11,7 +11,7 @@ use super::retry::{LONG_PAUSE, is_session_over};
 use super::token::Token;
 use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::scoped::ScopedConn;
-use crate::conn::{Conn, ConnExt, lease_from};
+use crate::conn::{Conn, ConnExt, Pending, lease_from};
 use crate::model::{
     BindingPin, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Op, Reply, Request, Result,
     Session, Stat, ZkPath,
@@ -276,6 +276,16 @@ pub(crate) fn with_long_timeout(conn: &ScopedConn, session: &Session) -> ScopedC
 /// Returns the session in which the caller is going to write `path`. A read server refuses that at once.
 pub(crate) async fn session_for_writes(conn: &dyn Conn, path: &ZkPath) -> Result<Session> {
     session_of(conn, Request::new(Op::Session, path.clone()).pinned(&BindingPin::default())).await
+}
+
+/// Fails at once if `path` is at a read server. Recipes call it if they read before their first write.
+pub(crate) async fn check_writable(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+    session_for_writes(conn, path).await.map(drop)
+}
+
+/// Sends the `sync` before a read that decides a write to `path`. A read server refuses that at once.
+pub(crate) fn sync_for_writes(conn: &dyn Conn, path: &ZkPath) -> Pending<Reply> {
+    conn.call(Request::new(Op::Sync, path.clone()).pinned(&BindingPin::default()))
 }
 
 /// Like [`session_for_writes`] for `limit.path`, by the deadline of `limit`.

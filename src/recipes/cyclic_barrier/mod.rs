@@ -54,7 +54,7 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Result, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::{Json, Owner, Wait, directory, foreign_data};
+use crate::recipes::common::{Json, Owner, Wait, directory, foreign_data, sync_for_writes};
 use crate::runtime::backoff;
 
 /// The operation name in error messages.
@@ -260,7 +260,7 @@ impl CyclicBarrier {
         for conflicts in 0..100 {
             backoff::after_conflicts(conflicts, Duration::MAX).await;
             // After this, an arrival that was sent is applied, or never will be.
-            self.conn.sync(path).await?;
+            sync_for_writes(&self.conn, path).await?;
             let Some((node, state)) = self.read(path).await? else { return Ok(None) };
             let Some(next) = next(&state) else { return Ok(Some((node, state))) };
             if self.write(path, &node, &state, &next).await? {

@@ -46,7 +46,7 @@ use self::layout::{Dirs, acl_for_move};
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 use super::common::Layout;
-use super::common::{Grant, Wait, WaitLimit, wait_for_session};
+use super::common::{Grant, Wait, WaitLimit, check_writable, session_for_writes, wait_for_session};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Multi, Result, Session, ZkPath};
@@ -328,7 +328,7 @@ impl Queue {
         let items = vec![item.into()];
         let this = self.clone();
         Wait::with_end("put", &self.path, async move |limit, end| {
-            fence.check(this.conn.session(&limit.path).into_future()).await?;
+            fence.check(session_for_writes(&this.conn, &limit.path)).await?;
             put::put(&this, items, Some(&fence), limit, fence.or_lost(end)).await
         })
     }
@@ -447,6 +447,7 @@ impl Queue {
                 return Err(Error::new("requeue", &item.path, ErrorKind::BadArguments)
                     .with_detail("it is not set aside in this queue"));
             }
+            check_writable(&self.conn, &item.path).await?;
             let mut new = NewItem::new(self.conn.get(&item.path).await?.data);
             if let Some(priority) = item.priority {
                 // Curator has more priorities, which `put` refuses.

@@ -22,7 +22,7 @@ use crate::model::{
 use crate::recipes::common::directory::create_if_missing;
 use crate::recipes::common::sequence_reset::{try_reset, used_up};
 use crate::recipes::common::watched_read::{self, wait_for_change};
-use crate::recipes::common::{WaitLimit, foreign_data, json, session_for_writes};
+use crate::recipes::common::{WaitLimit, check_writable, foreign_data, json};
 use crate::runtime::backoff;
 use crate::runtime::join::{join_all, try_join_all};
 
@@ -245,7 +245,7 @@ async fn check_numbers(queue: &Queue, lane: &ZkPath) -> Result<Option<Stat>> {
 /// The first reads share one round trip, but nothing is written before the layout is checked. If other puts have
 /// receipts, reading their ages takes another round trip.
 async fn prepare_first_put(queue: &Queue, dirs: &Dirs, items: &[NewItem]) -> Result<()> {
-    session_for_writes(&queue.conn, &dirs.root).await?;
+    check_writable(&queue.conn, &dirs.root).await?;
     let lanes = lanes_of(&to_ops(queue, dirs, items)?);
     let sweep = sweep(&queue.conn, &dirs.receipts);
     let checks = join_all(lanes.iter().map(|lane| check_numbers(queue, lane)));

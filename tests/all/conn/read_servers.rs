@@ -2,7 +2,9 @@
 
 use futures::FutureExt as _;
 use serde_json::{Value, json};
-use zkcells::recipes::{Barrier, Counter, Group, Lock, Queue, QueueLock, TypedNode};
+use zkcells::recipes::{
+    Barrier, Counter, CyclicBarrier, Group, Layout, Lock, Queue, QueueLock, Semaphore, TypedNode,
+};
 use zkcells::view::{self, ViewOptions};
 use zkcells::{
     Cells, ConnExt as _, ErrorKind, MetaConn, Mode, Read, Version, ZkPath, tree, wildcard,
@@ -70,7 +72,15 @@ async fn whatever_writes_fails_at_once() {
     let lock = Lock::new(conn.clone(), path);
     let queue = Queue::new(conn.clone(), path);
     let action = QueueLock::new(conn.clone(), path);
+    let barrier = Barrier::new(conn.clone(), path);
+    let cyclic = CyclicBarrier::new(conn.clone(), path, 2);
+    let typed = TypedNode::<u32>::new(conn.clone(), path);
+    let semaphore = Semaphore::new(conn.clone(), path, 1);
     let mut rows = vec![
+        ("unset", barrier.unset().boxed_local()),
+        ("reset", cyclic.reset().map(|it| it.map(drop)).boxed_local()),
+        ("update", typed.update(|_| Ok(1)).map(|it| it.map(drop)).boxed_local()),
+        ("set_limit", semaphore.set_limit(2).boxed_local()),
         ("set", conn.set(path, "", Version::Any).map(|it| it.map(drop)).boxed_local()),
         ("ensure_path", tree::ensure_path(&conn, path).map(|it| it.map(drop)).boxed_local()),
         ("remove_all", tree::remove_all(&conn, path).map(|it| it.map(drop)).boxed_local()),
@@ -81,6 +91,10 @@ async fn whatever_writes_fails_at_once() {
     rows.push(("take", queue.take().map(|it| it.map(drop)).boxed_local()));
     rows.push(("try_take", queue.try_take().map(|it| it.map(drop)).boxed_local()));
     rows.push(("QueueLock", action.acquire().map(|it| it.map(drop)).boxed_local()));
+    for layout in [Layout::Curator, Layout::Kazoo] {
+        let acquire = semaphore.clone().with_layout(layout).acquire();
+        rows.push(("a shared permit", acquire.map(|it| it.map(drop)).boxed_local()));
+    }
     for name in CALLS.into_iter().chain(["ShardLock"]) {
         rows.push((name, call(name, conn.clone(), path, Vec::new()).boxed_local()));
     }

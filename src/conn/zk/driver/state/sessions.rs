@@ -127,6 +127,7 @@ impl Sessions {
         request.check_session(self.id())?;
         let Some(LiveSession { session, keeper, .. }) = &self.live else { return Ok(()) };
         // A pinned read decides a write. From stale data, its caller could conclude that no write is needed.
+        // A recipe may still ask for its session, to see that it is read-only.
         let needs_quorum = request.op.is_write()
             || (request.pin.is_some() && !matches!(request.op, Op::Session))
             || matches!(request.op, Op::Sync | Op::Lease { .. });
