@@ -236,6 +236,7 @@ impl Error {
     /// Adds what was expected, or what to do.
     #[must_use]
     pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
+        Arc::make_mut(&mut self.0).is_wait_for_servers = false;
         Arc::make_mut(&mut self.0).detail = Some(detail.into());
         self
     }

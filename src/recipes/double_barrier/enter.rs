@@ -85,7 +85,7 @@ struct EntryView {
 
 /// The result of [`EntryView::read`].
 enum EntryRead {
-    Complete(EntryView),
+    Complete(Box<EntryView>),
     /// The server has denied the stat of `ready`, with this error.
     HiddenReady(Error),
 }
@@ -115,7 +115,7 @@ impl EntryView {
                 None => None,
                 Some(stat) => read_ready(conn, dir, stat).await?,
             };
-            Ok(EntryRead::Complete(EntryView { ready, changed, children }))
+            Ok(EntryRead::Complete(Box::new(EntryView { ready, changed, children })))
         }
     }
 }
@@ -180,7 +180,10 @@ impl<'a> Entrant<'a> {
                         waiter,
                         id,
                         // The create can outlast an outage in which these reads have failed.
-                        early_view: view.await.ok(),
+                        early_view: view
+                            .await
+                            .ok()
+                            .filter(|it| matches!(it, EntryRead::Complete(_))),
                         first: None,
                         has_agreed: false,
                         expects_ready: false,
@@ -270,7 +273,7 @@ impl<'a> Entrant<'a> {
             return self.enter_by_ready(&stat, &ready);
         }
         let view = match self.view().await? {
-            EntryRead::Complete(view) => view,
+            EntryRead::Complete(view) => *view,
             EntryRead::HiddenReady(err) => {
                 return self.waiter.pause_for_hidden_node(err).await.map(|()| EntryStep::ReadAgain);
             }

@@ -117,11 +117,12 @@ fn tried<T>(result: Result<Option<T>>) -> Result<Found> {
     result.map(|granted| granted.map_or(Found::Blocked, |_| Found::Free))
 }
 
-/// Awaits `wait` with a timeout of zero. Like `zk`, it recognizes an outage by the detail of a `Timeout`.
+/// Awaits `wait` with a timeout of zero. It recognizes an outage as `zk` does.
 async fn at_once<'a, T: Send + 'a>(wait: Wait<'a, T>) -> Result<Found> {
-    let is_outage = |err: &Error| is_wait_for_servers(err);
     match wait.within(Duration::ZERO).await {
-        Err(err) if err.kind() == ErrorKind::Timeout && !is_outage(&err) => Ok(Found::Blocked),
+        Err(err) if err.kind() == ErrorKind::Timeout && !is_wait_for_servers(&err) => {
+            Ok(Found::Blocked)
+        }
         done => done.map(|_| Found::Free),
     }
 }
