@@ -6,13 +6,13 @@ use futures::StreamExt as _;
 use zkcells::internal::tree::Scope;
 use zkcells::internal::{MIRROR_SUFFIX, Rebase};
 use zkcells::tree::{Entry, ScanOptions};
-use zkcells::{Error, ErrorKind, Stat, ZkPath};
+use zkcells::{Cells, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::rollout::{Edit, Plan};
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
 use super::{ConfirmArgs, Planner};
 use crate::exit::Stop;
-use crate::input::location::subpath;
+use crate::input::location::{Location, subpath};
 use crate::term::describe::printable;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
@@ -26,7 +26,7 @@ const WAIT: &str = "wait";
 /// only warns.
 pub(crate) async fn check_excludes(
     planner: &mut Planner<'_>,
-    source: &dyn Source,
+    source: &Location,
     targets: &[ZkPath],
     excludes: &[String],
     confirm: ConfirmArgs,
@@ -37,16 +37,21 @@ pub(crate) async fn check_excludes(
     let live_roots: Vec<_> = targets.iter().flat_map(roots_in).collect();
     for text in excludes {
         let subpath = subpath(text)?;
-        if has_match(source, &source.scope().roots, &subpath).await
+        if source.as_directory().is_some_and(|directory| directory.has_file(&subpath))
+            || has_match(source, &source.scope().roots, &subpath).await
             || has_match(&live, &live_roots, &subpath).await
         {
             continue;
         }
-        if !confirm.dry_run && overwrites(planner.plan())? {
-            let advice = "if the node may be absent, create it first with zk touch -p";
-            return Err(Stop::usage("", format!("{}; {advice}", matches_nothing(text))));
+        let warning = matches_nothing(text, &live_roots, &subpath);
+        if !overwrites(planner.plan())? {
+            print_message(warning);
+        } else if confirm.dry_run {
+            print_message(format!("{warning}; without --dry-run, this plan is refused"));
+        } else {
+            let advice = "check the spelling; if that path is right but may be absent, create it first with zk touch -p";
+            return Err(Stop::usage("", format!("{warning}; {advice}")));
         }
-        print_message(matches_nothing(text));
     }
     Ok(())
 }
@@ -58,17 +63,19 @@ pub(crate) async fn warn_of_excludes(
     excludes: &[String],
 ) -> Result<(), Stop> {
     for text in excludes {
-        if !has_match(source, roots, &subpath(text)?).await {
-            print_message(matches_nothing(text));
+        let subpath = subpath(text)?;
+        if !has_match(source, roots, &subpath).await {
+            print_message(matches_nothing(text, roots, &subpath));
         }
     }
     Ok(())
 }
 
-fn matches_nothing(exclude: &str) -> String {
-    let exclude = printable(exclude);
+fn matches_nothing(text: &str, roots: &[ZkPath], subpath: &ZkPath) -> String {
+    let meaning = display_name(below(roots.first().unwrap_or(&ZkPath::root()), subpath));
+    let text = printable(text);
     format!(
-        "--exclude {exclude} matches nothing; excludes are relative to the top of the tree that is read"
+        "--exclude {text} matches nothing; excludes are relative to the top, so it means {meaning}"
     )
 }
 
@@ -93,9 +100,11 @@ fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {
 /// Whether `tree` is known to have the node `subpath` below one of `roots`.
 async fn has_match(tree: &dyn Source, roots: &[ZkPath], subpath: &ZkPath) -> bool {
     for root in roots {
-        let found = find(tree, below(root, subpath)).await;
-        // A node that cannot be read exists, but a cell that is down shows nothing.
-        if found.map_or_else(|err| !err.is_unavailable(), |stat| stat.is_some()) {
+        let path = below(root, subpath);
+        let is_cell = path.parent().is_some_and(|parent| parent == Cells::PREFIX);
+        // A node that cannot be read exists, and so does a cell that is down. But that cell shows none of its nodes.
+        let is_present = |err: Error| is_cell || !err.is_unavailable();
+        if find(tree, path).await.map_or_else(is_present, |stat| stat.is_some()) {
             return true;
         }
     }

@@ -172,6 +172,13 @@ fn states_acl(text: &str, acl: &[Acl]) -> bool {
 }
 
 impl Directory {
+    /// Whether `subpath` is a file of any cell, or Git's directory, which is never a node.
+    pub(crate) fn has_file(&self, subpath: &ZkPath) -> bool {
+        let is_subpath = |path: &ZkPath| path.components().skip(1).eq(subpath.components());
+        let mut nodes = self.cells.values().flatten().chain(&self.nodes);
+        is_git(subpath.name()) || nodes.any(|(path, _)| is_subpath(path))
+    }
+
     /// Lists `top`. Its nodes are below `/NAME`, and hold at most `max_bytes` bytes.
     pub(crate) fn open(top: &Path, max_bytes: usize) -> Result<Directory, Error> {
         let real = top.canonicalize().map_err(|err| file_error(top, err))?;
