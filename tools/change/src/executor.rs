@@ -195,7 +195,7 @@ pub struct Execution {
     pub change: Change,
     /// Its id in the journal. A change that ends without a write loses it.
     pub id: Option<ChangeId>,
-    /// Whether the journal has what is needed to undo at least a part of it.
+    /// Whether at least a part of it can be undone: its header allows that, and the journal has what is needed.
     pub can_be_undone: bool,
     /// Why there is no journal, although the user wants one. The caller must warn about that.
     pub journal_error: Option<Error>,

@@ -123,7 +123,7 @@ impl Header {
         }
     }
 
-    /// Whether it is a move, a part of one, or the undo of either.
+    /// Whether the change is a move, a part of one, or the undo of either.
     pub fn is_move(&self) -> bool {
         matches!(self.kind, Kind::Plan { is_move: true, .. })
     }
@@ -539,8 +539,11 @@ impl Journal {
             if it.ending == Some(Ending::Done) {
                 finished.push(it.header.title.clone());
             }
-            let is_plan = it.header.allows_undo() && it.header.undoes.is_none();
-            is_plan && it.ending.is_none() && !it.is_running && !finished.contains(&it.header.title)
+            let is_undoable = it.header.allows_undo() && it.header.undoes.is_none();
+            is_undoable
+                && it.ending.is_none()
+                && !it.is_running
+                && !finished.contains(&it.header.title)
         })
     }
 

@@ -783,7 +783,7 @@ async fn a_repeated_undo_of_a_move_leaves_the_data_in_one_place() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_delete_of_a_move_in_two_changes_is_undone() {
     let fleet = Fleet::start().await;
-    let advice = "undo the delete, compare the trees with zk diff, and only then delete the copies with zk rm -r";
+    let advice = "undo the delete, if there is one, compare the trees with zk diff, and only then delete the copies with zk rm -r";
     fleet.assert_all(&[
         (MOVE_IN_TWO_CHANGES, 0, "change 1 cannot be undone"),
         ("zk undo 1 --yes", 1, advice),
@@ -797,6 +797,16 @@ async fn only_the_delete_of_a_move_in_two_changes_is_undone() {
         ("zk diff /zk/a/app/dir /zk/b/app/moved; zk rm -r /zk/b/app/moved", 0, ""),
     ]);
     assert!(fleet.is_unchanged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advised_undo_of_a_change_to_an_address_can_be_pasted() {
+    let fleet = Fleet::start().await;
+    let address = fleet.proxy.addr();
+    fleet.ok(&format!(
+        "zk mv zk://{address}/app/dir /zk/b/app/moved --yes 2> log
+        $(grep -o 'zk undo .* reverts it' log | sed 's/ reverts it//') --yes; zk cat /zk/a/app/dir/leaf"
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]

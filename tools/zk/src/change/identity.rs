@@ -21,7 +21,7 @@ use super::targets::{cell_of, cell_top};
 use crate::context::Context;
 use crate::input::address;
 use crate::input::location::place_of;
-use crate::term::names::{cell_depth, display_name};
+use crate::term::names::{cell_depth, display_name, shell_quoted};
 
 /// The pin of each cell.
 pub(crate) type Pins = HashMap<String, TreePin>;
@@ -146,6 +146,12 @@ fn is_address_of(tree: &Tree, Place { servers, server_path, .. }: &Place) -> boo
 fn has_same_address(context: &Context, tree: &Tree) -> bool {
     let place = ZkPath::new(&tree.path).ok().and_then(|path| place_of(context, &path));
     place.is_some_and(|place| is_address_of(tree, &place)) || rename_of(context, tree).is_some()
+}
+
+/// Returns the option that an undo of `change` needs if it has written to a `zk://` address, with a leading space.
+pub(super) fn server_option(context: &Context, change: &Change) -> String {
+    let foreign = change.trees.values().find(|tree| !has_same_address(context, tree));
+    foreign.map(|tree| format!(" --server {}", shell_quoted(&tree.servers))).unwrap_or_default()
 }
 
 /// The tree that a cell of a stored change leads to now.

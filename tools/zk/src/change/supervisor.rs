@@ -71,7 +71,8 @@ impl Drop for Running<'_> {
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");
-                format!("interrupted after {writes} or more, which cannot be undone")
+                let advice = if change.header.is_move() { "; see zk mv --help" } else { "" };
+                format!("interrupted after {writes} or more, which cannot be undone{advice}")
             }
         });
     }

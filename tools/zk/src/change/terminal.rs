@@ -16,7 +16,7 @@ use zkcells_change::rollout::{CellOutcome, CellReport, Plan, RolloutReport, is_c
 
 use super::report::{self, View};
 use super::supervisor::Running;
-use super::{ConfirmArgs, PlanArgs};
+use super::{ConfirmArgs, PlanArgs, identity};
 use crate::context::Context;
 use crate::copy_advice;
 use crate::exit::{FAILED, Stop};
@@ -202,12 +202,9 @@ fn save(change: &Change, name: &Path) -> Result<(), Stop> {
 }
 
 /// Returns the end of the message about the applied change `id`, which can be undone.
-fn undo_hint(id: ChangeId, view: &View) -> String {
-    if view.is_undo {
-        format!("; zk undo {id} reverts this undo")
-    } else {
-        format!("; zk undo {id} reverts it")
-    }
+fn undo_hint(id: ChangeId, server_option: &str, view: &View) -> String {
+    let change = if view.is_undo { "this undo" } else { "it" };
+    format!("; zk undo {id}{server_option} reverts {change}")
 }
 
 /// Writes the nodes, and reports the result.
@@ -220,6 +217,7 @@ pub(crate) async fn write(
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view).await;
     let repeat = report::repeat_advice(&execution.change);
+    let server_option = identity::server_option(context, &execution.change);
     let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
         execution;
     let is_undo = view.is_undo;
@@ -231,7 +229,7 @@ pub(crate) async fn write(
         let problems: Vec<_> = cells.into_iter().flat_map(|cell| cell.problems).collect();
         let hint = id.map(|id| {
             if can_be_undone {
-                undo_hint(id, view)
+                undo_hint(id, &server_option, view)
             } else {
                 format!("; change {id} cannot be undone")
             }

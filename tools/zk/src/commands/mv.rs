@@ -49,7 +49,7 @@ id. If the delete fails, the copy stays.
 
 Undo an interrupted move before you repeat it. The copy of a move in two changes cannot
 be undone: undo its delete, if there is one, compare the trees with zk diff, and only
-then delete the copies with zk rm -r.
+then delete the copies, and any parents that the move has created, with zk rm -r.
 
 Data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use as
 counters are kept. Other versions restart at 0, unless --versions is given. The nodes
@@ -325,7 +325,7 @@ impl Moves<'_> {
 fn explain(err: Error) -> Error {
     match err.kind() {
         ErrorKind::NodeExists => {
-            err.with_detail("if an interrupted move has left it, see zk mv --help; otherwise choose another name, or end it with / to move into it")
+            err.with_detail("choose another name, or end it with / to move into it; but if an interrupted move has left it, see zk mv --help")
         }
         _ => err,
     }

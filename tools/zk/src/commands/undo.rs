@@ -1,6 +1,7 @@
 //! `zk undo` and `zk apply`: revert a change in the journal, and apply a saved plan.
 //!
-//! An undo is a change of its own, so it can be undone, too, unless it reverts a move. A change is *in place* until it is rolled back.
+//! An undo is a change of its own, so it can be undone, too, unless it reverts a move. A change is *in place*
+//! until it is rolled back.
 //!
 //! The name of a cell may lead to other servers than when the change was planned. So both subcommands first identify
 //! the tree of each cell, and then *pin* it, which keeps their writes in that tree.
@@ -33,7 +34,7 @@ use crate::term::prompt;
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
 const ORIGINALS_NOTE: &str =
     "the copies stay, and nodes that were consumed since the move may return";
-const COPY_GONE_WARNING: &str = "some copies of this move are gone, so the undo restores nodes that were consumed or deleted since; to move the present nodes back, use zk mv instead";
+const COPY_GONE_NOTE: &str = "some copies are gone, so this restores nodes that were consumed or deleted since the move; zk mv would move only the present nodes back";
 const REPEAT_NOTE: &str = "a rollback has run before, so this reverts a later run of the change, and restores nodes that were consumed since";
 
 /// The arguments of `zk undo`.
@@ -46,6 +47,7 @@ of a move in two changes cannot be undone either; see zk mv --help.
 A node that is as before the change is skipped. A node that is as the change left it is
 reverted, even if another client has made the same write or delete. Any other node stays,
 and the exit code is then 3. Deleted nodes get their data, ACLs and sequence counters back.
+The exit code is also 3 if the undo of a move restores a node whose copy is gone.
 A repeated undo follows the same rule, so it also restores nodes that were consumed since.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
@@ -196,7 +198,7 @@ fn not_undoable(header: &Header) -> Error {
         "it is the undo of a move, and cannot be undone; to move the nodes again, use zk mv"
     } else {
         "it has made the copies of a move in two changes, and cannot be undone; to revert the move, \
-         undo the delete, compare the trees with zk diff, and only then delete the copies with zk rm -r"
+         undo the delete, if there is one, compare the trees with zk diff, and only then delete the copies with zk rm -r"
     };
     refusal(format!("{why}; to go further back, name an earlier change by its id"))
 }
@@ -221,15 +223,12 @@ fn check_later_moves(
             if let Edit::Delete(node) | Edit::Set { before: node, .. } = edit?
                 && copies.contains(&resolve_local(context, &node.path))
             {
-                let undo = later
-                    .header
-                    .allows_undo()
-                    .then(|| format!("run zk undo {} first, or ", later.id));
-                let why = format!(
-                    "a later move has made this node, which may be its only copy; \
-                     {}change it with zk rm -r or zk set",
-                    undo.unwrap_or_default()
-                );
+                let mut why =
+                    "a later move has made this node, which may be its only copy; ".to_owned();
+                if later.header.allows_undo() {
+                    why += &format!("run zk undo {} first, or ", later.id);
+                }
+                why += "change it with zk rm -r or zk set";
                 return Err(refusal(why).at(&node.path));
             }
         }
@@ -337,7 +336,8 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         return Err(Stop::Usage(refusal(why)));
     }
     let listed = select(&journal, args.change)?;
-    if let Some(path) = args.show.as_ref().filter(|_| listed.header.kind != Kind::Irreversible) {
+    let has_plan = listed.header.kind != Kind::Irreversible;
+    if has_plan && let Some(path) = &args.show {
         return show(context, &journal.load(listed.id)?.0, path);
     }
     if !listed.header.allows_undo() {
@@ -389,11 +389,12 @@ async fn undo_round(
     }
     let done = original.rollout.plan();
     let is_only_delete = done.is_move && done.creates() == 0;
+    let restores_consumed = done.is_move && lacks_created_node && plan.creates() > 0;
+    if restores_consumed {
+        context.count_difference();
+    }
     if !done.is_move {
         check_later_moves(context, journal, listed, &plan)?;
-    } else if lacks_created_node && plan.creates() > 0 {
-        print_message(COPY_GONE_WARNING);
-        context.count_difference();
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
@@ -412,6 +413,7 @@ async fn undo_round(
         }
         let is_repeated = original.rollout.is_rolling_back();
         view.notes.extend((is_repeated && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
+        view.notes.extend(restores_consumed.then(|| COPY_GONE_NOTE.into()));
         view.notes.extend((is_only_delete && !plan.is_empty()).then(|| ORIGINALS_NOTE.into()));
         let plan_args = PlanArgs::confirming(args.confirm);
         let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
