@@ -976,6 +976,21 @@ async fn an_exclude_may_name_a_cell_that_is_down_or_a_file_that_is_no_common_nod
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_misconfigured_cell_hides_no_wrong_exclude() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk sync /zk/a/app /zk/b/copy --yes; zk touch /zk/b/copy/dir/order");
+    let address = fleet.proxy.addr();
+    let config = std::fs::read_to_string(fleet.workdir.dir.join("cells.json")).unwrap();
+    let mut config: Value = serde_json::from_str(&config).unwrap();
+    for broken in [json!(address), json!(format!("{address}/no-chroot"))] {
+        config["c"] = broken;
+        std::fs::write(fleet.workdir.dir.join("broken.json"), config.to_string()).unwrap();
+        let sync = "zk --config broken.json sync /zk/a/app '/zk/{b,c}/copy' --partial --exclude order --yes";
+        fleet.assert_all(&[(sync, 2, "matches nothing")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_or_a_snapshot_only_warns_of_an_exclude_that_matches_nothing() {
     let fleet = Fleet::start().await;
     for command in ["zk backup /zk -o all.zst", "zk restore all.zst /zk --data-dir data"] {

@@ -102,9 +102,10 @@ async fn has_match(tree: &dyn Source, roots: &[ZkPath], subpath: &ZkPath) -> boo
     for root in roots {
         let path = below(root, subpath);
         let is_cell = path.parent().is_some_and(|parent| parent == Cells::PREFIX);
-        // A node that cannot be read exists, and so does a cell that is down. But that cell shows none of its nodes.
-        let is_present = |err: Error| is_cell || !err.is_unavailable();
-        if find(tree, path).await.map_or_else(is_present, |stat| stat.is_some()) {
+        // Only a node that exists can deny access. A cell that fails exists, too, but shows none of its nodes.
+        let is_present =
+            |err: Error| is_cell || (err.kind() == ErrorKind::NoAuth && path == err.path());
+        if find(tree, path.clone()).await.map_or_else(is_present, |stat| stat.is_some()) {
             return true;
         }
     }

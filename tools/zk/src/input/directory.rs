@@ -172,11 +172,12 @@ fn states_acl(text: &str, acl: &[Acl]) -> bool {
 }
 
 impl Directory {
-    /// Whether `subpath` is a file of any cell, or Git's directory, which is never a node.
+    /// Whether `subpath` is a file of any cell, even an unusable one, or Git's directory, which is never a node.
     pub(crate) fn has_file(&self, subpath: &ZkPath) -> bool {
         let is_subpath = |path: &ZkPath| path.components().skip(1).eq(subpath.components());
-        let mut nodes = self.cells.values().flatten().chain(&self.nodes);
-        is_git(subpath.name()) || nodes.any(|(path, _)| is_subpath(path))
+        let listed = self.cells.values().flatten().chain(&self.nodes).map(|(path, _)| path);
+        let unusable = self.problems.iter().map(|(path, _)| path);
+        is_git(subpath.name()) || listed.chain(unusable).any(is_subpath)
     }
 
     /// Lists `top`. Its nodes are below `/NAME`, and hold at most `max_bytes` bytes.
