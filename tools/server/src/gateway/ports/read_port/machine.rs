@@ -35,7 +35,7 @@ const IDLE_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that only reads much waits for a dedicated session. Then it stays on the shared link.
 const BULK_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A ping overtakes a request that has waited this long, so that a slow cell does not time the client out.
+/// A ping overtakes a request that has waited this long, or T/4, so that a slow cell does not time the client out.
 const MAX_PING_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Machine {
@@ -277,11 +277,11 @@ impl Machine {
     /// Makes the reply to the waiting ping due, once the earlier requests have replies or the oldest has waited too long.
     fn release_ping(&mut self) {
         let Some(arrived) = self.waiting_ping else { return };
+        let delay = MAX_PING_DELAY.min(self.cx.client.timeout / 4);
         let queued = self.dispatcher.queue.first().map(|step| step.arrived);
         let busy = self.cx.routes.sessions().filter(|session| !session.is_idle());
         let oldest = busy.filter_map(|session| session.relay.oldest()).chain(queued).min();
-        if oldest.is_none_or(|at| self.cx.clock.poll_reached(at.min(arrived).plus(MAX_PING_DELAY)))
-        {
+        if oldest.is_none_or(|at| self.cx.clock.poll_reached(at.min(arrived).plus(delay))) {
             self.waiting_ping = None;
             self.pongs_due += 1;
         }
