@@ -17,7 +17,7 @@ use zkcells::recipes::{
     Queue, QueueLock, RwLock, Semaphore, ShardLock, TypedNode, Wait, wait_for,
 };
 use zkcells::{
-    Conn, ConnExt as _, Error, ErrorKind, Intercept, MemoryConn, Mode, MultiReply, Pending, Result,
+    Conn, ConnExt as _, ErrorKind, Intercept, MemoryConn, Mode, MultiReply, Pending, Result,
     Version, tree,
 };
 

@@ -970,7 +970,7 @@ async fn an_exclude_that_matches_nothing_stops_a_plan_that_deletes_or_overwrites
 async fn an_exclude_may_name_a_cell_that_is_down_or_a_file_that_is_no_common_node() {
     let fleet = Fleet::start().await;
     fleet.ok("zk='zk --config dead.json --timeout 3s'; $zk backup /zk --exclude a -o b.zst
-        zk set /zk/b/app/config newer; $zk restore b.zst --exclude a --yes
+        zk set /zk/b/app/dir/leaf newer; $zk restore b.zst --exclude a --yes
         mkdir -p files/.git files/zknode.cells/b; touch files/zknode.cells/b/only
         zk sync dir:files /zk/b/app/dir --exclude .git --exclude only --yes");
 }

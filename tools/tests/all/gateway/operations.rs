@@ -563,7 +563,6 @@ async fn pipelined_reads_of_one_node_are_not_all_misses() {
 
 mod real_time {
     use zkcells_testkit::servers::Ensemble;
-    use zkcells_wire::ServerFrame;
 
     use super::*;
 
@@ -581,6 +580,20 @@ mod real_time {
             assert!(client.receive().await.is_some());
         }
         client.call(sync("/zk/nyc")).await.unwrap();
+    }
+
+    /// Kazoo 2.11 gives up its connection if a ping has no reply after 2T/3.
+    #[tokio::test]
+    async fn a_ping_of_a_short_session_waits_less_than_a_second() {
+        let (_server, proxy, _direct) = cell().await;
+        let options = gateway_to(whole(&proxy.addr())).with_tick(Duration::from_millis(500));
+        let running = Running::start(options).await;
+        let timeout = Duration::from_millis(1200);
+        let mut client = RawClient::connect_with_timeout(&running.read_port, timeout).await;
+        proxy.black_hole(Direction::ToClient);
+        client.send(&[get("/zk/nyc/a"), Request::Ping {}]).await;
+        let replied = tokio::time::timeout(timeout * 2 / 3, receives_ping_reply(&mut client));
+        assert_eq!(replied.await, Ok(true));
     }
 
     /// Starts three servers, and a gateway to the followers. Also returns the follower with the shared link.
