@@ -21,7 +21,7 @@ use super::targets::{cell_of, cell_top};
 use crate::context::Context;
 use crate::input::address;
 use crate::input::location::place_of;
-use crate::term::names::{cell_depth, display_name, shell_quoted};
+use crate::term::names::{cell_depth, display_name, shell_quoted, style};
 
 /// The pin of each cell.
 pub(crate) type Pins = HashMap<String, TreePin>;
@@ -151,7 +151,8 @@ fn has_same_address(context: &Context, tree: &Tree) -> bool {
 /// Returns the option that an undo of `change` needs if it has written to a `zk://` address, with a leading space.
 pub(super) fn server_option(context: &Context, change: &Change) -> String {
     let foreign = change.trees.values().find(|tree| !has_same_address(context, tree));
-    foreign.map(|tree| format!(" --server {}", shell_quoted(&tree.servers))).unwrap_or_default()
+    let servers = style().servers.as_ref().or(foreign.map(|tree| &tree.servers));
+    servers.map(|servers| format!(" --server {}", shell_quoted(servers))).unwrap_or_default()
 }
 
 /// The tree that a cell of a stored change leads to now.

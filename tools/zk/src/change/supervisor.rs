@@ -26,6 +26,7 @@ use crate::term::prompt;
 /// A change while it is written. If it is dropped before the end, as after a signal, it prints how to continue.
 pub(super) struct Running<'a> {
     execution: &'a mut Execution,
+    view: &'a View,
     progress: Progress,
     is_finished: bool,
 }
@@ -49,7 +50,7 @@ impl Running<'_> {
         let schedule = execution.change.header.schedule.clone();
         let asks = !schedule.waves.is_empty() && !view.is_unattended && prompt::is_possible();
         let checker = Checker { schedule, asks };
-        let mut running = Running { execution, progress, is_finished: false };
+        let mut running = Running { execution, view, progress, is_finished: false };
         let report = running.execution.run(&conn, &checker).await;
         running.is_finished = true;
         (report, running.progress.count())
@@ -64,10 +65,11 @@ impl Drop for Running<'_> {
         self.execution.interrupt();
         let Execution { change, id, can_be_undone, .. } = &*self.execution;
         let rolling_back = id.filter(|_| *can_be_undone && change.rollout.is_rolling_back());
+        let server = &self.view.server_option;
         print_message(match (change.header.undoes.or(rolling_back), id) {
-            (Some(id), _) => format!("interrupted; zk undo {id} rolls back the rest"),
+            (Some(id), _) => format!("interrupted; zk undo {id}{server} rolls back the rest"),
             (None, Some(id)) if *can_be_undone => {
-                format!("interrupted; zk undo {id} rolls back{}", repeat_advice(change))
+                format!("interrupted; zk undo {id}{server} rolls back{}", repeat_advice(change))
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");

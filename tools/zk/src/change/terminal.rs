@@ -79,6 +79,7 @@ pub(crate) async fn approve(
     let is_only_shown = args.confirm.dry_run || args.save.is_some();
     view.is_unattended = args.confirm.yes;
     view.is_for_quotas = assessed.change().header.is_for_quotas;
+    view.server_option = identity::server_option(context, assessed.change());
     view.is_small = !assessed.needs_confirmation && !is_only_shown;
     if view.is_small {
         return Ok(Some(Approved { assessed, approval: Approval::None, view }));
@@ -202,9 +203,9 @@ fn save(change: &Change, name: &Path) -> Result<(), Stop> {
 }
 
 /// Returns the end of the message about the applied change `id`, which can be undone.
-fn undo_hint(id: ChangeId, server_option: &str, view: &View) -> String {
+fn undo_hint(id: ChangeId, view: &View) -> String {
     let change = if view.is_undo { "this undo" } else { "it" };
-    format!("; zk undo {id}{server_option} reverts {change}")
+    format!("; zk undo {id}{} reverts {change}", view.server_option)
 }
 
 /// Writes the nodes, and reports the result.
@@ -217,7 +218,7 @@ pub(crate) async fn write(
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view).await;
     let repeat = report::repeat_advice(&execution.change);
-    let server_option = identity::server_option(context, &execution.change);
+    let server = &view.server_option;
     let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
         execution;
     let is_undo = view.is_undo;
@@ -229,7 +230,7 @@ pub(crate) async fn write(
         let problems: Vec<_> = cells.into_iter().flat_map(|cell| cell.problems).collect();
         let hint = id.map(|id| {
             if can_be_undone {
-                undo_hint(id, &server_option, view)
+                undo_hint(id, view)
             } else {
                 format!("; change {id} cannot be undone")
             }
@@ -260,7 +261,9 @@ pub(crate) async fn write(
     let is_settled = cells.iter().all(|cell| cell.outcome != CellOutcome::Unknown);
     if let Some(id) = id.filter(|_| can_be_undone && is_settled && rollout.has_unconfirmed_writes())
     {
-        print_message(format!("an unconfirmed write may still arrive; zk undo {id} looks again"));
+        print_message(format!(
+            "an unconfirmed write may still arrive; zk undo {id}{server} looks again"
+        ));
     }
     let is_only_cell_unchanged =
         matches!(cells[..], [CellReport { outcome: CellOutcome::Unchanged, .. }]);
@@ -284,14 +287,17 @@ pub(crate) async fn write(
     let is_outcome_unknown = any(CellOutcome::Unknown);
     print_message(match id.filter(|_| can_be_undone && !is_undo) {
         Some(id) if is_outcome_unknown => {
-            format!("{change}failed, and may be {extent}; run zk undo {id} when all cells respond")
+            format!(
+                "{change}failed, and may be {extent}; run zk undo {id}{server} when all cells respond"
+            )
         }
         _ if is_outcome_unknown || (is_undo && any(CellOutcome::Changed)) => {
             let writes = counted(writes, "write");
             format!("{change}failed after {writes} or more, and may be {extent}")
         }
         id if any(CellOutcome::Changed) && !rollout.is_rolling_back() => {
-            let undo = id.map(|id| format!("; zk undo {id} rolls back")).unwrap_or_default();
+            let undo =
+                id.map(|id| format!("; zk undo {id}{server} rolls back")).unwrap_or_default();
             format!("{change}stopped, and is partly applied{undo}{repeat}")
         }
         _ if any(CellOutcome::Changed) => {
