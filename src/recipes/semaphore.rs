@@ -256,7 +256,7 @@ impl Semaphore {
         const OP: &str = "set_limit";
         let dir = self.queue.dir.clone().map_err(|err| err.with_op(OP))?;
         check_writable(&self.queue.conn, &dir).await.map_err(|err| err.with_op(OP))?;
-        let (dir, found) = self.read_directory(OP).await?;
+        let (_, found) = self.read_directory(OP).await?;
         let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
         if self.layout != Layout::Native {
             return Err(refusal(format!(

@@ -381,7 +381,7 @@ impl<'a> CellSearch<'a> {
     ) {
         let paths = std::mem::take(&mut self.found);
         let CellSearch { conn, fails_fast, .. } = *self;
-        // A lone read is an ordinary call. Its deadline is fixed, so it must not wait behind other batches.
+        // Only the sole read of a level is an ordinary call, because its fixed deadline could pass behind other batches.
         let lone = if let [path] = &paths[..] { &Some(read(path.clone())) } else { &None };
         let batches = paths.chunks(Window::BULK.reads).map(|paths| async move {
             if let Some(read) = lone {
