@@ -467,7 +467,9 @@ async fn undo_round(
 }
 
 fn unfinished(id: ChangeId) -> String {
-    format!("the rollback is incomplete; fix the errors above, and run zk undo {id} again")
+    format!(
+        "the rollback is incomplete; fix the errors above, and run zk undo {id} again, with the same options"
+    )
 }
 
 /// Ties `change` to the trees that `conn` leads to. Fails if they are other trees, or if a node that it has read has changed.
