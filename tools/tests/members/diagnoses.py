@@ -242,7 +242,8 @@ def a_leader_that_lists_the_members_of_a_restored_snapshot_does_not_mislead():
 
 @test
 def an_ephemeral_node_without_a_session():
-    ensemble = Ensemble(settings=ALL_WORDS)
+    # A new leader drops such a node from its own tree, and a third member that joined late would get that tree.
+    ensemble = Ensemble(ids=(1, 2), settings=ALL_WORDS)
     for server in ensemble.servers:
         server.seed({"/app": {}, "/app/ghost": {"owner": 0x77}})
     client(ensemble.start().address).create("/app/alive", ephemeral=True)
