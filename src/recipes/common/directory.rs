@@ -1,7 +1,10 @@
 //! Creates the parent node (directory) under which a recipe puts its nodes.
 
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, CreateOptions, ErrorKind, Mode, Result, ZkPath};
+use crate::conn::Conn;
+use crate::conn::root::shows_node;
+use crate::model::{
+    Acl, BindingPin, CreateOptions, ErrorKind, LeaveWatch, Mode, Op, Request, Result, ZkPath,
+};
 use crate::tree;
 use crate::tree::ancestors::{is_shared, parent_options};
 
@@ -12,12 +15,14 @@ pub(crate) const GROUP_MARKER: &str = r#"{"recipe":"group"}"#;
 ///
 /// Connections always allow a create of the root itself, so a recipe must read its path first.
 pub(crate) async fn check_root(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
-    // This read fails for a missing chroot, which may be a typo.
-    if path.is_root() {
-        conn.exists(path).await?;
+    if !path.is_root() && !is_shared(path) {
+        return Ok(false);
     }
-    // For the missing root of a cell, this read fails unless the ensemble is empty.
-    Ok(path.is_root() || (is_shared(path) && conn.exists(path).await?.is_some()))
+    // This read fails for a missing chroot, which may be a typo, and for the missing root of a cell unless the ensemble
+    // is empty. It is pinned, because it decides a write.
+    let exists = Request::new(Op::Exists(LeaveWatch::No), path.clone());
+    let is_found = shows_node(conn.call(exists.pinned(&BindingPin::default())).await)?;
+    Ok(is_found || path.is_root())
 }
 
 /// Creates `dir` with `data`, and its missing ancestors, as the parent of nodes with `acl`.

@@ -64,11 +64,19 @@ async fn reads_watches_and_syncs_need_no_ensemble() {
     TypedNode::<u32>::new(conn, "/zk/nyc/a").follow().await.unwrap();
 }
 
-/// The read server is down, so a call that sent anything would wait for its deadline and fail otherwise.
 #[tokio::test]
 async fn whatever_writes_fails_at_once() {
+    assert_writes_are_refused("/zk/nyc/a/b").await;
+}
+
+#[tokio::test]
+async fn whatever_writes_to_the_root_of_a_cell_fails_at_once() {
+    assert_writes_are_refused("/zk/nyc").await;
+}
+
+/// The read server is down, so a call that sent anything would wait for its deadline and fail otherwise.
+async fn assert_writes_are_refused(path: &'static str) {
     let conn = reader(CLOSED);
-    let path = "/zk/nyc/a/b";
     let lock = Lock::new(conn.clone(), path);
     let queue = Queue::new(conn.clone(), path);
     let action = QueueLock::new(conn.clone(), path);
