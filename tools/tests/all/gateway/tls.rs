@@ -14,7 +14,9 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
-use zkcells::{CellName, Cells, ConnExt as _, ErrorKind, Mode, SessionOptions, Tls, ZkConn};
+use zkcells::{
+    CellName, Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Tls, ZkConn,
+};
 use zkcells_server::{Gateway, GatewayBuilder};
 
 use crate::support::command::zk;
@@ -84,6 +86,22 @@ async fn all_ports_speak_tls_while_another_handshake_is_stalled() {
     let err = ZkConn::connect(&read.to_string(), SessionOptions::default()).await.unwrap_err();
     assert!(err.to_string().contains("this port is for TLS"), "{err}");
     assert!(crate::support::servers::ask(&http.to_string(), get).await.ends_with("Use https://\n"));
+}
+
+#[tokio::test]
+async fn a_read_server_is_dialled_with_the_tls_of_its_cell() {
+    let pki = Pki::new();
+    pki.run("root other Other");
+    let (_gateway, [read_port, _]) = start(in_memory(), open_to_all(&pki)).await;
+    for (ca, expected) in [("site.pem", Ok(None)), ("other.pem", Err(ErrorKind::AuthFailed))] {
+        let config = json!({
+            "nyc": { "addrs": "127.0.0.1:1", "tls": { "ca": pki.file(ca) } },
+            "nyc:_zkocc": read_port,
+        });
+        let cells = Cells::builder().config_json(config.to_string()).build().unwrap();
+        let found = MetaConn::from_read_servers(cells).exists("/zk/nyc/a").await;
+        assert_eq!(found.map_err(|err| err.kind()), expected, "{ca}");
+    }
 }
 
 #[tokio::test]
