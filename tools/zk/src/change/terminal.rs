@@ -160,7 +160,9 @@ fn mention_interrupted_changes() {
     let journal = Journal::from_env().ok().flatten();
     for Listed { id, header, .. } in journal.iter().flat_map(Journal::interrupted) {
         let title = printable(&header.title);
-        print_message(format!("change {id} ({title}) was interrupted; zk undo {id} rolls it back"));
+        print_message(format!(
+            "change {id} ({title}) was interrupted; zk undo {id} rolls it back, with the same configuration or --server"
+        ));
     }
 }
 
