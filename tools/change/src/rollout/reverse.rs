@@ -169,20 +169,21 @@ fn acls_before_sets(edits: &Edits) -> Result<HashMap<u64, Vec<Acl>>> {
     Ok(before_sets)
 }
 
-/// Returns the present node of each of `edits`, with the data and the ACL that the reversal compares.
+/// Returns the present node of each of the `numbered` edits, with the data and the ACL that the reversal compares.
 async fn read_nodes(
     conn: &dyn Conn,
-    edits: &[&Edit],
+    numbered: &[(usize, &Edit)],
     progress: &CellProgress,
 ) -> Result<Vec<Result<Option<Entry>>>> {
+    let edits: Vec<&Edit> = numbered.iter().map(|(_, edit)| *edit).collect();
     // Only its data shows whether a deleted node has been restored.
-    let mut nodes = read_with(conn, &progress.pin, edits, Read::Get).await?;
+    let mut nodes = read_with(conn, &progress.pin, &edits, Read::Get).await?;
     let mut without_acl = Vec::new();
     let mut without_data = Vec::new();
-    for (edit, node) in edits.iter().zip(&mut nodes) {
+    for ((index, edit), node) in numbered.iter().zip(&mut nodes) {
         let Ok(Some(node)) = node else { continue };
         match edit {
-            Edit::Delete(before) if before.stat.czxid == node.stat.czxid => {}
+            Edit::Delete(before) if was_never_deleted(node, before, progress.state(*index)) => {}
             Edit::Create(_) | Edit::Set { .. } | Edit::Delete(_) => without_acl.push(node),
             Edit::SetAcl { before, .. } if !before.data.is_empty() && has_size_of(node, before) => {
                 without_data.push(node)
@@ -196,6 +197,14 @@ async fn read_nodes(
         node.data = or_empty(found.map(|found| found.data))?;
     }
     Ok(nodes)
+}
+
+/// Whether `node` is still the node `before`, whose delete has the `state`.
+///
+/// The `czxid` alone does not show that, because a restored ensemble has the node again, perhaps with older data.
+fn was_never_deleted(node: &Entry, before: &Entry, state: EditState) -> bool {
+    let is_older = node.stat.version.wrapping_sub(before.stat.version) < 0;
+    state != EditState::Applied && node.stat.czxid == before.stat.czxid && !is_older
 }
 
 /// Whether one of the two nodes is ephemeral, and the other does not belong to the same session.
@@ -273,7 +282,7 @@ impl CellReversal {
         let edits: Vec<&Edit> = needed.iter().map(|(_, edit)| *edit).collect();
         let deletes = edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
         let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
-        let nodes = read_nodes(conn, &edits, progress);
+        let nodes = read_nodes(conn, &needed, progress);
         let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
         let nodes = nodes?;
         self.missing = missing;
@@ -285,7 +294,8 @@ impl CellReversal {
             match (edit, node) {
                 // Another client may have deleted an original that the move has left.
                 (Edit::Delete(original), node) if !progress.was_sent(index) => {
-                    if node.ok().flatten().is_none_or(|it| it.stat.czxid != original.stat.czxid) {
+                    if node.ok().flatten().is_none_or(|it| !was_never_deleted(&it, original, state))
+                    {
                         self.unreverted.miss_original();
                     }
                 }
@@ -391,7 +401,7 @@ impl CellReversal {
             (Edit::Delete(before), None) => self.restore(edit, before),
             // It was never deleted, or its owner has created it again.
             (Edit::Delete(before), Some(node))
-                if node.stat.czxid == before.stat.czxid || before.stat.is_ephemeral() => {}
+                if was_never_deleted(&node, before, state) || before.stat.is_ephemeral() => {}
             (Edit::Delete(before), Some(node)) => self.finish_restore(edit, before, node),
             (Edit::Blind(MultiOp::Create { path, options, .. }), _)
                 if options.mode.is_sequential() =>

@@ -8,9 +8,9 @@ use futures::TryStreamExt as _;
 use zkcells::conn::plumbing::{Op, Request};
 use zkcells::tree::ScanOptions;
 use zkcells::{
-    Acl, Auth, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
-    MemoryEnsemble, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn, ZkPath,
-    internal, null, tree,
+    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Intercept, MemoryConn,
+    MemoryEnsemble, MetaConn, Mode, MultiOp, Pending, Perms, SessionOptions, Version, ZkConn,
+    ZkPath, internal, null, tree,
 };
 use zkcells_change::rollout::{Plan, Rollout, Unsupervised};
 use zkcells_change::{SyncOptions, as_transaction, plan_rename};
@@ -20,6 +20,7 @@ use zkcells_testkit::cells::fresh_root;
 
 use crate::support::changes::apply;
 use crate::support::servers::addrs;
+use crate::support::table::Table;
 
 /// Returns the plan of a move on one connection.
 async fn plan_move(from: (&dyn Conn, &str), to: (&dyn Conn, &str)) -> Result<Plan, Error> {
@@ -262,6 +263,39 @@ async fn copies_stay_if_another_client_deletes_an_original() {
         });
         assert_eq!(apply(&conn, &mut rollout).await.unwrap_err().kind(), ErrorKind::NoNode);
         assert_eq!(dump(&direct, new).await, before);
+    }
+}
+
+#[tokio::test]
+async fn copies_stay_if_the_source_is_restored_to_older_data() {
+    let mut table = Table::default();
+    for moment in ["during the copy", "after the move", "before another write"] {
+        let source = MemoryEnsemble::from_json(r#"{"/zk/a/old": "older"}"#).unwrap();
+        let backup = source.snapshot();
+        let cells = Cells::builder().cell("a", "memory:").cell("b", "memory:").build().unwrap();
+        let direct = MetaConn::new(cells).with_conn("a", source.connect()).unwrap();
+        direct.set("/zk/a/old", "newer", Version::Any).await.unwrap();
+        let plan = plan_move((&direct, "/zk/a/old"), (&direct, "/zk/b/new")).await.unwrap();
+        let mut rollout = Rollout::new(plan);
+        let restore = move || source.restore(&backup);
+        if moment == "during the copy" {
+            let conn = Intercept::new(Arc::new(direct.clone())).on(move |request| {
+                if request.op.is_write() {
+                    restore();
+                }
+                None
+            });
+            apply(&conn, &mut rollout).await.unwrap_err();
+        } else {
+            apply(&direct, &mut rollout).await.unwrap();
+            restore();
+            if moment == "before another write" {
+                direct.set("/zk/a/old", "other", Version::Any).await.unwrap();
+            }
+            rollout.roll_back(&direct, &Unsupervised).await;
+        }
+        let copy = direct.get("/zk/b/new").await.map(|node| node.data).ok();
+        table.check(moment, copy, Some(Bytes::from("newer")));
     }
 }
 
