@@ -133,6 +133,7 @@ impl CommonOptions {
             is_single_ensemble: self.only_server().is_some(),
             hides_cells: self.hides_cells(),
             servers: self.path_servers.clone(),
+            server_flag: self.server.clone(),
         }
     }
 

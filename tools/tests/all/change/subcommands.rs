@@ -801,9 +801,14 @@ async fn only_the_delete_of_a_move_in_two_changes_is_undone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_advised_undo_of_a_change_to_an_address_can_be_pasted() {
-    for change in ["mv @ /zk/b/app/moved", "rm -r @"] {
+    for change in [
+        "mv zk://@/app/dir /zk/b/app/moved",
+        "rm -r zk://@/app/dir",
+        "--server @ rm -r /app/dir",
+        "--server @/app mv /dir /moved",
+    ] {
         let fleet = Fleet::start().await;
-        let change = change.replace('@', &format!("zk://{}/app/dir", fleet.proxy.addr()));
+        let change = change.replace('@', &fleet.proxy.addr());
         fleet.ok(&format!(
             "zk {change} --yes 2> log
             $(grep -o 'zk undo .* reverts it' log | sed 's/ reverts it//') --yes; zk cat /zk/a/app/dir/leaf"

@@ -148,10 +148,11 @@ fn has_same_address(context: &Context, tree: &Tree) -> bool {
     place.is_some_and(|place| is_address_of(tree, &place)) || rename_of(context, tree).is_some()
 }
 
-/// Returns the option that an undo of `change` needs if it has written to a `zk://` address, with a leading space.
+/// Returns the option that an undo of `change` needs if it has used `--server` or a `zk://` address, with a leading space.
 pub(super) fn server_option(context: &Context, change: &Change) -> String {
     let foreign = change.trees.values().find(|tree| !has_same_address(context, tree));
     let servers = style().servers.as_ref().or(foreign.map(|tree| &tree.servers));
+    let servers = servers.or(style().server_flag.as_ref());
     servers.map(|servers| format!(" --server {}", shell_quoted(servers))).unwrap_or_default()
 }
 

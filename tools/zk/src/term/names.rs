@@ -18,6 +18,8 @@ pub(crate) struct NameStyle {
     pub(crate) is_single_ensemble: bool,
     /// The servers of `zk://` paths. Printed paths need them to lead to the same nodes.
     pub(crate) servers: Option<String>,
+    /// The value of `--server`, which advised commands repeat.
+    pub(crate) server_flag: Option<String>,
     /// Whether `$ZK_SERVER` hides configured cells.
     pub(crate) hides_cells: bool,
 }
@@ -46,6 +48,7 @@ pub(crate) fn style() -> &'static NameStyle {
         literal: false,
         is_single_ensemble: false,
         servers: None,
+        server_flag: None,
         hides_cells: false,
     })
 }
