@@ -32,19 +32,28 @@ pub struct Fingerprint {
     /// The node, or the top of the subtree.
     pub path: String,
     depth: Depth,
+    /// The subtrees that the plan has not read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    excluded: Vec<String>,
     hash: [u8; 20],
 }
 
 impl Fingerprint {
-    /// Reads the fingerprint of `path`, which need not exist.
+    /// Reads the fingerprint of `path`, which need not exist, without the subtrees `excluded`.
     ///
     /// # Errors
     ///
     /// The errors of reads, except for missing and unreadable nodes.
-    pub async fn take(conn: &dyn Conn, path: &ZkPath, depth: Depth) -> Result<Fingerprint> {
+    pub async fn take(
+        conn: &dyn Conn,
+        path: &ZkPath,
+        depth: Depth,
+        excluded: &[ZkPath],
+    ) -> Result<Fingerprint> {
         let mut options = ScanOptions::default().including_acls();
         options.max_depth = (depth == Depth::Node).then_some(0);
         options.only_stats = true;
+        options.excluded = excluded.to_vec();
         let mut entries = scan_all(conn, vec![path.clone()], options);
         let mut hash = Sha1::new();
         while let Some(entry) = entries.next().await {
@@ -60,7 +69,8 @@ impl Fingerprint {
                 Err(err) => return Err(err),
             }
         }
-        Ok(Fingerprint { path: path.to_string(), depth, hash: hash.finalize().into() })
+        let excluded = excluded.iter().map(ZkPath::to_string).collect();
+        Ok(Fingerprint { path: path.to_string(), depth, excluded, hash: hash.finalize().into() })
     }
 
     /// Checks that the nodes of `all` are still as they were.
@@ -77,7 +87,9 @@ impl Fingerprint {
     }
 
     async fn check(&self, conn: &dyn Conn) -> Result<()> {
-        if Fingerprint::take(conn, &ZkPath::new(&self.path)?, self.depth).await? == *self {
+        let excluded: Vec<_> = self.excluded.iter().map(ZkPath::new).collect::<Result<_>>()?;
+        if Fingerprint::take(conn, &ZkPath::new(&self.path)?, self.depth, &excluded).await? == *self
+        {
             return Ok(());
         }
         let why = "it or a node below it has changed since the plan was made";

@@ -29,11 +29,11 @@ async fn work(name: &str, near: &dyn Conn, far: &dyn Conn) -> Result<()> {
         "fingerprints" => {
             let mut all = Vec::new();
             for (path, _) in leaves("/a") {
-                all.push(Fingerprint::take(near, &path, Depth::Node).await?);
+                all.push(Fingerprint::take(near, &path, Depth::Node, &[]).await?);
             }
             Fingerprint::check_all(far, &all).await
         }
-        "subtree fingerprint" => Fingerprint::take(far, &top, Depth::Subtree).await.map(drop),
+        "subtree fingerprint" => Fingerprint::take(far, &top, Depth::Subtree, &[]).await.map(drop),
         "acl set -R" => {
             let mut plan = Plan::default();
             for (path, _) in leaves("/a") {

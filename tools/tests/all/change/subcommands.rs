@@ -983,6 +983,33 @@ async fn an_exclude_may_name_a_cell_that_is_down_or_a_file_that_is_no_common_nod
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_saved_copy_depends_on_exactly_the_nodes_that_it_has_compared() {
+    let sync = "zk sync /zk/a/app /zk/b/app --exclude dir";
+    let files = "mkdir conf; echo 1 > conf/config; zk sync dir:conf /zk/b/app --exclude dir";
+    let two = "zk backup /zk/a/app/dir /zk/b/app/dir -o two.zst; zk rm /zk/a/app/dir/leaf; zk restore two.zst";
+    let all = "zk backup /zk -o all.zst; zk rm /zk/b/app/dir/leaf; zk --config dead.json restore all.zst --exclude a";
+    let mut table = Table::default();
+    for (plan, written, expected) in [
+        (sync, "/zk/a/app/dir/new", 0),
+        (sync, "/zk/b/app/dir/new", 0),
+        (sync, "/zk/b/app/new", 1),
+        (files, "/zk/b/app/dir/new", 0),
+        (files, "/zk/b/app/new", 1),
+        (two, "/zk/b/app/new", 0),
+        (two, "/zk/b/app/dir/new", 1),
+        (all, "/zk/a/new", 0),
+        (all, "/zk/b/new", 1),
+    ] {
+        let script = format!("{plan} --save p || exit 9; zk touch {written}; zk apply p --yes");
+        let (code, _, stderr) = Fleet::start().await.sh(&script);
+        let is_stale = stderr.contains("has changed since the plan was made");
+        if code != Some(expected) || is_stale != (expected == 1) {
+            table.fail(script, (code, stderr), format!("exit code {expected}"));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_misconfigured_cell_hides_no_wrong_exclude() {
     let fleet = Fleet::start().await;
     fleet.ok("zk sync /zk/a/app /zk/b/copy --yes; zk touch /zk/b/copy/dir/order");

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, join3};
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, TreePin, read_entries};
+use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, Scope, TreePin, read_entries};
 use zkcells::internal::{Backoff, if_exists};
 use zkcells::tree::Entry;
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Read, Stat, ZkPath};
@@ -254,13 +254,27 @@ impl<'a> Planner<'a> {
         &mut self,
         reads: Vec<(ZkPath, F)>,
         depth: Depth,
+        add: impl FnMut(&mut Plan, &mut T) -> Result<(), Error> + Send,
+    ) -> Vec<(ZkPath, T)>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let paths: Vec<_> = reads.iter().map(|(path, _)| path.clone()).collect();
+        self.depend_on(&paths, depth).await;
+        self.run_reads(reads, depth, add).await
+    }
+
+    /// Like [`read_all`](Self::read_all), after the caller has called [`depend_on_scopes`](Self::depend_on_scopes).
+    pub(super) async fn run_reads<T, F>(
+        &mut self,
+        reads: Vec<(ZkPath, F)>,
+        depth: Depth,
         mut add: impl FnMut(&mut Plan, &mut T) -> Result<(), Error> + Send,
     ) -> Vec<(ZkPath, T)>
     where
         F: Future<Output = Result<T, Error>>,
     {
         let (paths, reads): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
-        self.depend_on(&paths, depth).await;
         let progress = Progress::new("paths planned");
         progress.add_total(reads.len());
         let mut plan = std::mem::take(&mut self.draft.plan);
@@ -326,15 +340,23 @@ impl<'a> Planner<'a> {
     ///
     /// With `--check`, the paths in a canary count for unsaved plans, too.
     pub(crate) async fn depend_on(&mut self, paths: &[ZkPath], depth: Depth) {
-        let nodes = if depth == Depth::Node { paths.len() } else { usize::MAX };
-        self.draft.read_nodes = self.draft.read_nodes.saturating_add(nodes);
+        let scope = Scope { roots: paths.to_vec(), excluded: Vec::new() };
+        self.depend_on_scopes(&[scope], depth).await;
+    }
+
+    /// Like [`depend_on`](Self::depend_on), for the roots of `scopes` without their excluded subtrees.
+    pub(super) async fn depend_on_scopes(&mut self, scopes: &[Scope], depth: Depth) {
         let PlanArgs { save, first, check, .. } = self.args;
         let is_canary =
             |path: &ZkPath| check.is_some() && first.iter().any(|it| it == cell_of(path.as_str()));
-        let paths: Vec<_> = paths.iter().filter(|path| save.is_some() || is_canary(path)).collect();
         let conn = self.conn.clone();
-        let reads: Vec<_> =
-            paths.iter().map(|path| Fingerprint::take(&*conn, path, depth)).collect();
+        let mut reads = Vec::new();
+        for Scope { roots, excluded } in scopes {
+            let nodes = if depth == Depth::Node { roots.len() } else { usize::MAX };
+            self.draft.read_nodes = self.draft.read_nodes.saturating_add(nodes);
+            let paths = roots.iter().filter(|path| save.is_some() || is_canary(path));
+            reads.extend(paths.map(|path| Fingerprint::take(&*conn, path, depth, excluded)));
+        }
         let reads: Vec<_> = stream::iter(reads).buffered(concurrency(depth)).collect().await;
         for read in reads {
             match read {

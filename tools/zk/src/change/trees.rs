@@ -76,7 +76,9 @@ impl TreeCopy<'_> {
         let is_one_conn =
             self.source.shared_conn().is_some_and(|source| Arc::ptr_eq(source, &conn));
         if is_one_conn {
-            planner.depend_on(&self.source.scope().roots, Depth::Subtree).await;
+            planner
+                .depend_on_scopes(std::slice::from_ref(self.source.scope()), Depth::Subtree)
+                .await;
         }
         let cut = match self.guards.cut(self.source, self.options).await {
             // Other sources of the command may still be copied, so the planner decides whether this stops the change.
@@ -88,6 +90,7 @@ impl TreeCopy<'_> {
         };
         let progress = Progress::new("nodes compared");
         let mut reads = Vec::new();
+        let mut scopes = Vec::new();
         for path in targets {
             // A wildcard may match the source itself.
             if targets.len() > 1 && is_one_conn && *path == top {
@@ -103,10 +106,12 @@ impl TreeCopy<'_> {
             } else if scope.roots.len() > 1 {
                 planner.pin_roots(&scope.roots).await;
             }
+            scopes.push(scope);
             progress.add_total(self.source.node_count().max(cut.nodes()));
             reads.push((path.clone(), self.plan_tree(&cut, target, &progress)));
         }
-        let copies = planner.read_all(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
+        planner.depend_on_scopes(&scopes, Depth::Subtree).await;
+        let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
         drop(progress);
         // The limit on steps applies to each target, not to their sum.
         if let Some((path, copy)) = copies.iter().max_by_key(|(_, copy)| copy.steps) {
@@ -172,13 +177,16 @@ impl TreeCopy<'_> {
     ) -> Result<(), Stop> {
         let conn = planner.conn.clone();
         let mut reads = Vec::new();
+        let mut scopes = Vec::new();
         for path in targets {
             let directory = directory.for_target(context, path, self.source.scope());
+            scopes.push(compared_scope(&directory, &Scope::new([path.clone()])));
             reads
                 .push((path.clone(), self.plan_directory(&*conn, &context.cells, directory, path)));
         }
         let mut kept = 0;
-        let copies = planner.read_all(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
+        planner.depend_on_scopes(&scopes, Depth::Subtree).await;
+        let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
         for (_, copy) in copies {
             kept += copy.kept;
             copy.skipped.into_iter().for_each(|err| planner.fail(err));
