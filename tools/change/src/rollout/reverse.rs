@@ -203,8 +203,9 @@ async fn read_nodes(
 ///
 /// The `czxid` alone does not show that, because a restored ensemble has the node again, perhaps with older data.
 fn was_never_deleted(node: &Entry, before: &Entry, state: EditState) -> bool {
-    let is_older = node.stat.version.wrapping_sub(before.stat.version) < 0;
-    state != EditState::Applied && node.stat.czxid == before.stat.czxid && !is_older
+    let later_writes = node.stat.version.wrapping_sub(before.stat.version);
+    let has_lost_data = later_writes < 0 || (later_writes == 0 && node.data != before.data);
+    state != EditState::Applied && node.stat.czxid == before.stat.czxid && !has_lost_data
 }
 
 /// Whether one of the two nodes is ephemeral, and the other does not belong to the same session.
@@ -292,7 +293,7 @@ impl CellReversal {
         for ((index, edit), node) in needed.into_iter().zip(nodes) {
             let state = progress.state(index);
             match (edit, node) {
-                // Another client may have deleted an original that the move has left.
+                // Another client may have deleted an original that the move has left, or restored its ensemble.
                 (Edit::Delete(original), node) if !progress.was_sent(index) => {
                     if node.ok().flatten().is_none_or(|it| !was_never_deleted(&it, original, state))
                     {
@@ -580,9 +581,9 @@ impl CellReversal {
             } else {
                 "with other data"
             };
-            self.leave(delete, &format!("it has been created again, {how}"));
+            self.leave(delete, &format!("it has been restored or created again, {how}"));
         } else if !has_old_acl && !before.acl.is_empty() {
-            self.leave(delete, "it has been created again, with another ACL");
+            self.leave(delete, "it has been restored or created again, with another ACL");
         }
         self.raise_counters(delete, before, Some(&node));
     }

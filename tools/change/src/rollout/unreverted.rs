@@ -28,7 +28,7 @@ pub(super) enum Copies {
     None,
     /// All originals so far exist, or are restored.
     Redundant,
-    /// An original is missing or unreadable, so a copy may have the only data.
+    /// An original is missing, different or unreadable, so a copy may have the only data.
     Needed,
 }
 
@@ -132,7 +132,7 @@ impl UnrevertedNodes {
         let has_other_acl = || self.with_other_acl.contains(&key_of(path));
         let why = match inverse {
             Edit::Delete(_) if self.copies == Copies::Needed => {
-                "an original of the move is missing or cannot be read"
+                "an original of the move is missing, differs or cannot be read"
             }
             Edit::Set { .. } if has_other_acl() => OTHER_ACL,
             Edit::SetAcl { .. } if inverse.is_later_acl() && has_other_acl() => {

@@ -269,7 +269,9 @@ async fn copies_stay_if_another_client_deletes_an_original() {
 #[tokio::test]
 async fn copies_stay_if_the_source_is_restored_to_older_data() {
     let mut table = Table::default();
-    for moment in ["during the copy", "after the move", "before another write"] {
+    for (is_before_delete, is_written_again) in
+        [(true, false), (true, true), (false, false), (false, true)]
+    {
         let source = MemoryEnsemble::from_json(r#"{"/zk/a/old": "older"}"#).unwrap();
         let backup = source.snapshot();
         let cells = Cells::builder().cell("a", "memory:").cell("b", "memory:").build().unwrap();
@@ -277,11 +279,22 @@ async fn copies_stay_if_the_source_is_restored_to_older_data() {
         direct.set("/zk/a/old", "newer", Version::Any).await.unwrap();
         let plan = plan_move((&direct, "/zk/a/old"), (&direct, "/zk/b/new")).await.unwrap();
         let mut rollout = Rollout::new(plan);
-        let restore = move || source.restore(&backup);
-        if moment == "during the copy" {
+        let restore = move || {
+            source.restore(&backup);
+            if is_written_again {
+                source
+                    .connect()
+                    .set("/zk/a/old", "other", Version::Any)
+                    .until_stalled()
+                    .unwrap()
+                    .unwrap();
+            }
+        };
+        if is_before_delete {
             let conn = Intercept::new(Arc::new(direct.clone())).on(move |request| {
-                if request.op.is_write() {
+                if request.op.is_write() && request.path.as_str().starts_with("/zk/a") {
                     restore();
+                    return Some(Pending::ready(Err(request.error(ErrorKind::NotSent))));
                 }
                 None
             });
@@ -289,13 +302,10 @@ async fn copies_stay_if_the_source_is_restored_to_older_data() {
         } else {
             apply(&direct, &mut rollout).await.unwrap();
             restore();
-            if moment == "before another write" {
-                direct.set("/zk/a/old", "other", Version::Any).await.unwrap();
-            }
             rollout.roll_back(&direct, &Unsupervised).await;
         }
         let copy = direct.get("/zk/b/new").await.map(|node| node.data).ok();
-        table.check(moment, copy, Some(Bytes::from("newer")));
+        table.check((is_before_delete, is_written_again), copy, Some(Bytes::from("newer")));
     }
 }
 
