@@ -817,6 +817,16 @@ async fn the_advised_undo_of_a_change_to_an_address_can_be_pasted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_advised_apply_of_a_plan_for_an_address_can_be_pasted() {
+    let fleet = Fleet::start().await;
+    fleet.ok(&format!(
+        "zk --server {} set /app/dir/leaf new --save p 2> log
+        $(grep -o 'zk apply .* applies it' log | sed 's/ applies it//') --yes; zk cat /zk/a/app/dir/leaf | grep new",
+        fleet.proxy.addr()
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_undo_of_a_move_is_not_undone() {
     for (script, undo) in [
         ("zk mv /zk/a/app/dir /zk/a/app/moved --yes; zk undo 1 --yes".into(), 2),

@@ -58,7 +58,7 @@ pub(crate) struct View {
     pub(crate) is_undo: bool,
     /// Whether the edits are for quotas, of which only the limits are shown.
     pub(crate) is_for_quotas: bool,
-    /// What an advised `zk undo` needs after the id to reach the same servers.
+    /// What an advised `zk undo` or `zk apply` needs to reach the same servers.
     pub(crate) server_option: String,
 }
 

@@ -101,7 +101,7 @@ pub(crate) async fn approve(
     let confirm_args = ConfirmArgs { dry_run: is_only_shown, ..args.confirm };
     confirm(context, assessed.change(), &view, confirm_args).await?;
     if let Some(file) = &args.save {
-        save(assessed.change(), file)?;
+        save(assessed.change(), file, &view)?;
     }
     if is_only_shown {
         return Ok(None);
@@ -193,14 +193,15 @@ async fn confirm(
     Ok(())
 }
 
-fn save(change: &Change, name: &Path) -> Result<(), Stop> {
+fn save(change: &Change, name: &Path, view: &View) -> Result<(), Stop> {
     if name == Path::new("-") {
         return Err(Stop::usage("--save", "standard output is for the readable plan; name a file"));
     }
     let output = NewFile::create(name)?;
     change.write_to(&mut BufWriter::new(&output.file)).map_err(|err| output.error(err))?;
     output.finish()?;
-    print_message(format!("saved; zk apply {} applies it", shell_quoted(name.to_string_lossy())));
+    let name = shell_quoted(name.to_string_lossy());
+    print_message(format!("saved; zk apply {name}{} applies it", view.server_option));
     Ok(())
 }
 
