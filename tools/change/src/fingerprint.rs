@@ -53,7 +53,10 @@ impl Fingerprint {
         let mut options = ScanOptions::default().including_acls();
         options.max_depth = (depth == Depth::Node).then_some(0);
         options.only_stats = true;
-        options.excluded = excluded.to_vec();
+        // A plan with many roots has excludes for each of them.
+        let is_related = |other: &&ZkPath| other.is_in(path) || path.is_in(other);
+        options.excluded = excluded.iter().filter(is_related).cloned().collect();
+        let excluded = options.excluded.iter().map(ZkPath::to_string).collect();
         let mut entries = scan_all(conn, vec![path.clone()], options);
         let mut hash = Sha1::new();
         while let Some(entry) = entries.next().await {
@@ -69,7 +72,6 @@ impl Fingerprint {
                 Err(err) => return Err(err),
             }
         }
-        let excluded = excluded.iter().map(ZkPath::to_string).collect();
         Ok(Fingerprint { path: path.to_string(), depth, excluded, hash: hash.finalize().into() })
     }
 

@@ -1020,6 +1020,12 @@ async fn a_saved_copy_depends_on_exactly_the_nodes_that_it_has_compared() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_saved_restore_of_several_subtrees_stores_each_exclude_once() {
+    Fleet::start().await.ok("zk backup '/zk/*/app' -o two.zst; zk rm /zk/a/app/config
+        zk restore two.zst --exclude dir --save p; [ $(grep -o /zk/b/app/dir p | wc -l) = 1 ]");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_misconfigured_cell_hides_no_wrong_exclude() {
     let fleet = Fleet::start().await;
     fleet.ok("zk sync /zk/a/app /zk/b/copy --yes; zk touch /zk/b/copy/dir/order");
