@@ -532,7 +532,7 @@ impl Journal {
         Some(Listed { id: ChangeId { number, tag: header.tag }, header, ending, is_running })
     }
 
-    /// Returns those of the last few plans that were interrupted, can be undone, and are neither undos nor run again since.
+    /// Returns the recent interrupted changes that can be undone, except for undos and changes that were run again since.
     pub fn interrupted(&self) -> impl Iterator<Item = Listed> {
         let mut finished = Vec::new();
         self.changes().into_iter().flatten().take(MAX_SEARCHED_CHANGES).filter(move |it| {
