@@ -3,30 +3,29 @@
 use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use async_io::Async;
 use futures::io::{AsyncRead as _, AsyncWrite as _};
-use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A socket whose bytes wake no thread but the session thread.
 pub(crate) struct SessionSocket {
     stream: Async<TcpStream>,
-    reader: Option<Arc<AtomicWaker>>,
+    after_write: Box<dyn Fn() + Send>,
 }
 
 impl SessionSocket {
     /// Takes `stream` out of Tokio's reactor, and sets `TCP_NODELAY`.
     pub(crate) fn new(stream: tokio::net::TcpStream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        Ok(SessionSocket { stream: Async::new_nonblocking(stream.into_std()?)?, reader: None })
+        let stream = Async::new_nonblocking(stream.into_std()?)?;
+        Ok(SessionSocket { stream, after_write: Box::new(|| {}) })
     }
 
-    /// Wakes `reader`, the task of this process at the other end, after each write.
-    pub(crate) fn waking(self, reader: Arc<AtomicWaker>) -> Self {
-        SessionSocket { reader: Some(reader), ..self }
+    /// Calls `notify` after each write, for a task of this process at the other end.
+    pub(crate) fn after_write(self, notify: impl Fn() + Send + 'static) -> Self {
+        SessionSocket { after_write: Box::new(notify), ..self }
     }
 }
 
@@ -49,7 +48,7 @@ impl AsyncWrite for SessionSocket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let count = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
-        self.reader.iter().for_each(|reader| reader.wake());
+        (self.after_write)();
         Poll::Ready(Ok(count))
     }
 

@@ -2,7 +2,8 @@
 //!
 //! The client crate reports complete replies only, and does not expose its socket. But the reactor wakes its
 //! task for two reasons only: bytes on the socket, and a timer with a known period. So more wake-ups
-//! than timer ticks mean that bytes have arrived.
+//! than timer ticks mean that bytes have arrived. A tunnel reports its bytes, because they can be read before the reactor
+//! sees them.
 //!
 //! It also spaces the polls of a busy connection. Replies to writes trickle in, and without a pause, two threads would
 //! wake up for every few of them.
@@ -84,6 +85,12 @@ impl Traffic {
             task.as_mut().poll(&mut Context::from_waker(&waker))
         })
         .await;
+    }
+
+    /// Counts bytes that a tunnel has written, and wakes the task to read them.
+    pub(super) fn add_bytes(&self) {
+        self.wakeups.fetch_add(1, Ordering::Relaxed);
+        self.task.wake();
     }
 
     pub(crate) fn mark(&self) -> TrafficMark {

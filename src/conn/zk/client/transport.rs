@@ -162,11 +162,11 @@ impl Transport {
             connecting.await?
         };
         let task = match &tunnel {
-            Some(tunnel) => tunnel.wakers.clone().run_client(Box::into_pin(task.future)),
+            Some(tunnel) => tunnel.run_client(Box::into_pin(task.future)),
             None => Box::into_pin(task.future),
         };
         let (allow_reconnect, allowed) = oneshot::channel();
-        let traffic = Traffic::new();
+        let traffic = tunnel.as_ref().map_or_else(Traffic::new, |tunnel| tunnel.traffic.clone());
         // A watcher sees only later changes, so it must exist before the task runs.
         let states = client.state_watcher();
         let task = run_until_break(task, client.state_watcher(), allowed, traffic.clone());

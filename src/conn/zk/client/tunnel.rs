@@ -27,6 +27,7 @@ use zkcells_wire::{ClientFrame, OpCode, Request, WireError, frame, raw};
 
 use super::convert::{ConnectError, local_error};
 use super::null_data::{self, DataReads, NullMarker};
+use super::traffic::Traffic;
 use crate::runtime::helpers::HELPERS;
 use crate::runtime::sessions;
 use crate::runtime::socket::SessionSocket;
@@ -41,36 +42,11 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A local port that forwards to a server. Dropping it breaks the connection.
 pub(crate) struct Tunnel {
     pub(super) address: SocketAddr,
-    pub(super) wakers: Wakers,
+    /// Gets each write to the client crate.
+    pub(super) traffic: Arc<Traffic>,
+    /// Wakes the task that reads the client crate's requests, which usually arrive before their write returns.
+    waker: Arc<AtomicWaker>,
     _task: Task<()>,
-}
-
-/// The tasks at both ends of the loopback connection. Its bytes usually arrive before the write returns.
-#[derive(Clone, Default)]
-pub(super) struct Wakers {
-    tunnel: Arc<AtomicWaker>,
-    client: Arc<AtomicWaker>,
-}
-
-impl Wakers {
-    /// Runs the `task` of the client crate. Each poll may have sent a request, so it wakes the tunnel.
-    pub(super) fn run_client(self, mut task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        Box::pin(poll_fn(move |cx| {
-            self.client.register(cx.waker());
-            let poll = task.as_mut().poll(cx);
-            self.tunnel.wake();
-            poll
-        }))
-    }
-
-    async fn run_tunnel<T>(&self, task: impl Future<Output = T>) -> T {
-        let mut task = pin!(task);
-        let run = poll_fn(|cx| {
-            self.tunnel.register(cx.waker());
-            task.as_mut().poll(cx)
-        });
-        run.await
-    }
 }
 
 impl Tunnel {
@@ -88,8 +64,10 @@ impl Tunnel {
             .await
             .map_err(|err| ConnectError::Other(no_loopback(err)))?;
         let address = listener.local_addr().map_err(local_error)?;
-        let wakers = Wakers::default();
-        let shared = wakers.clone();
+        let traffic = Traffic::new();
+        let waker = Arc::new(AtomicWaker::new());
+        let replies = traffic.clone();
+        let requests = waker.clone();
         let task = sessions::spawn(async move {
             // The client crate connects again if it closes a session and gets no reply.
             while let Ok(client) = accept_own(&listener).await {
@@ -100,13 +78,29 @@ impl Tunnel {
                     None => connect().await,
                 };
                 if let (Ok(client), Ok(server)) = (SessionSocket::new(client), server) {
-                    let client = client.waking(shared.client.clone());
+                    let replies = replies.clone();
+                    let client = client.after_write(move || replies.add_bytes());
+                    let mut relaying = pin!(relay(client, server, has_null_data));
+                    let relaying = poll_fn(|cx| {
+                        requests.register(cx.waker());
+                        relaying.as_mut().poll(cx)
+                    });
                     // Both ends see an error as the end of their connection.
-                    let _ = shared.run_tunnel(relay(client, server, has_null_data)).await;
+                    let _ = relaying.await;
                 }
             }
         });
-        Ok(Tunnel { address, wakers, _task: task.map_err(local_error)? })
+        Ok(Tunnel { address, traffic, waker, _task: task.map_err(local_error)? })
+    }
+
+    /// Runs the `task` of the client crate. Each poll may have sent a request, so it wakes the tunnel.
+    pub(super) fn run_client(&self, mut task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        let tunnel = self.waker.clone();
+        Box::pin(poll_fn(move |cx| {
+            let poll = task.as_mut().poll(cx);
+            tunnel.wake();
+            poll
+        }))
     }
 
     /// Fails if a sandbox or a firewall prevents tunnels. Other errors, such as a shortage of descriptors, pass.
@@ -342,6 +336,25 @@ mod tests {
         drop(server);
         client.read_to_end(&mut received).await.unwrap();
         received
+    }
+
+    #[tokio::test]
+    async fn each_piece_of_a_slow_reply_counts_as_traffic() {
+        let (mut server, upstream) = tokio::io::duplex(BUFFER_SIZE);
+        let upstream = parking_lot::Mutex::new(Some(upstream));
+        let connect = move || {
+            std::future::ready(upstream.lock().take().ok_or(io::ErrorKind::NotConnected.into()))
+        };
+        let Ok(tunnel) = Tunnel::open(connect, false).await else { panic!("no tunnel") };
+        let mut client = TcpStream::connect(tunnel.address).await.unwrap();
+        let mark = tunnel.traffic.mark();
+        let session_timeout = Duration::from_secs(3600);
+        assert!(!tunnel.traffic.has_arrived_since(mark, session_timeout));
+        for _ in 0..3 {
+            server.write_u8(0).await.unwrap();
+            client.read_u8().await.unwrap();
+        }
+        assert!(tunnel.traffic.has_arrived_since(mark, session_timeout));
     }
 
     /// A byte that is held back makes a slow server look dead, and an added byte makes a dead server look alive.
