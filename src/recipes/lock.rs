@@ -39,10 +39,11 @@ use crate::model::{Acl, IntoPath, Result};
 /// its holder it is free within the session timeout and two server ticks.
 ///
 /// You can lock the node that you write, because the lock never changes or deletes data at its path. It creates a
-/// missing path, and [removes it](super#directories) after its last use unless it has data.
+/// missing path, and [removes it](super#directories) after its last use unless it has data. Only the `locks` of
+/// `Layout::VitessTopo` is a container, which the servers delete with its data.
 ///
-/// The locks of Kazoo and Curator wait for this one. Behind one of them, it fails until you choose
-/// [their layout](Self::with_layout).
+/// The locks of Kazoo and Curator wait for this one, but their semaphores, such as `InterProcessSemaphoreMutex`, do not.
+/// Behind one of their locks, it fails until you choose [their layout](Self::with_layout).
 ///
 /// Modelled on Vitess's `ZLocker` and the lock recipe in ZooKeeper's documentation.
 #[derive(Clone, Debug)]
@@ -68,7 +69,7 @@ impl Lock {
     ///
     /// | layout | node | shared with |
     /// |---|---|---|
-    /// | `Native` | [the default name](crate::recipes::Layout#the-default-name) | this crate; others wait for it |
+    /// | `Native` | [the default name](crate::recipes::Layout#the-default-name) | this crate; Kazoo and Curator wait for it |
     /// | `Vitess` | `lock-0000000007` | Vitess's old `go/zk` |
     /// | `VitessTopo` | `0000000007` | today's Vitess, at the child `locks` of a keyspace or a shard |
     /// | `Curator` | `_c_2f0c…-lock-0000000007` | `InterProcessMutex`, `LeaderSelector`, go-zookeeper |

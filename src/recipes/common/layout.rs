@@ -43,7 +43,7 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 ///
 /// A lock or an election does not exclude Curator's semaphores, such as `InterProcessSemaphoreMutex`, or Vitess's
 /// `ZElector`, if they arrive later, because they use only subdirectories. A [`Semaphore`](crate::recipes::Semaphore)
-/// keeps Curator's out.
+/// keeps Curator's out. Kazoo's semaphore counts a lock's node as one permit.
 ///
 /// # Shared lock paths
 ///

@@ -1,7 +1,7 @@
 //! Finds contenders of one lock that cannot see each other's node names.
 //!
-//! This crate recognizes the names of all supported libraries, and all of them wait for its default name. But Kazoo and
-//! Curator ignore each other, so a client with a chosen layout logs a mix of names.
+//! This crate recognizes the names of all supported libraries, and Kazoo and Curator wait for its default name. But
+//! those two ignore each other, so a client with a chosen layout logs a mix of names.
 
 use std::fmt;
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use super::node_names::{CANDIDATES, ContenderName, LockRole, is_contender};
 use super::read_nodes::if_readable;
 use super::unknown::ephemeral_children;
 use crate::conn::{Conn, ConnExt as _, Pending};
-use crate::model::{Children, Error, ErrorKind, Result, ZkPath};
+use crate::model::{Children, Error, ErrorKind, Result, ZkPath, if_exists};
 
 /// Describes a contender directly below the path `top` of an election, and what to do about it.
 ///
@@ -51,7 +51,14 @@ pub(crate) async fn find_candidate_below(
         return Ok(None);
     }
     let dir = top.child(CANDIDATES);
-    let names = if_readable(conn.children(&dir).await)?.unwrap_or_default().names;
+    let names = match conn.children(&dir).await {
+        Err(err) if err.kind() == ErrorKind::NoAuth => {
+            return Ok(Some(format!(
+                "{dir} may not be read, and could hide the leader of an election; allow reading it, or choose another path"
+            )));
+        }
+        listing => if_exists(listing)?.unwrap_or_default().names,
+    };
     let remedy =
         if role == LockRole::Leader { "choose the vitess layout" } else { "choose another path" };
     let candidate = first_contender(conn, &dir, &names).await?;

@@ -181,6 +181,17 @@ async fn a_default_recipe_refuses_while_candidates_has_a_contender() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_default_recipe_refuses_while_it_may_not_read_candidates() {
+    for recipe in RECIPES {
+        let conn = MemoryConn::new();
+        add(&conn, "candidates/lock-").await;
+        let hidden = [zkcells::Acl::world(zkcells::Perms::ADMIN)];
+        conn.set_acl("/l/candidates", hidden, Version::Any).await.unwrap();
+        assert_refused(acquire(&conn, recipe).await, "may not be read", recipe);
+    }
+}
+
 #[tokio::test]
 async fn a_missing_candidates_is_not_listed() {
     for recipe in RECIPES {

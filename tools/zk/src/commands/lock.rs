@@ -55,8 +55,9 @@ QUIT, USR1 and USR2 are forwarded to the command. The command can use
 the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock is
 lost unless you resume it soon.
 
-Without --names, the locks and elections of Kazoo and Curator wait for zk. If one of
-them, or any other ephemeral child whose name ends in ten digits, is ahead, zk fails
+Without --names, the locks and elections of Kazoo and Curator wait for zk, but
+their semaphores, such as InterProcessSemaphoreMutex, do not. If one of those
+locks, or any other ephemeral child whose name ends in ten digits, is ahead, zk fails
 and names the --names that takes turns with it. So if Kazoo uses PATH, always give
 --names kazoo, which also keeps the directory that Kazoo needs.
 
