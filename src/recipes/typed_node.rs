@@ -73,8 +73,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// It stays with an unchanged element of an array, wherever that moves.
 ///
 /// If an element with unknown fields vanishes while a similar one appears, the write fails with `BadData`, because
-/// the element may have been edited. Keep such elements in a map, whose keys identify them. An object that `T` reads
-/// under an `alias` and writes under another key counts as removed.
+/// the element may have been edited. Keep such elements in a map, whose keys identify them.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -6,7 +6,8 @@
 //! 2. It moves to the same object of the *new* value. Objects correspond by their keys, and the elements of arrays by
 //!    their content, because an index says nothing after an insertion.
 //! 3. A type can also read a field that it does not write, such as an alias. So before and after the move, each field
-//!    is dropped that would change what the document decodes to.
+//!    is dropped that would change what the document decodes to. The unknown fields below it go to the member that the
+//!    type writes in its place.
 //!
 //! An object that the type reads but leaves out, as with `skip_serializing_if`, can have unknown fields, too. It is
 //! kept whole, and gives them to the new value if that has the object.
@@ -78,20 +79,26 @@ struct Json<'a> {
 enum Kind<'a> {
     Scalar,
     Array(Vec<Json<'a>>),
-    Object { members: Vec<(String, Json<'a>)>, unknown: Vec<UnknownField<'a>> },
+    Object {
+        members: Vec<(String, Json<'a>)>,
+        unknown: Vec<UnknownField<'a>>,
+        /// The indexes of the members with objects that were not stored under their keys.
+        added: Vec<usize>,
+    },
 }
 
 struct UnknownField<'a> {
     key: String,
     text: &'a str,
-    /// Whether the type writes an object beside it that was not stored, which may be this field under another name.
-    may_be_renamed: bool,
     /// Whether it is an object that the type reads, but has left out.
     is_left_out: bool,
 }
 
 /// Identifies the fields with one key in the objects with the same known keys, which the type treats alike.
 type FieldId = u64;
+
+/// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
+type Clashes = HashMap<FieldId, Option<String>>;
 
 /// Chooses the text to write for an unknown field that has this id and text; `None` leaves it out.
 type Choice<'c, 'a> = &'c dyn Fn(FieldId, &'a str) -> Option<&'a str>;
@@ -127,6 +134,7 @@ impl<'a> Json<'a> {
                 Kind::Object {
                     members: members.collect::<serde_json::Result<_>>()?,
                     unknown: Vec::new(),
+                    added: Vec::new(),
                 }
             }
             _ => Kind::Scalar,
@@ -161,28 +169,25 @@ impl<'a> Json<'a> {
     /// Records the fields of `stored` that this value lacks.
     fn learn_unknown(&mut self, stored: Json<'a>) {
         match (&mut self.kind, stored.kind) {
-            (Kind::Object { members, unknown }, Kind::Object { members: stored, .. }) => {
+            (Kind::Object { members, unknown, added }, Kind::Object { members: stored, .. }) => {
                 let stored_keys: HashSet<&str> = stored.iter().map(|(key, _)| &**key).collect();
                 let is_added = |(key, value): &(String, Json<'_>)| {
-                    matches!(value.kind, Kind::Object { .. }) && !stored_keys.contains(&**key)
+                    value.has_object() && !stored_keys.contains(&**key)
                 };
-                let may_be_renamed = members.iter().any(is_added);
+                *added = (0..members.len()).filter(|index| is_added(&members[*index])).collect();
                 let mut known: HashMap<_, _> =
                     members.iter_mut().map(|(key, value)| (&**key, value)).collect();
                 for (key, value) in stored {
                     match known.get_mut(&*key) {
                         Some(member) => member.learn_unknown(value),
-                        None => unknown.push(UnknownField {
-                            key,
-                            text: value.text,
-                            may_be_renamed,
-                            is_left_out: false,
-                        }),
+                        None => {
+                            unknown.push(UnknownField { key, text: value.text, is_left_out: false })
+                        }
                     }
                 }
             }
             (Kind::Array(elements), Kind::Array(stored)) if stored.iter().any(Json::has_object) => {
-                let origins = origins(elements, &stored);
+                let origins = origins(elements.iter(), stored.iter());
                 let mut stored: Vec<_> = stored.into_iter().map(Some).collect();
                 for (element, origin) in elements.iter_mut().zip(origins) {
                     if let Some(stored) = origin.and_then(|index| stored.get_mut(index)?.take()) {
@@ -216,43 +221,95 @@ impl<'a> Json<'a> {
         let expected =
             decoded(self.text).filter(|first| decoded(self.text).as_ref() == Some(first));
         let mut tested_bytes = 0;
-        let mut is_same = |text: String| {
+        let mut is_same = |text: &str| {
             tested_bytes += text.len();
             match &expected {
                 _ if tested_bytes > MAX_TESTED_BYTES => Err(MergeError::TooManySpellings),
-                Some(expected) => Ok(decoded(&text).as_ref() == Some(expected)),
-                None => Ok(serde_json::from_str::<T>(&text).is_ok()),
+                Some(expected) => Ok(decoded(text).as_ref() == Some(expected)),
+                None => Ok(serde_json::from_str::<T>(text).is_ok()),
             }
         };
         // Usually all are ignored, and otherwise a bisection finds the few that are not.
         let mut ignored: HashSet<FieldId> = HashSet::new();
+        let mut clashing = Clashes::new();
         let mut untested = vec![&ids[..]];
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
             let misfit = |id, text| if left_out.contains(&id) { text } else { MISFIT };
-            if is_same(self.write(&|id, text| is_written(id).then_some(text)))?
-                && is_same(self.write(&|id, text| is_written(id).then(|| misfit(id, text))))?
-            {
+            let with_fields = self.write(&|id, text| is_written(id).then_some(text));
+            let fits = is_same(&with_fields)?;
+            if fits && is_same(&self.write(&|id, text| is_written(id).then(|| misfit(id, text))))? {
                 ignored.extend(part);
             } else if part.len() > 1 {
                 untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
+            } else if !fits {
+                clashing.insert(part[0], duplicate_field::<T>(&with_fields));
             }
+        }
+        if is_old && self.follow_renames(&ignored, &clashing) {
+            return self.drop_known::<T>(is_old);
         }
         self.retain_unknown(&mut |id, field| {
             field.is_left_out |= is_old
                 && !ignored.contains(&id)
-                && !field.may_be_renamed
+                && !clashing.contains_key(&id)
                 && field.text.starts_with('{');
             ignored.contains(&id) || is_old && field.is_left_out
         });
         Ok(())
     }
 
+    /// Replaces each field that the type writes under another key by the unknown fields below it. Returns whether there
+    /// was such a field.
+    ///
+    /// An alias is `clashing`, because it cannot stand beside its member. Any other field that is not `ignored` must have
+    /// a value in common with the member, because it may also be an object that the type has left out.
+    fn follow_renames(&mut self, ignored: &HashSet<FieldId>, clashing: &Clashes) -> bool {
+        let (members, unknown, added) = match &mut self.kind {
+            Kind::Scalar => return false,
+            Kind::Array(elements) => {
+                let renames = elements.iter_mut().map(|it| it.follow_renames(ignored, clashing));
+                return renames.filter(|has_rename| *has_rename).count() > 0;
+            }
+            Kind::Object { members, unknown, added } => (members, unknown, added),
+        };
+        let mut has_rename = false;
+        for (_, value) in members.iter_mut() {
+            has_rename |= value.follow_renames(ignored, clashing);
+        }
+        let id_of = field_ids(members);
+        let read = unknown.iter().enumerate().filter(|(_, it)| !ignored.contains(&id_of(it)));
+        let read = read.filter_map(|(at, it)| Some((at, Json::parse(it.text.as_bytes()).ok()?)));
+        let read: Vec<_> = read.filter(|(_, value)| value.has_object()).collect();
+        let added = std::mem::take(added);
+        let origins =
+            origins(read.iter().map(|(_, value)| value), added.iter().map(|at| &members[*at].1));
+        // In reverse, so that a removal does not shift the other fields.
+        for ((at, value), origin) in read.into_iter().zip(origins).rev() {
+            let named = clashing.get(&id_of(&unknown[at])).and_then(Option::as_deref);
+            let named = named.and_then(|named| members.iter().position(|(key, _)| key == named));
+            let Some(index) = named.or(origin.map(|origin| added[origin])) else { continue };
+            let (_, member) = &mut members[index];
+            if clashing.contains_key(&id_of(&unknown[at])) || member.shares_scalar(&value) {
+                member.learn_unknown(value);
+                unknown.remove(at);
+                has_rename = true;
+            }
+        }
+        has_rename
+    }
+
+    fn shares_scalar(&self, other: &Json<'_>) -> bool {
+        let others = other.scalars();
+        each_scalar(&self.scalars())
+            .any(|(keys, value)| others.get(keys).is_some_and(|values| values.contains(value)))
+    }
+
     fn retain_unknown(&mut self, keep: &mut dyn FnMut(FieldId, &mut UnknownField<'a>) -> bool) {
         match &mut self.kind {
             Kind::Scalar => {}
             Kind::Array(elements) => elements.iter_mut().for_each(|it| it.retain_unknown(keep)),
-            Kind::Object { members, unknown } => {
+            Kind::Object { members, unknown, .. } => {
                 let id_of = field_ids(members);
                 unknown.retain_mut(|field| keep(id_of(field), field));
                 members.iter_mut().for_each(|(_, value)| value.retain_unknown(keep));
@@ -268,7 +325,7 @@ impl<'a> Json<'a> {
                 let elements: Vec<_> = elements.iter().map(|it| it.write(choose)).collect();
                 format!("[{}]", elements.join(","))
             }
-            Kind::Object { members, unknown } => {
+            Kind::Object { members, unknown, .. } => {
                 let id_of = field_ids(members);
                 let known = members.iter().map(|(key, value)| member(key, &value.write(choose)));
                 let kept = unknown
@@ -328,6 +385,12 @@ fn each_scalar<'s>(scalars: &'s Scalars<'_>) -> impl Iterator<Item = (&'s [&'s s
     scalars.iter().flat_map(|(keys, values)| values.iter().map(|value| (&keys[..], &**value)))
 }
 
+/// Returns the field of `T` that `text` has twice.
+fn duplicate_field<T: DeserializeOwned>(text: &str) -> Option<String> {
+    let message = serde_json::from_str::<T>(text).err()?.to_string();
+    Some(message.strip_prefix("duplicate field `")?.split_once('`')?.0.to_owned())
+}
+
 fn member(key: &str, value: &str) -> String {
     format!("{}:{value}", serde_json::Value::from(key))
 }
@@ -347,9 +410,12 @@ fn field_ids(members: &[(String, Json<'_>)]) -> impl Fn(&UnknownField<'_>) -> Fi
 /// Returns for each of `elements` the index of the element of `stored` from which it was decoded.
 ///
 /// That is its own index, unless the type is a set, or sorts its elements.
-fn origins(elements: &[Json<'_>], stored: &[Json<'_>]) -> Vec<Option<usize>> {
-    let elements: Vec<_> = elements.iter().map(Json::scalars).collect();
-    let stored: Vec<_> = stored.iter().map(Json::scalars).collect();
+fn origins<'j>(
+    elements: impl Iterator<Item = &'j Json<'j>>,
+    stored: impl Iterator<Item = &'j Json<'j>>,
+) -> Vec<Option<usize>> {
+    let elements: Vec<_> = elements.map(Json::scalars).collect();
+    let stored: Vec<_> = stored.map(Json::scalars).collect();
     let agree = |one: &Scalars<'_>, other: &Scalars<'_>| {
         one.iter().all(|(keys, value)| other.get(keys).is_none_or(|other| other == value))
     };
@@ -399,7 +465,10 @@ impl<'t, 'a> Moves<'t, 'a> {
     /// Moves the unknown fields of `old` to `new`.
     fn transfer(&mut self, old: Json<'a>, new: &'t mut Json<'a>) {
         match (old.kind, &mut new.kind) {
-            (Kind::Object { members: old, unknown: fields }, Kind::Object { members, unknown }) => {
+            (
+                Kind::Object { members: old, unknown: fields, .. },
+                Kind::Object { members, unknown, .. },
+            ) => {
                 let mut written: HashMap<&str, &mut Json<'a>> =
                     members.iter_mut().map(|(key, value)| (&**key, value)).collect();
                 for field in fields {

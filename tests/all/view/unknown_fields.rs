@@ -229,3 +229,48 @@ async fn set_replaces_everything_and_so_does_compare_and_set_for_other_data() {
     node.set(&host("a")).await.unwrap();
     assert_eq!(conn.get("/n").await.unwrap().data, r#"{"name":"a"}"#);
 }
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Renamed {
+    workers: u32,
+    backup: Host,
+    #[serde(alias = "primary")]
+    main: Host,
+    #[serde(alias = "servers")]
+    hosts: Vec<Host>,
+    #[serde(alias = "inner", skip_serializing_if = "Option::is_none")]
+    next: Option<Box<Renamed>>,
+}
+
+#[tokio::test]
+async fn unknown_fields_stay_below_a_key_that_the_type_writes_differently() {
+    for (stored, expected) in [
+        (r#"{"primary":{"name":"a","x":1}}"#, r#""main":{"name":"a","x":1}"#),
+        (r#"{"servers":[{"name":"a"},{"name":"b","x":1}]}"#, r#"{"name":"b","x":1}]"#),
+        (r#"{"inner":{"primary":{"name":"a","x":1}}}"#, r#""main":{"name":"a","x":1}"#),
+        (r#"{"primary":{"name":"","x":1}}"#, r#""main":{"name":"","x":1}"#),
+    ] {
+        let result = edited(stored, |config: &mut Renamed| config.workers = 2).await.unwrap();
+        assert!(result.contains(expected), "{stored} has become {result}");
+        assert_eq!(result.matches(r#""x""#).count(), 1, "{result}");
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct Lowercase(String);
+
+impl<'de> Deserialize<'de> for Lowercase {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer).map(|key| Lowercase(key.to_lowercase()))
+    }
+}
+
+#[tokio::test]
+async fn unknown_fields_stay_in_a_map_whose_keys_the_type_normalizes() {
+    let stored = r#"{"Z":{"name":"z","x":1},"A":{"name":"a","x":2}}"#;
+    let result = edited(stored, |hosts: &mut BTreeMap<Lowercase, Host>| {
+        hosts.values_mut().for_each(|host| host.name.push('!'));
+    });
+    assert_eq!(result.await.unwrap(), r#"{"a":{"name":"a!","x":2},"z":{"name":"z!","x":1}}"#);
+}
