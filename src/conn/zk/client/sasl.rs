@@ -110,9 +110,12 @@ async fn kerberos(_: &str, _: &str) -> Result<Sasl, Unprepared> {
 }
 
 /// Blocks until the KDC has granted a ticket, or the cache has one. The error is one line.
+///
+/// It fails if the exchange would delegate the ticket-granting ticket, with which the server could act as this user
+/// anywhere. The client crate always asks for delegation.
 #[cfg(feature = "kerberos")]
 fn fetch_ticket(service: &str, host: &str) -> Result<(), String> {
-    use libgssapi::context::{ClientCtx, CtxFlags};
+    use libgssapi::context::{ClientCtx, CtxFlags, SecurityContext as _};
     use libgssapi::credential::{Cred, CredUsage};
     use libgssapi::error::Error;
     use libgssapi::name::Name;
@@ -135,14 +138,23 @@ fn fetch_ticket(service: &str, host: &str) -> Result<(), String> {
         )
     })?;
     let target = Name::new(format!("{service}@{host}").as_bytes(), Some(&GSS_NT_HOSTBASED_SERVICE));
-    // The flags of the client crate. They include delegation, for which the KDC is asked each time.
-    let fetched = target.and_then(|target| {
-        ClientCtx::new(Some(own), target, CtxFlags::all(), Some(&GSS_MECH_KRB5)).step(None, None)
+    // These are the flags of the client crate. The token of this context is never sent.
+    let flags = target.and_then(|target| {
+        let mut context = ClientCtx::new(Some(own), target, CtxFlags::all(), Some(&GSS_MECH_KRB5));
+        context.step(None, None)?;
+        context.flags()
     });
-    fetched.map(drop).map_err(|err| {
+    let flags = flags.map_err(|err| {
         format!(
             "no Kerberos ticket for {service}/{host}: {}; check klist, the KDC and the server principal",
             cause(err)
         )
-    })
+    })?;
+    if flags.contains(CtxFlags::GSS_C_DELEG_FLAG) {
+        return Err(format!(
+            "the ticket-granting ticket would be delegated to {service}/{host}; get one that is not forwardable \
+             (kinit -F, or forwardable = false in krb5.conf), or set enforce_ok_as_delegate = true there"
+        ));
+    }
+    Ok(())
 }
