@@ -2,8 +2,8 @@
 //!
 //! `cargo bench -p zkcells --bench fleet [-- [zkcells] ROW…]`
 //!
-//! A `ROW` is a part of `idle`, `preload`, `wake-ups`, `stall` or `refusals`, and `zkcells` leaves out the other
-//! libraries. All rows together take about seven minutes. `rollout` is a check of this crate that runs only by name.
+//! A `ROW` is a part of `idle`, `preload`, `wake-ups`, `stall`, `restart` or `refusals`, and `zkcells` leaves out the other
+//! libraries. All rows together take about nine minutes. `rollout` is a check of this crate that runs only by name.
 //!
 //! The libraries run at the same time. Each has its own ensemble in its own network namespace, so that the zxid and the
 //! kernel's TCP counters count only its clients. That needs Linux, `unshare` and `ip`. This binary has three roles:

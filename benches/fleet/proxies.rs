@@ -1,5 +1,6 @@
 //! A counting proxy in front of each server, for the clients of one process.
 
+use std::collections::HashSet;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,6 +71,11 @@ impl Proxies {
             requests: self.counters.requests.swap(0, Ordering::Relaxed),
             bytes: self.counters.bytes.swap(0, Ordering::Relaxed),
         }
+    }
+
+    /// The ids of the connected sessions.
+    pub(crate) fn sessions(&self) -> HashSet<i64> {
+        self.proxies.iter().flat_map(FaultProxy::sessions).collect()
     }
 
     /// Fails unless `count` sessions are connected, because a missing client would lower the averages.

@@ -5,22 +5,19 @@ use std::time::Duration;
 
 use futures::stream::{StreamExt as _, select_all};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::time::sleep;
 use zkcells::recipes::{Group, LiveMembers, Member};
 use zkcells_testkit::servers::Ensemble;
 use zkcells_testkit::support::until;
 
 use crate::clients::{self, Kind};
-use crate::servers::{self, EXPIRY, SESSION_TIMEOUT};
+use crate::servers::{self, SESSION_TIMEOUT};
 use crate::side::Failure;
 
 const PATH: &str = "/rollout";
-const MEMBERS: u32 = 1000;
+const MEMBERS: u32 = 2000;
 /// The number of clients of `Group::follow`.
 const LISTS: usize = 20;
 const IDLE: Duration = Duration::from_secs(120);
-/// How long all servers serve between two restarts.
-const BETWEEN_RESTARTS: Duration = Duration::from_secs(5);
 
 /// Runs the check and prints its figures. Fails unless all of them are 0.
 pub(crate) async fn check() -> Result<(), Failure> {
@@ -73,13 +70,7 @@ pub(crate) async fn check() -> Result<(), Failure> {
 async fn idle_then_disturb(ensemble: &Ensemble) -> Result<i64, Failure> {
     let commits = servers::count_commits(ensemble, IDLE).await?;
     servers::stall_leader(ensemble).await?;
-    for server in 1..=ensemble.count() {
-        ensemble.kill(server);
-        ensemble.restart(server);
-        ensemble.until_all_serve().await;
-        sleep(BETWEEN_RESTARTS).await;
-    }
-    sleep(EXPIRY).await;
+    servers::restart_in_turn(ensemble).await;
     Ok(commits)
 }
 

@@ -41,6 +41,7 @@ pub(crate) enum Row {
     Preload,
     WakeUps,
     Stall,
+    Restart,
     Refusals,
 }
 
@@ -52,6 +53,7 @@ impl Row {
             ("preload", Row::Preload),
             ("wake-ups", Row::WakeUps),
             ("stall", Row::Stall),
+            ("restart", Row::Restart),
             ("refusals", Row::Refusals),
         ];
         rows.retain(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word)));
@@ -113,6 +115,9 @@ impl Library {
         figures.extend(wake_ups.transpose()?.unwrap_or_default());
         if rows.contains(&Row::Stall) {
             figures.extend(self.stall().await?);
+        }
+        if rows.contains(&Row::Restart) {
+            figures.extend(self.restart().await?);
         }
         if rows.contains(&Row::Refusals) {
             figures.extend(self.refusals().await?);
@@ -219,6 +224,23 @@ impl Library {
             average("stall: connections of a member on a follower", opened_on_followers, MEMBERS),
             average("stall: connections of a member on any server", opened_anywhere, MEMBERS),
             condition("stall: share of the latter on the leader", share_on_leader),
+        ])
+    }
+
+    /// Counts the connections that members open in a rolling restart, and the sessions that end.
+    async fn restart(&self) -> Result<Figures, Failure> {
+        let proxies = Proxies::start(&self.ensemble, PORT).await?;
+        let _members = self.start_members(&proxies, "/restart").await?;
+        sleep(WARM_UP).await;
+        proxies.check_sessions(MEMBERS)?;
+        let sessions = proxies.sessions();
+        let before = proxies.opened();
+        servers::restart_in_turn(&self.ensemble).await;
+        let opened = (proxies.opened() - before) as f64;
+        let lost = sessions.difference(&proxies.sessions()).count();
+        Ok(vec![
+            average("rolling restart: connections of a member", opened, MEMBERS),
+            average("rolling restart: sessions lost", lost as f64, MEMBERS),
         ])
     }
 

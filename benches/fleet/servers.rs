@@ -1,4 +1,4 @@
-//! The ensemble of the benchmark, its sessions, and the stall of its leader.
+//! The ensemble of the benchmark, its sessions, the stall of its leader, and its rolling restart.
 
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ pub(crate) const EXPIRY: Duration = SESSION_TIMEOUT.saturating_add(Duration::fro
 const STALL: Duration = Duration::from_secs(8);
 /// How long clients may still react to a stall after its end.
 const AFTER_STALL: Duration = Duration::from_secs(10);
+/// How long all servers serve between two restarts.
+const BETWEEN_RESTARTS: Duration = Duration::from_secs(5);
 
 /// Starts three servers with the timeouts of ZooKeeper's sample configuration.
 pub(crate) async fn start() -> Result<Ensemble, Failure> {
@@ -46,6 +48,17 @@ pub(crate) async fn stall_leader(ensemble: &Ensemble) -> Result<(), Failure> {
     ensemble.cont(leader);
     sleep(AFTER_STALL).await;
     check_epoch(before, zxid(ensemble).await?)
+}
+
+/// Restarts the servers one by one, and waits until the session of a client that has not recovered would have expired.
+pub(crate) async fn restart_in_turn(ensemble: &Ensemble) {
+    for server in 1..=ensemble.count() {
+        ensemble.kill(server);
+        ensemble.restart(server);
+        ensemble.until_all_serve().await;
+        sleep(BETWEEN_RESTARTS).await;
+    }
+    sleep(EXPIRY).await;
 }
 
 async fn zxid(ensemble: &Ensemble) -> Result<i64, Failure> {

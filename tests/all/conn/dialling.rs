@@ -330,3 +330,34 @@ mod real_time {
         }
     }
 }
+
+/// Returns the connections with which a session gets back to one of three servers, after its own has cut it off.
+async fn connections_of_a_reconnect(has_lease: bool) -> u64 {
+    let server = Server::memory().with_max_session_timeout(LIMIT);
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let proxies = [proxy_to(&server).await, proxy_to(&server).await, proxy_to(&server).await];
+    let hosts = proxies.each_ref().map(FaultProxy::addr).join(",");
+    let conn = ZkConn::new(&hosts, SessionOptions::default().with_session_timeout(LIMIT)).unwrap();
+    conn.create("/member", "", Mode::Ephemeral).await.unwrap();
+    let _lease = if has_lease { Some(conn.lease("/member").await.unwrap()) } else { None };
+    let session = conn.session("/").await.unwrap();
+    let opened = || proxies.iter().map(FaultProxy::opened).sum::<u64>();
+    let before = opened();
+    proxies.iter().for_each(FaultProxy::cut);
+    until("the reconnect", || async {
+        session.interruptions() > 0 && session.state() == zkcells::SessionState::Connected
+    })
+    .await;
+    opened() - before
+}
+
+#[tokio::test]
+async fn an_idle_session_reconnects_without_a_survey() {
+    // On a busy machine, an attempt can time out, and a survey follows.
+    until("a reconnect with one connection", || async {
+        connections_of_a_reconnect(false).await == 1
+    })
+    .await;
+    until("the survey of the control", || async { connections_of_a_reconnect(true).await >= 4 })
+        .await;
+}

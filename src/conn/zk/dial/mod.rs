@@ -9,9 +9,10 @@
 //! | survey | concurrent probes of all addresses |
 //! | attempt | a handshake that asks one address for the session |
 //! | round | an attempt at each candidate that a survey has found; see [`Rounds`] |
-//! | dial | a few rounds at most, up to the first success. A lone address may get an attempt first; see [`Probing`] |
+//! | dial | a few rounds at most, up to the first success. Attempts may come before the first survey; see [`Probing`] |
 
 mod handshakes;
+mod idle;
 mod leader_sync;
 pub(super) mod preference;
 mod probe;
@@ -165,7 +166,7 @@ impl WantedSession {
     }
 }
 
-/// When a dial probes an ensemble that has only one address. Several addresses are always probed.
+/// When a dial probes. Of several addresses, only an [idle] session tries some without a probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probing {
     /// Before the first attempt, because the kind of the server matters, or the last dial has failed.
@@ -222,6 +223,11 @@ pub(super) async fn dial(
             // to a probe, which suggests a load balancer with one silent server.
             first_wait = Duration::ZERO;
         }
+    } else if probing == Probing::AfterFailure
+        && let WantedSession::Resume(_, granted) = dial.wanted
+        && let Some(dialled) = dial.resume_idle(granted).await?
+    {
+        return Ok(dialled);
     }
     dial.in_rounds(first_wait).await
 }
@@ -288,9 +294,14 @@ impl Dial<'_> {
     async fn survey(&self) -> ProbeSummary {
         let wait = if self.is_rejected().await { LAST_SURVEY_TIMEOUT } else { SURVEY_TIMEOUT };
         let encryption = self.encryption.as_ref();
-        self.servers
+        let found = self
+            .servers
             .probe_all(SurveyCheck::Probe, encryption, self.avoided, &self.rejecting, wait)
-            .await
+            .await;
+        if found.is_serving {
+            self.servers.preference.remember_nearest(&found.candidates);
+        }
+        found
     }
 
     /// Whether the credentials count as wrong if no other server accepts them now.
@@ -355,6 +366,7 @@ impl Dial<'_> {
                 self.servers.handshakes.session_opened(start.elapsed());
                 contact.record(&ProbeResult::Listens, start.elapsed());
                 contact.mark_accepting();
+                self.servers.preference.note_connection(server.address);
             }
             Err(Failure::OfServer(why)) if why.is_about_credentials() => {
                 contact.mark_rejecting();

@@ -24,6 +24,8 @@ const AVOID_FOR: Duration = Duration::from_secs(60);
 pub(super) struct Preference {
     /// The demoted servers, most recent last, and when each demotion ends.
     demoted: Mutex<Vec<(SocketAddr, Moment)>>,
+    /// The nearest servers of the last survey, with the times of their probes. The server in use is last.
+    nearest: Mutex<Vec<(SocketAddr, Duration)>>,
 }
 
 impl Preference {
@@ -32,6 +34,23 @@ impl Preference {
         let mut demoted = self.demoted.lock();
         demoted.retain(|(known, until)| *known != address && !until.is_past());
         demoted.push((address, Moment::after(DEMOTE_FOR)));
+        self.nearest.lock().clear();
+    }
+
+    /// Remembers the servers among the sorted `candidates` that are about as near as the nearest.
+    pub(super) fn remember_nearest(&self, candidates: &[ProbedServer]) {
+        let limit = candidates.iter().map(|server| same_distance(server.took)).min();
+        let nearest = candidates.iter().filter(|server| Some(server.took) <= limit);
+        *self.nearest.lock() = nearest.map(|server| (server.address, server.took)).collect();
+    }
+
+    /// Puts the server at `address` last among the nearest, because it may be down when its connection breaks.
+    pub(super) fn note_connection(&self, address: SocketAddr) {
+        self.nearest.lock().sort_by_key(|(near, _)| *near == address);
+    }
+
+    pub(super) fn nearest(&self) -> Vec<(SocketAddr, Duration)> {
+        self.nearest.lock().clone()
     }
 
     /// Sorts `servers`, best first.
@@ -41,7 +60,7 @@ impl Preference {
         // Shuffle each group of servers at about the same distance.
         let mut rest = &mut *servers;
         while let Some(fastest) = rest.first().map(took) {
-            let limit = fastest + fastest / 2 + PROBE_NOISE;
+            let limit = same_distance(fastest);
             let count = rest.partition_point(|server| took(server) <= limit);
             let (nearest, others) = rest.split_at_mut(count);
             fastrand::shuffle(nearest);
@@ -52,6 +71,11 @@ impl Preference {
             demoted.iter().position(|(known, until)| *known == server.address && !until.is_past())
         });
     }
+}
+
+/// Returns the longest probe of a server that is about as far away as a server whose probe `took` this time.
+fn same_distance(took: Duration) -> Duration {
+    took + took / 2 + PROBE_NOISE
 }
 
 /// Servers that may still hold a write of the session, most recent last. They are tried only if others fail.

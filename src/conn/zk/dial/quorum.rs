@@ -14,7 +14,7 @@ use crate::model::Moment;
 use crate::runtime::backoff::between;
 
 /// An ordinary election or restart ends within this time, and must not be noticed late.
-const ELECTION_TIME: Duration = Duration::from_secs(5);
+pub(super) const ELECTION_TIME: Duration = Duration::from_secs(5);
 /// The longest pause, whatever the session timeout is.
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// An outage is forgotten if no probe has shown it for this long.
@@ -86,14 +86,22 @@ impl QuorumBackoff {
     /// Waits for the rest of a pause that began at `start`. Cancel-safe.
     pub(super) async fn finish_pause(&self, start: Moment) {
         let rest = start.plus(self.pause(start)).remaining();
-        if rest.is_zero() {
-            return;
+        if !rest.is_zero() {
+            self.sleep(rest).await;
         }
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        *self.is_suspended.borrow()
+    }
+
+    /// Waits for `pause`, or until the backoff is suspended. Cancel-safe.
+    pub(super) async fn sleep(&self, pause: Duration) {
         let mut is_suspended = self.is_suspended.subscribe();
         tokio::select! {
             biased;
             _ = is_suspended.wait_for(|is_suspended| *is_suspended) => {}
-            () = sleep(rest) => {}
+            () = sleep(pause) => {}
         }
     }
 

@@ -12,7 +12,7 @@ use super::preference::Avoided;
 use super::probed_server::ProbedServer;
 
 /// The shortest time for an attempt in the first two rounds, in addition to its round trips.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
+pub(super) const FIRST_WAIT: Duration = Duration::from_secs(1);
 /// The number of rounds of a dial that is repeated anyway.
 const BRIEF_ROUNDS: u32 = 4;
 /// The number of rounds in which an avoided server is skipped while a better one is silent.

@@ -45,7 +45,7 @@ pub struct Servers {
     pub(super) resolver: HostResolver,
     tls: Option<Tls>,
     pub(super) handshakes: Handshakes,
-    preference: Preference,
+    pub(super) preference: Preference,
     pub(crate) backoff: QuorumBackoff,
     /// The credentials that a server has accepted last. They may come from newer files than the configured ones.
     pub(super) accepted: Mutex<Option<Vec<Auth>>>,
