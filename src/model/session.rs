@@ -17,6 +17,7 @@ use super::guarded_nodes::GuardedNodes;
 use super::moment::Moment;
 use super::node::Stat;
 use super::panics::contain_wakeups;
+use super::stat_checks::StatChecks;
 use super::updates::Updates;
 
 /// The state of a session.
@@ -73,6 +74,7 @@ struct SessionData {
     contact: Arc<Mutex<Contact>>,
     ask_version: Arc<Mutex<Option<AskVersion>>>,
     guarded_nodes: GuardedNodes,
+    stat_checks: StatChecks,
     is_keeper: Arc<AtomicBool>,
     is_read_only: Arc<AtomicBool>,
     /// Becomes `true` when the connection of one cell is closed, while others still use the
@@ -111,6 +113,7 @@ impl Session {
             contact: Arc::default(),
             ask_version: Arc::default(),
             guarded_nodes: GuardedNodes::default(),
+            stat_checks: StatChecks::default(),
             is_keeper: Arc::default(),
             is_read_only: Arc::default(),
             cell_ended: None,
@@ -183,12 +186,16 @@ impl Session {
     /// `None` if they do not report it.
     pub async fn server_version(&self) -> Option<String> {
         let ask = self.0.ask_version.lock().clone()?;
-        ask().await
+        unconstrained(ask()).await
     }
 
     /// The PID nodes of this session.
     pub(crate) fn guarded_nodes(&self) -> &GuardedNodes {
         &self.0.guarded_nodes
+    }
+
+    pub(crate) fn stat_checks(&self) -> &StatChecks {
+        &self.0.stat_checks
     }
 
     /// Whether the servers are ClickHouse Keeper.

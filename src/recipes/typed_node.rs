@@ -578,8 +578,10 @@ struct LastGood<T> {
 /// The last good value of a [`TypedNode`]. It follows the servers until its last clone is dropped.
 ///
 /// It keeps its value while the node is bad, unreadable or unreachable. After a deletion, it keeps its value, too, unless
-/// it has a [default](TypedNode::follow_or). Like any [view](crate::view), it lags behind the servers, may skip values, and does not notice a changed ACL.
-/// Since ZooKeeper 3.8.4 and 3.9.2, it gets no events for a node that has become unreadable, not even for its deletion.
+/// it has a [default](TypedNode::follow_or). Like any [view](crate::view), it lags behind the servers, and may skip values.
+///
+/// Servers send no event for a changed ACL, or for a write while the node is private. The views of a session
+/// [take turns](crate::view#what-a-view-shows) to find those, so a single `LiveValue` needs about 10 s.
 pub struct LiveValue<T> {
     path: ZkPath,
     latest: Latest<LastGood<T>>,

@@ -5,7 +5,7 @@
 //!
 //! This module is not related to the top-level module `mirror`, which copies a subtree to other nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,11 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, broadcast, watch};
 
 use super::changes::{Change, State};
+use super::checks::{Checks, Outdated};
 use super::filter::NodeFilter;
 use super::nodes::{NodeStore, has};
 use super::options::ViewOptions;
-use super::read::{FetchedNodes, check_size, read_all, read_some};
+use super::read::{FetchedNodes, check_size, read_all, read_new, read_some};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
@@ -75,6 +76,8 @@ enum AsOf {
 #[derive(Default)]
 struct UnreadEvents {
     changed: BTreeSet<ZkPath>,
+    /// The directories to list, with their `pzxid`.
+    directories: BTreeMap<ZkPath, Option<i64>>,
     /// Whether all nodes must be read.
     is_gap: bool,
 }
@@ -94,6 +97,17 @@ impl PendingEvents {
             events.changed.clear();
         }
         self.fall_behind();
+        drop(events);
+        self.arrived.notify_one();
+    }
+
+    /// Adds what a check has found.
+    fn add_outdated(&self, outdated: Outdated) {
+        let mut events = self.events.lock();
+        match outdated {
+            Outdated::Node(path) => _ = events.changed.insert(path),
+            Outdated::Children(path, pzxid) => _ = events.directories.insert(path, pzxid),
+        }
         drop(events);
         self.arrived.notify_one();
     }
@@ -167,9 +181,31 @@ impl SharedView {
         }
     }
 
-    /// Applies the changes that `tree` reports, until its session ends.
-    async fn follow_session(&self, mut tree: TreeWatch, backoff: &mut Backoff) -> Result<()> {
+    /// Applies the changes that `tree` reports or that checks find, until its session ends.
+    async fn follow_session(&self, tree: TreeWatch, backoff: &mut Backoff) -> Result<()> {
         let session = self.conn.session(&self.filter.root).await?;
+        // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
+        let conn = ScopedConn::new(self.conn.clone()).with_session(&session);
+        let checks = Checks {
+            conn: &conn,
+            session: &session,
+            filter: &self.filter,
+            nodes: &self.nodes,
+            report: &|outdated| self.pending.add_outdated(outdated),
+        };
+        tokio::select! {
+            ended = self.apply_events(&conn, &session, tree, backoff) => ended,
+            never = checks.run() => match never {},
+        }
+    }
+
+    async fn apply_events(
+        &self,
+        conn: &dyn Conn,
+        session: &Session,
+        mut tree: TreeWatch,
+        backoff: &mut Backoff,
+    ) -> Result<()> {
         let pending = self.pending.clone();
         let events = pending.clone();
         let filter = self.filter.clone();
@@ -177,8 +213,6 @@ impl SharedView {
         tree.deliver_to(move |event| events.add(event, &filter, max_changed));
         // The watch reports no earlier changes, so each session starts with a full read.
         pending.add(TreeEvent::Gap, &self.filter, max_changed);
-        // Reads of a specific session bypass a `CachedConn`, which may not have seen an event yet.
-        let conn = ScopedConn::new(self.conn.clone()).with_session(&session);
         let mut next_reread: Option<Moment> = None;
         let mut next_unreadable_retry = Moment::after(UNREADABLE_RETRY);
         loop {
@@ -186,15 +220,19 @@ impl SharedView {
             let mut events = pending.take();
             if events.is_gap {
                 self.set_state(State::Reading);
-                next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
+                next_reread = self.report_outage_during(session, self.reread(conn)).await?;
                 continue;
+            }
+            for (dir, pzxid) in events.directories {
+                let unlisted = self.report_outage_during(session, self.list(conn, dir, pzxid));
+                events.changed.extend(unlisted.await?);
             }
             if next_unreadable_retry.is_past() {
                 events.changed.extend(self.nodes.read().unreadable.keys().cloned());
                 next_unreadable_retry = Moment::after(UNREADABLE_RETRY);
             }
             if !events.changed.is_empty() {
-                let found = self.report_outage_during(&session, read_some(&conn, events.changed));
+                let found = self.report_outage_during(session, read_some(conn, events.changed));
                 let found = found.await?;
                 let gains_access = self.nodes.read().gains_access(&found.nodes);
                 if gains_access {
@@ -205,12 +243,12 @@ impl SharedView {
                 self.update(found, ReadExtent::ChangedNodes)?;
             }
             if next_reread.is_some_and(|due| due.is_past()) {
-                next_reread = self.report_outage_during(&session, self.reread(&conn)).await?;
+                next_reread = self.report_outage_during(session, self.reread(conn)).await?;
             }
             // The view becomes live even if more changes are pending, because in a busy subtree some arrive during
             // every read.
             if !pending.has_gap() && session.state() == SessionState::Connected {
-                pending.catch_up(&session, contact);
+                pending.catch_up(session, contact);
                 self.set_state(self.state_after_read());
                 backoff.reset();
             }
@@ -242,6 +280,20 @@ impl SharedView {
         Ok(self.options.reread_every.map(Moment::after))
     }
 
+    /// Reads and stores the new nodes below `dir`, which had this `pzxid`. Returns the stored nodes that seem to be deleted.
+    async fn list(&self, conn: &dyn Conn, dir: ZkPath, pzxid: Option<i64>) -> Result<Vec<ZkPath>> {
+        let (found, mut unlisted) =
+            read_new(conn, &self.filter, &self.options, &self.nodes, &dir).await?;
+        self.update(found, ReadExtent::ChangedNodes)?;
+        let mut nodes = self.nodes.write();
+        nodes.outline.insert(dir, pzxid);
+        for path in &unlisted {
+            nodes.outline.remove(path);
+        }
+        unlisted.retain(|path| nodes.snapshot.get(path).is_some());
+        Ok(unlisted)
+    }
+
     /// Awaits `read`, and sets the state to `Down` as soon as `session` is disconnected.
     async fn report_outage_during<T>(&self, session: &Session, read: impl Future<Output = T>) -> T {
         let mut read = pin!(read);
@@ -258,6 +310,11 @@ impl SharedView {
         let mut nodes = self.nodes.write();
         if extent == ReadExtent::WholeSubtree {
             nodes.unreadable.clear();
+            nodes.outline.clear();
+        }
+        for (path, pzxid) in found.outline {
+            let listed = nodes.outline.entry(path).or_default();
+            *listed = pzxid.or(*listed);
         }
         nodes.unreadable.retain(|path, _| !has(&found.nodes, path));
         nodes.unreadable.extend(found.unreadable);

@@ -41,8 +41,10 @@
 //! been missed, for example during a reconnect, the whole subtree is read again, and the differences
 //! are reported.
 //!
-//! ZooKeeper reports neither changes of ACLs nor changes of nodes that the session may not
-//! read. [`ViewOptions::with_reread_every`] finds these changes, too.
+//! ZooKeeper reports neither changes of ACLs nor changes of nodes that the session may not read. To find these, all views
+//! of a session share one `exists` in about 10 s, and check their nodes in turn. Every second turn goes to the root of a
+//! view, and also finds new children of that root. So a round of 1,000 nodes takes over five hours. For a shorter bound, use
+//! [`ViewOptions::with_reread_every`].
 //!
 //! A view is not a consistent snapshot. It lags behind the servers, even behind the writes of its own
 //! connection, and can show part of a `multi`.
@@ -63,6 +65,7 @@
 //! - If the task of a view panics, for example in your own `Conn`, the view reports `Ended`.
 
 mod changes;
+mod checks;
 mod filter;
 mod mirror;
 mod nodes;

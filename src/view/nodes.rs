@@ -93,9 +93,43 @@ pub(super) struct NodeStore {
     pub(super) bytes: usize,
     /// Nodes that exist and may not be read.
     pub(super) unreadable: BTreeMap<ZkPath, Error>,
+    pub(super) outline: Outline,
 }
 
+/// The paths at which a node can appear without an event: directories, and names that the pattern spells out.
+///
+/// A directory has the `pzxid` from before its last listing, if that is known. The stat in the snapshot can be newer.
+pub(super) type Outline = BTreeMap<ZkPath, Option<i64>>;
+
 impl NodeStore {
+    /// Whether `path` has been read, whatever was found there.
+    pub(super) fn knows(&self, path: &ZkPath) -> bool {
+        self.snapshot.0.contains_key(path)
+            || self.outline.contains_key(path)
+            || self.unreadable.contains_key(path)
+    }
+
+    /// The paths of the snapshot and of the outline, each once.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &ZkPath> {
+        let outline = self.outline.keys().filter(|path| !self.snapshot.0.contains_key(*path));
+        self.snapshot.0.keys().chain(outline)
+    }
+
+    /// Returns the paths below `dir` that are not at or below one of its children `names`, which must be sorted.
+    pub(super) fn unlisted(&self, dir: &ZkPath, names: &[String]) -> Vec<ZkPath> {
+        let prefix = format!("{}/", dir.as_str().trim_end_matches('/'));
+        let below = (Bound::Excluded(prefix.as_str()), Bound::Unbounded);
+        let is_below = |path: &&ZkPath| path.as_str().starts_with(&prefix);
+        let nodes = self.snapshot.0.range::<str, _>(below).map(|(path, _)| path);
+        let outline = self.outline.range::<str, _>(below).map(|(path, _)| path);
+        let is_unlisted = |path: &&ZkPath| {
+            let child = path.as_str()[prefix.len()..].split('/').next().unwrap_or_default();
+            names.binary_search_by(|name| name.as_str().cmp(child)).is_err()
+        };
+        let paths = nodes.take_while(is_below).chain(outline.take_while(is_below));
+        paths.filter(is_unlisted).cloned().collect()
+    }
+
     /// The unreadable nodes with their errors.
     pub(super) fn failures(&self) -> Vec<Failed> {
         let unreadable = self.unreadable.clone().into_iter();

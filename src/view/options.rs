@@ -85,8 +85,8 @@ impl ViewOptions {
         self
     }
 
-    /// Sets how often to read all nodes again, to find changes that ZooKeeper does not report. By default
-    /// never.
+    /// Sets how often to read all nodes again, which bounds the delay of changes that ZooKeeper does not report.
+    /// By default, a view [checks one node at a time](super#what-a-view-shows).
     #[must_use]
     pub fn with_reread_every(mut self, interval: Duration) -> Self {
         self.reread_every = Some(interval);

@@ -1,11 +1,13 @@
-//! Fetches nodes for a `TreeView`: the whole subtree (`read_all`), or only changed paths (`read_some`).
+//! Fetches nodes for a `TreeView`: the whole subtree (`read_all`), new children (`read_new`), or changed paths (`read_some`).
 
 use std::collections::BTreeMap;
 
+use parking_lot::RwLock;
+
 use super::filter::NodeFilter;
-use super::nodes::{Updates, size, sort};
+use super::nodes::{NodeStore, Outline, Updates, size, sort};
 use super::options::ViewOptions;
-use crate::conn::Conn;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Read, ReadReply, Result, ZkPath, if_exists};
 use crate::tree::LevelWalk;
 use crate::tree::read::Window;
@@ -15,11 +17,12 @@ use crate::tree::read::Window;
 pub(super) struct FetchedNodes {
     pub(super) nodes: Updates,
     pub(super) unreadable: BTreeMap<ZkPath, Error>,
+    pub(super) outline: Outline,
 }
 
 impl FetchedNodes {
     /// Returns `reply`, or `None` if the node is missing or unreadable. Any other error fails the whole read.
-    fn accept(&mut self, path: &ZkPath, reply: Result<ReadReply>) -> Result<Option<ReadReply>> {
+    fn accept<T>(&mut self, path: &ZkPath, reply: Result<T>) -> Result<Option<T>> {
         match reply {
             Err(err) if err.kind() == ErrorKind::NoAuth => {
                 self.unreadable.insert(path.clone(), err);
@@ -27,6 +30,20 @@ impl FetchedNodes {
             }
             reply => if_exists(reply),
         }
+    }
+
+    /// Returns the first read at or below `path`, if the view may have nodes there. Adds it to the outline, unless the
+    /// listing of its parent shows when it exists.
+    fn first_read(&mut self, filter: &NodeFilter, path: &ZkPath) -> Option<Read> {
+        let first = filter.skip_literal_names(path.clone());
+        let is_kept = filter.has(&first);
+        if !is_kept && !filter.has_below(&first) {
+            return None;
+        }
+        if !is_kept || first != *path {
+            self.outline.entry(first.clone()).or_default();
+        }
+        Some(if is_kept { Read::Get(first) } else { Read::Children(first) })
     }
 }
 
@@ -41,28 +58,78 @@ pub(super) async fn read_all(
     options: &ViewOptions,
 ) -> Result<FetchedNodes> {
     let mut found = FetchedNodes::default();
+    let first = found.first_read(filter, &filter.root);
+    // Without the stat from before the listing, the first check would list the children again.
+    let stat = match &first {
+        Some(Read::Children(top)) => Some((top.clone(), conn.exists(top).start())),
+        _ => None,
+    };
+    walk(conn, filter, options, Vec::from_iter(first), &|_| true, &mut found).await?;
+    if let Some((top, stat)) = stat {
+        found.outline.insert(top, stat.await.ok().flatten().map(|stat| stat.pzxid));
+    }
+    Ok(found)
+}
+
+/// Lists `dir`, and reads what `stored` lacks. Also returns the paths that are not listed.
+///
+/// # Errors
+///
+/// The errors of [`read_all`].
+pub(super) async fn read_new(
+    conn: &dyn Conn,
+    filter: &NodeFilter,
+    options: &ViewOptions,
+    stored: &RwLock<NodeStore>,
+    dir: &ZkPath,
+) -> Result<(FetchedNodes, Vec<ZkPath>)> {
+    let mut found = FetchedNodes::default();
+    let mut names = found.accept(dir, conn.children(dir).await)?.unwrap_or_default().names;
+    if !found.unreadable.is_empty() {
+        return Ok((found, Vec::new()));
+    }
+    names.sort_unstable();
+    let unlisted = stored.read().unlisted(dir, &names);
+    let is_new = |path: &ZkPath| !stored.read().knows(path);
+    let reads = names.iter().filter_map(|name| found.first_read(filter, &dir.child(name)));
+    let reads = reads.filter(|read| is_new(read.path())).collect();
+    walk(conn, filter, options, reads, &is_new, &mut found).await?;
+    Ok((found, unlisted))
+}
+
+/// Adds the results of `reads` to `found`, and the nodes below them that are `wanted`.
+async fn walk(
+    conn: &dyn Conn,
+    filter: &NodeFilter,
+    options: &ViewOptions,
+    reads: Vec<Read>,
+    wanted: &(dyn Fn(&ZkPath) -> bool + Sync),
+    found: &mut FetchedNodes,
+) -> Result<()> {
     let mut bytes = 0;
-    let mut levels =
-        LevelWalk::new(conn, first_read(filter, filter.root.clone())).with_window(Window::DATA);
+    let mut levels = LevelWalk::new(conn, reads).with_window(Window::DATA);
     while let Some((path, reply)) = levels.next().await? {
         match found.accept(&path, reply)? {
             Some(ReadReply::Node(node)) => {
                 if node.stat.num_children > 0 && filter.has_below(&path) {
                     levels.add([Read::Children(path.clone())]);
+                    found.outline.insert(path.clone(), Some(node.stat.pzxid));
                 }
                 bytes += size(&path, &node);
                 found.nodes.push((path, Some(node)));
                 check_size(filter, options, found.nodes.len(), bytes)?;
             }
             Some(ReadReply::Children(names)) => {
-                levels.add(names.iter().filter_map(|name| first_read(filter, path.child(name))));
+                let reads =
+                    names.iter().filter_map(|name| found.first_read(filter, &path.child(name)));
+                levels.add(reads.filter(|read| wanted(read.path())));
             }
             // Unreadable, deleted since its parent was read, or not created yet.
             None | Some(ReadReply::Exists(_)) => {}
         }
     }
     sort(&mut found.nodes);
-    Ok(found)
+    Ok(())
 }
 
 /// Reads the nodes at `paths`.
@@ -85,18 +152,6 @@ pub(super) async fn read_some(
     }
     sort(&mut found.nodes);
     Ok(found)
-}
-
-/// Returns the first read at or below `path`, if the view may have nodes there.
-fn first_read(filter: &NodeFilter, path: ZkPath) -> Option<Read> {
-    let path = filter.skip_literal_names(path);
-    if filter.has(&path) {
-        Some(Read::Get(path))
-    } else if filter.has_below(&path) {
-        Some(Read::Children(path))
-    } else {
-        None
-    }
 }
 
 /// Fails with `TooLarge` if a view has too many `nodes` or `bytes`.

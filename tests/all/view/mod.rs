@@ -2,6 +2,7 @@
 
 mod background;
 mod consistency;
+mod hidden_changes;
 mod staleness;
 mod typed_nodes;
 mod unknown_fields;
