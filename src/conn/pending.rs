@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::model::budget::Budget;
 use crate::model::panics::contain;
 use crate::model::{Error, Result};
 
@@ -22,7 +23,7 @@ pub struct Pending<T>(PendingState<T>);
 enum PendingState<T> {
     Ready(Option<Result<T>>),
     /// The mutex is never locked. It makes the type `Sync`.
-    Running(Mutex<BoxFuture<'static, Result<T>>>),
+    Running(Mutex<BoxFuture<'static, Result<T>>>, Budget),
 }
 
 impl<T: Send + 'static> Pending<T> {
@@ -33,7 +34,7 @@ impl<T: Send + 'static> Pending<T> {
 
     /// The reply that `future` returns.
     pub fn new(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
-        Pending(PendingState::Running(Mutex::new(Box::pin(future))))
+        Pending(PendingState::Running(Mutex::new(Box::pin(future)), Budget::default()))
     }
 
     /// A reply and its sender. If the [`Responder`] is dropped, the reply is the error `gone`.
@@ -47,7 +48,7 @@ impl<T: Send + 'static> Pending<T> {
     pub(crate) fn peek(&self) -> Option<&Result<T>> {
         match &self.0 {
             PendingState::Ready(reply) => reply.as_ref(),
-            PendingState::Running(_) => None,
+            PendingState::Running(..) => None,
         }
     }
 
@@ -70,7 +71,7 @@ impl<T: Send + 'static> Pending<T> {
     ) -> Pending<U> {
         match self.0 {
             PendingState::Ready(reply) => Pending(PendingState::Ready(reply.map(change))),
-            PendingState::Running(future) => Pending::new(async move {
+            PendingState::Running(future, _) => Pending::new(async move {
                 let future = future.into_inner();
                 change(future.await)
             }),
@@ -93,7 +94,9 @@ impl<T> Future for Pending<T> {
             PendingState::Ready(reply) => {
                 Poll::Ready(reply.take().expect("polled after its reply"))
             }
-            PendingState::Running(future) => future.get_mut().as_mut().poll(cx),
+            PendingState::Running(future, budget) => {
+                budget.poll(cx, |cx| future.get_mut().as_mut().poll(cx))
+            }
         }
     }
 }

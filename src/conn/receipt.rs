@@ -47,7 +47,7 @@ pub(crate) async fn set_once<C: Conn + ?Sized>(
     pin: &BindingPin,
 ) -> Result<Stat> {
     if old.num_children > 0 && old.version != 0 && old.version % VERSIONS_PER_SWEEP == 0 {
-        until_limit(limit, sweep(conn, path)).await;
+        tokio::task::unconstrained(until_limit(limit, sweep(conn, path))).await;
     }
     let version = Version::Exact(old.version);
     let set = MultiOp::Set { path: path.clone(), data: data.clone(), version };

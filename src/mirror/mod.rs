@@ -256,7 +256,7 @@ impl Mirror {
         let mut changes = self.state.clone();
         changes.mark_changed();
         Updates::new(futures::stream::unfold(changes, |mut changes| async move {
-            changes.changed().await.ok()?;
+            tokio::task::unconstrained(changes.changed()).await.ok()?;
             let state = changes.borrow_and_update().clone();
             Some((state, changes))
         }))

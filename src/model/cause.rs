@@ -6,6 +6,7 @@
 //! | `is_unavailable` | the cell does not serve this client, so the error reveals nothing about the node |
 //! | `is_outage` | the servers cannot commit now. The session and its nodes may still exist |
 //! | `ends_session` | the session is unusable, and its nodes go with it |
+//! | `hides_node` | the node that was read is gone, or can no longer be followed |
 //! | `outlasted` | the first [`Stage`] at which a recipe tries again instead of giving up |
 
 use super::error::ErrorKind;
@@ -17,8 +18,12 @@ pub(crate) enum Cause {
     /// The session is read-only until the servers have a quorum again.
     NoQuorum,
     SessionExpired,
-    /// Another client was faster, or has taken a guard's node.
+    /// Another client was faster.
     Conflict,
+    /// Another client has deleted a guard's node.
+    Revoked,
+    /// The node is missing, or its ACL denies the request.
+    Inaccessible,
     RejectedCredentials,
     UnknownCell,
     Closed,
@@ -42,6 +47,7 @@ pub(crate) struct ErrorRules {
     pub(crate) is_unavailable: bool,
     pub(crate) is_outage: bool,
     pub(crate) ends_session: bool,
+    pub(crate) hides_node: bool,
     outlasted: Option<Stage>,
 }
 
@@ -54,7 +60,9 @@ impl Cause {
             }
             _ if lacks_quorum => Cause::NoQuorum,
             Kind::SessionExpired => Cause::SessionExpired,
-            Kind::Revoked | Kind::Contended => Cause::Conflict,
+            Kind::Contended => Cause::Conflict,
+            Kind::Revoked => Cause::Revoked,
+            Kind::NoNode | Kind::NoCellRoot | Kind::NoAuth => Cause::Inaccessible,
             Kind::AuthFailed => Cause::RejectedCredentials,
             Kind::UnknownCell => Cause::UnknownCell,
             Kind::Closed => Cause::Closed,
@@ -65,17 +73,19 @@ impl Cause {
     #[rustfmt::skip]
     pub(super) fn rules(self) -> ErrorRules {
         use Stage::{Called, Established};
-        let (is_transient, is_unavailable, is_outage, ends_session, outlasted) = match self {
-            Cause::NoReply             => (true,  true,  true,  false, Some(Called)),
-            Cause::NoQuorum            => (false, false, true,  false, Some(Called)),
-            Cause::SessionExpired      => (true,  true,  false, true,  Some(Called)),
-            Cause::Conflict            => (true,  false, false, false, Some(Called)),
-            Cause::RejectedCredentials => (false, true,  false, false, Some(Established)),
-            Cause::UnknownCell         => (false, false, false, true,  Some(Established)),
-            Cause::Closed              => (false, false, false, true,  None),
-            Cause::Refusal             => (false, false, false, false, None),
+        let (is_transient, is_unavailable, is_outage, ends_session, hides_node, outlasted) = match self {
+            Cause::NoReply             => (true,  true,  true,  false, false, Some(Called)),
+            Cause::NoQuorum            => (false, false, true,  false, false, Some(Called)),
+            Cause::SessionExpired      => (true,  true,  false, true,  true,  Some(Called)),
+            Cause::Conflict            => (true,  false, false, false, false, Some(Called)),
+            Cause::Revoked             => (true,  false, false, false, true,  Some(Called)),
+            Cause::RejectedCredentials => (false, true,  false, false, true,  Some(Established)),
+            Cause::UnknownCell         => (false, false, false, true,  true,  Some(Established)),
+            Cause::Closed              => (false, false, false, true,  true,  None),
+            Cause::Inaccessible        => (false, false, false, false, true,  None),
+            Cause::Refusal             => (false, false, false, false, false, None),
         };
-        ErrorRules { is_transient, is_unavailable, is_outage, ends_session, outlasted }
+        ErrorRules { is_transient, is_unavailable, is_outage, ends_session, hides_node, outlasted }
     }
 }
 

@@ -3,6 +3,7 @@
 //! Other modules import them from here, as in `use crate::model::{Error, ZkPath}`.
 
 mod auth;
+pub(crate) mod budget;
 mod call_kind;
 mod cause;
 mod commits;

@@ -14,7 +14,9 @@ use futures::future::{BoxFuture, Shared};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch as state};
+use tokio::task::unconstrained;
 
+use super::budget::{Budget, poll_unconstrained};
 use super::node::Stat;
 use super::panics::{contain, contain_waker};
 use super::path::{Rebase, ZkPath};
@@ -86,7 +88,7 @@ fn run_hooks(hooks: &[EventHook]) {
 
 /// Returns whether one of `ends` has fired. If not, the task is woken when one does.
 fn poll_ended(ends: &mut [WatchEnd], cx: &mut Context<'_>) -> bool {
-    ends.iter_mut().any(|end| Pin::new(end).poll(cx).is_ready())
+    ends.iter_mut().any(|end| poll_unconstrained(cx, |cx| Pin::new(&mut *end).poll(cx)).is_ready())
 }
 
 /// A one-shot watch: a future that resolves at the first change, or when the session ends.
@@ -153,7 +155,7 @@ impl Future for Watch {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Event> {
         let waker = contain_waker(cx.waker());
         let cx = &mut Context::from_waker(&waker);
-        let fired = Pin::new(&mut self.fired).poll(cx);
+        let fired = poll_unconstrained(cx, |cx| Pin::new(&mut self.fired).poll(cx));
         if fired.is_pending() && poll_ended(&mut self.ends, cx) {
             return Poll::Ready(Event::new(EventKind::SessionEnded, self.path.clone()));
         }
@@ -195,7 +197,7 @@ impl WatchSender {
     pub fn withdrawal(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut withdrawn = self.withdrawn.clone();
         // No value is ever sent; the channel only closes.
-        async move { while withdrawn.changed().await.is_ok() {} }
+        unconstrained(async move { while withdrawn.changed().await.is_ok() {} })
     }
 }
 
@@ -239,6 +241,7 @@ pub struct TreeWatch {
     ends: Vec<WatchEnd>,
     hooks: Vec<EventHook>,
     ended: bool,
+    budget: Budget,
     /// Map the paths of events to the caller's paths, in this order.
     rebases: Vec<Rebase>,
 }
@@ -258,6 +261,7 @@ impl TreeWatch {
             ends: Vec::new(),
             hooks: Vec::new(),
             ended: false,
+            budget: Budget::default(),
             rebases: Vec::new(),
         };
         (TreeSender { events: sender, delivery }, tree)
@@ -333,10 +337,10 @@ impl TreeWatch {
             self.ended = true;
             return Poll::Ready(Some(TreeEvent::SessionEnded));
         }
-        let event = match self.events.poll_recv(cx) {
+        let event = match self.budget.poll(cx, |cx| self.events.poll_recv(cx)) {
             Poll::Ready(Some(event)) => event,
             // Events that did not fit came after all buffered events, so the gap is reported last. `Pending`
-            // alone does not mean empty: the runtime's budget may be used up.
+            // alone does not mean empty: the task may have to yield.
             _ if self.events.is_empty() && self.delivery.take_interruption(cx) => {
                 if self.delivery.is_over() { TreeEvent::SessionEnded } else { TreeEvent::Gap }
             }
@@ -413,7 +417,7 @@ impl TreeSender {
 
     /// Waits until the watch is dropped.
     pub async fn withdrawn(&self) {
-        self.events.closed().await;
+        unconstrained(self.events.closed()).await;
     }
 
     fn send(&self, event: TreeEvent) {

@@ -604,7 +604,8 @@ impl Publisher {
             let Some(change) = change else { return };
             has_list |= ends_read(&change);
             for _ in 0..MAX_COMBINED_CHANGES {
-                let Some(change) = changes.next().now_or_never().flatten() else { break };
+                let next = tokio::task::unconstrained(changes.next()).now_or_never();
+                let Some(change) = next.flatten() else { break };
                 has_list |= ends_read(&change);
             }
             if has_list {

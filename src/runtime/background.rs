@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, unconstrained};
 use tokio::time::Sleep;
 use tracing::warn;
 use zkcells_os::process::start_thread;
@@ -65,7 +65,7 @@ pub(crate) async fn sleep(wait: Duration) {
     }
     let timer = SESSION_IO.timer(wait).unwrap_or_else(|_| tokio::time::sleep(wait));
     // A runtime does not survive a panic in the waker of a timer.
-    contain_wakeups(timer).await;
+    unconstrained(contain_wakeups(timer)).await;
 }
 
 /// Runs `task` on the current runtime.
@@ -86,7 +86,7 @@ pub(crate) struct Detached<T: 'static>(Option<BoxFuture<'static, T>>);
 
 impl<T> Detached<T> {
     pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
-        Detached(Some(Box::pin(future)))
+        Detached(Some(Box::pin(unconstrained(future))))
     }
 }
 

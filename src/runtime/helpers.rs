@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::task::unconstrained;
 use tracing::{Level, warn};
 use zkcells_os::process::start_thread;
 
@@ -30,7 +31,7 @@ impl Helpers {
         Helpers(Semaphore::const_new(max_threads))
     }
 
-    /// Runs `work` on a thread, in the context of the caller's runtime. Fails only if `work` panics.
+    /// Runs `work` on a thread, in the context of the caller's runtime, if any. Fails only if `work` panics.
     ///
     /// It waits until a thread can start, so callers treat a shortage of threads like work that hangs. Work that has
     /// started continues if the future is dropped.
@@ -40,8 +41,8 @@ impl Helpers {
     ) -> Result<T, String> {
         let (sender, result) = oneshot::channel();
         // The send fails if the caller is gone.
-        self.start(Box::new(move || drop(sender.send(work())))).await;
-        result.await.map_err(|_| "a helper thread has panicked".to_string())
+        unconstrained(self.start(Box::new(move || drop(sender.send(work()))))).await;
+        unconstrained(result).await.map_err(|_| "a helper thread has panicked".to_string())
     }
 
     async fn start(&'static self, work: Work) {
@@ -51,11 +52,11 @@ impl Helpers {
         }
         let permit = self.0.acquire().await;
         let thread = idle_thread().await;
-        let runtime = Handle::current();
+        let runtime = Handle::try_current().ok();
         // Cannot fail: the thread waits for its work.
         let _ = thread.send(Box::new(move || {
             let _permit = permit;
-            let _context = runtime.enter();
+            let _context = runtime.as_ref().map(Handle::enter);
             work();
         }));
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::stream;
 use tokio::sync::broadcast;
+use tokio::task::unconstrained;
 
 use super::changes::{Change, State};
 use super::mirror::SharedView;
@@ -16,6 +17,7 @@ use super::nodes::Snapshot;
 use super::options::ViewOptions;
 use super::task::ViewTask;
 use crate::conn::Conn;
+use crate::model::budget::budgeted;
 use crate::model::{Failed, IntoPath, Node, Result, Updates, ZkPath};
 
 /// A subtree in memory. It follows the servers until its last clone and all streams of its changes are dropped.
@@ -75,7 +77,7 @@ impl TreeView {
     /// Waits until the view is not being read, and returns its state then.
     pub(crate) async fn settled(&self) -> State {
         let mut states = self.0.shared.state.subscribe();
-        let state = states.wait_for(|state| !matches!(state, State::Reading)).await;
+        let state = unconstrained(states.wait_for(|state| !matches!(state, State::Reading))).await;
         // The sender lives as long as `self`.
         state.map_or(State::Reading, |state| state.clone())
     }
@@ -99,7 +101,7 @@ impl TreeView {
         let mut states = self.0.shared.state.subscribe();
         let is_decided = |state: &State| matches!(state, State::Live) || state.failure().is_some();
         // The sender lives as long as `self`.
-        let state = states.wait_for(is_decided).await;
+        let state = unconstrained(states.wait_for(is_decided)).await;
         state.ok().and_then(|state| state.failure().cloned()).map_or(Ok(()), Err)
     }
 
@@ -148,7 +150,7 @@ impl TreeView {
     pub fn changes(&self) -> Updates<Change> {
         let reader = ChangeReader::new(self.clone());
         Updates::new(stream::unfold(reader, |mut reader| async move {
-            reader.next().await.map(|change| (change, reader))
+            budgeted(reader.next()).await.map(|change| (change, reader))
         }))
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use tokio::sync::{oneshot, watch};
+use tokio::task::unconstrained;
 
 use super::changes::{Change, State};
 use super::options::ViewOptions;
@@ -16,6 +17,7 @@ use super::task::ViewTask;
 use super::tree_view::TreeView;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
+use crate::model::budget::budgeted;
 use crate::model::{Error, ErrorKind, Failed, Node, Partial, Result, Updates, Watch, ZkPath};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::join::join_all;
@@ -106,7 +108,7 @@ impl WildcardView {
         check_not_forked().map_err(error)?;
         let mut cells = self.cells.clone();
         // The task sets `views` or `error` before it drops its sender.
-        drop(cells.wait_for(|it| it.views.is_some() || it.error.is_some()).await);
+        drop(unconstrained(cells.wait_for(|it| it.views.is_some() || it.error.is_some())).await);
         let cells = cells.borrow().clone();
         let states = join_all(cells.iter().map(|(_, view)| view.settled())).await;
         let mut failed = Vec::from_iter(
@@ -177,7 +179,7 @@ impl WildcardView {
             queued: Vec::new(),
         };
         Updates::new(stream::unfold(reader, |mut reader| async move {
-            reader.next().await.map(|change| (change, reader))
+            budgeted(reader.next()).await.map(|change| (change, reader))
         }))
     }
 }

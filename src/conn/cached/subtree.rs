@@ -147,7 +147,8 @@ impl Subtrees {
             let Some(subtree) = self.of(path) else { return };
             let mut status = subtree.status.subscribe();
             // The sender lives as long as the subtree.
-            drop(status.wait_for(|status| !matches!(status, WatchStatus::Unwatched)).await);
+            let watched = status.wait_for(|status| !matches!(status, WatchStatus::Unwatched));
+            drop(tokio::task::unconstrained(watched).await);
         }
     }
 

@@ -164,7 +164,7 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
             limit: limit.map_err(|err| err.with_op(op)),
             stop: None,
             start: Some(Box::new(move |limit, end| {
-                let work = as_long_wait(work(limit.clone(), end));
+                let work = unconstrained(as_long_wait(work(limit.clone(), end)));
                 Box::pin(async move { work.await.map_err(|err| limit.final_error(err)) })
             })),
             running: Box::pin(std::future::pending()),
@@ -179,7 +179,7 @@ impl<T> Future for Wait<'_, T> {
         if let Some(start) = self.start.take() {
             let limit = self.limit.clone()?;
             let end = limit.clone().end(self.stop.take());
-            self.running = start(limit, Box::pin(unconstrained(end)));
+            self.running = start(limit, Box::pin(end));
         }
         self.running.as_mut().poll(cx)
     }

@@ -94,7 +94,11 @@ impl Guard {
     /// The release continues in the background when the future is dropped.
     #[doc(alias = "Unlock")]
     #[doc(alias = "resign")]
-    pub async fn release(mut self) -> Released {
+    pub async fn release(self) -> Released {
+        tokio::task::unconstrained(self.delete_while_valid()).await
+    }
+
+    async fn delete_while_valid(mut self) -> Released {
         if !self.is_valid() {
             return Released::WasLost;
         }

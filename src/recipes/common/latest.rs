@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::unconstrained;
 
 /// The newest value of a background task. A clone has seen the same values.
 pub(crate) struct Latest<T> {
@@ -42,7 +43,7 @@ impl<T: Send + Sync + 'static> Latest<T> {
             }
             let wakeup = self.wakeup.get_mut().get_or_insert_with(|| {
                 let mut receiver = self.receiver.clone();
-                async move { drop(receiver.changed().await) }.boxed()
+                unconstrained(async move { drop(receiver.changed().await) }).boxed()
             });
             ready!(wakeup.poll_unpin(cx));
             *self.wakeup.get_mut() = None;

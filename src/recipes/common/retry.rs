@@ -143,7 +143,7 @@ where
     }
 }
 
-/// Calls `acquire` with a clone of `conn` until it succeeds, with pauses after errors that may pass.
+/// Calls `acquire` with a clone of `conn` until it succeeds, with pauses after errors that `stage` outlasts.
 ///
 /// Returns `None` if `stop` completes first. Without a success, it waits up to `CLEANUP_WAIT` until the nodes of all
 /// attempts are deleted, because the process may be about to exit, and its node would block the next holder.
@@ -153,6 +153,7 @@ where
 /// Any other error. `SessionExpired` if the connection is bound to a session that has ended.
 pub(crate) async fn acquire_unless_stopped<T, F>(
     conn: &ScopedConn,
+    stage: Stage,
     stop: impl Future<Output = ()>,
     acquire: impl Fn(ScopedConn) -> F,
 ) -> Result<Option<T>>
@@ -163,7 +164,7 @@ where
     let result = tokio::select! {
         biased;
         () = stop => Ok(None),
-        acquired = acquire_with_retries(conn.clone().with_cleanup(cleanup), acquire) => acquired.map(Some),
+        acquired = acquire_with_retries(conn.clone().with_cleanup(cleanup), stage, acquire) => acquired.map(Some),
     };
     if !matches!(result, Ok(Some(_))) {
         tokio::select! {
@@ -176,6 +177,7 @@ where
 
 async fn acquire_with_retries<T, F>(
     conn: ScopedConn,
+    stage: Stage,
     acquire: impl Fn(ScopedConn) -> F,
 ) -> Result<T>
 where
@@ -191,9 +193,7 @@ where
                     }
                     sleep(RETRY_PAUSE).await;
                 }
-                Err(err) if err.rules().is_outlasted(Stage::Called) => {
-                    sleep(pauses.next_delay()).await
-                }
+                Err(err) if err.rules().is_outlasted(stage) => sleep(pauses.next_delay()).await,
                 acquired => return acquired,
             }
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::task::unconstrained;
 
 use crate::model::{DEFAULT_TIMEOUT, Moment, Result};
 use crate::runtime::background::sleep;
@@ -18,16 +19,20 @@ pub(crate) struct Turns {
 impl Turns {
     /// Runs `write` after all earlier writes, or as soon as the queue has stalled.
     pub(crate) async fn run<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
-        let turn = tokio::select! {
-            biased;
-            turn = self.turn.lock() => Some(turn),
-            () = self.stalled() => None,
-        };
+        let turn = unconstrained(self.wait_for_turn()).await;
         let written = write.await;
         if turn.is_some() && written.is_ok() {
             *self.stalls_at.lock() = Some(Moment::after(DEFAULT_TIMEOUT));
         }
         written
+    }
+
+    async fn wait_for_turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        tokio::select! {
+            biased;
+            turn = self.turn.lock() => Some(turn),
+            () = self.stalled() => None,
+        }
     }
 
     /// Waits until no turn has succeeded for a whole deadline. Without this limit, the deadlines of all queued writes

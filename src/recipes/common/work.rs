@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::task::Poll;
 
+use futures::future::{Either, select};
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
@@ -40,21 +41,20 @@ pub(crate) async fn signal_on_stop<T>(
     signal: &watch::Sender<bool>,
     work: impl Future<Output = T>,
 ) -> T {
-    let mut stop = pin!(unconstrained(stop));
-    let mut work = pin!(work);
-    tokio::select! {
-        biased;
-        () = &mut stop => {}
-        done = &mut work => {
+    // `tokio::select!` would obey the budget, and `work` must not be `unconstrained`.
+    match select(pin!(unconstrained(stop)), pin!(work)).await {
+        Either::Left(((), work)) => {
+            signal.send_replace(true);
+            work.await
+        }
+        Either::Right((done, stop)) => {
             // In its last poll, the work may have seen the cause of `stop`, such as a shared token.
             if futures::poll!(stop).is_ready() {
                 signal.send_replace(true);
             }
-            return done;
+            done
         }
     }
-    signal.send_replace(true);
-    work.await
 }
 
 /// Converts the error of work at `path`. After a signal, `Cancelled` only means that the work has obeyed it.

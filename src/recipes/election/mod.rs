@@ -267,7 +267,7 @@ impl Election {
     pub fn observe(&self) -> Updates<Result<Option<Leader>>> {
         match self.observer() {
             Ok(observer) => Updates::new(stream::unfold(observer, |mut observer| async {
-                Some((observer.next().await, observer))
+                Some((tokio::task::unconstrained(observer.next()).await, observer))
             })),
             Err(err) => Updates::new(stream::iter([Err(err)])),
         }

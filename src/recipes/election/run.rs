@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
+use futures::future::{Either, select};
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::{Election, OP};
-use crate::model::{BoxError, Moment, Result};
+use crate::model::{BoxError, Moment, Result, Stage};
 use crate::recipes::common::{
     Grant, Released, acquire_unless_stopped, lost_or_signalled, run_held, signal_on_stop,
     work_result,
@@ -108,6 +109,8 @@ impl Election {
     /// - Any error of the task, even a transient one, unless the leadership was lost. An `Error` is returned as it
     ///   is, and others are the source of an `Aborted`. But after `stopped`, a `Cancelled` counts as `Continue`.
     /// - The permanent errors of [`campaign`](Self::campaign), such as `NoAuth`. After others, it campaigns again.
+    ///   Once it has led, it also outlasts rejected credentials and a cell that a reload has removed.
+    /// - `BadArguments` if it campaigns again behind a candidate of another library or layout, even a standby.
     ///
     /// # Cancel safety
     ///
@@ -130,18 +133,24 @@ impl Election {
             election.queue.conn = conn;
             election.campaign()
         };
+        let mut stage = Stage::Called;
         loop {
-            let leader = acquire_unless_stopped(&self.queue.conn, stop.as_mut(), campaign).await?;
-            let Some(leader) = leader else { return Ok(None) };
+            let leader = acquire_unless_stopped(&self.queue.conn, stage, stop.as_mut(), campaign);
+            let Some(leader) = unconstrained(leader).await? else { return Ok(None) };
+            stage = Stage::Established;
             let started = Moment::now();
             let (stop_sender, signal) = watch::channel(false);
             let leadership = Leadership { held: leader.held().clone(), stop: signal };
             let working = run_held(&leader, Box::pin(async { task(leadership).await }));
-            let ended = tokio::select! {
-                biased;
-                // This comes first, so that a busy task cannot starve it.
-                never = self.keep_announced(&leader) => match never {},
-                ended = signal_on_stop(stop.as_mut(), &stop_sender, working) => ended,
+            // The announcement comes first, so that a busy task cannot starve it.
+            let ended = match select(
+                pin!(unconstrained(self.keep_announced(&leader))),
+                pin!(signal_on_stop(stop.as_mut(), &stop_sender, working)),
+            )
+            .await
+            {
+                Either::Left((never, _)) => match never {},
+                Either::Right((ended, _)) => ended,
             };
             let is_short = started.elapsed() < SHORT_TASK;
             let ended = ended.map(|ended| work_result(ended, &path, &stop_sender));
@@ -156,10 +165,9 @@ impl Election {
                 return Ok(None);
             }
             if is_short {
-                tokio::select! {
-                    biased;
-                    () = &mut stop => return Ok(None),
-                    () = sleep(pauses.next_delay()) => {}
+                let pause = pin!(sleep(pauses.next_delay()));
+                if let Either::Left(_) = unconstrained(select(&mut stop, pause)).await {
+                    return Ok(None);
                 }
             } else {
                 pauses.reset();

@@ -389,7 +389,11 @@ impl PidGuard {
     /// # Cancel safety
     ///
     /// The operation continues in the background when the future is dropped.
-    pub async fn release(mut self) -> Released {
+    pub async fn release(self) -> Released {
+        unconstrained(self.stop_task()).await
+    }
+
+    async fn stop_task(mut self) -> Released {
         drop((self.alive, self.stop));
         let ended = self.task_state.wait_for(|state| matches!(state, TaskState::Ended(..)));
         tokio::select! {

@@ -287,7 +287,7 @@ impl PidTask {
     ///
     /// # Errors
     ///
-    /// An error that [shows the loss](shows_loss) of the node.
+    /// An error that shows that the node is gone, or can no longer be followed.
     async fn follow_node(
         &mut self,
         held: &SeenNode,
@@ -308,7 +308,7 @@ impl PidTask {
                         task_state.send_replace(TaskState::Created(seen));
                         next_read
                     }
-                    Err(err) if shows_loss(&err) => return Err(err),
+                    Err(err) if err.rules().hides_node => return Err(err),
                     Err(_) => NextRead::AfterPause,
                 }
             };
@@ -479,7 +479,7 @@ impl NextRead {
 ///
 /// # Errors
 ///
-/// The errors of `exists` that [show a loss](shows_loss).
+/// The errors of `exists` that show that the node is gone, or can no longer be followed.
 async fn poll_for_change(
     conn: &ScopedConn,
     path: &ZkPath,
@@ -491,17 +491,10 @@ async fn poll_for_change(
         match conn.exists(path).await {
             Ok(Some(found)) if Some(found) == known => {}
             Ok(_) => return Ok(()),
-            Err(err) if shows_loss(&err) => return Err(err),
+            Err(err) if err.rules().hides_node => return Err(err),
             Err(_) => {}
         }
     }
-}
-
-/// Whether the error of a read shows that the node is gone, or that it can no longer be followed.
-fn shows_loss(err: &Error) -> bool {
-    use ErrorKind::{AuthFailed, NoAuth, NoCellRoot, NoNode, Revoked};
-    err.rules().ends_session
-        || matches!(err.kind(), NoNode | NoCellRoot | Revoked | NoAuth | AuthFailed)
 }
 
 /// Deletes `node`, and returns whether it existed until then. A slow deletion continues in the background.

@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering;
 
 use futures::FutureExt as _;
 use futures::future::{Fuse, FusedFuture as _};
+use tokio::task::unconstrained;
 
 use super::guard::ShardGuard;
 use super::shard::{RunSignals, Shard};
 use super::{OP, ShardLock};
-use crate::model::{BoxError, Result};
+use crate::model::{BoxError, Result, Stage};
 use crate::recipes::common::{
     RETRY_PAUSE, Released, acquire_unless_stopped, run_held, signal_on_stop, work_result,
 };
@@ -93,7 +94,8 @@ impl ShardLock {
     /// # Errors
     ///
     /// An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
-    /// After its own transient errors, the run acquires again, with a pause. Other errors end it, such as
+    /// After its own transient errors, the run acquires again, with a pause. Once it has held a range, it does the same
+    /// when an acquire meets rejected credentials or a removed cell. Other errors end it, such as
     /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first. So a foreign
     /// child of the path ends each worker with `BadArguments` at the next reshard.
     /// `SessionExpired` if the connection is bound to a session that has ended.
@@ -112,9 +114,11 @@ impl ShardLock {
         self.path.clone().map_err(|err| err.with_op(OP))?;
         let mut stop = pin!(stop.fuse());
         let acquire = |conn| ShardLock { conn, ..self.clone() }.acquire();
+        let mut stage = Stage::Called;
         while !stop.is_terminated() {
-            let guard = acquire_unless_stopped(&self.conn, stop.as_mut(), acquire).await?;
-            let Some(guard) = guard else { break };
+            let guard = acquire_unless_stopped(&self.conn, stage, stop.as_mut(), acquire);
+            let Some(guard) = unconstrained(guard).await? else { break };
+            stage = Stage::Established;
             if let Some(result) = self.work_on(guard, &mut work, stop.as_mut()).await? {
                 return Ok(Some(result));
             }
@@ -137,7 +141,7 @@ impl ShardLock {
                 Ok(state) => state,
                 Err(err) => return unless_lost(guard.release().await, Err(err)),
             };
-            let next = next_step(&guard, state, stop.as_mut()).await;
+            let next = unconstrained(next_step(&guard, state, stop.as_mut())).await;
             // Without an ack, others take over what this work has left, even if this worker dies.
             let (released, result) = match next {
                 Ok(NextStep::WorkAgain) => continue,

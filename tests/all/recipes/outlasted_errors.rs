@@ -1,11 +1,13 @@
-//! Which errors a PID node or a member outlasts, before its first node and afterwards.
+//! Which errors a recipe outlasts, before its first success and afterwards.
 
+use std::future::{pending, ready};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use zkcells::recipes::{PidNode, PidState};
+use zkcells::recipes::{Election, PidNode, PidState, ShardLock};
 use zkcells::{Cells, ConnExt as _, ErrorKind, MemoryConn, MetaConn};
 use zkcells_testkit::Spy;
 
@@ -41,4 +43,36 @@ async fn a_first_node_does_not_wait_for_a_mistyped_cell() {
     let node = PidNode::new(conn, "/zk/ncy/pid");
     let held = timeout(MINUTE, node.hold().within(Duration::MAX)).await.unwrap();
     assert_eq!(held.unwrap_err().kind(), ErrorKind::UnknownCell);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_run_that_has_held_outlasts_rejected_credentials() {
+    for is_election in [true, false] {
+        let inner = MemoryConn::new();
+        let is_rejected = Arc::new(AtomicBool::new(true));
+        let rejecting = is_rejected.clone();
+        let conn = Arc::new(Spy::meddling(inner.clone(), move |request, _| {
+            rejecting.load(Ordering::SeqCst).then(|| request.error(ErrorKind::AuthFailed))
+        }));
+        let mut has_held = false;
+        let mut task = || {
+            if std::mem::replace(&mut has_held, true) {
+                return ready(Ok(ControlFlow::Break(())));
+            }
+            is_rejected.store(true, Ordering::SeqCst);
+            inner.expire();
+            ready(Ok(ControlFlow::Continue(())))
+        };
+        let mut run = async || match is_election {
+            true => Election::new(conn.clone(), "/e").run(pending(), |_| task()).await,
+            false => ShardLock::new(conn.clone(), "/s").run(pending(), |_| task()).await,
+        };
+        assert_eq!(run().await.unwrap_err().kind(), ErrorKind::AuthFailed);
+        is_rejected.store(false, Ordering::SeqCst);
+        let restore = async {
+            sleep(2 * MINUTE).await;
+            assert!(is_rejected.swap(false, Ordering::SeqCst));
+        };
+        assert_eq!(tokio::join!(run(), restore).0.unwrap(), Some(()));
+    }
 }

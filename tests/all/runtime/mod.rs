@@ -1,5 +1,6 @@
 //! The library within its process: threads, clocks, logs and metrics.
 
+mod block_on;
 mod blocked_log;
 #[cfg(unix)]
 mod fork;

@@ -76,8 +76,8 @@ impl MemoryLink {
             let zxid_before = job.issuer.zxid_before(session, job.zxid_before);
             // Never pending: the ensemble replies at once.
             let outcome =
-                outcome::resolve(&reader, &job.request, job.issuer, zxid_before, late_copy)
-                    .now_or_never();
+                outcome::resolve(&reader, &job.request, job.issuer, zxid_before, late_copy);
+            let outcome = tokio::task::unconstrained(outcome).now_or_never();
             let connection_loss = || Err(job.request.error(ErrorKind::ConnectionLoss));
             let outcome = outcome.unwrap_or_else(connection_loss);
             let earlier = state.waiting.before(seq);

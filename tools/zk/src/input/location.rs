@@ -165,8 +165,9 @@ impl Location {
                 if name.is_dir() { &context.offline_options } else { &OfflineOptions::default() };
             let conn = saved::open(name, options)?;
             let root = target::literal(subtree.unwrap_or("/"))?;
-            let first =
-                conn.entries(vec![root.clone()], ScanOptions::default()).next().now_or_never();
+            let mut entries = conn.entries(vec![root.clone()], ScanOptions::default());
+            let first = tokio::task::unconstrained(entries.next()).now_or_never();
+            drop(entries);
             if let Some(Some(Err(err))) = first {
                 return Err(err.with_detail(format!("it is not in {}", name.display())));
             }
