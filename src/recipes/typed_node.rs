@@ -73,7 +73,8 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// It stays with an unchanged element of an array, wherever that moves.
 ///
 /// If an element with unknown fields vanishes while a similar one appears, the write fails with `BadData`, because
-/// the element may have been edited. Keep such elements in a map, whose keys identify them.
+/// the element may have been edited. Keep such elements in a map, whose keys identify them. It also fails if
+/// `T` spells the stored keys of a map differently, and so cannot tell which entry has the unknown fields.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -246,7 +246,7 @@ impl<'a> Json<'a> {
                 clashing.insert(part[0], duplicate_field::<T>(&with_fields));
             }
         }
-        if is_old && self.follow_renames(&ignored, &clashing) {
+        if self.follow_renames(&ignored, &clashing)? {
             return self.drop_known::<T>(is_old);
         }
         self.retain_unknown(&mut |id, field| {
@@ -262,41 +262,74 @@ impl<'a> Json<'a> {
     /// Replaces each field that the type writes under another key by the unknown fields below it. Returns whether there
     /// was such a field.
     ///
-    /// An alias is `clashing`, because it cannot stand beside its member. Any other field that is not `ignored` must have
-    /// a value in common with the member, because it may also be an object that the type has left out.
-    fn follow_renames(&mut self, ignored: &HashSet<FieldId>, clashing: &Clashes) -> bool {
+    /// Serde names the member of an alias, and a key may differ only in case. Any other field that is not `ignored` must
+    /// clash or have a value in common with its member, because it may also be an object that the type has left out.
+    fn follow_renames(
+        &mut self,
+        ignored: &HashSet<FieldId>,
+        clashing: &Clashes,
+    ) -> Result<bool, MergeError> {
+        let mut has_rename = false;
         let (members, unknown, added) = match &mut self.kind {
-            Kind::Scalar => return false,
+            Kind::Scalar => return Ok(false),
             Kind::Array(elements) => {
-                let renames = elements.iter_mut().map(|it| it.follow_renames(ignored, clashing));
-                return renames.filter(|has_rename| *has_rename).count() > 0;
+                for element in elements {
+                    has_rename |= element.follow_renames(ignored, clashing)?;
+                }
+                return Ok(has_rename);
             }
             Kind::Object { members, unknown, added } => (members, unknown, added),
         };
-        let mut has_rename = false;
         for (_, value) in members.iter_mut() {
-            has_rename |= value.follow_renames(ignored, clashing);
+            has_rename |= value.follow_renames(ignored, clashing)?;
         }
         let id_of = field_ids(members);
-        let read = unknown.iter().enumerate().filter(|(_, it)| !ignored.contains(&id_of(it)));
-        let read = read.filter_map(|(at, it)| Some((at, Json::parse(it.text.as_bytes()).ok()?)));
-        let read: Vec<_> = read.filter(|(_, value)| value.has_object()).collect();
-        let added = std::mem::take(added);
-        let origins =
-            origins(read.iter().map(|(_, value)| value), added.iter().map(|at| &members[*at].1));
-        // In reverse, so that a removal does not shift the other fields.
-        for ((at, value), origin) in read.into_iter().zip(origins).rev() {
-            let named = clashing.get(&id_of(&unknown[at])).and_then(Option::as_deref);
-            let named = named.and_then(|named| members.iter().position(|(key, _)| key == named));
-            let Some(index) = named.or(origin.map(|origin| added[origin])) else { continue };
-            let (_, member) = &mut members[index];
-            if clashing.contains_key(&id_of(&unknown[at])) || member.shares_scalar(&value) {
-                member.learn_unknown(value);
-                unknown.remove(at);
-                has_rename = true;
+        let mut added: BTreeMap<String, usize> = std::mem::take(added)
+            .into_iter()
+            .map(|at| (members[at].0.to_lowercase(), at))
+            .collect();
+        let mut unnamed = Vec::new();
+        for field in std::mem::take(unknown) {
+            let value = Some(field.text.as_bytes()).filter(|_| !ignored.contains(&id_of(&field)));
+            let Some(value) = value.map(Json::parse).transpose()?.filter(Json::has_object) else {
+                unknown.push(field);
+                continue;
+            };
+            let alias_of = clashing.get(&id_of(&field)).and_then(Option::as_ref);
+            let by_key = added.remove(&alias_of.unwrap_or(&field.key).to_lowercase());
+            let by_alias =
+                alias_of.and_then(|name| members.iter().position(|(key, _)| key == name));
+            match by_alias.or(by_key) {
+                Some(index) => {
+                    members[index].1.learn_unknown(value);
+                    has_rename = true;
+                }
+                None => unnamed.push((field, value)),
             }
         }
-        has_rename
+        let added: Vec<usize> = added.into_values().collect();
+        let candidates = || added.iter().map(|at| &members[*at].1);
+        let mut twins: HashMap<String, usize> = HashMap::new();
+        for candidate in candidates().filter(|_| !unnamed.is_empty()) {
+            *twins.entry(candidate.content(Order::Ignored)).or_default() += 1;
+        }
+        let origins = origins(unnamed.iter().map(|(_, value)| value), candidates());
+        for ((field, value), origin) in unnamed.into_iter().zip(origins) {
+            let member = origin.map(|origin| &mut members[added[origin]].1);
+            let is_renamed = |member: &&mut Json<'_>| {
+                clashing.contains_key(&id_of(&field)) || member.shares_scalar(&value)
+            };
+            let Some(member) = member.filter(is_renamed) else {
+                unknown.push(field);
+                continue;
+            };
+            member.learn_unknown(value);
+            has_rename = true;
+            if member.has_unknown() && twins.get(&member.content(Order::Ignored)) > Some(&1) {
+                return Err(MergeError::TooManySpellings);
+            }
+        }
+        Ok(has_rename)
     }
 
     fn shares_scalar(&self, other: &Json<'_>) -> bool {

@@ -274,3 +274,36 @@ async fn unknown_fields_stay_in_a_map_whose_keys_the_type_normalizes() {
     });
     assert_eq!(result.await.unwrap(), r#"{"a":{"name":"a!","x":2},"z":{"name":"z!","x":1}}"#);
 }
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Weight {
+    w: u32,
+}
+
+#[tokio::test]
+async fn entries_with_equal_known_fields_never_exchange_their_unknown_fields() {
+    type Weights = BTreeMap<std::net::IpAddr, Weight>;
+    let edit = |weights: &mut Weights| weights.values_mut().for_each(|weight| weight.w = 2);
+    let stored = r#"{"FD00::2":{"w":1,"x":2},"FD00::1":{"w":1,"x":1},"FD00::3":{"x":3}}"#;
+    let expected = r#"{"fd00::1":{"w":2,"x":1},"fd00::2":{"w":2,"x":2},"fd00::3":{"w":2,"x":3}}"#;
+    assert_eq!(edited(stored, edit).await.unwrap(), expected);
+    let stored = r#"{"fd00:0::2":{"w":1,"x":2},"fd00:0::1":{"w":1,"x":1}}"#;
+    assert_eq!(edited(stored, edit).await, Err(ErrorKind::BadData));
+    let without_unknown = r#"{"fd00:0::2":{"w":1},"fd00:0::1":{"w":1}}"#;
+    assert!(edited(without_unknown, edit).await.is_ok());
+}
+
+#[tokio::test]
+async fn an_object_that_was_left_out_under_an_alias_keeps_its_unknown_fields() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(default, alias = "old", skip_serializing_if = "is_default")]
+        new: Weight,
+    }
+    fn is_default(weight: &Weight) -> bool {
+        weight.w == 0
+    }
+    let result = edited(r#"{"old":{"x":2}}"#, |outer: &mut Outer| outer.new.w = 1);
+    assert_eq!(result.await.unwrap(), r#"{"new":{"w":1,"x":2}}"#);
+}
