@@ -16,9 +16,10 @@ use tokio::sync::watch;
 use super::generation::{DECISION, Listing, WORKER, node_of, read_workers};
 use super::shard::Assignment;
 use crate::conn::ConnExt;
-use crate::model::{CreateOptions, ErrorKind, Mode, Multi, Result, Version};
+use crate::model::{Cause, CreateOptions, ErrorKind, Mode, Multi, Result, Version};
 use crate::recipes::common::node_kind::is_random_id;
-use crate::recipes::common::{Grant, Json, Owner, WaitLimit, watched_read};
+use crate::recipes::common::{Grant, Json, LONG_PAUSE, Owner, WaitLimit, watched_read};
+use crate::runtime::background::sleep;
 
 /// A holder's statement that it was alive after a reshard had become pending.
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,6 +89,7 @@ impl DecisionTask {
                 Err(err) if err.kind() == ErrorKind::NoNode || err.rules().ends_session => {
                     return Ok(());
                 }
+                Err(err) if err.cause() == Cause::RejectedCredentials => sleep(LONG_PAUSE).await,
                 Err(err) => limit.pause_after(&self.held.conn, err).await?,
             }
         }

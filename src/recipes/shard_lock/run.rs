@@ -95,7 +95,7 @@ impl ShardLock {
     ///
     /// An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
     /// After its own transient errors, the run acquires again, with a pause. Once it has held a range, it does the same
-    /// when an acquire meets rejected credentials or a removed cell. Other errors end it, such as
+    /// after rejected credentials, or while its cell is removed. Other errors end it, such as
     /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first. So a foreign
     /// child of the path ends each worker with `BadArguments` at the next reshard.
     /// `SessionExpired` if the connection is bound to a session that has ended.
@@ -236,7 +236,9 @@ async fn run_work_once<T, F: Future<Output = Result<ControlFlow<T>, BoxError>>>(
 async fn check_for_reshard(guard: &ShardGuard) -> Result<bool> {
     loop {
         match guard.check().await {
-            Err(err) if guard.is_valid() && err.is_transient() => sleep(RETRY_PAUSE).await,
+            Err(err) if guard.is_valid() && err.rules().is_outlasted(Stage::Established) => {
+                sleep(RETRY_PAUSE).await
+            }
             result => return result,
         }
     }

@@ -127,7 +127,7 @@ impl Shard {
     ///
     /// A [pending](Self::check) reshard is requested once all holders have shown that they are alive, which their
     /// guards do in the background. That takes a few round trips, or lasts until a crashed holder's session expires.
-    /// A lost watch delays it by about a session timeout. Transient errors do not end the wait.
+    /// A lost watch delays it by about a session timeout. Transient errors and rejected credentials do not end the wait.
     ///
     /// # Errors
     ///

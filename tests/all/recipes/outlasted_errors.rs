@@ -76,3 +76,25 @@ async fn only_a_run_that_has_held_outlasts_rejected_credentials() {
         assert_eq!(tokio::join!(run(), restore).0.unwrap(), Some(()));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_holds_a_range_outlasts_rejected_credentials() {
+    for work_time in [Duration::ZERO, 3 * MINUTE] {
+        let is_rejected = Arc::new(AtomicBool::new(false));
+        let rejecting = is_rejected.clone();
+        let conn = Spy::meddling(MemoryConn::new(), move |request, _| {
+            rejecting.load(Ordering::SeqCst).then(|| request.error(ErrorKind::AuthFailed))
+        });
+        let lock = ShardLock::new(conn, "/s").with_wait_time(Duration::ZERO);
+        let run = lock.run(pending(), async |shard| {
+            is_rejected.store(true, Ordering::SeqCst);
+            assert!(timeout(work_time, shard.stopped()).await.is_err());
+            Ok(ControlFlow::Break(()))
+        });
+        let restore = async {
+            sleep(2 * MINUTE).await;
+            assert!(is_rejected.swap(false, Ordering::SeqCst));
+        };
+        assert_eq!(tokio::join!(run, restore).0.unwrap(), Some(()));
+    }
+}
