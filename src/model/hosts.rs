@@ -154,7 +154,7 @@ pub(crate) struct SrvName {
 
 impl SrvName {
     /// Returns the domain whose hosts the records may name: the name without its labels for service and protocol, or
-    /// else without its first label. That is never a top-level domain.
+    /// else without its first label, unless that leaves a top-level domain.
     pub(crate) fn domain(&self) -> &str {
         let name = self.name.trim_end_matches('.');
         let mut domain = name;

@@ -127,7 +127,9 @@ impl HostResolver {
 
     /// Returns the known hosts, or else the name that lists them.
     pub(super) fn hosts(&self) -> Vec<String> {
-        let known: Vec<_> = self.current().iter().map(|host| host.name.clone()).collect();
+        let mut known: Vec<_> = self.current().iter().map(|host| host.name.clone()).collect();
+        // Callers may connect to these names.
+        known.retain(|host| self.check_domain(host).is_ok());
         match &self.srv {
             Some((name, _)) if known.is_empty() => vec![name.to_string()],
             _ => known,
@@ -187,19 +189,25 @@ impl HostResolver {
         Ok(())
     }
 
-    async fn resolve(
-        &self,
-        host: &Arc<ResolvedName<SocketAddr>>,
-    ) -> Result<Vec<SocketAddr>, String> {
+    /// Fails if `host` is an SRV target whose name TLS must not trust.
+    fn check_domain(&self, host: &str) -> Result<(), String> {
         if let Some((name, _)) = self.srv.as_ref().filter(|_| self.verifies_targets)
-            && !name.covers(&host.name)
-            && !self.members.lock().iter().any(|member| member.name == host.name)
+            && !name.covers(host)
+            && !self.members.lock().iter().any(|member| member.name == host)
         {
             let domain = name.domain();
             return Err(format!(
                 "this SRV target is outside the domain {domain}; set tls.server_name"
             ));
         }
+        Ok(())
+    }
+
+    async fn resolve(
+        &self,
+        host: &Arc<ResolvedName<SocketAddr>>,
+    ) -> Result<Vec<SocketAddr>, String> {
+        self.check_domain(&host.name)?;
         if let Ok(address) = host.name.parse() {
             return Ok(vec![address]);
         }
