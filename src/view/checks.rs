@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::filter::NodeFilter;
-use super::nodes::NodeStore;
+use super::nodes::{NodeStore, Snapshot};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Checked, ErrorKind, Moment, Session, SessionState, Stat, ZkPath};
 use crate::runtime::background::sleep;
@@ -95,7 +95,6 @@ impl Checks<'_> {
         let state = |stat: Stat| (stat.czxid, stat.mzxid, stat.aversion);
         let stored = nodes.snapshot.get(path).map(|node| node.stat);
         let listed = nodes.outline.get(path).copied().flatten();
-        drop(nodes);
         if self.filter.has(path) && found.map(state) != stored.map(state) {
             (self.report)(Outdated::Node(path.clone()));
         }
@@ -104,8 +103,22 @@ impl Checks<'_> {
             Some(_) => pzxid != listed,
             None => found.is_some_and(|stat| stat.num_children > 0),
         };
-        if has_other_children && self.filter.has_below(path) {
+        if has_other_children
+            && self.filter.has_below(path)
+            && !found.is_some_and(|stat| has_all_children(&nodes.snapshot, path, &stat))
+        {
             (self.report)(Outdated::Children(path.clone(), pzxid));
         }
     }
+}
+
+/// Whether `snapshot` has as many children of `dir` as its `stat` shows, among them the one whose creation came last.
+///
+/// That saves a large group a listing for each member that joins. If one of these children is gone, its own turn shows
+/// that, and the numbers then differ.
+fn has_all_children(snapshot: &Snapshot, dir: &ZkPath, stat: &Stat) -> bool {
+    let names = snapshot.children(dir);
+    let is_newest =
+        |name: &&str| snapshot.get(dir.child(name)).is_some_and(|it| it.stat.czxid == stat.pzxid);
+    usize::try_from(stat.num_children) == Ok(names.len()) && names.iter().rev().any(is_newest)
 }

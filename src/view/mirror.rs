@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, broadcast, watch};
+use tracing::{Level, warn};
 
 use super::changes::{Change, State};
 use super::checks::{Checks, Outdated};
@@ -26,6 +27,7 @@ use crate::model::{
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
+use crate::runtime::reports;
 use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// Delays between attempts to watch a subtree.
@@ -392,6 +394,13 @@ impl WatchConsumer for ViewUpdater<'_> {
             }
             err => (State::Down(err), Rewatch::AfterBackoff),
         };
+        // The caller of `ready` learns why a view could not start, and a program closes its connection itself.
+        if let State::Ended(reason) = state.clone()
+            && was_read
+            && reason.kind() != ErrorKind::Closed
+        {
+            reports::send(Level::WARN, move || warn!(target: "zkcells", %reason, "view given up"));
+        }
         self.0.set_state(state);
         rewatch
     }

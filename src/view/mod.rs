@@ -44,7 +44,8 @@
 //! ZooKeeper reports neither changes of ACLs nor changes of nodes that the session may not read. To find these, all views
 //! of a session share one `exists` in about 10 s, and check their nodes in turn. Every second turn goes to the root of a
 //! view, and also finds new children of that root. So a round of 1,000 nodes takes over five hours. For a shorter bound, use
-//! [`ViewOptions::with_reread_every`].
+//! [`ViewOptions::with_reread_every`]. A check also lists a directory whose children have changed, unless the view has
+//! them all and the last change was a create.
 //!
 //! A view is not a consistent snapshot. It lags behind the servers, even behind the writes of its own
 //! connection, and can show part of a `multi`.

@@ -30,7 +30,7 @@ use crate::model::{Failed, IntoPath, Node, Result, Updates, ZkPath};
 /// tree::create_all(&conn, "/app/hosts/1", "up", Mode::Persistent).await?;
 /// let view = TreeView::new(conn, "/app", ViewOptions::default())?;
 /// view.ready().await?;
-/// // No request is sent from here on.
+/// // These reads send no request.
 /// assert_eq!(view.get("/app/hosts/1").unwrap().data, "up");
 /// assert_eq!(view.snapshot().children("/app"), ["hosts"]);
 /// # Ok(()) }

@@ -219,3 +219,17 @@ async fn only_what_differs_is_downloaded() {
     log.lock().retain(|read| !read.starts_with("exists "));
     assert_eq!(*log.lock(), ["children /a", "get /a/new"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_children_that_had_events_cost_no_listing() {
+    let ensemble = ensemble();
+    let owner = ensemble.connect_as_superuser();
+    let (conn, log) = logged(ensemble.connect());
+    let _view = view_of(conn, Some("/a/*")).await;
+    log.lock().clear();
+    for _ in 0..20 {
+        owner.create("/a/", "", Mode::PersistentSequential).await.unwrap();
+        sleep(TURN).await;
+    }
+    assert!(!log.lock().contains(&"children /a".to_owned()), "{log:?}");
+}
