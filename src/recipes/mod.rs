@@ -136,6 +136,7 @@ mod semaphore_state;
 mod shard_lock;
 mod typed_node;
 mod unknown_fields;
+mod unwritten;
 mod wait_for;
 
 pub use barrier::Barrier;

@@ -18,12 +18,13 @@ use tokio::sync::watch;
 use tracing::{Level, warn};
 
 use super::unknown_fields;
+use super::unwritten::{self, is_unwritten};
 use crate::conn::change::{ChangeOptions, retry_change};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
-    ZkPath,
+    ZkPath, if_exists,
 };
 use crate::recipes::common::{
     Latest, Turns, Wait, WaitLimit, directory, json, retry_after_expiry, sync_for_writes,
@@ -66,13 +67,23 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// data, which may be secret. A value that could not be read back is not written. JSON has `null` for NaN and
 /// infinity: such an `f64` is refused, but such an `Option<f64>` is written, and reads back as `None`.
 ///
+/// # Empty nodes
+///
+/// A lock on this path, or the create of a child, leaves an empty node. Until that is first written,
+/// [`update`](Self::update) and `compare_and_set(None, …)` take it as missing, unless it is ephemeral. They fail with
+/// `InvalidAcl` if it has another ACL than [`with_acl`](Self::with_acl) asks for. Reads fail with `BadData`.
+///
 /// # Unknown fields
 ///
 /// [`update`](Self::update) and [`compare_and_set`](Self::compare_and_set) keep the fields that `T` does not know, at any
-/// depth, so programs of different versions can write one node. Such a field goes only with the object that has it.
-/// It stays with an unchanged element of an array, wherever that moves.
+/// depth, so programs of different versions can write one node. Such a field belongs to the key of its object: it stays
+/// when another object replaces that one, and goes when the key is removed or renamed. In an array, it stays with an
+/// unchanged element, wherever that moves.
 ///
-/// If an element with unknown fields vanishes while a similar one appears, the write fails with `BadData`, because
+/// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
+/// old name again, and the newer one then finds the field twice.
+///
+/// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write fails with `BadData`, because
 /// the element may have been edited. Keep such elements in a map, whose keys identify them. It also fails if
 /// `T` spells the stored keys of a map differently, and so cannot tell which entry has the unknown fields.
 ///
@@ -301,7 +312,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     }
 
     /// Writes `value` if the node was not written since it had the stat `expected`. With `None`, the node must
-    /// not exist. A value that equals the current data is not written again. [Unknown fields](Self#unknown-fields)
+    /// be missing or [unwritten](Self#empty-nodes). A value that equals the current data is not written again. [Unknown fields](Self#unknown-fields)
     /// are kept, and data that is no `T` is replaced.
     ///
     /// Servers compare only versions. So if the node is deleted and created again during this call, and has the
@@ -320,6 +331,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let data = self.encode(OP, value)?;
         // This takes no turn, because any write ahead of it would make `expected` stale.
         self.write(OP, None, |node| {
+            let node = node.filter(|node| expected.is_some() || !is_unwritten(node));
             // Versions begin again if a node is deleted and created; zxids do not.
             if node.map(|node| last_write(&node.stat)) != expected.map(last_write) {
                 return Err(Error::new(OP, path, ErrorKind::BadVersion));
@@ -333,7 +345,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
 
     /// Replaces the value by the result of `compute`, and returns it. [Unknown fields](Self#unknown-fields) are kept.
     ///
-    /// `compute` gets the current value, or `None` if the node does not exist. It is called again after a
+    /// `compute` gets the current value, or `None` if the node is missing or [unwritten](Self#empty-nodes). It is called again after a
     /// conflicting write. An update is never applied twice. It can overwrite a node that another client
     /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with `retry_change`,
     /// frequent writers can starve a distant client.
@@ -366,6 +378,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let path = self.path(OP)?;
         let mut data = Vec::new();
         let written = self.write(OP, Some(&self.turns), |node| {
+            let node = node.filter(|node| !is_unwritten(node));
             let old = node.map(|node| self.decode(OP, &node.data)).transpose()?;
             let old_data = old.as_ref().and_then(|old| serde_json::to_vec(old).ok());
             let new = compute(old).map_err(|err| Error::of_caller(OP, path, err))?;
@@ -407,10 +420,18 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         sync_for_writes(&conn, path).await.map_err(|err| err.with_op(op))?;
         // The first `NoNode` takes this, so the ancestors are created at most once.
         let mut parent = path.parent().filter(|parent| !parent.is_root());
+        let mut checked_acl = None;
         loop {
             // If `compute` fails, `retry_change` gets `None` and writes nothing. The error is returned unchanged.
             let mut failure = None;
+            let mut needs_acl_check = false;
             let change = retry_change(&conn, path, options.clone(), |node| {
+                let unwritten = node.filter(|node| is_unwritten(node) && !self.acl.is_empty());
+                needs_acl_check = unwritten
+                    .is_some_and(|node| checked_acl != Some((node.stat.czxid, node.stat.aversion)));
+                if needs_acl_check {
+                    return Ok(None);
+                }
                 Ok(compute(node).map_err(|err| failure = Some(err)).ok())
             });
             let changed = match turns {
@@ -418,6 +439,11 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
                 None => change.await,
             };
             let err = match changed {
+                Ok(_) if needs_acl_check => {
+                    let checked = if_exists(unwritten::check_acl(&conn, path, &self.acl).await);
+                    checked_acl = checked.map_err(|err| err.with_op(op))?;
+                    continue;
+                }
                 Ok(change) => {
                     let stat = change.into_node().map(|node| node.stat).unwrap_or_default();
                     return failure.map_or(Ok(stat), Err);
@@ -672,6 +698,7 @@ mod tests {
             (r#"{"port": 1, "level": "hunter2"}"#, "column 30"),
             (r#"{"hunter2": 1}"#, "column 10"),
             ("{}", ": missing field `port`"),
+            (r#"{"port": 1, "port": 7654321}"#, ": duplicate field `port`"),
             ("hunter2", "not valid JSON at line 1 column 1"),
             ("", "not valid JSON at line 1 column 0"),
         ] {

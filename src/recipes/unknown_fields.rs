@@ -36,7 +36,7 @@ const MISFIT: &str = r#"[[{"":[null]}]]"#;
 pub(super) enum MergeError {
     #[error(
         "an element of an array has fields that this type does not know, and would lose them by being replaced or \
-         edited; add them to the type, or remove and add the element in two updates"
+         edited; add them to the type, or discard them by removing the element in an update of its own"
     )]
     ElementReplaced,
     #[error("a field that this type does not know is not valid JSON")]

@@ -53,7 +53,9 @@ fn describe<T>(err: &serde_json::Error) -> String {
     let is_mismatch = text.starts_with("invalid type: ") || text.starts_with("invalid value: ");
     let reason = match text.rsplit_once(", expected ") {
         Some((_, expected)) if is_mismatch => format!(": expected {expected}"),
-        _ if text.starts_with("missing field `") => format!(": {text}"),
+        _ if text.starts_with("missing field `") || text.starts_with("duplicate field `") => {
+            format!(": {text}")
+        }
         _ => String::new(),
     };
     // Serde has no position for errors in buffered data, for example in a tagged enum.

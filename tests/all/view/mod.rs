@@ -6,3 +6,4 @@ mod hidden_changes;
 mod staleness;
 mod typed_nodes;
 mod unknown_fields;
+mod unwritten_nodes;
