@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 
 #[cfg(unix)]
-pub use super::own_sockets::{NewSockets, has_peer_nearby, has_socket};
+pub use super::own_sockets::{NewSockets, NextSocket, has_peer_nearby, has_socket};
 
 /// Does nothing, because Windows does not list the sockets of a process.
 #[cfg(windows)]
@@ -18,6 +18,26 @@ impl NewSockets {
     /// Calls `connect`.
     pub fn of<T>(connect: impl FnOnce() -> T) -> (T, NewSockets) {
         (connect(), NewSockets)
+    }
+
+    /// Does nothing.
+    pub fn set_nodelay(&self, _peer: SocketAddr) {}
+}
+
+/// Finds nothing, because Windows does not list the sockets of a process.
+#[cfg(windows)]
+pub struct NextSocket;
+
+#[cfg(windows)]
+impl NextSocket {
+    /// Does nothing.
+    pub fn expect() -> NextSocket {
+        NextSocket
+    }
+
+    /// Returns `false`.
+    pub fn is(&self, _local: SocketAddr, _remote: SocketAddr) -> bool {
+        false
     }
 
     /// Does nothing.

@@ -19,8 +19,7 @@ pub struct NewSockets(Vec<(RawFd, SocketAddr)>);
 impl NewSockets {
     /// Calls `connect`, which must create a socket and start to connect it.
     pub fn of<T>(connect: impl FnOnce() -> T) -> (T, NewSockets) {
-        // A new file gets the lowest free number, unless another thread opens or closes a file at that moment.
-        let expected = io::pipe().map_or(0, |(reader, _)| reader.as_raw_fd());
+        let NextSocket(expected) = NextSocket::expect();
         let sockets = || near(expected).filter_map(|it| Some((it, borrow(it)?.local_addr().ok()?)));
         let before: Vec<_> = sockets().collect();
         let result = connect();
@@ -39,6 +38,32 @@ impl NewSockets {
                 // After an error, requests are as slow as without the option.
                 let _ = socket.set_nodelay(true);
             }
+        }
+    }
+}
+
+/// The descriptor number that the next socket will probably get.
+///
+/// It is much cheaper than [`NewSockets`], but suits only a peer to which this process has no other connection.
+pub struct NextSocket(RawFd);
+
+impl NextSocket {
+    /// Returns the lowest free number. Another thread may take it, so searches include its neighbours.
+    pub fn expect() -> NextSocket {
+        NextSocket(io::pipe().map_or(0, |(reader, _)| reader.as_raw_fd()))
+    }
+
+    /// Whether it has become the socket `local`, which is connected to `remote`. Never blocks.
+    pub fn is(&self, local: SocketAddr, remote: SocketAddr) -> bool {
+        near(self.0).any(|number| connects(number, local, remote))
+    }
+
+    /// Sets `TCP_NODELAY` on the socket to `peer`, as [`NewSockets::set_nodelay`] does.
+    pub fn set_nodelay(&self, peer: SocketAddr) {
+        let mut sockets = near(self.0).filter_map(borrow);
+        if let Some(socket) = sockets.find(|it| it.peer_addr().is_ok_and(|it| it == peer)) {
+            // After an error, requests are as slow as without the option.
+            let _ = socket.set_nodelay(true);
         }
     }
 }
@@ -90,7 +115,7 @@ fn borrow(number: RawFd) -> Option<ManuallyDrop<TcpStream>> {
     }
     // SAFETY: The descriptor is not ours, so the stream never leaves this module, and is never dropped, read or written.
     // Asking for its addresses changes nothing, and fails unless it is an open socket. An option is set only after
-    // both addresses have identified the socket.
+    // its addresses have identified the socket.
     Some(ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(number) }))
 }
 
@@ -119,6 +144,16 @@ mod tests {
         assert!(!has_peer_nearby(&accepted) && !has_socket(client, address).unwrap());
         drop(accepted);
         other.wait().unwrap();
+    }
+
+    #[test]
+    fn the_next_socket_is_found_by_its_addresses() {
+        let (_server, peer) = server();
+        let next = NextSocket::expect();
+        let socket = TcpStream::connect(peer).unwrap();
+        assert!(next.is(socket.local_addr().unwrap(), peer) && !next.is(peer, peer));
+        next.set_nodelay(peer);
+        assert!(socket.nodelay().unwrap());
     }
 
     #[test]

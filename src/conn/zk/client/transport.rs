@@ -8,7 +8,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-use zkcells_os::net::NewSockets;
+use zkcells_os::net::{NewSockets, NextSocket};
 use zookeeper_client as zk;
 
 use super::adapter::{ClientHandle, ResumeToken, commit};
@@ -78,9 +78,12 @@ impl spawns_core::Spawn for Catcher {
 }
 
 /// Connects to `address`. Returns the client, and its task, which has not started.
+///
+/// A tunnel passes its `client_socket`, to learn where to look for the socket that it accepts.
 async fn connect_and_catch(
     connector: zk::Connector,
     address: SocketAddr,
+    client_socket: Option<Arc<OnceLock<NextSocket>>>,
 ) -> Result<(zk::Client, spawns_core::Task), ConnectError> {
     let catcher = Catcher::default();
     let host = address.to_string();
@@ -88,10 +91,13 @@ async fn connect_and_catch(
     let mut sockets: Option<NewSockets> = None;
     let client = std::future::poll_fn(|cx| -> Poll<_> {
         let _scope = spawns_core::enter(&catcher);
-        if sockets.is_some() {
+        // The client crate creates its socket in the first poll.
+        if let Some(socket) = &client_socket {
+            socket.get_or_init(NextSocket::expect);
+        }
+        if client_socket.is_some() || sockets.is_some() {
             return connecting.as_mut().poll(cx);
         }
-        // The client crate creates its socket in the first poll.
         let (poll, created) = NewSockets::of(|| connecting.as_mut().poll(cx));
         sockets = Some(created);
         poll
@@ -100,6 +106,8 @@ async fn connect_and_catch(
     .map_err(connect_error)?;
     if let Some(sockets) = sockets {
         sockets.set_nodelay(address);
+    } else if let Some(socket) = client_socket.as_deref().and_then(OnceLock::get) {
+        socket.set_nodelay(address);
     }
     let task =
         catcher.0.into_inner().ok_or_else(|| local_error("the client crate spawned no task"))?;
@@ -149,8 +157,9 @@ impl Transport {
             connector = connector.with_session(session.clone());
         }
         let address = tunnel.as_ref().map_or(server, |tunnel| tunnel.address);
+        let socket = tunnel.as_ref().map(|tunnel| tunnel.client_socket.clone());
         // Boxed, because this future would otherwise have room for several copies.
-        let connecting = Box::pin(connect_and_catch(connector, address));
+        let connecting = Box::pin(connect_and_catch(connector, address, socket));
         let (client, task) = if sasl.is_some_and(Sasl::may_block) {
             let runtime = tokio::runtime::Handle::current();
             let connect = move || {

@@ -11,8 +11,8 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_executor::Task;
@@ -22,7 +22,7 @@ use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use zkcells_os::net::{has_peer_nearby, has_socket};
+use zkcells_os::net::{NextSocket, has_peer_nearby, has_socket};
 use zkcells_wire::{ClientFrame, OpCode, Request, WireError, frame, raw};
 
 use super::convert::{ConnectError, local_error};
@@ -42,6 +42,8 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A local port that forwards to a server. Dropping it breaks the connection.
 pub(crate) struct Tunnel {
     pub(super) address: SocketAddr,
+    /// The socket of the client crate, from just before its creation.
+    pub(super) client_socket: Arc<OnceLock<NextSocket>>,
     /// Gets each write to the client crate.
     pub(super) traffic: Arc<Traffic>,
     /// Wakes the task that reads the client crate's requests, which usually arrive before their write returns.
@@ -66,11 +68,13 @@ impl Tunnel {
         let address = listener.local_addr().map_err(local_error)?;
         let traffic = Traffic::new();
         let waker = Arc::new(AtomicWaker::new());
+        let client_socket = Arc::new(OnceLock::new());
+        let expected = client_socket.clone();
         let replies = traffic.clone();
         let requests = waker.clone();
         let task = sessions::spawn(async move {
             // The client crate connects again if it closes a session and gets no reply.
-            while let Ok(client) = accept_own(&listener).await {
+            while let Ok(client) = accept_own(&listener, &expected).await {
                 let server = match first.take() {
                     Some(server) => Ok(server),
                     // It also connects at each break, just before it is stopped. That must cost no TLS handshake.
@@ -90,7 +94,7 @@ impl Tunnel {
                 }
             }
         });
-        Ok(Tunnel { address, traffic, waker, _task: task.map_err(local_error)? })
+        Ok(Tunnel { address, client_socket, traffic, waker, _task: task.map_err(local_error)? })
     }
 
     /// Runs the `task` of the client crate. Each poll may have sent a request, so it wakes the tunnel.
@@ -258,20 +262,32 @@ fn with_plain_creates(payload: Bytes) -> Result<Bytes, WireError> {
     Ok(ClientFrame::Request { xid, request: Request::Multi { ops } }.encode())
 }
 
-/// Whether `peer`, the other end of `accepted`, is a socket of this process.
-async fn is_own(accepted: &TcpStream, peer: SocketAddr) -> io::Result<bool> {
-    if has_peer_nearby(accepted) {
+/// Whether `peer`, the other end of `accepted`, is a socket of this process, such as the `expected` one.
+async fn is_own(
+    accepted: &TcpStream,
+    peer: SocketAddr,
+    expected: Option<&NextSocket>,
+) -> io::Result<bool> {
+    let address = accepted.local_addr()?;
+    // When many sessions reconnect at once, free descriptors are far apart.
+    if expected.is_some_and(|socket| socket.is(peer, address)) || has_peer_nearby(accepted) {
         return Ok(true);
     }
-    let address = accepted.local_addr()?;
+    // The client crate connects at each break, and closes that socket at once. A search would try every descriptor.
+    if let Ok(Ok(0) | Err(_)) = timeout(LOOPBACK_TIMEOUT, accepted.peek(&mut [0])).await {
+        return Ok(false);
+    }
     HELPERS.run(move || has_socket(peer, address)).await.map_err(io::Error::other)?
 }
 
 /// Accepts the next connection from this process. Other processes must not use its certificate.
-async fn accept_own(listener: &TcpListener) -> io::Result<TcpStream> {
+async fn accept_own(
+    listener: &TcpListener,
+    expected: &OnceLock<NextSocket>,
+) -> io::Result<TcpStream> {
     loop {
         let (stream, peer) = listener.accept().await?;
-        if is_own(&stream, peer).await? {
+        if is_own(&stream, peer, expected.get()).await? {
             return Ok(stream);
         }
     }
