@@ -116,6 +116,9 @@ use shared_session::CellMembership;
 /// direct calls. A wildcard fails at once for a cell that has refused connections for a second, but only if its last
 /// refusal is under 0.5 s old.
 ///
+/// A session without such a lease or call first tries one server at a time, without probes. So it can notice the end of an
+/// election about 0.7 s late, and can wait up to 5 s for a frozen server.
+///
 /// # Silent servers
 ///
 /// A connection is *silent* while a request is pending and no bytes arrive.

@@ -1,17 +1,17 @@
 //! Resumes an idle session with one connection at a time, because a restart disconnects a whole fleet at once.
 //!
 //! A survey costs a connection to each server, and is repeated until an election is over. An idle session instead tries
-//! the servers that its last survey found nearest, with a pause after each server that has no quorum. Anything else,
-//! such as silence, leads to a survey. So does a call or a lease that depends on the connection.
+//! the servers that its last survey found nearest, with a pause after each server that has no quorum. It gives each more
+//! time, because abandoned attempts slow a busy server down further. A call or a lease that depends on the connection
+//! leads to a survey.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::probe_result::ProbeResult;
 use super::probed_server::ProbedServer;
-use super::quorum::ELECTION_TIME;
 use super::rounds::FIRST_WAIT;
 use super::{ATTEMPTS_PER_TIMEOUT, Dial, DialError, Dialled, Failure};
 use crate::model::Moment;
@@ -20,6 +20,10 @@ use crate::runtime::join::join_all;
 
 /// The average pause after a server without a quorum.
 const PAUSE: Duration = Duration::from_millis(600);
+/// How many turns come before a survey. With their pauses, they outlast an ordinary election.
+const MAX_TURNS: usize = 8;
+/// How long a server may take for a turn, unless that is more than a sixth of the session timeout.
+const PATIENCE: Duration = Duration::from_secs(5);
 /// How long the name lookups may take. A survey does not wait for the slowest.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -38,26 +42,28 @@ impl Dial<'_> {
         granted: Duration,
     ) -> Result<Option<Dialled>, DialError> {
         let servers = self.servers;
-        let end = Moment::after(ELECTION_TIME.min(granted / 4));
+        let end = Moment::after(granted / ATTEMPTS_PER_TIMEOUT);
+        let patience = PATIENCE.min(granted / (2 * ATTEMPTS_PER_TIMEOUT));
         let mut turns = VecDeque::new();
         if !servers.backoff.is_suspended() {
             turns = timeout(LOOKUP_TIMEOUT, self.turns()).await.unwrap_or_default();
         }
-        while let Some((server, request)) = turns.pop_front()
-            && !servers.backoff.is_suspended()
-            && !end.is_past()
-        {
-            let wait = FIRST_WAIT.max(servers.handshakes.session_wait()) + server.round_trips();
-            let wait = wait.min(granted / ATTEMPTS_PER_TIMEOUT);
-            let result = match request {
-                Request::Session => match self.attempt(&server, wait).await {
+        for _ in 0..MAX_TURNS {
+            let is_idle = !servers.backoff.is_suspended() && !end.is_past();
+            let Some((server, request)) = turns.pop_front().filter(|_| is_idle) else { break };
+            // A caller waits only as long as in a round.
+            let hurried = async {
+                sleep(FIRST_WAIT + server.round_trips()).await;
+                servers.backoff.sleep(patience).await;
+            };
+            let result = tokio::select! {
+                biased;
+                result = self.take_turn(&server, request, patience) => match result {
                     Ok(dialled) => return Ok(Some(dialled)),
                     Err(Failure::OfDial(err)) => return Err(err),
                     Err(Failure::OfServer(result)) => result,
                 },
-                Request::Probe => timeout(wait, servers.probe_server(server.clone()))
-                    .await
-                    .map_or(ProbeResult::Silent, |(_, result)| result),
+                () = hurried => ProbeResult::Silent,
             };
             match result {
                 ProbeResult::HungUp | ProbeResult::NoQuorum => {
@@ -67,14 +73,25 @@ impl Dial<'_> {
                 }
                 // A restart takes longer than an election.
                 ProbeResult::Refused(_) | ProbeResult::Failed(_) => {}
-                ProbeResult::Silent if request == Request::Session => {
-                    servers.handshakes.session_timed_out(wait);
-                    break;
-                }
+                // A follower that is cut off from its leader still responds to probes, so a survey could choose it again.
+                ProbeResult::Silent => servers.demote(server.address),
                 _ => break,
             }
         }
         Ok(None)
+    }
+
+    async fn take_turn(
+        &mut self,
+        server: &ProbedServer,
+        request: Request,
+        wait: Duration,
+    ) -> Result<Dialled, Failure> {
+        if request == Request::Session {
+            return self.attempt(server, wait).await;
+        }
+        let probed = timeout(wait, self.servers.probe_server(server.clone())).await;
+        Err(Failure::OfServer(probed.map_or(ProbeResult::Silent, |(_, result)| result)))
     }
 
     /// Returns the current addresses in the order of their turns; none if a survey is needed at once.

@@ -34,7 +34,7 @@ impl Preference {
         let mut demoted = self.demoted.lock();
         demoted.retain(|(known, until)| *known != address && !until.is_past());
         demoted.push((address, Moment::after(DEMOTE_FOR)));
-        self.nearest.lock().clear();
+        self.nearest.lock().retain(|(near, _)| *near != address);
     }
 
     /// Remembers the servers among the sorted `candidates` that are about as near as the nearest.

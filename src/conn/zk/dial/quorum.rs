@@ -14,7 +14,7 @@ use crate::model::Moment;
 use crate::runtime::backoff::between;
 
 /// An ordinary election or restart ends within this time, and must not be noticed late.
-pub(super) const ELECTION_TIME: Duration = Duration::from_secs(5);
+const ELECTION_TIME: Duration = Duration::from_secs(5);
 /// The longest pause, whatever the session timeout is.
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// An outage is forgotten if no probe has shown it for this long.
