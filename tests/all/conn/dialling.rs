@@ -361,3 +361,21 @@ async fn an_idle_session_reconnects_without_a_survey() {
     until("the survey of the control", || async { connections_of_a_reconnect(true).await >= 4 })
         .await;
 }
+
+#[tokio::test]
+async fn an_idle_session_gets_past_a_stalled_server() {
+    let server = Server::memory().with_max_session_timeout(LIMIT);
+    let server = server.bind("127.0.0.1:0").await.unwrap();
+    let proxies = [proxy_to(&server).await, proxy_to(&server).await];
+    let hosts = proxies.each_ref().map(FaultProxy::addr).join(",");
+    let options = SessionOptions::default().with_session_timeout(LIMIT);
+    let conn = ZkConn::connect(&hosts, options).await.unwrap();
+    let session = conn.session("/").await.unwrap();
+    let (own, others): (Vec<_>, Vec<_>) = proxies.iter().partition(|it| !it.sessions().is_empty());
+    others.iter().for_each(|other| other.black_hole(Direction::ToClient));
+    own[0].cut();
+    until("the reconnect", || async {
+        session.interruptions() > 0 && session.state() == zkcells::SessionState::Connected
+    })
+    .await;
+}

@@ -2,8 +2,8 @@
 //!
 //! A survey costs a connection to each server, and is repeated until an election is over. An idle session instead tries
 //! the servers that its last survey found nearest, with a pause after each server that has no quorum. It gives each more
-//! time, because abandoned attempts slow a busy server down further. A call or a lease that depends on the connection
-//! leads to a survey.
+//! time, because abandoned attempts slow a busy server down further. A survey follows if all servers refuse, if the
+//! outage is long, or if a call or a lease depends on the connection.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,8 +20,6 @@ use crate::runtime::join::join_all;
 
 /// The average pause after a server without a quorum.
 const PAUSE: Duration = Duration::from_millis(600);
-/// How many turns come before a survey. With their pauses, they outlast an ordinary election.
-const MAX_TURNS: usize = 8;
 /// How long a server may take for a turn, unless that is more than a sixth of the session timeout.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long the name lookups may take. A survey does not wait for the slowest.
@@ -42,15 +40,18 @@ impl Dial<'_> {
         granted: Duration,
     ) -> Result<Option<Dialled>, DialError> {
         let servers = self.servers;
-        let end = Moment::after(granted / ATTEMPTS_PER_TIMEOUT);
+        let end = Moment::after(granted - granted / ATTEMPTS_PER_TIMEOUT);
         let patience = PATIENCE.min(granted / (2 * ATTEMPTS_PER_TIMEOUT));
         let mut turns = VecDeque::new();
         if !servers.backoff.is_suspended() {
             turns = timeout(LOOKUP_TIMEOUT, self.turns()).await.unwrap_or_default();
         }
-        for _ in 0..MAX_TURNS {
-            let is_idle = !servers.backoff.is_suspended() && !end.is_past();
-            let Some((server, request)) = turns.pop_front().filter(|_| is_idle) else { break };
+        let mut refusals = 0;
+        while refusals < turns.len()
+            && !servers.backoff.is_suspended()
+            && !end.is_past()
+            && let Some((server, request)) = turns.pop_front()
+        {
             // A caller waits only as long as in a round.
             let hurried = async {
                 sleep(FIRST_WAIT + server.round_trips()).await;
@@ -67,12 +68,17 @@ impl Dial<'_> {
             };
             match result {
                 ProbeResult::HungUp | ProbeResult::NoQuorum => {
-                    servers.backoff.record(&result, Moment::now());
+                    refusals = 0;
+                    let start = Moment::now();
+                    servers.backoff.record(&result, start);
                     turns.push_back((server, request));
                     servers.backoff.sleep(backoff::about(PAUSE).min(end.remaining())).await;
+                    servers.backoff.finish_pause(start).await;
                 }
-                // A restart takes longer than an election.
-                ProbeResult::Refused(_) | ProbeResult::Failed(_) => {}
+                ProbeResult::Refused(_) | ProbeResult::Failed(_) => {
+                    refusals += 1;
+                    turns.push_back((server, request));
+                }
                 // A follower that is cut off from its leader still responds to probes, so a survey could choose it again.
                 ProbeResult::Silent => servers.demote(server.address),
                 _ => break,
