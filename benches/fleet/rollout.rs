@@ -14,7 +14,7 @@ use crate::servers::{self, SESSION_TIMEOUT};
 use crate::side::Failure;
 
 const PATH: &str = "/rollout";
-const MEMBERS: u32 = 2000;
+const MEMBERS: u32 = 1000;
 /// The number of clients of `Group::follow`.
 const LISTS: usize = 20;
 const IDLE: Duration = Duration::from_secs(120);

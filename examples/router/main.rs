@@ -46,7 +46,7 @@ impl Router {
 const SETTINGS: &str = "/zk/global/app/settings";
 
 #[derive(Default, serde::Deserialize)]
-#[serde(default)] // a later release can add fields, which `update` keeps
+#[serde(default)] // a later release can add fields
 struct Settings {
     /// The names of the backends that get no requests.
     drained: HashSet<String>,
