@@ -27,7 +27,8 @@ use crate::model::{
     ZkPath, if_exists,
 };
 use crate::recipes::common::{
-    Latest, Turns, Wait, WaitLimit, directory, json, retry_after_expiry, sync_for_writes,
+    Latest, Turns, Wait, WaitLimit, directory, if_readable, json, retry_after_expiry,
+    sync_for_writes,
 };
 use crate::runtime::background::check_not_forked;
 use crate::runtime::helpers::Helpers;
@@ -70,7 +71,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// # Empty nodes
 ///
 /// A lock on this path, or the create of a child, leaves an empty node. Until that is first written,
-/// [`update`](Self::update) and `compare_and_set(None, …)` take it as missing, unless it is ephemeral. They fail with
+/// [`update`](Self::update) and `compare_and_set(None, …)` take it as missing, unless it is ephemeral. All writes fail with
 /// `InvalidAcl` if it has another ACL than [`with_acl`](Self::with_acl) asks for. Reads fail with `BadData`.
 ///
 /// # Unknown fields
@@ -293,7 +294,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `BadData` if `value` is not valid. Otherwise the errors of
+    /// `BadData` if `value` is not valid. `InvalidAcl` for an [unwritten node](Self#empty-nodes) with another ACL, or
+    /// `Unsupported` if that check needs `who_am_i`, which servers before 3.7 lack. Otherwise the errors of
     /// [`retry_change`](crate::ConnExt::retry_change). After `OutcomeUnknown`,
     /// the value may or may not be written.
     ///
@@ -302,7 +304,9 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     /// If the future is dropped, the value may or may not be written.
     pub async fn set(&self, value: &T) -> Result<Stat> {
         let data = self.encode("set", value)?;
-        match self.conn.set(self.path("set")?, data.clone(), Version::Any).await {
+        let path = self.path("set")?;
+        self.check_acl_if_unwritten(path).await.map_err(|err| err.with_op("set"))?;
+        match self.conn.set(path, data.clone(), Version::Any).await {
             Err(err) if err.kind() == ErrorKind::NoNode => {
                 let created = self.write("set", Some(&self.turns), |_| Ok(data.clone())).await;
                 created.map_err(|later| later.after_write_if(err.may_have_applied()))
@@ -331,7 +335,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let data = self.encode(OP, value)?;
         // This takes no turn, because any write ahead of it would make `expected` stale.
         self.write(OP, None, |node| {
-            let node = node.filter(|node| expected.is_some() || !is_unwritten(node));
+            let node = node.filter(|node| expected.is_some() || !is_unwritten(&node.stat));
             // Versions begin again if a node is deleted and created; zxids do not.
             if node.map(|node| last_write(&node.stat)) != expected.map(last_write) {
                 return Err(Error::new(OP, path, ErrorKind::BadVersion));
@@ -378,7 +382,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let path = self.path(OP)?;
         let mut data = Vec::new();
         let written = self.write(OP, Some(&self.turns), |node| {
-            let node = node.filter(|node| !is_unwritten(node));
+            let node = node.filter(|node| !is_unwritten(&node.stat));
             let old = node.map(|node| self.decode(OP, &node.data)).transpose()?;
             let old_data = old.as_ref().and_then(|old| serde_json::to_vec(old).ok());
             let new = compute(old).map_err(|err| Error::of_caller(OP, path, err))?;
@@ -390,6 +394,19 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         });
         let stat = written.await?;
         Ok(Versioned { value: self.decode(OP, &data)?, stat })
+    }
+
+    /// Keeps a private value out of an open node that a lock has created. Costs a request only with `with_acl`.
+    async fn check_acl_if_unwritten(&self, path: &ZkPath) -> Result<()> {
+        if self.acl.is_empty() {
+            return Ok(());
+        }
+        // A client may be allowed to write a node that it cannot read. Such a node is not open.
+        let stat = if_readable(self.conn.exists(path).await)?.flatten();
+        if stat.is_some_and(|stat| is_unwritten(&stat)) {
+            if_readable(unwritten::check_acl(&*self.conn, path, &self.acl).await)?;
+        }
+        Ok(())
     }
 
     /// Returns `new` with the unknown fields of `node`. `old` is the JSON of its value, if that has a JSON form.
@@ -426,7 +443,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             let mut failure = None;
             let mut needs_acl_check = false;
             let change = retry_change(&conn, path, options.clone(), |node| {
-                let unwritten = node.filter(|node| is_unwritten(node) && !self.acl.is_empty());
+                let unwritten =
+                    node.filter(|node| is_unwritten(&node.stat) && !self.acl.is_empty());
                 needs_acl_check = unwritten
                     .is_some_and(|node| checked_acl != Some((node.stat.czxid, node.stat.aversion)));
                 if needs_acl_check {

@@ -3,10 +3,10 @@
 //! The first write of a `TypedNode` takes it as missing, so its ACL must be the one that a create would have set.
 
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Acl, Error, ErrorKind, Identity, Node, Result, ZkPath};
+use crate::model::{Acl, Error, ErrorKind, Identity, Result, Stat, ZkPath};
 
-pub(super) fn is_unwritten(node: &Node) -> bool {
-    node.data.is_empty() && node.stat.version == 0 && !node.stat.is_ephemeral()
+pub(super) fn is_unwritten(stat: &Stat) -> bool {
+    stat.data_length <= 0 && stat.version == 0 && !stat.is_ephemeral()
 }
 
 /// Identifies the ACL of a node: its `czxid` and its `aversion`.

@@ -116,8 +116,8 @@ use shared_session::CellMembership;
 /// direct calls. A wildcard fails at once for a cell that has refused connections for a second, but only if its last
 /// refusal is under 0.5 s old.
 ///
-/// A session without such a lease or call first tries one server at a time, without probes. So it can notice the end of an
-/// election about 0.7 s late, and can wait up to 5 s for a frozen server.
+/// A session without such a lease or call first tries one server at a time. So it can notice the end of a short election
+/// about 0.7 s late, and can wait 5 s for each of two frozen servers before it probes them all.
 ///
 /// # Silent servers
 ///

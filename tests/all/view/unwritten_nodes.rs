@@ -9,6 +9,7 @@ use zkcells::{
 async fn first_write(node: &TypedNode<u32>, call: &str) -> Result<(), ErrorKind> {
     let written = match call {
         "update" => node.update(|old| Ok(old.map_or(7, |_| 0))).await.map(drop),
+        "set" => node.set(&7).await.map(drop),
         _ => node.compare_and_set(None, &7).await.map(drop),
     };
     written.map_err(|err| err.kind())
@@ -45,7 +46,7 @@ async fn a_first_value_is_written_only_under_the_acl_that_it_asks_for() {
     let ann = || vec![Acl::digest(Perms::ALL, "ann", "secret")];
     let without_admin = || vec![Acl::digest(Perms::READ | Perms::WRITE, "ann", "secret")];
     let shared = || [ann(), vec![Acl::world(Perms::READ)]].concat();
-    for call in ["update", "compare_and_set"] {
+    for call in ["update", "compare_and_set", "set"] {
         for (stored, wanted, is_written) in [
             (Acl::open(), own(), false),
             (shared(), ann(), false),

@@ -38,6 +38,8 @@ const MIN_BUFFER_SIZE: usize = 1024;
 const BUFFER_SIZE: usize = 64 * 1024;
 /// How long to wait for a loopback connection, whose packets a sandbox may drop.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a sign that an unknown client has not closed its connection.
+const FIRST_BYTE_WAIT: Duration = Duration::from_millis(50);
 
 /// A local port that forwards to a server. Dropping it breaks the connection.
 pub(crate) struct Tunnel {
@@ -274,7 +276,7 @@ async fn is_own(
         return Ok(true);
     }
     // The client crate connects at each break, and closes that socket at once. A search would try every descriptor.
-    if let Ok(Ok(0) | Err(_)) = timeout(LOOPBACK_TIMEOUT, accepted.peek(&mut [0])).await {
+    if let Ok(Ok(0) | Err(_)) = timeout(FIRST_BYTE_WAIT, accepted.peek(&mut [0])).await {
         return Ok(false);
     }
     HELPERS.run(move || has_socket(peer, address)).await.map_err(io::Error::other)?

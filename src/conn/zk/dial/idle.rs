@@ -2,8 +2,8 @@
 //!
 //! A survey costs a connection to each server, and is repeated until an election is over. An idle session instead tries
 //! the servers that its last survey found nearest, with a pause after each server that has no quorum. It gives each more
-//! time, because abandoned attempts slow a busy server down further. A survey follows if all servers refuse, if the
-//! outage is long, or if a call or a lease depends on the connection.
+//! time, because abandoned attempts slow a busy server down further. A survey follows if all servers refuse, if two are
+//! silent, if the outage is long, or if a call or a lease depends on the connection.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -47,6 +47,7 @@ impl Dial<'_> {
             turns = timeout(LOOKUP_TIMEOUT, self.turns()).await.unwrap_or_default();
         }
         let mut refusals = 0;
+        let mut has_met_silence = false;
         while refusals < turns.len()
             && !servers.backoff.is_suspended()
             && !end.is_past()
@@ -54,12 +55,13 @@ impl Dial<'_> {
         {
             // A caller waits only as long as in a round.
             let hurried = async {
-                sleep(FIRST_WAIT + server.round_trips()).await;
+                let in_round = FIRST_WAIT.max(servers.handshakes.session_wait());
+                sleep(in_round + server.round_trips()).await;
                 servers.backoff.sleep(patience).await;
             };
             let result = tokio::select! {
                 biased;
-                result = self.take_turn(&server, request, patience) => match result {
+                result = self.take_turn(&server, request, patience + server.round_trips()) => match result {
                     Ok(dialled) => return Ok(Some(dialled)),
                     Err(Failure::OfDial(err)) => return Err(err),
                     Err(Failure::OfServer(result)) => result,
@@ -79,8 +81,11 @@ impl Dial<'_> {
                     refusals += 1;
                     turns.push_back((server, request));
                 }
-                // A follower that is cut off from its leader still responds to probes, so a survey could choose it again.
-                ProbeResult::Silent => servers.demote(server.address),
+                // More waits for silent servers could outlast the session.
+                ProbeResult::Silent if !has_met_silence => {
+                    has_met_silence = true;
+                    turns.push_back((server, request));
+                }
                 _ => break,
             }
         }
