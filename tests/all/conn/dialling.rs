@@ -320,7 +320,8 @@ mod real_time {
         let later = count_for(30).await;
         println!("connections [alone, beside a silent member, with a lock]");
         println!("to 5 s: {election:?}; to 15 s: {leased:?}; to 45 s: {later:?}");
-        assert!(election.iter().all(|count| *count >= 8));
+        // The idle client of several servers tries them in turn.
+        assert!(election[0] >= 8 && election[1] >= 3 && election[2] >= 8);
         assert!(leased[0] <= 14 && leased[2] >= 18);
         assert!(later[0] <= 20 && later[1] <= 20);
         server.restore_quorum();

@@ -81,6 +81,9 @@ impl Dial<'_> {
                     refusals += 1;
                     turns.push_back((server, request));
                 }
+                ProbeResult::Silent if request == Request::Probe => {
+                    turns.push_back((server, request))
+                }
                 // More waits for silent servers could outlast the session.
                 ProbeResult::Silent if !has_met_silence => {
                     has_met_silence = true;
@@ -101,7 +104,8 @@ impl Dial<'_> {
         if request == Request::Session {
             return self.attempt(server, wait).await;
         }
-        let probed = timeout(wait, self.servers.probe_server(server.clone())).await;
+        // The probe continues in the background, so a silent server does not hold up the others.
+        let probed = timeout(PAUSE, self.servers.probe_server(server.clone())).await;
         Err(Failure::OfServer(probed.map_or(ProbeResult::Silent, |(_, result)| result)))
     }
 
