@@ -284,10 +284,10 @@ impl<'a> Json<'a> {
             has_rename |= value.follow_renames(ignored, clashing)?;
         }
         let id_of = field_ids(members);
-        let mut added: BTreeMap<String, usize> = std::mem::take(added)
-            .into_iter()
-            .map(|at| (members[at].0.to_lowercase(), at))
-            .collect();
+        let mut added_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+        for index in std::mem::take(added) {
+            added_by_key.entry(members[index].0.to_lowercase()).or_default().push(index);
+        }
         let mut unnamed = Vec::new();
         for field in std::mem::take(unknown) {
             let value = Some(field.text.as_bytes()).filter(|_| !ignored.contains(&id_of(&field)));
@@ -296,7 +296,8 @@ impl<'a> Json<'a> {
                 continue;
             };
             let alias_of = clashing.get(&id_of(&field)).and_then(Option::as_ref);
-            let by_key = added.remove(&alias_of.unwrap_or(&field.key).to_lowercase());
+            let same_key = added_by_key.get_mut(&alias_of.unwrap_or(&field.key).to_lowercase());
+            let by_key = same_key.filter(|indexes| indexes.len() == 1).and_then(Vec::pop);
             let by_alias =
                 alias_of.and_then(|name| members.iter().position(|(key, _)| key == name));
             match by_alias.or(by_key) {
@@ -307,7 +308,7 @@ impl<'a> Json<'a> {
                 None => unnamed.push((field, value)),
             }
         }
-        let added: Vec<usize> = added.into_values().collect();
+        let added: Vec<usize> = added_by_key.into_values().flatten().collect();
         let candidates = || added.iter().map(|at| &members[*at].1);
         let mut twins: HashMap<String, usize> = HashMap::new();
         for candidate in candidates().filter(|_| !unnamed.is_empty()) {

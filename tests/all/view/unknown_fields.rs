@@ -275,6 +275,24 @@ async fn unknown_fields_stay_in_a_map_whose_keys_the_type_normalizes() {
     assert_eq!(result.await.unwrap(), r#"{"a":{"name":"a!","x":2},"z":{"name":"z!","x":1}}"#);
 }
 
+#[tokio::test]
+async fn keys_that_differ_only_in_case_keep_their_own_unknown_fields() {
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+    struct Trimmed(String);
+
+    impl<'de> Deserialize<'de> for Trimmed {
+        fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            String::deserialize(deserializer).map(|key| Trimmed(key.trim().to_owned()))
+        }
+    }
+
+    let stored = r#"{"A ":{"name":"1","x":1},"a ":{"name":"2","x":2}}"#;
+    let result = edited(stored, |hosts: &mut BTreeMap<Trimmed, Host>| {
+        hosts.values_mut().for_each(|host| host.name.push('!'));
+    });
+    assert_eq!(result.await.unwrap(), r#"{"A":{"name":"1!","x":1},"a":{"name":"2!","x":2}}"#);
+}
+
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Weight {
