@@ -2,10 +2,10 @@
 
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Acl, CreateOptions, ErrorKind, Mode, Multi, RemoveIf, Result, Stat, Version, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, Mode, Multi, RemoveIf, Result, Stat, Version, ZkPath,
 };
 
-/// The name prefix of the temporary node of `expect_creations`. No recipe takes it for one of its nodes.
+/// The name prefix of the temporary nodes that identify a directory. No recipe takes them for its own.
 const PROBE: &str = "probe-";
 
 /// The result of an attempt to remove a directory.
@@ -34,8 +34,6 @@ pub(crate) async fn try_remove(
     condition: &RemoveIf,
 ) -> Result<Removal> {
     let Some(stat) = conn.exists(dir).await? else { return Ok(Removal::Settled) };
-    // The connection may have moved to another ensemble, where the same zxid means nothing.
-    let is_same_node = stat.czxid == created.czxid && stat.ctime == created.ctime;
     let is_disposable = match condition {
         RemoveIf::Unwritten => stat.version == 0,
         RemoveIf::UnwrittenAndUninterrupted(session) => {
@@ -43,7 +41,11 @@ pub(crate) async fn try_remove(
         }
         RemoveIf::WithoutData => true,
     };
-    if !is_same_node || !is_disposable || stat.data_length != 0 || stat.aversion != 0 {
+    if !is_same_node(&stat, created)
+        || !is_disposable
+        || stat.data_length != 0
+        || stat.aversion != 0
+    {
         return Ok(Removal::Settled);
     }
     if stat.num_children > 0 {
@@ -52,13 +54,46 @@ pub(crate) async fn try_remove(
     // A node that has replaced the directory since the read can have data at version 0, so the version is not enough.
     let steps =
         expect_creations(dir, stat.next_sequence()).delete(dir, Version::Exact(stat.version));
-    match conn.multi(steps).await {
-        Ok(_) => Ok(Removal::Settled),
+    let removed = match conn.multi(steps).await {
+        Err(err) if err.kind() == ErrorKind::Unsupported => {
+            remove_with_own_child(conn, dir, &stat).await
+        }
+        removed => removed.map(drop),
+    };
+    match removed {
+        Ok(()) => Ok(Removal::Settled),
         Err(err) => match err.kind() {
             ErrorKind::NoNode | ErrorKind::NotEmpty | ErrorKind::BadVersion => Ok(Removal::InUse),
             _ => Err(err),
         },
     }
+}
+
+fn is_same_node(one: &Stat, other: &Stat) -> bool {
+    // The connection may have moved to another ensemble, where the same zxid means nothing.
+    one.czxid == other.czxid && one.ctime == other.ctime
+}
+
+/// Deletes `dir` if it still has this `stat`, for a session without a tunnel, whose transactions must not create nodes.
+///
+/// A directory cannot be replaced while it has a child, so the transaction that deletes both hits the node that was read.
+async fn remove_with_own_child(conn: &dyn Conn, dir: &ZkPath, stat: &Stat) -> Result<()> {
+    // The name ends in no number, so no lock takes it for a contender.
+    let child = dir.child(&format!("{PROBE}{:x}-own", stat.czxid));
+    conn.create(&child, "", CreateOptions::from(Mode::Ephemeral).with_acl(Acl::open())).await?;
+    let removed = async {
+        if !conn.exists(dir).await?.is_some_and(|now| is_same_node(&now, stat)) {
+            return Err(Error::new("delete", dir, ErrorKind::NoNode));
+        }
+        let steps = Multi::new().delete(&child, Version::Any);
+        conn.multi(steps.delete(dir, Version::Exact(stat.version))).await.map(drop)
+    };
+    let removed = removed.await;
+    if removed.is_err() {
+        // After an error, the child goes with the session.
+        let _ = conn.delete(&child, Version::Any).await;
+    }
+    removed
 }
 
 /// Returns steps that fail with `NoNode` unless `count` children were created in `dir` so far.

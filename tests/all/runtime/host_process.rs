@@ -185,6 +185,10 @@ fn without_loopback_a_multi_creates_only_by_choice() {
         conn.create(&top, "", Mode::Persistent).await.unwrap();
         conn.multi(Multi::new().set(&top, "1", Version::Any)).await.unwrap();
         Lock::new(conn.clone(), format!("{top}/lock")).acquire().await.unwrap().release().await;
+        until("the removal of the lock's directory", || async {
+            conn.children(&top).await.unwrap().names.is_empty()
+        })
+        .await;
         let node = format!("{top}/a");
         let created = conn.multi(Multi::new().create(&node, "", Mode::Persistent)).await;
         assert_eq!(conn.exists(&node).await.unwrap().is_some(), row == "direct");
