@@ -290,6 +290,24 @@ mod real_time {
     }
 
     #[tokio::test]
+    async fn an_idle_session_moves_to_a_distant_server_if_the_nearest_hangs_up() {
+        let server = bind(Server::memory()).await;
+        let near = proxy_to(&server).await;
+        let distant = slow_proxy_to(&server, Duration::from_millis(650)).await;
+        let hosts = format!("{},{}", near.addr(), distant.addr());
+        let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
+        let conn = ZkConn::connect(&hosts, options).await.unwrap();
+        let session = conn.session("/").await.unwrap();
+        let without_quorum = bind(Server::memory()).await;
+        without_quorum.lose_quorum();
+        let address = without_quorum.address();
+        near.route(move |_| Route::ForwardTo(address));
+        near.cut();
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        assert_eq!(distant.sessions(), [session.id()]);
+    }
+
+    #[tokio::test]
     async fn dials_back_off_without_a_quorum_unless_a_lock_is_held() {
         let server = bind(Server::memory()).await;
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -373,10 +391,11 @@ async fn an_idle_session_gets_past_a_stalled_server() {
     let conn = ZkConn::connect(&hosts, options).await.unwrap();
     let session = conn.session("/").await.unwrap();
     let (own, others): (Vec<_>, Vec<_>) = proxies.iter().partition(|it| !it.sessions().is_empty());
-    others.iter().for_each(|other| other.black_hole(Direction::ToClient));
+    others[0].black_hole(Direction::ToClient);
     own[0].cut();
     until("the reconnect", || async {
         session.interruptions() > 0 && session.state() == zkcells::SessionState::Connected
     })
     .await;
+    assert_eq!(own[0].sessions(), [session.id()]);
 }

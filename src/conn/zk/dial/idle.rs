@@ -5,9 +5,11 @@
 //! time, because abandoned attempts slow a busy server down further. A survey follows if all servers refuse, if two are
 //! silent, if the outage is long, or if a call or a lease depends on the connection.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt as _};
 use tokio::time::{sleep, timeout};
 
 use super::probe_result::ProbeResult;
@@ -33,7 +35,10 @@ enum Request {
     Probe,
 }
 
-impl Dial<'_> {
+/// The probes that have outlasted a turn. The next turn of their address gets the result.
+type LateProbes<'a> = HashMap<SocketAddr, BoxFuture<'a, (ProbedServer, ProbeResult)>>;
+
+impl<'a> Dial<'a> {
     /// Resumes a session that has the timeout `granted`. Returns `None` if a survey must follow.
     pub(super) async fn resume_idle(
         &mut self,
@@ -46,6 +51,7 @@ impl Dial<'_> {
         if !servers.backoff.is_suspended() {
             turns = timeout(LOOKUP_TIMEOUT, self.turns()).await.unwrap_or_default();
         }
+        let mut late = LateProbes::new();
         let mut refusals = 0;
         let mut has_met_silence = false;
         while refusals < turns.len()
@@ -59,9 +65,10 @@ impl Dial<'_> {
                 sleep(in_round + server.round_trips()).await;
                 servers.backoff.sleep(patience).await;
             };
+            let wait = patience + server.round_trips();
             let result = tokio::select! {
                 biased;
-                result = self.take_turn(&server, request, patience + server.round_trips()) => match result {
+                result = self.take_turn(&server, request, wait, &mut late) => match result {
                     Ok(dialled) => return Ok(Some(dialled)),
                     Err(Failure::OfDial(err)) => return Err(err),
                     Err(Failure::OfServer(result)) => result,
@@ -100,13 +107,20 @@ impl Dial<'_> {
         server: &ProbedServer,
         request: Request,
         wait: Duration,
+        late: &mut LateProbes<'a>,
     ) -> Result<Dialled, Failure> {
         if request == Request::Session {
             return self.attempt(server, wait).await;
         }
         // The probe continues in the background, so a silent server does not hold up the others.
-        let probed = timeout(PAUSE, self.servers.probe_server(server.clone())).await;
-        Err(Failure::OfServer(probed.map_or(ProbeResult::Silent, |(_, result)| result)))
+        let mut probe = late
+            .remove(&server.address)
+            .unwrap_or_else(|| self.servers.probe_server(server.clone()).boxed());
+        let Ok((_, result)) = timeout(PAUSE, &mut probe).await else {
+            late.insert(server.address, probe);
+            return Err(Failure::OfServer(ProbeResult::Silent));
+        };
+        Err(Failure::OfServer(result))
     }
 
     /// Returns the current addresses in the order of their turns; none if a survey is needed at once.

@@ -38,10 +38,16 @@ impl Preference {
     }
 
     /// Remembers the servers among the sorted `candidates` that are about as near as the nearest.
+    ///
+    /// Clearly nearer servers of an earlier survey stay ahead of them, because they may only have been restarting.
     pub(super) fn remember_nearest(&self, candidates: &[ProbedServer]) {
-        let limit = candidates.iter().map(|server| same_distance(server.took)).min();
-        let nearest = candidates.iter().filter(|server| Some(server.took) <= limit);
-        *self.nearest.lock() = nearest.map(|server| (server.address, server.took)).collect();
+        let Some(fastest) = candidates.iter().map(|server| server.took).min() else { return };
+        let mut nearest = self.nearest.lock();
+        nearest.retain(|(near, took)| {
+            same_distance(*took) < fastest && candidates.iter().all(|it| it.address != *near)
+        });
+        let found = candidates.iter().filter(|server| server.took <= same_distance(fastest));
+        nearest.extend(found.map(|server| (server.address, server.took)));
     }
 
     /// Puts the server at `address` last among the nearest, because it may be down when its connection breaks.
@@ -117,14 +123,29 @@ mod tests {
         ([127, 0, 0, 1], millis).into()
     }
 
-    /// Returns all orders that occur. Each server is named by the milliseconds of its probe.
+    /// Returns a server that is named by the milliseconds of its probe.
+    fn server(millis: u16) -> ProbedServer {
+        ProbedServer {
+            took: Duration::from_millis(u64::from(millis)),
+            ..ProbedServer::new(String::new(), address(millis), None)
+        }
+    }
+
+    #[test]
+    fn a_near_server_that_was_down_during_a_survey_is_tried_first_again() {
+        let preference = Preference::default();
+        preference.remember_nearest(&[1, 100, 110].map(server));
+        preference.remember_nearest(&[100, 110].map(server));
+        preference.note_connection(address(100));
+        let ports: Vec<_> = preference.nearest().iter().map(|(near, _)| near.port()).collect();
+        assert_eq!(ports, [1, 110, 100]);
+    }
+
+    /// Returns all orders that occur.
     fn orders(preference: &Preference, servers: [u16; 3]) -> Vec<[u16; 3]> {
         let mut seen = BTreeSet::new();
         for _ in 0..200 {
-            let mut order = servers.map(|millis| ProbedServer {
-                took: Duration::from_millis(u64::from(millis)),
-                ..ProbedServer::new(String::new(), address(millis), None)
-            });
+            let mut order = servers.map(server);
             preference.sort(&mut order);
             seen.insert(order.map(|server| server.address.port()));
         }
