@@ -232,6 +232,8 @@ impl<'a> Json<'a> {
         // Usually all are ignored, and otherwise a bisection finds the few that are not.
         let mut ignored: HashSet<FieldId> = HashSet::new();
         let mut clashing = Clashes::new();
+        // A struct's own field is no other spelling of a member.
+        let mut own_fields = HashSet::new();
         let mut untested = vec![&ids[..]];
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
@@ -244,9 +246,11 @@ impl<'a> Json<'a> {
                 untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
             } else if !fits {
                 clashing.insert(part[0], duplicate_field::<T>(&with_fields));
+            } else if duplicate_field::<T>(&self.write_twice(part[0])).is_some() {
+                own_fields.insert(part[0]);
             }
         }
-        if self.follow_renames(&ignored, &clashing)? {
+        if self.follow_renames(&(&ignored | &own_fields), &clashing)? {
             return self.drop_known::<T>(is_old);
         }
         self.retain_unknown(&mut |id, field| {
@@ -353,18 +357,28 @@ impl<'a> Json<'a> {
 
     /// Returns the text of the value, with the unknown fields that `choose` selects.
     fn write(&self, choose: Choice<'_, 'a>) -> String {
+        self.write_copies(choose, 1)
+    }
+
+    /// Returns the text of the value with the unknown field `twice`, which only a map accepts.
+    fn write_twice(&self, twice: FieldId) -> String {
+        self.write_copies(&|id, text| (id == twice).then_some(text), 2)
+    }
+
+    fn write_copies(&self, choose: Choice<'_, 'a>, copies: usize) -> String {
+        let write = |value: &Json<'a>| value.write_copies(choose, copies);
         match &self.kind {
             Kind::Scalar => self.text.to_owned(),
             Kind::Array(elements) => {
-                let elements: Vec<_> = elements.iter().map(|it| it.write(choose)).collect();
-                format!("[{}]", elements.join(","))
+                format!("[{}]", elements.iter().map(write).collect::<Vec<_>>().join(","))
             }
             Kind::Object { members, unknown, .. } => {
                 let id_of = field_ids(members);
-                let known = members.iter().map(|(key, value)| member(key, &value.write(choose)));
+                let known = members.iter().map(|(key, value)| member(key, &write(value)));
                 let kept = unknown
                     .iter()
-                    .filter_map(|it| Some(member(&it.key, choose(id_of(it), it.text)?)));
+                    .filter_map(|it| Some(member(&it.key, choose(id_of(it), it.text)?)))
+                    .flat_map(|text| std::iter::repeat_n(text, copies));
                 format!("{{{}}}", known.chain(kept).collect::<Vec<_>>().join(","))
             }
         }

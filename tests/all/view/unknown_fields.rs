@@ -325,3 +325,20 @@ async fn an_object_that_was_left_out_under_an_alias_keeps_its_unknown_fields() {
     let result = edited(r#"{"old":{"x":2}}"#, |outer: &mut Outer| outer.new.w = 1);
     assert_eq!(result.await.unwrap(), r#"{"new":{"w":1,"x":2}}"#);
 }
+
+#[tokio::test]
+async fn an_object_that_was_left_out_does_not_pass_for_a_default_beside_it() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Outer {
+        n: u32,
+        #[serde(skip_serializing_if = "is_default")]
+        a: Weight,
+        b: Weight,
+    }
+    fn is_default(weight: &Weight) -> bool {
+        weight.w == 0
+    }
+    let result = edited(r#"{"a":{"w":0,"x":5}}"#, |outer: &mut Outer| outer.n = 1);
+    assert_eq!(result.await.unwrap(), r#"{"n":1,"b":{"w":0},"a":{"w":0,"x":5}}"#);
+}
