@@ -305,11 +305,13 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     pub async fn set(&self, value: &T) -> Result<Stat> {
         let data = self.encode("set", value)?;
         let path = self.path("set")?;
-        self.check_acl_if_unwritten(path).await.map_err(|err| err.with_op("set"))?;
+        let first_write = || self.write("set", Some(&self.turns), |_| Ok(data.clone()));
+        if self.may_lack_acl(path).await.map_err(|err| err.with_op("set"))? {
+            return first_write().await;
+        }
         match self.conn.set(path, data.clone(), Version::Any).await {
             Err(err) if err.kind() == ErrorKind::NoNode => {
-                let created = self.write("set", Some(&self.turns), |_| Ok(data.clone())).await;
-                created.map_err(|later| later.after_write_if(err.may_have_applied()))
+                first_write().await.map_err(|later| later.after_write_if(err.may_have_applied()))
             }
             written => written,
         }
@@ -396,17 +398,18 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         Ok(Versioned { value: self.decode(OP, &data)?, stat })
     }
 
-    /// Keeps a private value out of an open node that a lock has created. Costs a request only with `with_acl`.
-    async fn check_acl_if_unwritten(&self, path: &ZkPath) -> Result<()> {
+    /// Whether a plain set could put a private value into an open node of a lock. Costs a request only with `with_acl`.
+    async fn may_lack_acl(&self, path: &ZkPath) -> Result<bool> {
         if self.acl.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         // A client may be allowed to write a node that it cannot read. Such a node is not open.
-        let stat = if_readable(self.conn.exists(path).await)?.flatten();
-        if stat.is_some_and(|stat| is_unwritten(&stat)) {
-            if_readable(unwritten::check_acl(&*self.conn, path, &self.acl).await)?;
+        match if_readable(self.conn.exists(path).await)? {
+            Some(Some(stat)) if is_unwritten(&stat) => {
+                Ok(if_readable(self.conn.get(path).await)?.is_some())
+            }
+            found => Ok(found == Some(None)),
         }
-        Ok(())
     }
 
     /// Returns `new` with the unknown fields of `node`. `old` is the JSON of its value, if that has a JSON form.

@@ -66,3 +66,17 @@ async fn a_first_value_is_written_only_under_the_acl_that_it_asks_for() {
         }
     }
 }
+
+#[tokio::test]
+async fn set_does_not_fill_an_open_node_that_a_lock_has_just_created() {
+    let inner = MemoryConn::new();
+    let conn = zkcells_testkit::Spy::meddling(inner.clone(), |request, other| {
+        if request.op.is_write() {
+            drop(other.create("/n", "", Mode::Persistent).start());
+        }
+        None
+    });
+    let node = TypedNode::new(conn, "/n").with_acl([Acl::world(Perms::READ | Perms::WRITE)]);
+    assert_eq!(first_write(&node, "set").await, Err(ErrorKind::InvalidAcl));
+    assert_eq!(inner.get("/n").await.unwrap().data, "");
+}
