@@ -5,7 +5,7 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Mode, Multi, RemoveIf, Result, Stat, Version, ZkPath,
 };
 
-/// The name prefix of the temporary nodes that identify a directory. No recipe takes them for its own.
+/// The name prefix of the temporary nodes that identify a directory. No lock takes them for contenders.
 const PROBE: &str = "probe-";
 
 /// The result of an attempt to remove a directory.
@@ -55,7 +55,11 @@ pub(crate) async fn try_remove(
     let steps =
         expect_creations(dir, stat.next_sequence()).delete(dir, Version::Exact(stat.version));
     let removed = match conn.multi(steps).await {
-        Err(err) if err.kind() == ErrorKind::Unsupported => {
+        // A barrier would count that child as a party.
+        Err(err)
+            if err.kind() == ErrorKind::Unsupported
+                && !matches!(condition, RemoveIf::WithoutData) =>
+        {
             remove_with_own_child(conn, dir, &stat).await
         }
         removed => removed.map(drop),
@@ -80,9 +84,10 @@ fn is_same_node(one: &Stat, other: &Stat) -> bool {
 async fn remove_with_own_child(conn: &dyn Conn, dir: &ZkPath, stat: &Stat) -> Result<()> {
     // The name ends in no number, so no lock takes it for a contender.
     let child = dir.child(&format!("{PROBE}{:x}-own", stat.czxid));
-    conn.create(&child, "", CreateOptions::from(Mode::Ephemeral).with_acl(Acl::open())).await?;
     let removed = async {
-        if !conn.exists(dir).await?.is_some_and(|now| is_same_node(&now, stat)) {
+        conn.create(&child, "", CreateOptions::from(Mode::Ephemeral).with_acl(Acl::open())).await?;
+        let now = conn.exists(dir).await?;
+        if !now.is_some_and(|now| is_same_node(&now, stat) && now.aversion == stat.aversion) {
             return Err(Error::new("delete", dir, ErrorKind::NoNode));
         }
         let steps = Multi::new().delete(&child, Version::Any);
@@ -105,4 +110,23 @@ pub(crate) fn expect_creations(dir: &ZkPath, count: u32) -> Multi {
     Multi::new()
         .create(dir.child(PROBE), "", options)
         .delete(dir.child(&format!("{PROBE}{count:010}")), Version::Any)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryConn;
+
+    #[tokio::test]
+    async fn without_a_tunnel_a_node_that_has_replaced_the_directory_stays() {
+        let dir = ZkPath::new("/l").unwrap();
+        let conn = MemoryConn::new();
+        let (_, created) = conn.create(&dir, "", Mode::Persistent).await.unwrap();
+        conn.delete(&dir, Version::Any).await.unwrap();
+        let (_, other) = conn.create(&dir, "", Mode::Persistent).await.unwrap();
+        assert!(remove_with_own_child(&conn, &dir, &created).await.is_err());
+        assert_eq!(conn.exists(&dir).await.unwrap().map(|it| it.num_children), Some(0));
+        remove_with_own_child(&conn, &dir, &other).await.unwrap();
+        assert_eq!(conn.exists(&dir).await.unwrap(), None);
+    }
 }
