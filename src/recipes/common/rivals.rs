@@ -21,8 +21,18 @@ pub(super) async fn find_rival(
     sent: Option<Pending<Children>>,
 ) -> Result<Option<String>> {
     let listing = sent.unwrap_or_else(|| conn.children(top).start());
-    let names = if_readable(listing.await)?.unwrap_or_default().names;
-    find_rival_among(conn, top, &names).await
+    match listing.await {
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Some(unreadable(top))),
+        listing => {
+            find_rival_among(conn, top, &if_exists(listing)?.unwrap_or_default().names).await
+        }
+    }
+}
+
+fn unreadable(dir: &ZkPath) -> String {
+    format!(
+        "{dir} may not be read, and could hide a holder; allow reading it, or choose another path"
+    )
 }
 
 async fn find_rival_among(
@@ -52,11 +62,7 @@ pub(crate) async fn find_candidate_below(
     }
     let dir = top.child(CANDIDATES);
     let names = match conn.children(&dir).await {
-        Err(err) if err.kind() == ErrorKind::NoAuth => {
-            return Ok(Some(format!(
-                "{dir} may not be read, and could hide the leader of an election; allow reading it, or choose another path"
-            )));
-        }
+        Err(err) if err.kind() == ErrorKind::NoAuth => return Ok(Some(unreadable(&dir))),
         listing => if_exists(listing)?.unwrap_or_default().names,
     };
     let remedy =

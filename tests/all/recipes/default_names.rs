@@ -192,6 +192,15 @@ async fn a_default_recipe_refuses_while_it_may_not_read_candidates() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_candidate_of_vitess_refuses_while_it_may_not_read_its_path() {
+    let conn = MemoryConn::new();
+    let _holder = acquire(&conn, "lock").await.unwrap();
+    conn.set_acl("/l", [Acl::world(Perms::CREATE | Perms::DELETE)], Version::Any).await.unwrap();
+    let leader = acquire_as(conn, "election", Layout::Vitess, Duration::from_secs(600));
+    assert_refused(leader.await, "may not be read", "election");
+}
+
 #[tokio::test]
 async fn a_missing_candidates_is_not_listed() {
     for recipe in RECIPES {
