@@ -48,6 +48,8 @@ pub struct Consent {
     pub accepts_irreversible: bool,
     /// Whether the change proceeds if no directory for the journal can be created. See [`Execution::journal_error`].
     pub accepts_no_journal: bool,
+    /// Whether a node that is already gone counts as deleted.
+    pub accepts_missing: bool,
 }
 
 /// Whether the user has confirmed a plan.
@@ -176,6 +178,7 @@ impl Assessed {
             journal_error,
             file: Mutex::new(file),
             age,
+            ignores_missing: consent.accepts_missing,
         })
     }
 }
@@ -197,10 +200,11 @@ pub struct Execution {
     pub id: Option<ChangeId>,
     /// Whether at least a part of it can be undone: its header allows that, and the journal has what is needed.
     pub can_be_undone: bool,
-    /// Why there is no journal, although the user wants one. The caller must warn about that.
+    /// Why there is no journal, although the user wants one. The caller must say so before it writes.
     pub journal_error: Option<Error>,
     file: Mutex<Option<JournalFile>>,
     age: PlanAge,
+    ignores_missing: bool,
 }
 
 impl Execution {
@@ -213,7 +217,8 @@ impl Execution {
         let Change { header, reads, rollout, .. } = &mut self.change;
         let is_undo = header.undoes.is_some();
         let waves = header.schedule.waves.clone();
-        let options = RolloutOptions { waves, age: self.age, is_undo };
+        let options =
+            RolloutOptions { waves, age: self.age, is_undo, ignores_missing: self.ignores_missing };
         let recorder = Recorder { file: &self.file, conn, reads, checker };
         let report = rollout.run(conn, &options, &recorder).await;
         let Some(file) = self.file.get_mut().take() else { return report };

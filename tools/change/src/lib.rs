@@ -17,6 +17,7 @@ pub mod executor;
 pub mod fields;
 mod fingerprint;
 pub mod journal;
+pub mod new_acls;
 pub mod openness;
 pub mod plans;
 mod rename;

@@ -5,7 +5,8 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use similar::{DiffTag, TextDiff};
-use zkcells::{Acl, Cells, ErrorKind, MultiOp, Result, ZkPath};
+use zkcells::tree::Entry;
+use zkcells::{Acl, Cells, CreateOptions, ErrorKind, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
@@ -337,6 +338,10 @@ fn descendants_line(count: usize) -> Line {
 fn lines(edit: &Edit, secrets: Secrets, length: Length) -> Vec<Line> {
     let printer = DataPrinter { path: edit.path(), secrets, length };
     let acl_text = |acl: &[Acl]| secrets.acl_entries(acl).join(",");
+    let acl_line = |acl: &[Acl]| {
+        let is_shown = !acl.is_empty() && acl != Acl::open();
+        is_shown.then(|| Line::new(format!("ACL {}", acl_text(acl)), acl)).into_iter()
+    };
     let is_quota = edit.path().name() == LIMITS_NODE;
     match edit {
         Edit::Create(node) if is_quota => limit_changes(b"", &node.data),
@@ -349,15 +354,10 @@ fn lines(edit: &Edit, secrets: Secrets, length: Length) -> Vec<Line> {
                 (&before.acl, acl),
             )]
         }
-        Edit::Create(node) => {
-            let mut lines = Vec::new();
-            if !node.data.is_empty() {
-                lines = printer.new_data(&node.data);
-            }
-            if !node.acl.is_empty() && node.acl != Acl::open() {
-                lines.push(Line::new(format!("ACL {}", acl_text(&node.acl)), &node.acl));
-            }
-            lines
+        Edit::Create(Entry { data, acl, .. }) if data.is_empty() => acl_line(acl).collect(),
+        Edit::Create(Entry { data, acl, .. })
+        | Edit::Blind(MultiOp::Create { data, options: CreateOptions { acl, .. }, .. }) => {
+            printer.new_data(data).into_iter().chain(acl_line(acl)).collect()
         }
         Edit::RaiseCounter { to, .. } => vec![Line::plain(format!("next sequence number {to}"))],
         Edit::RaiseVersion(node) => vec![Line::plain(format!("version {}", node.stat.version))],
@@ -365,9 +365,7 @@ fn lines(edit: &Edit, secrets: Secrets, length: Length) -> Vec<Line> {
             vec![Line::plain("ephemeral: its owner is still running".into())]
         }
         Edit::DeleteAll { .. } => vec![descendants_line(edit.descendants())],
-        Edit::Blind(MultiOp::Create { data, .. } | MultiOp::Set { data, .. }) => {
-            printer.new_data(data)
-        }
+        Edit::Blind(MultiOp::Set { data, .. }) => printer.new_data(data),
         Edit::Delete(_) | Edit::Blind(_) => Vec::new(),
     }
 }

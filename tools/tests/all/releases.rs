@@ -236,7 +236,7 @@ async fn an_old_plan_is_applied() {
     let dump = dump("before-plan.jsonl").await;
     let site = Site::serving(dump.ensemble.clone()).await;
     assert_eq!(site.tree().await, tree_before_plan());
-    site.zk(&["apply", "sync.plan", "--yes"]).await;
+    site.zk(&["apply", "sync.plan", "--yes", "--other-tree"]).await;
     assert_eq!(site.tree().await, tree_after_plan());
 }
 
@@ -245,7 +245,7 @@ async fn an_old_plan_is_refused_if_its_source_has_changed() {
     let dump = dump("before-plan.jsonl").await;
     let site = Site::serving(dump.ensemble.clone()).await;
     dump.ensemble.connect().set("/zk/nyc/next/empty", "filled", Version::Any).await.unwrap();
-    let (code, _, messages) = site.run(&["apply", "sync.plan", "--yes"]).await;
+    let (code, _, messages) = site.run(&["apply", "sync.plan", "--yes", "--other-tree"]).await;
     assert_eq!(code, Some(1), "{messages}");
     assert!(messages.contains("/zk/nyc/next"), "{messages}");
     assert_eq!(site.tree().await, tree_before_plan());

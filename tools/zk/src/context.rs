@@ -11,6 +11,7 @@ use zkcells::wildcard::Pattern;
 use zkcells::{
     CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ScopedConn, ZkPath,
 };
+use zkcells_change::new_acls::NewAcls;
 use zkcells_data::archive::is_misconfigured_cell;
 use zkcells_data::offline::{OfflineConn, OfflineOptions};
 
@@ -88,6 +89,8 @@ pub(super) struct Context {
     tally: Tally,
     /// The connections to close at the end besides `conn`, keyed by server list or purpose.
     pub(super) extra_conns: Arc<Mutex<HashMap<String, Arc<dyn Conn>>>>,
+    /// The connections besides `conn` that lead to nodes, each with the rule for its cells.
+    side_acls: Vec<(Arc<dyn Conn>, NewAcls)>,
     /// Overrides the exit code that follows from `tally`.
     code: Option<u8>,
 }
@@ -132,6 +135,7 @@ impl Context {
             waits: mode.waits,
             tally: Tally::default(),
             extra_conns: Arc::default(),
+            side_acls: Vec::new(),
             code: None,
         }
     }
@@ -165,10 +169,12 @@ impl Context {
         {
             return Ok(self.conn.clone());
         }
-        let conn = ScopedConn::new(connect::open(cells, true, self.give_up_after)?)
+        let conn = ScopedConn::new(connect::open(cells.clone(), true, self.give_up_after)?)
             .with_reordering()
             .with_timeout(self.timeout);
-        Ok(self.close_at_end(servers, Arc::new(conn)))
+        let conn = self.close_at_end(servers, Arc::new(conn));
+        self.side_acls.push((conn.clone(), new_acls(cells, true)));
+        Ok(conn)
     }
 
     /// Returns a connection to `servers`, or else to the cells, that only one side of a copy uses.
@@ -179,11 +185,20 @@ impl Context {
     ) -> Result<Arc<dyn Conn>, Error> {
         let cells = connect::ensemble_or_cells(servers, &self.cells)?;
         let is_single_ensemble = servers.is_some() || self.is_single_ensemble;
-        let conn = connect::open(security.apply(&cells)?, is_single_ensemble, self.give_up_after)?;
-        Ok(self.close_at_end(
-            security.flag,
-            Arc::new(ScopedConn::new(conn).with_reordering().with_timeout(self.timeout)),
-        ))
+        let cells = security.apply(&cells)?;
+        let conn = connect::open(cells.clone(), is_single_ensemble, self.give_up_after)?;
+        let conn = ScopedConn::new(conn).with_reordering().with_timeout(self.timeout);
+        let conn = self.close_at_end(security.flag, Arc::new(conn));
+        self.side_acls.push((conn.clone(), new_acls(cells, is_single_ensemble)));
+        Ok(conn)
+    }
+
+    /// Returns the rule for the ACLs of the nodes that are created through `conn`.
+    pub(super) fn new_acls(&self, conn: &Arc<dyn Conn>) -> NewAcls {
+        match self.side_acls.iter().find(|(side, _)| Arc::ptr_eq(side, conn)) {
+            Some((_, rule)) => rule.clone(),
+            None => new_acls(self.cells.clone(), self.is_single_ensemble),
+        }
     }
 
     /// Registers `conn` to be closed at the end of the command, and returns it.
@@ -445,6 +460,10 @@ impl Context {
         }
         values
     }
+}
+
+fn new_acls(cells: Cells, is_single_ensemble: bool) -> NewAcls {
+    NewAcls::new(cells, if is_single_ensemble { 0 } else { 2 })
 }
 
 /// Whether `path` is the node of a cell, such as `/zk/nyc`.

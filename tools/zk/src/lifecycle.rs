@@ -67,6 +67,7 @@ pub(super) fn run(args: Args) -> Result<u8, Error> {
         return code;
     }
     let cells = args.cells()?;
+    args.options.child_cells().install();
     let code = runtime.block_on(run_subcommand(args, cells));
     runtime.block_on(telemetry::flush());
     // A signal may have interrupted a password prompt.

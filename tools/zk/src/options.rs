@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, Resettable};
 use serde_json::{Map, Value, json};
-use zkcells::{Auth, Cells, Error, ErrorKind, SessionOptions, StorePassword, Tls};
+use zkcells::{Auth, Cells, CellsBuilder, Error, ErrorKind, SessionOptions, StorePassword, Tls};
 
+use super::child::cells::ChildCells;
+pub(crate) use super::child::cells::OWN_SERVER_VARIABLE;
 use super::connect::with_single_ensemble;
 use super::input::saved::OfflineArgs;
 use super::term::log::LogArgs;
 use super::term::names::NameStyle;
-
-/// The variable in which `zk test-server` and `zk gateway` repeat the `$ZK_SERVER` that they give their command.
-pub(crate) const OWN_SERVER_VARIABLE: &str = "ZK_OWN_SERVER";
 
 /// The scheme of `--auth` and of the configuration file that takes a server principal in place of a file.
 const KERBEROS: &str = "kerberos";
@@ -79,6 +78,10 @@ pub(super) struct CommonOptions {
     /// The servers of the PATH arguments, if they are `zk://` addresses.
     #[arg(skip)]
     pub(super) path_servers: Option<String>,
+
+    /// Whether an argument is a path below `/zk`.
+    #[arg(skip)]
+    pub(super) names_cell: bool,
 
     #[command(flatten)]
     security: SecurityOptions,
@@ -152,26 +155,25 @@ impl CommonOptions {
         }))
     }
 
-    /// Builds the configuration of the cells.
-    pub(super) fn cells(&self, needs: CellNeeds) -> Result<Cells, Error> {
-        let mut builder = Cells::builder();
-        if let Some(addrs) = self.only_server() {
-            builder = with_single_ensemble(builder, &addrs)?;
-        } else if !needs.configuration {
-            builder = with_single_ensemble(builder, "memory:")?;
-        } else if let Some(file) = &self.config {
-            builder = builder.config_file(file);
-        }
-        if let (Some(cell), None) = (&self.local_cell, self.only_server()) {
+    /// Returns the cells of the configuration file and the options, which apply without a single ensemble.
+    fn configured_cells(&self, mut builder: CellsBuilder) -> CellsBuilder {
+        if let Some(cell) = &self.local_cell {
             builder = builder.local_cell(cell);
         }
         // Without --config, the library reads the variable, and lets that of a parent process override it.
         let from_env = || self.config.as_ref().and(global_addrs_of_env());
-        if let (Some(addrs), None) =
-            (self.global_addrs.clone().or_else(from_env), self.only_server())
-        {
-            builder = builder.global_addrs(addrs);
+        match self.global_addrs.clone().or_else(from_env) {
+            Some(addrs) => builder.global_addrs(addrs),
+            None => builder,
         }
+    }
+
+    fn config_file(&self) -> CellsBuilder {
+        self.config.iter().fold(Cells::builder(), CellsBuilder::config_file)
+    }
+
+    /// Returns the options of sessions, apart from TLS and credentials.
+    fn session_options(&self) -> SessionOptions {
         let mut options = SessionOptions::default();
         if let Some(timeout) = self.session_timeout {
             options = options.with_session_timeout(timeout);
@@ -182,6 +184,36 @@ impl CommonOptions {
         if self.allow_read_only {
             options = options.with_read_only_allowed();
         }
+        options
+    }
+
+    /// Returns what the commands that this run starts must know about its cells.
+    pub(super) fn child_cells(&self) -> ChildCells {
+        let timeout = self.session_timeout.map(|it| humantime::format_duration(it).to_string());
+        let overrides = [
+            ("ZK_SESSION_TIMEOUT", timeout),
+            ("ZK_MAX_REQUEST", self.max_request.map(|bytes| bytes.to_string())),
+            ("ZK_ALLOW_READ_ONLY", self.allow_read_only.then(|| "1".into())),
+        ];
+        ChildCells {
+            server: self.server.clone(),
+            names_cell: self.names_cell,
+            config: self.config.clone(),
+            cells: self
+                .configured_cells(self.config_file())
+                .session_options(self.session_options()),
+            overrides: overrides.into_iter().filter_map(|(name, it)| Some((name, it?))).collect(),
+        }
+    }
+
+    /// Builds the configuration of the cells.
+    pub(super) fn cells(&self, needs: CellNeeds) -> Result<Cells, Error> {
+        let builder = match self.only_server() {
+            Some(addrs) => with_single_ensemble(Cells::builder(), &addrs)?,
+            None if needs.configuration => self.configured_cells(self.config_file()),
+            None => self.configured_cells(with_single_ensemble(Cells::builder(), "memory:")?),
+        };
+        let mut options = self.session_options();
         if needs.null_data {
             options = options.with_null_data();
         }

@@ -154,6 +154,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     let style = args.options.name_style();
     for path in address::node_arguments(&matches) {
         style.check_meaning(path).map_err(|why| conflict(&why))?;
+        args.options.names_cell |= path.starts_with("/zk/");
     }
     #[cfg(feature = "servers")]
     if let Subcommand::Server(server) = &args.subcommand {

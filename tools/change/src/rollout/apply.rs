@@ -188,9 +188,9 @@ async fn compare_page(
         }
         let node = node?;
         let node = node.as_ref();
-        // An ephemeral node that has expired counts as deleted, except in a transaction, which would fail as a whole.
-        let has_expired = node.is_none() && !plan.is_atomic && is_ephemeral_delete(edit);
-        if has_expired || (is_unknown && is_result_of(edit, node)) {
+        // A transaction would fail as a whole without that node.
+        let is_gone = node.is_none() && !plan.is_atomic && progress.may_be_gone(edit);
+        if is_gone || (is_unknown && is_result_of(edit, node)) {
             applied.push(index);
             if let (Edit::SetAcl { .. }, Some(node)) = (edit, node) {
                 progress.note_own_acl(&node.path, &node.stat);
@@ -251,10 +251,6 @@ fn lost_without_evidence<'a>(
 fn unknown_edits<'a>(page: &'a Page, progress: &CellProgress) -> impl Iterator<Item = &'a Edit> {
     let edits = page.numbered().filter(|(index, _)| progress.state(*index) == EditState::Unknown);
     edits.map(|(_, edit)| edit)
-}
-
-fn is_ephemeral_delete(edit: &Edit) -> bool {
-    matches!(edit, Edit::Delete(node) if node.stat.is_ephemeral())
 }
 
 fn outcome_unknown(edit: &Edit) -> Error {
@@ -390,6 +386,7 @@ impl CellWriter<'_> {
         let mut tops: Vec<_> =
             open.iter().filter_map(|(index, edit)| Some((*index, restored_top(edit)?))).collect();
         let mut stalled_rounds = 0;
+        let mut last_open = open.len();
         loop {
             if std::mem::take(&mut needs_comparison) {
                 let mut earlier = EarlierEdits::default();
@@ -409,8 +406,11 @@ impl CellWriter<'_> {
                 continue;
             }
             let written = self.write_run(&run, &lengths).await;
-            let has_advanced = open_edits(page, self.progress).len() < open.len();
-            stalled_rounds = if has_advanced { 0 } else { stalled_rounds + 1 };
+            let still_open = open_edits(page, self.progress).len();
+            let has_advanced = still_open < open.len();
+            // Another client that deletes the same nodes may win each race.
+            let is_stalled = std::mem::replace(&mut last_open, still_open) <= still_open;
+            stalled_rounds = if is_stalled { stalled_rounds + 1 } else { 0 };
             let Err(err) = written else {
                 self.max_edits = self.max_edits.saturating_mul(2);
                 continue;
@@ -432,9 +432,9 @@ impl CellWriter<'_> {
             // A lost blind write could be applied twice, and `remove_all` has already tried again.
             let must_not_resend = lost_without_evidence(plan, page, self.progress).is_some()
                 || lost.iter().any(|edit| matches!(edit, Edit::DeleteAll { .. }));
-            // A request may have overtaken the one that creates its parents. An ephemeral node may have expired.
+            // A request may have overtaken the one that creates its parents. A node that may be gone is read again.
             let may_be_race = matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NotEmpty)
-                && (has_advanced || run.iter().any(|(_, edit)| is_ephemeral_delete(edit)));
+                && (has_advanced || run.iter().any(|(_, edit)| self.progress.may_be_gone(edit)));
             let may_retry = !lost.is_empty()
                 || may_be_race
                 || (err.is_transient() && err.kind() != ErrorKind::NotSent);
@@ -492,7 +492,7 @@ impl CellWriter<'_> {
         for ((index, edit), node) in indices.into_iter().zip(edits).zip(nodes) {
             // An earlier edit may have revoked the READ permission.
             let Ok(node) = node else { continue };
-            if node.is_none() && is_ephemeral_delete(edit) {
+            if node.is_none() && progress.may_be_gone(edit) {
                 progress.advance(vec![index], EditState::Applied, self.supervisor);
             } else if !progress.may_apply(edit, node.as_ref()) {
                 progress.skip(index, edit, changed_since_plan(edit, node.as_ref()))?;
@@ -565,6 +565,14 @@ impl CellWriter<'_> {
                         Written::Acl(stat) => progress.note_own_acl(edit.path(), &stat),
                     }
                     applied.push(index);
+                }
+                // A blind delete is sent alone, so the error is its own.
+                Err(err)
+                    if progress.ignores_missing
+                        && err.kind() == ErrorKind::NoNode
+                        && matches!(edit, Edit::Blind(MultiOp::Delete { .. })) =>
+                {
+                    applied.push(index)
                 }
                 Err(err) => {
                     // An edit that was already `Unknown` stays so, because its earlier request may have been applied.

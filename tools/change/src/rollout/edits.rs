@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use zkcells::{Error, ErrorKind, Result, ZkPath};
+use zkcells::{Acl, Error, ErrorKind, Result, ZkPath};
 
 use super::{Edit, EditKind};
 
@@ -130,6 +130,8 @@ pub struct Edits {
     counts: BTreeMap<&'static str, usize>,
     /// How many nodes are deleted without an edit of their own.
     descendants: usize,
+    /// Whether a create was added without an ACL.
+    lacks_acl: bool,
     /// The nodes that sequential creates have made, by position.
     created_paths: HashMap<usize, ZkPath>,
     /// Why a page is missing.
@@ -156,6 +158,7 @@ impl Edits {
     fn push_to_last_page(&mut self, edit: Edit) {
         *self.counts.entry(edit.name()).or_default() += 1;
         self.descendants += edit.descendants();
+        self.lacks_acl |= edit.new_acl().is_some_and(<[Acl]>::is_empty);
         self.last_page_bytes += edit.size();
         self.last_page.push(edit);
     }
@@ -182,6 +185,7 @@ impl Edits {
         self.last_page_bytes = other.last_page_bytes;
         self.failure = self.failure.take().or(other.failure);
         self.descendants += other.descendants;
+        self.lacks_acl |= other.lacks_acl;
         for (name, count) in other.counts {
             *self.counts.entry(name).or_default() += count;
         }
@@ -225,6 +229,25 @@ impl Edits {
     /// Returns the edits, unless they are [paged](Self::is_paged).
     pub(super) fn only_page(&mut self) -> Option<&mut [Edit]> {
         (!self.is_paged()).then_some(&mut self.last_page)
+    }
+
+    pub(crate) fn has_create_without_acl(&self) -> bool {
+        self.lacks_acl
+    }
+
+    /// Gives each create that has no ACL the result of `acl_of`.
+    pub(crate) fn fill_acls(&mut self, acl_of: impl Fn(&ZkPath) -> Result<Vec<Acl>>) -> Result<()> {
+        if let Some(page) = self.only_page() {
+            return page.iter_mut().try_for_each(|edit| edit.fill_acl(&acl_of));
+        }
+        let mut filled = Edits::default();
+        for edit in self.iter() {
+            let mut edit = edit?;
+            edit.fill_acl(&acl_of)?;
+            filled.push(edit);
+        }
+        *self = filled;
+        Ok(())
     }
 
     /// Makes the sequential create at `position` the create of the node `path`.

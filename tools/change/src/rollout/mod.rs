@@ -103,6 +103,8 @@ pub struct RolloutOptions {
     /// Whether the plan is an undo. It then skips the edits that meet a conflict or are refused, and a failure does not
     /// roll it back. Default: no.
     pub is_undo: bool,
+    /// Whether the delete of a node that is already gone counts as applied. Default: it is a conflict.
+    pub ignores_missing: bool,
 }
 
 /// How long ago the nodes of a plan were read.
@@ -224,6 +226,11 @@ impl Rollout {
     /// Returns the plan, whose sequential creates have become creates of the nodes that they have made.
     pub fn into_plan(self) -> Plan {
         self.plan
+    }
+
+    /// Returns the plan, so that details can be added to its edits. Their number must stay.
+    pub fn plan_mut(&mut self) -> &mut Plan {
+        &mut self.plan
     }
 
     fn progress_of(&mut self, cell: &str) -> Option<&mut CellProgress> {
@@ -349,6 +356,9 @@ impl Rollout {
         for progress in self.progress.iter_mut().filter(|_| options.is_undo) {
             let copies = if progress.is_move { Copies::Redundant } else { Copies::None };
             progress.unreverted = Some(UnrevertedNodes::new(copies));
+        }
+        for progress in &mut self.progress {
+            progress.ignores_missing = options.ignores_missing;
         }
         let failure = self.apply(conn, options, supervisor).await.err();
         self.unwritten().for_each(|event| supervisor.record(&event));

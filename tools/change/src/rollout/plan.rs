@@ -165,9 +165,26 @@ impl Edit {
         new_parent(path, child).map(Edit::Create)
     }
 
-    /// Returns the ACL of a `Create`. It is empty for the default ACL, and for other edits.
-    fn created_acl(&self) -> &[Acl] {
-        if let Edit::Create(node) = self { &node.acl } else { &[] }
+    /// Returns the ACL of the node that the edit creates, if it creates one. It is empty for the default ACL.
+    pub(crate) fn new_acl(&self) -> Option<&[Acl]> {
+        match self {
+            Edit::Create(node) => Some(&node.acl),
+            Edit::Blind(MultiOp::Create { options, .. }) => Some(&options.acl),
+            _ => None,
+        }
+    }
+
+    /// Gives a create that has no ACL the result of `acl_of`.
+    pub(super) fn fill_acl(&mut self, acl_of: &impl Fn(&ZkPath) -> Result<Vec<Acl>>) -> Result<()> {
+        let (path, acl) = match self {
+            Edit::Create(node) => (&node.path, &mut node.acl),
+            Edit::Blind(MultiOp::Create { path, options, .. }) => (&*path, &mut options.acl),
+            _ => return Ok(()),
+        };
+        if acl.is_empty() {
+            *acl = acl_of(path)?;
+        }
+        Ok(())
     }
 
     /// Whether the edit is conditional on its node, so that the node shows whether it was applied.
@@ -375,7 +392,7 @@ impl Plan {
     }
 
     /// Returns the edits of each cell, so that details can be added to them.
-    pub(super) fn edits_mut(&mut self) -> impl Iterator<Item = &mut Edits> {
+    pub(crate) fn edits_mut(&mut self) -> impl Iterator<Item = &mut Edits> {
         self.cells.iter_mut().map(|cell| &mut cell.edits)
     }
 
@@ -448,7 +465,7 @@ impl Plan {
     pub fn try_extend(&mut self, edits: Vec<Edit>) -> Result<()> {
         for edit in &edits {
             let known = self.added_by_extend.get(&(edit.kind(), edit.path().clone()));
-            if known.is_some_and(|key| *key != acl_key(edit.created_acl())) {
+            if known.is_some_and(|key| *key != acl_key(edit.new_acl().unwrap_or_default())) {
                 return Err(conflicting_parent(edit.path()));
             }
         }
@@ -559,7 +576,7 @@ impl Extend<Edit> for Plan {
             if let hash_map::Entry::Vacant(slot) =
                 self.added_by_extend.entry((edit.kind(), edit.path().clone()))
             {
-                slot.insert(acl_key(edit.created_acl()));
+                slot.insert(acl_key(edit.new_acl().unwrap_or_default()));
                 self.push(edit);
             }
         }

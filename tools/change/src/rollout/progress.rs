@@ -86,6 +86,8 @@ pub(super) struct CellProgress {
     own_acls: HashSet<u64>,
     /// See [`Plan::is_move`](super::Plan::is_move).
     pub(super) is_move: bool,
+    /// See [`RolloutOptions::ignores_missing`](super::RolloutOptions::ignores_missing).
+    pub(super) ignores_missing: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
     pub(super) created_paths: Vec<(usize, String)>,
     pub(super) pin: TreePin,
@@ -107,6 +109,7 @@ impl CellProgress {
             states,
             own_acls: HashSet::new(),
             is_move,
+            ignores_missing: false,
             created_paths: Vec::new(),
             pin: TreePin::default(),
             default_acl: None,
@@ -118,6 +121,11 @@ impl CellProgress {
 
     pub(super) fn state(&self, edit: usize) -> EditState {
         self.states.get(edit).copied().unwrap_or(EditState::Pending)
+    }
+
+    /// Whether `edit` is a delete that counts as applied if its node is gone. An ephemeral node may have expired.
+    pub(super) fn may_be_gone(&self, edit: &Edit) -> bool {
+        matches!(edit, Edit::Delete(node) if self.ignores_missing || node.stat.is_ephemeral())
     }
 
     /// Whether the edit at this position may be in effect.

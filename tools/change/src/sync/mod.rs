@@ -58,6 +58,8 @@ pub struct SyncOptions {
     /// skipped with its subtree if the ACL of its source would give a client more permissions, or leave it without an
     /// administrator. Default: ACLs are copied exactly.
     pub only_restrict: bool,
+    /// With `only_restrict`: whether new copies of open nodes get the open ACL instead, so that they inherit none.
+    pub keeps_open_acls: bool,
     /// Whether a session without credentials may leave a protected node open to all clients while the plan
     /// is applied. After an interruption it stays open. Default: such a subtree is skipped.
     pub open_temporarily: bool,
@@ -331,7 +333,7 @@ impl Pass<'_> {
     async fn copy(&mut self, mut pair: Pair) -> CopyResult {
         let may_open = self.options.open_temporarily
             || pair.source.as_ref().is_some_and(|source| is_open(&source.acl));
-        if self.options.only_restrict {
+        if self.options.only_restrict && !(self.options.keeps_open_acls && pair.target.is_none()) {
             forget_unneeded_acl(&mut pair)?;
         }
         if let Some(why) = skip_reason(&pair) {

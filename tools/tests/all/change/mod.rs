@@ -1,10 +1,13 @@
 //! Plans, their execution and their rollback.
 
+mod children;
 mod clickhouse_keeper;
+mod consent;
 mod copies;
 mod interruptions;
 mod large_copies;
 mod moves;
+mod new_nodes;
 mod permissions;
 mod plans;
 mod rollouts;

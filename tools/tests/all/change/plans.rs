@@ -223,22 +223,3 @@ async fn a_missing_node_is_drift_even_without_a_list_of_cells() {
     let (code, shown) = fleet.sh("zk touch /zk/b/app/y; zk diff '/zk/{local,b}/app/y'");
     assert!(code == Some(3) && shown.contains("missing in local"), "{shown}");
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_becomes_public_below_a_private_node_gets_a_warning() {
-    let fleet = Fleet::start().await;
-    fleet.ok("zk acl set ip:127.0.0.1:cdrwa /zk/a/app/x /zk/c/app/x --yes; mkdir bare stated
-        touch bare/key stated/key; echo '. ip:127.0.0.1:cdrwa' > stated/zknode.acls");
-    let mut rows = vec![
-        ("sync dir:bare /zk/a/app/x", true),
-        ("cp -r bare /zk/a/app/x/new", true),
-        ("sync dir:stated /zk/a/app/x", false),
-        ("sync dir:bare /zk/b/app/x", false),
-        ("sync dir:bare /zk/c/app/x", false),
-    ];
-    rows.retain(|(command, warns)| {
-        let (_, shown) = fleet.sh(&format!("zk {command} -n"));
-        !shown.contains("created") || shown.contains("not inherited") != *warns
-    });
-    assert!(rows.is_empty(), "{rows:#?}");
-}

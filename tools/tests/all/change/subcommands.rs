@@ -61,14 +61,14 @@ const MOVE_IN_TWO_CHANGES: &str =
     "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes";
 
 /// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
-struct Fleet {
+pub(super) struct Fleet {
     workdir: Workdir,
-    proxy: FaultProxy,
-    _servers: [Server; 2],
+    pub(super) proxy: FaultProxy,
+    pub(super) servers: [Server; 2],
 }
 
 impl Fleet {
-    async fn start() -> Fleet {
+    pub(super) async fn start() -> Fleet {
         let tree =
             json!({"/app/config": r#"{"pool":1}"#, "/app/dir/leaf": "data", "/app/name": ""});
         let start = async || {
@@ -82,7 +82,7 @@ impl Fleet {
         let workdir = Workdir::new(&config(servers[0].connect_string()));
         std::fs::write(workdir.dir.join("slow.json"), config(proxy.addr())).unwrap();
         std::fs::write(workdir.dir.join("dead.json"), config("127.0.0.1:1".into())).unwrap();
-        let fleet = Fleet { workdir, proxy, _servers: servers };
+        let fleet = Fleet { workdir, proxy, servers };
         fleet.ok("export ZK_JOURNAL=off; zk dns set /zk/a/app/name 10.0.0.1; mkdir files; echo new > files/leaf
             zk acl add ip:10.0.0.2:r /zk/a/app/name
             zk touch /zk/a/limited; zk quota set --nodes 5 /zk/a/limited; zk quota get /zk/a > quotas
@@ -106,20 +106,20 @@ impl Fleet {
         shell
     }
 
-    fn sh(&self, script: &str) -> Outcome {
+    pub(super) fn sh(&self, script: &str) -> Outcome {
         let (code, stdout, stderr) =
             tokio::task::block_in_place(|| outcome(self.command(script).output().unwrap()));
         (code, stdout, mask_change_tags(&stderr, ""))
     }
 
-    fn ok(&self, script: &str) -> String {
+    pub(super) fn ok(&self, script: &str) -> String {
         let (code, stdout, stderr) = self.sh(script);
         assert_eq!(code, Some(0), "{script}: {stdout}{stderr}");
         stdout
     }
 
     /// Checks that each script exits with its code, and prints its message to standard error.
-    fn assert_all(&self, rows: &[(&str, i32, &str)]) {
+    pub(super) fn assert_all(&self, rows: &[(&str, i32, &str)]) {
         let mut table = Table::default();
         for (script, expected, message) in rows {
             let (code, _, stderr) = self.sh(script);
@@ -136,7 +136,7 @@ impl Fleet {
 }
 
 /// Returns a script that runs `zk words` on a terminal, and `meanwhile` before it confirms. The output is in `out`.
-fn while_asking(words: &str, meanwhile: &str) -> String {
+pub(super) fn while_asking(words: &str, meanwhile: &str) -> String {
     format!(
         "{{ for _ in $(seq 3000); do grep -qs 'apply this plan' out && break; sleep 0.1; done
           {{ {meanwhile}; }} > /dev/null; echo y
@@ -245,6 +245,7 @@ async fn a_change_that_is_interrupted_before_its_reply_can_be_undone() {
             let mut first = Some(Route::Forward);
             fleet.proxy.route(move |_| first.take().unwrap_or(Route::Ignore));
         }
+        let change = change.replace("apply", "apply --other-tree");
         let mut command =
             fleet.command(&format!("exec zk --config slow.json {change} --yes --json"));
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -483,7 +483,6 @@ async fn missing_data_is_no_silent_success() {
         ("grep needle /zk/nyc/app", 5, ""),
         ("grep needle /zk/sjc/app", 3, "not searched"),
         ("find --data needle /zk/sjc/app", 3, "not searched"),
-        ("zip /zk/sjc/app/* app.zip", 0, "/zk/sjc/app/name itself is not saved"),
         ("queue put /zk/nyc/app/queue", 1, "standard input is empty"),
     ] {
         wrong.extend(fleet.mismatch(words, code, message));

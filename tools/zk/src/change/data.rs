@@ -94,13 +94,15 @@ pub(crate) struct Put {
     /// The `czxid` and `aversion` of the existing node when the caller checked that its ACL is at least as strict as
     /// `acl`. `None` if the node was missing, or if `acl` is empty.
     pub(crate) checked: Option<(i64, i32)>,
+    /// Whether the source is an open node, so that a new copy inherits no ACL.
+    pub(crate) stays_open: bool,
     /// Whether only a wildcard has led to the node.
     pub(crate) is_match: bool,
 }
 
 impl Put {
     pub(crate) fn new(path: ZkPath, data: Bytes) -> Self {
-        Put { path, data, acl: Vec::new(), checked: None, is_match: false }
+        Put { path, data, acl: Vec::new(), checked: None, stays_open: false, is_match: false }
     }
 
     /// Fails if the data is protected, and `found` is not the node whose ACL was checked.
@@ -209,7 +211,9 @@ impl<'a> Puts<'a> {
     pub(crate) async fn write(mut self, context: &mut Context) -> Result<(), Stop> {
         let total = self.planned + self.unplanned.len();
         while self.planner.needs_attempt() {
-            let is_blind = total == 1 && self.planner.allow_blind_write_if_busy();
+            let is_blind = total == 1 && self.planner.is_busy();
+            // That is not worth a prompt, because undo would leave such a node anyway.
+            self.planner.consent.accepts_irreversible |= is_blind;
             self.plan(if is_blind { WriteMode::Blind } else { WriteMode::Conditional }).await;
             report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;
             if self.planned > 0 {
@@ -232,7 +236,8 @@ impl<'a> Puts<'a> {
                     .map(|edit| if mode == WriteMode::Blind { rules.blind(put) } else { edit })),
                 (Found::Unreadable(_), _) => Ok(Some(rules.blind(put))),
                 (Found::Missing, IfMissing::Create) => {
-                    let options = CreateOptions::default().with_acl(put.acl.clone());
+                    let acl = if put.stays_open { Acl::open() } else { put.acl.clone() };
+                    let options = CreateOptions::default().with_acl(acl);
                     Ok(Some(Edit::create(path.clone(), put.data.clone(), options)))
                 }
                 (Found::Missing, IfMissing::Fail) if put.is_match => {

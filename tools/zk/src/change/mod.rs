@@ -4,11 +4,13 @@
 //! and writes the nodes. `terminal` shows the plan and asks in between, and reports at the end. A small change is a plan
 //! that asks nothing.
 
+pub(crate) mod canaries;
 pub(crate) mod data;
 pub(crate) mod deleted;
 pub(crate) mod excludes;
 pub(crate) mod guards;
 pub(crate) mod identity;
+pub(crate) mod new_nodes;
 mod planner;
 pub(crate) mod quotas;
 pub(crate) mod report;
@@ -27,6 +29,7 @@ use zkcells_change::fields::check_json;
 use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::Edit;
 
+pub(crate) use self::new_nodes::NewAclArgs;
 pub(crate) use self::planner::{Found, Parents, Planner};
 use crate::input::args::SecretArgs;
 

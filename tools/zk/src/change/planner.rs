@@ -8,18 +8,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::{join_all, join3};
+use futures::future::{join_all, join4};
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, Scope, TreePin, read_entries};
-use zkcells::internal::{Backoff, if_exists};
+use zkcells::internal::Backoff;
+use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, Scope, TreePin};
 use zkcells::tree::Entry;
-use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Read, Stat, ZkPath};
+use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::journal::Change;
-use zkcells_change::rollout::{CellPlan, Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
+use zkcells_change::new_acls::{NewAcls, ParentAcls, read_parent_acls};
+use zkcells_change::rollout::{Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
 use zkcells_change::{Depth, Fingerprint};
 
 use super::PlanArgs;
+use super::canaries::{self, Unchanged};
 use super::identity::{self, Pins};
 use super::report::View;
 use super::targets::{Matches, cell_of, has_cell_wildcard};
@@ -80,13 +82,15 @@ struct Draft {
     plan: Plan,
     /// The cells that were read, with or without edits.
     cells: Vec<String>,
-    /// The paths that were read, at least in the cells of `--first`.
+    /// The paths that were read, at least in the cells of `--first`, or with `--check`.
     canary_paths: Vec<ZkPath>,
     /// The errors that stop the change, unless it may be partial.
     failures: Vec<Error>,
     reads: Vec<Fingerprint>,
     /// How many nodes were read, or `usize::MAX` if subtrees were.
     read_nodes: usize,
+    /// The ACLs above the nodes that may be new.
+    parent_acls: ParentAcls,
     view: View,
 }
 
@@ -111,6 +115,10 @@ pub(crate) struct Planner<'a> {
     pub(crate) is_for_quotas: bool,
     /// Whether data is copied without its ACLs, so that the plan must mask all values.
     pub(crate) drops_acls: bool,
+    /// The ACL of `--acl`, or empty.
+    pub(crate) stated_acl: Vec<Acl>,
+    /// Which cells without edits already have the change.
+    pub(crate) unchanged: Unchanged,
     /// The subcommand's main arguments, for the journal.
     subject: String,
     /// The tree of each cell, as it was before its first read.
@@ -135,6 +143,8 @@ impl<'a> Planner<'a> {
             consent: Consent { always_asks, ..Consent::default() },
             is_for_quotas: false,
             drops_acls: false,
+            stated_acl: Vec::new(),
+            unchanged: Unchanged::IfNodeExists,
             subject: subject.into(),
             pins: HashMap::new(),
             draft: Draft::default(),
@@ -161,13 +171,27 @@ impl<'a> Planner<'a> {
         if let State::Applied(plan) = &self.state { Some(plan) } else { None }
     }
 
-    /// Allows a blind write if other clients keep making conditional writes fail. Returns whether they do.
-    ///
-    /// A blind write is irreversible. That is not worth a prompt, because undo would leave such nodes anyway.
-    pub(crate) fn allow_blind_write_if_busy(&mut self) -> bool {
-        let is_busy = self.conflicts >= MAX_CONFLICTS_OF_QUIET_NODES && !self.args.is_rollout();
-        self.consent.accepts_irreversible |= is_busy;
-        is_busy
+    /// Returns the rule for the ACLs of new nodes.
+    pub(crate) fn new_acls(&self, context: &Context) -> NewAcls {
+        let mut rule = context.new_acls(&self.conn);
+        rule.stated.clone_from(&self.stated_acl);
+        rule
+    }
+
+    /// Fails if `--acl` was given for a copy that keeps the ACLs of its source.
+    pub(crate) fn refuse_stated_acl(&self) -> Result<(), Stop> {
+        if self.stated_acl.is_empty() {
+            return Ok(());
+        }
+        Err(Stop::usage(
+            "--acl",
+            "a copy keeps the ACLs of its source; add --no-acl to replace them",
+        ))
+    }
+
+    /// Whether other clients keep making conditional writes fail, so that only a blind write may succeed.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.conflicts >= MAX_CONFLICTS_OF_QUIET_NODES && !self.args.is_rollout()
     }
 
     /// Notes that a cell or a node cannot take the change. A cell that is down is noted only once.
@@ -197,7 +221,7 @@ impl<'a> Planner<'a> {
                 if !self.draft.cells.iter().rev().any(|known| known == cell) {
                     self.draft.cells.push(cell.into());
                 }
-                if self.args.first.iter().any(|name| name == cell) {
+                if self.args.check.is_some() || self.args.first.iter().any(|name| name == cell) {
                     self.draft.canary_paths.push(path.clone());
                 }
                 return Some(value);
@@ -308,8 +332,15 @@ impl<'a> Planner<'a> {
         // A small change reads its ACLs with its data, so that `finish_draft` needs no round trip.
         let is_small = paths.len() <= NODES_PER_ROUND_TRIP;
         let acls = read_acls(&*conn, if is_small { paths } else { &[] });
-        let first = join3(ahead.next(), missing_ancestors(&*conn, may_be_new), acls);
-        let (mut read, missing, acls) = self.while_pinning(paths, first).await;
+        let above = may_be_new.iter().filter(|_| is_small).flat_map(|path| {
+            // The parent of a sequential node is among `paths`.
+            std::iter::successors(Some(path.clone()), ZkPath::parent)
+        });
+        let above = above.filter(|path| path.components().count() >= self.cell_depth()).collect();
+        let above = read_parent_acls(&*conn, above);
+        let first = join4(ahead.next(), missing_ancestors(&*conn, may_be_new), acls, above);
+        let (mut read, missing, acls, above) = self.while_pinning(paths, first).await;
+        self.draft.parent_acls.extend(above);
         let mut acls = acls.into_iter();
         // If `paths` has both a new node and its new parent, the parent must be created first, with its own data. So
         // the creates are then collected, and added after the loop.
@@ -395,7 +426,7 @@ impl<'a> Planner<'a> {
         value
     }
 
-    /// Returns the draft with the ACLs that its rollback and its masking need, and what its failures leave out.
+    /// Returns the draft with the ACLs that its new nodes, its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
         let mut draft = std::mem::take(&mut self.draft);
         // If a mirror's read-only copy has denied access, the error says where to write instead. Other subcommands get
@@ -407,6 +438,14 @@ impl<'a> Planner<'a> {
         }
         let left_out = draft.check_failures(context, self.args)?;
         add_acls_to_sets(&*self.conn, &mut draft.plan).await?;
+        if !self.is_for_quotas {
+            let mut rule = self.new_acls(context);
+            rule.known = std::mem::take(&mut draft.parent_acls);
+            if let Err(mut err) = rule.apply(&*self.conn, &mut draft.plan).await {
+                name_source(&*self.conn, &mut err).await;
+                return Err(err.into());
+            }
+        }
         Ok((draft, left_out))
     }
 
@@ -433,10 +472,12 @@ impl<'a> Planner<'a> {
         match terminal::execute(context, &self.conn, proposal, view, self.args).await? {
             Executed::Applied(plan, _) => self.state = State::Applied(plan),
             Executed::NotApplied => {}
-            Executed::Conflict(_, err)
+            Executed::Conflict(plan, err)
                 if !left_out.is_empty() || self.start.elapsed() > context.timeout =>
             {
-                return Err(err.into());
+                let why = "other clients keep changing it; stop them, or add --no-undo";
+                let is_busy_delete = self.is_busy() && plan.deletes() == plan.len();
+                return Err(if is_busy_delete { err.with_detail(why) } else { err }.into());
             }
             Executed::Conflict(plan, err) => {
                 self.last_conflict = Some((plan, err));
@@ -464,9 +505,15 @@ impl<'a> Planner<'a> {
     }
 
     async fn propose(&mut self, context: &Context, draft: Draft) -> Result<(Proposal, View), Stop> {
-        self.check_canaries(&draft).await?;
-        let Draft { mut plan, mut cells, reads, mut view, read_nodes, .. } = draft;
+        let Draft { mut plan, mut cells, canary_paths, reads, mut view, read_nodes, .. } = draft;
         let mut schedule = self.args.schedule();
+        let canaries = canaries::Candidates {
+            conn: &*self.conn,
+            plan: &plan,
+            cells: &cells,
+            paths: &canary_paths,
+        };
+        canaries.schedule(&mut schedule, self.unchanged).await?;
         if plan.is_empty() && schedule.command.is_none() {
             schedule.first.clear();
         }
@@ -510,39 +557,6 @@ impl<'a> Planner<'a> {
             proposal.age = PlanAge::JustRead;
         }
         Ok((proposal, view))
-    }
-
-    /// Fails if a cell of `--first` has no edits and none of the nodes, so that its check would prove nothing.
-    async fn check_canaries(&self, draft: &Draft) -> Result<(), Stop> {
-        for name in &self.args.first {
-            let has_edits = |plan: &CellPlan| {
-                plan.cell == *name || (plan.is_atomic && draft.cells.contains(name))
-            };
-            if draft.plan.cells().iter().any(has_edits) {
-                continue;
-            }
-            let paths = draft.canary_paths.iter().filter(|path| cell_of(path.as_str()) == name);
-            let reads: Vec<_> = paths.cloned().map(Read::Exists).collect();
-            if reads.is_empty() {
-                return Err(Stop::usage(
-                    "--first",
-                    format!("{name} is not among the cells of this change"),
-                ));
-            }
-            let nodes = read_entries(&*self.conn, reads).await;
-            let mut has_node = false;
-            for node in nodes {
-                let is_hidden = node.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth);
-                has_node |= is_hidden || if_exists(node)?.is_some();
-            }
-            if !has_node {
-                let why = format!(
-                    "{name} lacks the node, so it cannot test this change; begin with another cell"
-                );
-                return Err(Stop::usage("--first", why));
-            }
-        }
-        Ok(())
     }
 
     /// Returns the title of the change in the journal.

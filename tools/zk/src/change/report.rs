@@ -32,7 +32,7 @@ const MAX_WAVES: usize = 12;
 
 /// Returns the end of a message about a `change` that is partly applied.
 ///
-/// A repeated move would find its copies in the way, and a repeated rollout would not check the cells that it has written.
+/// A repeated move would find its copies in the way, and a repeated rollout could not roll back the cells that it has written.
 pub(super) fn repeat_advice(change: &Change) -> &'static str {
     if change.rollout.plan().is_move || !change.header.schedule.waves.is_empty() {
         return "";

@@ -15,6 +15,7 @@ use zkcells_change::rollout::{CellPlan, RolloutReport, Supervisor};
 use super::identity::first_paths;
 use super::report::{View, repeat_advice};
 use super::targets::cell_of;
+use crate::child::cells::give_cells;
 use crate::child::job::Job;
 use crate::sys::command;
 use crate::term::describe::counted;
@@ -136,7 +137,10 @@ impl Checker {
         // A check that Ctrl-C has killed would count as failed, and start a rollback.
         let mut shell = command::shell_in_own_group(text);
         // Standard output is for results, which may be JSON.
-        shell.env("ZK_CELLS", cells).stdin(Stdio::null()).stdout(std::io::stderr());
+        give_cells(&mut shell)
+            .env("ZK_CELLS", cells)
+            .stdin(Stdio::null())
+            .stdout(std::io::stderr());
         // After a timeout or a signal, dropping the job kills all its processes.
         let mut job = Job::spawn_without_forwarding(&mut shell)
             .map_err(|err| format!("cannot be run: {err}"))?;

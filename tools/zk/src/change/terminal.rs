@@ -218,12 +218,18 @@ pub(crate) async fn write(
     mut execution: Execution,
     view: &View,
 ) -> Result<Executed, Stop> {
+    if let Some(err) = &execution.journal_error {
+        print_message(format!(
+            "this cannot be undone, because {} cannot be created: {}; set ZK_JOURNAL to another directory, or add --no-undo",
+            printable(err.path()),
+            err.detail().unwrap_or_default()
+        ));
+    }
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view).await;
     let repeat = report::repeat_advice(&execution.change);
     let server = &view.server_option;
-    let Execution { change: Change { rollout, .. }, id, can_be_undone, journal_error, .. } =
-        execution;
+    let Execution { change: Change { rollout, .. }, id, can_be_undone, .. } = execution;
     let is_undo = view.is_undo;
     let Some(failure) = failure else {
         if !view.is_small || context.out.is_json() {
@@ -248,13 +254,6 @@ pub(crate) async fn write(
         } else {
             "rolled back, except for the nodes above".into()
         };
-        if let Some(err) = journal_error {
-            print_message(format!(
-                "this cannot be undone, because {} cannot be created: {}; set ZK_JOURNAL to another directory, or add --no-undo",
-                printable(err.path()),
-                err.detail().unwrap_or_default()
-            ));
-        }
         let is_quiet = view.is_routine && !io::stderr().is_terminal();
         if !view.is_small || (hint.is_some() && !is_quiet) || !view.notes.is_empty() {
             print_message(text + &hint.unwrap_or_default());

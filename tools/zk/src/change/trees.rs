@@ -2,15 +2,12 @@
 //!
 //! The source is a directory of files, or a tree of nodes. [`guards`](super::guards) explains *cuts* and *steps*.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures::stream::{self, StreamExt as _};
 use zkcells::internal::MIRROR_SUFFIX;
 use zkcells::internal::tree::Scope;
 use zkcells::tree::{Pair, Versions};
-use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, ZkPath};
-use zkcells_change::openness::is_private;
+use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
@@ -23,12 +20,9 @@ use crate::exit::Stop;
 use crate::input::directory::{Directory, is_git};
 use crate::input::location::{Location, no_versions, places_of};
 use crate::term::describe::counted;
-use crate::term::names::{display_name, is_cell_list};
+use crate::term::names::is_cell_list;
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
-
-/// How many ACLs of parents are read at the same time.
-const MAX_CONCURRENT_ACLS: usize = 100;
 
 /// How a tree is copied.
 pub(crate) struct TreeCopy<'a> {
@@ -59,6 +53,9 @@ impl TreeCopy<'_> {
             return Err(no_versions());
         }
         planner.drops_acls |= !aspects.acl && self.source.has_acls();
+        if aspects.acl && self.source.as_directory().is_none() {
+            planner.refuse_stated_acl()?;
+        }
         match self.source.as_directory() {
             Some(directory) => self.plan_directories(context, planner, directory, targets).await,
             None => self.plan_trees(context, planner, targets).await,
@@ -89,6 +86,7 @@ impl TreeCopy<'_> {
             cut => cut?,
         };
         let progress = Progress::new("nodes compared");
+        let new_acls = planner.new_acls(context);
         let mut reads = Vec::new();
         let mut scopes = Vec::new();
         for path in targets {
@@ -108,7 +106,9 @@ impl TreeCopy<'_> {
             }
             scopes.push(scope);
             progress.add_total(self.source.node_count().max(cut.nodes()));
-            reads.push((path.clone(), self.plan_tree(&cut, target, &progress)));
+            let mut options = self.options.clone();
+            options.keeps_open_acls = new_acls.may_inherit(path);
+            reads.push((path.clone(), self.plan_tree(&cut, target, options, &progress)));
         }
         planner.depend_on_scopes(&scopes, Depth::Subtree).await;
         let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
@@ -136,6 +136,7 @@ impl TreeCopy<'_> {
         &self,
         source: &dyn Source,
         mut target: Subtree<'_>,
+        options: SyncOptions,
         progress: &Progress,
     ) -> Result<PlannedSync, Error> {
         let mut mirror_dirs = Vec::new();
@@ -146,7 +147,7 @@ impl TreeCopy<'_> {
             }
             Ok(())
         };
-        let planned = plan_sync(source, &target, self.options, &mut visit).await?;
+        let planned = plan_sync(source, &target, &options, &mut visit).await?;
         let mut copies = Vec::new();
         for dir in mirror_dirs {
             if let Some(copy) = copy_beside(source, &target, &dir).await {
@@ -165,7 +166,7 @@ impl TreeCopy<'_> {
             progress.add(1);
             Ok(())
         };
-        plan_sync(source, &target, self.options, &mut count).await
+        plan_sync(source, &target, &options, &mut count).await
     }
 
     async fn plan_directories(
@@ -181,8 +182,7 @@ impl TreeCopy<'_> {
         for path in targets {
             let directory = directory.for_target(context, path, self.source.scope());
             scopes.push(compared_scope(&directory, &Scope::new([path.clone()])));
-            reads
-                .push((path.clone(), self.plan_directory(&*conn, &context.cells, directory, path)));
+            reads.push((path.clone(), self.plan_directory(&*conn, directory, path)));
         }
         let mut kept = 0;
         planner.depend_on_scopes(&scopes, Depth::Subtree).await;
@@ -202,22 +202,12 @@ impl TreeCopy<'_> {
     async fn plan_directory(
         &self,
         conn: &dyn Conn,
-        cells: &Cells,
         directory: Directory,
         top: &ZkPath,
     ) -> Result<PlannedSync, Error> {
         let target = Subtree { conn, scope: Scope::new([top.clone()]) };
-        // The parents of the new subtrees that get the default ACL.
-        let mut parents: BTreeSet<ZkPath> = BTreeSet::new();
-        let mut new_top: Option<ZkPath> = None;
         let mut visit = |pair: &Pair| match (&pair.target, &pair.source) {
             (Some(old), Some(new)) if pair.data_differs() => self.json.check_data(old, &new.data),
-            // Parents come before their children, so this is the top of another new subtree.
-            (None, Some(new)) if new_top.as_ref().is_none_or(|it| !pair.path.is_in(it)) => {
-                new_top = Some(pair.path.clone());
-                parents.extend(pair.path.parent().filter(|_| new.acl.is_empty()));
-                Ok(())
-            }
             _ => Ok(()),
         };
         let depth = top.components().count();
@@ -230,30 +220,6 @@ impl TreeCopy<'_> {
             let why = "the directory has no file for any node below this one, as after a failed checkout; add --allow-empty to delete those nodes";
             return Err(Error::new("", top, ErrorKind::BadArguments).with_detail(why));
         }
-        let default_acl =
-            Cells::cell_of(top).and_then(|name| cells.cell(&name)).ok().and_then(|it| it.acl);
-        if options.aspects.acl && !default_acl.is_some_and(|acl| is_private(&acl)) {
-            warn_about_private_parents(conn, parents).await;
-        }
         Ok(copy)
-    }
-}
-
-/// Warns if one of `parents`, which get world-readable children, is private.
-async fn warn_about_private_parents(conn: &dyn Conn, parents: BTreeSet<ZkPath>) {
-    let reads: Vec<_> = parents.iter().map(|path| has_private_acl(conn, path)).collect();
-    let found: Vec<bool> = stream::iter(reads).buffered(MAX_CONCURRENT_ACLS).collect().await;
-    for (parent, _) in parents.iter().zip(found).filter(|(_, is_private)| *is_private) {
-        print_message(format!(
-            "{} is private, but its new children are world-readable, because ACLs are not inherited; state their ACL in zknode.acls",
-            display_name(parent)
-        ));
-    }
-}
-
-async fn has_private_acl(conn: &dyn Conn, path: &ZkPath) -> bool {
-    match conn.acl(path).await {
-        Ok((acl, _)) => is_private(&acl),
-        Err(err) => err.kind() == ErrorKind::NoAuth,
     }
 }

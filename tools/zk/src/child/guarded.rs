@@ -21,6 +21,7 @@ use zkcells_data::inspect::recipes::rival_semaphore;
 use zkcells_data::inspect::who;
 use zkcells_data::inspect::who::Finding;
 
+use super::cells::give_cells;
 use super::job::{Job, MAX_TICK, MIN_TICK};
 use super::signals::Signals;
 use super::supervisor::{self, Feed, Message};
@@ -169,7 +170,7 @@ pub(crate) async fn supervise(
     environment.push(("ZK_TOKEN_NUMBER", guard.token().zxid().to_string()));
     let lease_end = guard.valid_until();
     let (mut command, feed) = supervisor::prepare(args).map_err(|err| start_error(path, err))?;
-    command.envs(environment);
+    give_cells(&mut command).envs(environment);
     if let Some(input) = input {
         command.stdin(input);
     }

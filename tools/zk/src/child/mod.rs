@@ -1,5 +1,6 @@
 //! Child processes and signals: runs commands, with or without a lock.
 
+pub(crate) mod cells;
 pub(crate) mod directories;
 pub(crate) mod guarded;
 pub(crate) mod job;

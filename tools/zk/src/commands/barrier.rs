@@ -5,6 +5,7 @@ use std::time::Duration;
 use zkcells::{ErrorKind, recipes};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::NewAclArgs;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::with_timeout;
@@ -14,7 +15,7 @@ use crate::input::target;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A barrier is closed while its node exists. It stays closed after zk exits.
-Any client may create or delete the node. `unset` refuses a node with other data.
+Any client that its parent's ACL admits may create or delete the node. `unset` refuses a node with other data.
 
 Exit codes of `wait`: 0 the barrier is open; 5 it was not open within --timeout;
 1 no server responded, or another error.")]
@@ -30,7 +31,12 @@ enum BarrierCommand {
     #[command(after_help = "\
 Example:
   zk barrier set /zk/global/deploy/frozen")]
-    Set(BarrierPath),
+    Set {
+        #[command(flatten)]
+        node: BarrierPath,
+        #[command(flatten)]
+        new_acl: NewAclArgs,
+    },
     /// Open the barrier; fails if it is already open
     #[command(after_help = "\
 Example:
@@ -65,20 +71,28 @@ impl BarrierArgs {
 
 pub(super) async fn run(context: &mut Context, args: BarrierArgs) -> Result<(), Stop> {
     let (name, node) = match &args.action {
-        BarrierCommand::Set(node) => ("barrier set", node),
+        BarrierCommand::Set { node, .. } => ("barrier set", node),
         BarrierCommand::Unset(node) => ("barrier unset", node),
         BarrierCommand::Wait { node, .. } => ("barrier wait", node),
     };
     context.named(name);
     let path = target::literal(&node.path)?;
-    let barrier = recipes::Barrier::new(context.conn.clone(), &path);
+    let conn = match (&args.action, path.parent()) {
+        (BarrierCommand::Set { new_acl, .. }, Some(dir)) => {
+            new_acl.conn_below(context, &dir).await?
+        }
+        _ => context.conn.clone(),
+    };
+    let barrier = recipes::Barrier::new(conn, &path);
     let done = match &args.action {
-        BarrierCommand::Set(_) => barrier.set().await,
+        BarrierCommand::Set { .. } => barrier.set().await,
         BarrierCommand::Unset(_) => barrier.unset().await,
         BarrierCommand::Wait { timeout, .. } => with_timeout(barrier.wait(), *timeout).await,
     };
     done.map_err(|err| match (&args.action, err.kind()) {
-        (BarrierCommand::Set(_), ErrorKind::NodeExists) => err.with_detail("it is already closed"),
+        (BarrierCommand::Set { .. }, ErrorKind::NodeExists) => {
+            err.with_detail("it is already closed")
+        }
         (BarrierCommand::Unset(_), ErrorKind::NoNode) => err.with_detail("it is already open"),
         _ => err,
     })?;

@@ -31,7 +31,7 @@ use crate::change::data::{Put, PutRules, Puts};
 use crate::change::guards::{GuardArgs, zxids_text};
 use crate::change::targets::{self, LastName};
 use crate::change::trees::TreeCopy;
-use crate::change::{JsonArgs, PlanArgs, Planner};
+use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
@@ -93,7 +93,7 @@ pub(crate) struct CpArgs {
     /// Also copy all descendants: subtrees with their sequence counters, or directories
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
-    /// Ignore source ACLs, which is faster; new nodes get their cell's default ACL
+    /// Ignore source ACLs, which is faster; new nodes get the ACL of --acl
     #[arg(long)]
     no_acl: bool,
     /// With -r and no credentials: leave protected nodes open to all clients while they are written
@@ -110,6 +110,8 @@ pub(crate) struct CpArgs {
     sides: SideOptions,
     #[command(flatten)]
     json_check: JsonArgs,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
 }
@@ -159,6 +161,10 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         Endpoint::File(_) => false,
     };
     let mut planner = Planner::new(destination.conn.clone(), &args.plan, &args.destination);
+    planner.stated_acl = args.new_acl.parse()?;
+    if !args.no_acl && sources.iter().any(|(from, _)| from.path().is_some()) {
+        planner.refuse_stated_acl()?;
+    }
     for err in failures {
         if to.path().is_some() { planner.fail(err) } else { context.report(err) }
     }
@@ -171,10 +177,10 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
             is_to_pattern = matches.is_pattern;
             planner.paths_of(matches).into_iter().map(Endpoint::Node).collect()
         }
-        None if args.plan.needs_plan() => {
+        None if args.plan.needs_plan() || !planner.stated_acl.is_empty() => {
             return Err(Stop::usage(
                 &args.destination,
-                "only a copy to nodes takes --partial, --save and the wave options",
+                "only a copy to nodes takes --acl, --partial, --save and the wave options",
             ));
         }
         None => vec![to.clone()],
@@ -499,21 +505,22 @@ async fn with_protection(
 /// failures of the planner.
 async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: SourceReader<'_>) {
     let conn = puts.planner.conn.clone();
+    let new_acls = puts.planner.new_acls(context);
     loop {
         let batch = reader.next_batch().await;
         if batch.is_empty() {
             return;
         }
         let mut checks = Vec::new();
-        for (Transfer { missing, to, .. }, content) in batch {
+        for (Transfer { from, missing, to }, content) in batch {
+            let has_acl = from.path().is_some() && reader.acls_from.is_some();
             match content {
                 Ok(Content { data, protection, .. }) => {
                     for path in to.iter().filter_map(Endpoint::path) {
                         let acl = protection.clone().unwrap_or_default();
-                        checks.push(check_protection(
-                            &*conn,
-                            Put { acl, ..Put::new(path.clone(), data.clone()) },
-                        ));
+                        let stays_open = has_acl && acl.is_empty() && new_acls.may_inherit(path);
+                        let put = Put { acl, stays_open, ..Put::new(path.clone(), data.clone()) };
+                        checks.push(check_protection(&*conn, put));
                     }
                 }
                 Err(err) if missing.ignores(&err) => context.count_success(),

@@ -5,6 +5,7 @@ use zkcells::{ConnExt as _, CreateOptions, Error, ErrorKind, Mode, ZkPath, tree}
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
+use crate::change::new_nodes::{acl_below, with_default_acl};
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{Found, Parents, PlanArgs, Planner};
 use crate::context::Context;
@@ -58,6 +59,7 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
     };
     let is_pattern = matches.is_pattern;
     let mut planner = Planner::new(conn, &plan, &node.path);
+    planner.stated_acl.clone_from(&options.acl);
     let paths = planner.paths_of(matches);
     let error = |path: &ZkPath, kind| explain(Error::new("", path, kind), path, &options);
     let create = |path: &ZkPath| Edit::create(path.clone(), data.clone(), options.clone());
@@ -116,10 +118,14 @@ async fn hold(
     options: &CreateOptions,
     parents: Parents,
 ) -> Result<(), Stop> {
+    let parent = path.parent().unwrap_or_else(ZkPath::root);
+    let acl = acl_below(context, options.acl.clone(), &parent).await;
+    let acl = acl.map_err(|err| err.at(path))?;
+    let conn = with_default_acl(context.conn.clone(), acl);
     let created = if parents == Parents::Created {
-        tree::create_all(&*context.conn, path, data, options).await
+        tree::create_all(&*conn, path, data, options).await
     } else {
-        context.conn.create(path, data, options).await
+        conn.create(path, data, options).await
     };
     let (path, stat) = created.map_err(|err| explain(err, path, options))?;
     let lease = context.conn.lease_seen(&path, &stat).await?;

@@ -13,7 +13,8 @@ use zkcells_data::inspect::item::Item;
 
 use crate::change::data::{self, PutRules};
 use crate::change::targets::{self, LastName};
-use crate::change::{JsonArgs, PlanArgs, Planner};
+use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
+use crate::child::cells::give_cells;
 use crate::child::job::{Awaited, Job};
 use crate::child::supervisor::report_spawn_error;
 use crate::context::{Context, Missing};
@@ -65,6 +66,8 @@ Example:
         #[arg(value_name = "ENTRY", required = true, value_parser = parse_entry)]
         entries: Vec<ServiceEntry>,
         #[command(flatten)]
+        new_acl: NewAclArgs,
+        #[command(flatten)]
         plan: PlanArgs,
     },
     /// Delete names
@@ -104,6 +107,8 @@ pub(crate) struct RegisterArgs {
     /// The entry to register
     #[arg(value_parser = parse_entry)]
     entry: ServiceEntry,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     /// The command and its arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -177,7 +182,9 @@ pub(super) async fn run(context: &mut Context, subcommand: DnsCommand) -> Result
             }
             Ok(())
         }
-        DnsCommand::Set { path, entries, plan } => set(context, &path, entries, &plan).await,
+        DnsCommand::Set { path, entries, new_acl, plan } => {
+            set(context, &path, entries, &new_acl, &plan).await
+        }
         DnsCommand::Rm { nodes, plan } => remove(context, &nodes, &plan).await,
         DnsCommand::Lookup { path } => lookup(context, &path).await,
         DnsCommand::Register(args) => register(context, args).await,
@@ -210,6 +217,7 @@ async fn set(
     context: &mut Context,
     path: &str,
     entries: Vec<ServiceEntry>,
+    new_acl: &NewAclArgs,
     plan: &PlanArgs,
 ) -> Result<(), Stop> {
     check_servable(&entries)
@@ -223,6 +231,7 @@ async fn set(
     let matches = targets::nodes_of(context, &*conn, path, LastName::MayMatch).await?;
     let rules = PutRules::new(JsonArgs::default());
     let mut planner = Planner::new(conn, plan, path);
+    planner.stated_acl = new_acl.parse()?;
     // A wildcard easily matches nodes that are not names.
     planner.consent.always_asks |= matches.is_pattern;
     data::put_to_matches(context, planner, matches, text.into(), rules).await
@@ -311,12 +320,13 @@ async fn print_entries(
 
 async fn register(context: &mut Context, args: RegisterArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let guard = naming::register(context.conn.clone(), &path, args.entry).await?;
+    let conn = args.new_acl.conn_below(context, &path).await?;
+    let guard = naming::register(conn, &path, args.entry).await?;
     let mut signals = context.claim_signals().await?;
     // Invariant: clap requires at least one value.
     let Some((program, arguments)) = args.command.split_first() else { return Ok(()) };
     let mut child = Command::new(command::resolve(program));
-    child.args(arguments);
+    give_cells(&mut child).args(arguments);
     let code = match Job::spawn(&mut child, Awaited::Service, Duration::MAX) {
         Err(err) => report_spawn_error(program, err),
         Ok(mut job) => {

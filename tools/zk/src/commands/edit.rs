@@ -18,6 +18,7 @@ use zkcells_os::files;
 
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{self, JsonArgs, PlanArgs, Planner};
+use crate::child::cells::give_cells;
 use crate::child::signals::{self, Signals};
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
@@ -161,7 +162,9 @@ async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
         let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
         Abort::Error(Error::new("", &draft.path, ErrorKind::Cancelled).with_detail(why).into())
     };
-    let child = Command::from(command::editor(&editor, &draft.file)).spawn();
+    let mut shell = command::editor(&editor, &draft.file);
+    give_cells(&mut shell);
+    let child = Command::from(shell).spawn();
     let mut child = child.map_err(|err| failed(err.to_string()))?;
     let status = loop {
         tokio::select! {

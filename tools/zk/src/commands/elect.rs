@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 use zkcells::recipes::{Election, Grant, GuardState, Layout};
 use zkcells::{ConnExt as _, Error, ErrorKind, Multi, Version, ZkPath};
 
+use crate::change::NewAclArgs;
 use crate::child::directories::DirectoryConn;
 use crate::child::guarded;
 use crate::context::Context;
@@ -49,13 +50,16 @@ pub(crate) struct ElectArgs {
     /// Use the node layout of SYSTEM, to take turns with its clients
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
 pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), Stop> {
-    let ElectArgs { run, timeout, info, names } = args;
+    let ElectArgs { run, mut timeout, info, names, new_acl } = args;
     let path = target::literal(&run.path)?;
     let layout = names.unwrap_or_default();
-    let conn = DirectoryConn::new(context.conn.clone(), &path, layout);
+    let conn = new_acl.wait_for_conn_below(context, &path, &mut timeout).await?;
+    let conn = DirectoryConn::new(conn, &path, layout);
     let mut election = Election::new(conn.clone(), &path).with_layout(layout);
     // The layouts of other libraries have no node `leader`.
     let has_published_info = info.is_some() && matches!(layout, Layout::Native | Layout::Vitess);

@@ -1,12 +1,14 @@
 //! `zk elock`: holds an ephemeral node until interrupted.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::recipes::Owner;
 use zkcells::{
-    ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, ScopedConn, Version, ZkPath,
+    Conn, ConnExt as _, Error, ErrorKind, Lease, Loss, Mode, Moment, ScopedConn, Version, ZkPath,
 };
 
+use crate::change::NewAclArgs;
 use crate::context::Context;
 use crate::exit::{LOST, Stop, lost_error};
 use crate::input::target;
@@ -33,6 +35,8 @@ pub(crate) struct ElockArgs {
     timeout: Option<Duration>,
     /// The node to create, without wildcards; its parent must exist
     path: String,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
 /// The node that this process has created.
@@ -45,7 +49,9 @@ struct HeldNode {
 
 pub(super) async fn run(context: &mut Context, args: ElockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let HeldNode { conn, lease, czxid } = create(context, &path, args.timeout).await?;
+    let conn =
+        args.new_acl.conn_below(context, &path.parent().unwrap_or_else(ZkPath::root)).await?;
+    let HeldNode { conn, lease, czxid } = create(&conn, &path, args.timeout).await?;
     let mut signals = context.claim_signals().await?;
     context.out.line(format_args!("elock: locked {}", display_name(&path)))?;
     context.out.flush()?;
@@ -83,7 +89,7 @@ async fn delete(conn: &ScopedConn, path: &ZkPath, czxid: i64) -> Result<(), Erro
 ///
 /// `NodeExists` if another process still holds the node.
 async fn create(
-    context: &Context,
+    cells: &Arc<dyn Conn>,
     path: &ZkPath,
     wait: Option<Duration>,
 ) -> Result<HeldNode, Error> {
@@ -93,9 +99,9 @@ async fn create(
     let data = serde_json::to_vec(&Owner::here("")).unwrap_or_default();
     let mut is_reported = false;
     loop {
-        let session = context.conn.session(path).await?;
+        let session = cells.session(path).await?;
         // After an expiry, a node at this path could belong to another process.
-        let conn = ScopedConn::new(context.conn.clone()).with_session(&session);
+        let conn = ScopedConn::new(cells.clone()).with_session(&session);
         let exists_error = match conn.create(path, &data, Mode::Ephemeral).await {
             Ok((_, stat)) => {
                 let lease = conn.lease_seen(path, &stat).await?;

@@ -198,7 +198,8 @@ impl ResumeCommand {
     }
 
     fn log(&self, copy: ZkPath) {
-        let state = shell_quoted(format!("{}{copy}{MIRROR_SUFFIX}/state", self.servers));
+        let state = zkcells::wildcard::escape(format!("{copy}{MIRROR_SUFFIX}/state"));
+        let state = shell_quoted(format!("{}{state}", self.servers));
         let command = format!("zk rm{} {state}", self.flags);
         telemetry::send(Level::WARN, move || {
             warn!(target: LOG_TARGET, %copy, "once the source is right, resume with \"{command}\" and this command's other connection options");

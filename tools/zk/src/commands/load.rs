@@ -9,9 +9,11 @@ use futures::future::{join_all, try_join_all};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use zkcells::internal::{CellConfig, CellConnection, Dialer};
-use zkcells::{Conn, ConnExt as _, Error, Mode, Version, ZkPath};
+use zkcells::{Conn, ConnExt as _, CreateOptions, Error, Mode, Version, ZkPath};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::NewAclArgs;
+use crate::change::new_nodes::acl_below;
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;
@@ -56,6 +58,8 @@ pub(crate) struct LoadArgs {
     size: usize,
     #[command(flatten)]
     nodes: PathArgs,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
 /// The latencies and error counts of one kind of request.
@@ -154,9 +158,10 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
         .await?;
     let mut write_paths = vec![None; conns.len()];
     if args.sets > 0 {
-        let creates = conns
-            .iter()
-            .map(|conn| conn.create(first.child("load-"), "", Mode::PersistentSequential).start());
+        let acl = acl_below(context, args.new_acl.parse()?, &first).await?;
+        let options = CreateOptions::from(Mode::PersistentSequential).with_acl(acl);
+        let creates =
+            conns.iter().map(|conn| conn.create(first.child("load-"), "", &options).start());
         write_paths =
             try_join_all(creates).await?.into_iter().map(|(path, _)| Some(path)).collect();
     }

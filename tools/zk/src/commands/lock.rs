@@ -5,6 +5,7 @@ use std::time::Duration;
 use zkcells::recipes::{Guard, Layout, Lock, RwLock, Semaphore};
 use zkcells::{Error, ErrorKind, ScopedConn, ZkPath};
 
+use crate::change::NewAclArgs;
 use crate::child::directories::DirectoryConn;
 use crate::child::{guarded, once_per};
 use crate::context::Context;
@@ -116,12 +117,15 @@ pub(crate) struct LockArgs {
     /// Use the node layout of SYSTEM, to take turns with its clients
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
-pub(super) async fn run(context: &mut Context, args: LockArgs) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, mut args: LockArgs) -> Result<(), Stop> {
     let path = target::literal(&args.run.path)?;
     let layout = args.names.unwrap_or_default();
-    let conn = DirectoryConn::new(context.conn.clone(), &path, layout);
+    let conn = args.new_acl.wait_for_conn_below(context, &path, &mut args.timeout).await?;
+    let conn = DirectoryConn::new(conn, &path, layout);
     // It lives until the end, because the library would otherwise remove its directory at the same time as `conn`.
     let recipe = Recipe::new(conn.clone(), &path, &args);
     let mut has_wait_timed_out = false;

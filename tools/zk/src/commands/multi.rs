@@ -8,7 +8,7 @@ use futures::stream::{self, StreamExt as _};
 use zkcells::{Cells, Conn, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::rollout::{Edit, read_with_acl};
 
-use crate::change::{JsonArgs, PlanArgs, Planner};
+use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::endpoint::Endpoint;
@@ -46,6 +46,8 @@ pub(crate) struct MultiArgs {
     json_check: JsonArgs,
     /// The file of operations, or - for standard input
     file: PathBuf,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
 }
@@ -92,6 +94,7 @@ pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), St
     check_one_cell(context, &ops).map_err(|err| name_line(err.into()))?;
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), &args.plan, &file.to_string());
+    planner.stated_acl = args.new_acl.parse()?;
     while planner.needs_attempt() {
         let added = planner.add_transaction(&first, plan(&*conn, &ops, args.json_check)).await;
         added.map_err(|err| name_line(err.into()))?;

@@ -15,7 +15,7 @@ use zkcells_data::sources::is_one_cell;
 use crate::change::guards::StepArgs;
 use crate::change::targets::cell_of;
 use crate::change::terminal::{self, Executed};
-use crate::change::{PlanArgs, Planner, report};
+use crate::change::{NewAclArgs, PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::address;
@@ -56,7 +56,7 @@ counters are kept. Other versions restart at 0, unless --versions is given. The 
 get new times and zxids, and containers and TTL nodes become persistent.")]
 #[command(mut_arg("waves", |arg| arg.hide(true)), mut_arg("first", |arg| arg.hide(true)))]
 pub(crate) struct MvArgs {
-    /// Do not copy ACLs; new nodes get their cell's default ACL
+    /// Do not copy ACLs; new nodes get the ACL of --acl
     #[arg(long)]
     no_acl: bool,
     /// Do not keep sequence counters, or the versions that Kafka and ClickHouse use as counters
@@ -79,6 +79,8 @@ pub(crate) struct MvArgs {
     pub(super) destination: String,
     #[command(flatten)]
     sides: SideOptions,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
 }
@@ -179,6 +181,10 @@ impl Moves<'_> {
     /// Adds the copies to `planner`, and returns the deletes.
     async fn plan(&self, context: &mut Context, planner: &mut Planner<'_>) -> Result<Plan, Stop> {
         planner.drops_acls = self.args.no_acl;
+        planner.stated_acl = self.args.new_acl.parse()?;
+        if !self.args.no_acl {
+            planner.refuse_stated_acl()?;
+        }
         let options = &self.args.options();
         let progress = &Progress::new("nodes read");
         let reads = self.paths.iter().map(|(from, to)| {

@@ -1,14 +1,16 @@
 //! `zk queue`: adds items to a work queue, lists or requeues them, or runs a command for each.
 
 use std::ffi::OsString;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::sleep;
 use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
-use zkcells::{ConnExt as _, Error, ErrorKind, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
 
+use crate::change::NewAclArgs;
 use crate::child::guarded::{Ended, JobSpec};
 use crate::child::job::between_jobs;
 use crate::child::signals::Signals;
@@ -99,6 +101,8 @@ pub(crate) struct PutArgs {
     timeout: Option<Duration>,
     #[command(flatten)]
     layout: LayoutArgs,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
 /// The arguments of `zk queue ls`.
@@ -141,6 +145,8 @@ pub(crate) struct RequeueArgs {
     all: bool,
     #[command(flatten)]
     layout: LayoutArgs,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
 /// The arguments of `zk queue work`.
@@ -207,6 +213,8 @@ pub(crate) struct WorkArgs {
     retry_after: Duration,
     #[command(flatten)]
     layout: LayoutArgs,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
 }
 
 fn parse_retry_pause(text: &str) -> Result<Duration, String> {
@@ -230,8 +238,8 @@ impl QueueCommand {
 }
 
 impl LayoutArgs {
-    fn open(&self, context: &Context, path: &ZkPath) -> Result<Queue, Stop> {
-        let queue = Queue::new(context.conn.clone(), path);
+    fn open(&self, conn: Arc<dyn Conn>, path: &ZkPath) -> Result<Queue, Stop> {
+        let queue = Queue::new(conn, path);
         Ok(match &self.curator {
             Some(lock_path) => {
                 queue.with_layout(Layout::Curator).with_lock_path(target::literal(lock_path)?)
@@ -255,7 +263,11 @@ pub(super) async fn run(context: &mut Context, command: QueueCommand) -> Result<
 
 async fn put(context: &mut Context, mut args: PutArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let mut queue = args.layout.open(context, &path)?;
+    let conn = match args.max_len {
+        Some(_) => args.new_acl.wait_for_conn_below(context, &path, &mut args.timeout).await?,
+        None => args.new_acl.conn_below(context, &path).await?,
+    };
+    let mut queue = args.layout.open(conn, &path)?;
     if let Some(max_len) = args.max_len {
         queue = queue.with_max_len(max_len as usize);
     }
@@ -387,7 +399,7 @@ impl PutArgs {
 
 async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let items = list(context, &args.layout.open(context, &path)?, &path).await?;
+    let items = list(context, &args.layout.open(context.conn.clone(), &path)?, &path).await?;
     for item in &items {
         context.out.item(|| json(item))?;
     }
@@ -449,7 +461,7 @@ fn row(item: &QueueItem) -> Vec<String> {
 
 async fn requeue(context: &mut Context, args: RequeueArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
-    let queue = args.layout.open(context, &path)?;
+    let queue = args.layout.open(args.new_acl.conn_below(context, &path).await?, &path)?;
     let mut items = list(context, &queue, &path).await?;
     items.retain(|item| item.state == ItemState::SetAside);
     if let Some(unknown) =
@@ -481,6 +493,7 @@ fn is_named(item: &QueueItem, name: &str) -> bool {
     item.path == name
         || display_name(&item.path) == name
         || item.name == name
+        || display_name(&item.name) == name
         || item.name.rsplit_once('-').is_some_and(|(before, _)| before == name)
 }
 
@@ -497,7 +510,11 @@ enum Next {
 
 async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
     let path = target::literal(&args.run.path)?;
-    let queue = args.layout.open(context, &path)?;
+    let conn = args
+        .new_acl
+        .wait_for_conn_below(context, &path, &mut args.until_empty.then_some(context.timeout))
+        .await?;
+    let queue = args.layout.open(conn, &path)?;
     let queue = args.max_attempts.into_iter().fold(queue, Queue::with_max_attempts);
     // The program is looked up before any claim. Otherwise a worker that lacks it, and is restarted again and again,
     // would use up the attempts of all items.
@@ -559,7 +576,7 @@ async fn process(
 ) -> Result<Next, Error> {
     let environment = vec![
         ("ZK_QUEUE_PATH", display_name(path)),
-        ("ZK_ITEM", claim.name().to_owned()),
+        ("ZK_ITEM", display_name(claim.name())),
         ("ZK_ATTEMPT", claim.attempt().map(|attempt| attempt.to_string()).unwrap_or_default()),
     ];
     let input = input_file(claim.data()).map_err(|err| guarded::start_error(path, err))?;

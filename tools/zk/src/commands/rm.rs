@@ -5,15 +5,17 @@ use std::collections::{HashMap, HashSet};
 
 use zkcells::{Conn, Error, ErrorKind, MultiOp, Version, ZkPath, tree};
 use zkcells_change::Depth;
+use zkcells_change::journal::Journal;
 use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 
+use crate::change::canaries::Unchanged;
 use crate::change::{PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target::{self, NodeTarget};
-use crate::term::names;
 use crate::term::observed::with_listing_progress;
+use crate::term::{names, prompt};
 
 const RECURSIVE_HINT: &str = "use -r to delete them, too";
 
@@ -27,7 +29,11 @@ in the same way, and / itself is never deleted.
 
 For several cells, more than 100 nodes, or nodes that zk undo cannot restore, rm shows
 a plan and asks; scripts pass --yes. It stops if another client has changed these
-nodes since. For a busy subtree, or unreadable leaves, add --no-undo.
+nodes since; with -f, a node that is already gone is no such change. For a busy node or
+subtree, or unreadable leaves, add --no-undo.
+
+With -r, a path that ends with a slash needs a confirmation on a terminal, even with
+--yes, because an empty variable leaves such a path.
 
 Examples:
   zk rm -rn /zk/nyc/app/jobs        list what would be deleted
@@ -45,14 +51,19 @@ pub(crate) struct RmArgs {
     plan: PlanArgs,
 }
 
-pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop> {
+pub(super) async fn run(context: &mut Context, mut args: RmArgs) -> Result<(), Stop> {
     if args.recursive
         && let Some(err) = refused_top(&args.nodes.paths, args.force_top)
     {
         context.report_as_typed(err);
         return Ok(());
     }
+    let has_final_slash = args.recursive && check_final_slash(&args)?;
+    args.plan.confirm.yes &= !has_final_slash;
     let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.nodes.paths.join(" "));
+    planner.unchanged = Unchanged::Always;
+    planner.consent.always_asks |= has_final_slash;
+    planner.consent.accepts_missing = args.nodes.force;
     planner.consent.accepts_tops = args.force_top;
     let (mut targets, failures) = target::resolve_all(context, &args.nodes).await;
     failures.into_iter().for_each(|err| planner.fail(err));
@@ -73,7 +84,8 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
         }
     }
     while planner.needs_attempt() {
-        let is_busy = !args.recursive && targets.len() == 1 && planner.allow_blind_write_if_busy();
+        let is_busy =
+            !args.recursive && targets.len() == 1 && planner.is_busy() && may_be_blind(&args.plan);
         let conn = with_listing_progress(context.conn.clone());
         let removal = Removal { conn: &conn, args: &args, children: &children, is_busy };
         let reads = targets.iter().map(|target| (target.path.clone(), removal.plan(target)));
@@ -88,6 +100,28 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
         planner.execute(context).await?;
     }
     Ok(())
+}
+
+/// Returns whether a path ends with a slash, which an empty variable leaves. Fails if the user cannot be asked about it.
+fn check_final_slash(args: &RmArgs) -> Result<bool, Error> {
+    let Some(path) = args.nodes.paths.iter().find(|path| path.ends_with('/')) else {
+        return Ok(false);
+    };
+    if prompt::is_possible() || args.plan.confirm.dry_run || args.plan.save.is_some() {
+        return Ok(true);
+    }
+    let why = "the path ends with a slash, as after an empty variable, so nothing was changed; \
+               remove the slash to delete this node and all below it";
+    Err(Error::new("", target::trimmed(path), ErrorKind::Cancelled).with_detail(why))
+}
+
+/// Whether a busy node may be deleted at any version, which cannot be undone.
+///
+/// The user must have given up undo, or be there to confirm. Whoever passed `--yes` could not know of the other writers.
+fn may_be_blind(args: &PlanArgs) -> bool {
+    args.no_undo
+        || matches!(Journal::from_env(), Ok(None))
+        || (prompt::is_possible() && !args.confirm.yes)
 }
 
 /// One attempt to plan the deletes.

@@ -7,7 +7,7 @@ use zkcells_change::fields::{self, FieldEdit, FieldName, MissingFields};
 
 use crate::change::data::{self, IfMissing, PutRules};
 use crate::change::targets::{self, LastName};
-use crate::change::{JsonArgs, PlanArgs, Planner};
+use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::endpoint::Endpoint;
@@ -22,6 +22,7 @@ Examples:
   zk set /zk/nyc/app/mode active
   zk set -c '/zk/*/app/mode' active
   zk set '/zk/*/app/mode' drain --yes --check ./healthy.sh")]
+#[command(mut_arg("acl", |arg| arg.requires("create")))]
 pub(crate) struct SetArgs {
     /// Create the node and its parents if they are missing
     #[arg(short, long, short_alias = 'p', conflicts_with = "version")]
@@ -36,6 +37,8 @@ pub(crate) struct SetArgs {
     /// The new data; - reads it from standard input
     #[arg(allow_negative_numbers = true)]
     value: String,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
 }
@@ -85,8 +88,9 @@ pub(super) async fn run(context: &mut Context, args: SetArgs) -> Result<(), Stop
         version: args.version.map_or(Version::Any, Version::Exact),
         ..PutRules::new(args.json_check)
     };
-    data::put_to_matches(context, Planner::new(conn, &args.plan, &args.path), matches, data, rules)
-        .await
+    let mut planner = Planner::new(conn, &args.plan, &args.path);
+    planner.stated_acl = args.new_acl.parse()?;
+    data::put_to_matches(context, planner, matches, data, rules).await
 }
 
 pub(super) async fn patch(context: &mut Context, mut args: PatchArgs) -> Result<(), Stop> {

@@ -25,7 +25,7 @@ use crate::change::excludes::{check_excludes, warn_of_excludes};
 use crate::change::guards::GuardArgs;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::trees::TreeCopy;
-use crate::change::{JsonArgs, PlanArgs, Planner, deleted};
+use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner, deleted};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::{
@@ -66,7 +66,7 @@ Copies data, ACLs, sequence counters, and the versions that Kafka and ClickHouse
 as counters. Ephemeral nodes are left alone. Nodes
 that exist only in the target are deleted at the end. If a subtree cannot be read or
 copied, nothing is changed; --partial copies the rest, deletes nothing, and exits
-with 3. With --no-acl, new nodes get their cell's default ACL.
+with 3. With --no-acl, new nodes get the ACL of --acl.
 
 A copy never grants more permissions than its source. To write below protected
 nodes, zk may need to authenticate as any user (--auth), or else --open-temporarily.
@@ -78,6 +78,7 @@ name of its cell can have wildcards. Data and read permissions are copied. Furth
 processes are standbys. On the target, a mirror uses only the credentials and
 the certificate in its options, and not the cell's. If all mirrors are refused, the
 exit code is 1. See etc/docs/global-data.md.")]
+#[command(mut_arg("acl", |arg| arg.conflicts_with("follow")))]
 pub(crate) struct SyncArgs {
     #[command(flatten)]
     flags: SyncFlags,
@@ -126,7 +127,7 @@ if it leaves out writes made during the deletion or, with --at, later deletions.
 If the backup contains one subtree, it is restored at PATH. If it contains several,
 they are restored under PATH with their full paths. Nodes in these subtrees that are
 not in the backup are deleted. A partial backup needs --partial, and deletes nothing.
-With --no-acl, new nodes get their cell's default ACL. A backup without ACLs needs
+With --no-acl, new nodes get the ACL of --acl. A backup without ACLs needs
 that option.
 
 A restore into running servers leaves out mirrors' copies below PATH with their .mirror
@@ -153,14 +154,14 @@ pub(crate) struct RestoreArgs {
     only: Option<String>,
     /// Undo a deletion at or below PATH, from a data directory; ZXID chooses one of several
     #[arg(long, value_name = "ZXID", require_equals = true, value_parser = parse_zxid, requires = "target")]
-    #[arg(conflicts_with_all = ["data_dir", "only", "exclude", "no_acl", "no_counters"])]
+    #[arg(conflicts_with_all = ["data_dir", "only", "exclude", "acl", "no_acl", "no_counters"])]
     #[arg(conflicts_with_all = ["container", "version_of", "versions", "max_steps", "open_temporarily"])]
     deleted: Option<Option<i64>>,
     /// Write a snapshot into this empty directory, from which new servers start
     #[arg(long, value_name = "DIR")]
     #[arg(conflicts_with_all = ["keep", "force_top", "open_temporarily", "no_counters"])]
     #[arg(conflicts_with_all = ["dry_run", "save", "partial", "waves", "first", "pause", "check"])]
-    #[arg(conflicts_with_all = ["max_steps", "no_undo"])]
+    #[arg(conflicts_with_all = ["max_steps", "no_undo", "acl"])]
     pub(super) data_dir: Option<PathBuf>,
     /// A file written by zk backup, a server's data directory, or - for standard input
     pub(super) file: String,
@@ -191,6 +192,8 @@ struct SyncFlags {
     filter: FilterArgs,
     #[command(flatten)]
     guards: GuardArgs,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
 }
@@ -252,6 +255,7 @@ async fn apply(
     let matches = targets::expand(context, &**conn, text, LastName::MayMatch).await?;
     let is_one_tree = matches.is_none() && copy.source.as_directory().is_none();
     let mut planner = Planner::new(conn.clone(), &flags.plan, text);
+    planner.stated_acl = flags.new_acl.parse()?;
     planner.consent.always_asks = true;
     planner.consent.accepts_tops = flags.force_top;
     let paths = planner.paths_of(matches.unwrap_or_else(|| Matches::of(target.scope().top())));

@@ -7,7 +7,7 @@ use zkcells::{CreateOptions, Error, ErrorKind, ZkPath};
 use zkcells_change::rollout::Edit;
 
 use crate::change::targets::{self, LastName};
-use crate::change::{Found, Parents, PlanArgs, Planner};
+use crate::change::{Found, NewAclArgs, Parents, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
 
@@ -27,12 +27,15 @@ pub(crate) struct TouchArgs {
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
     #[command(flatten)]
+    new_acl: NewAclArgs,
+    #[command(flatten)]
     plan: PlanArgs,
 }
 
 pub(super) async fn run(context: &mut Context, args: TouchArgs) -> Result<(), Stop> {
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), &args.plan, &args.paths.join(" "));
+    planner.stated_acl = args.new_acl.parse()?;
     let mut paths = Vec::new();
     for text in &args.paths {
         // The nodes may exist already, so even the last name of the path may be a wildcard.

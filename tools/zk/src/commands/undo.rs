@@ -10,18 +10,18 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use zkcells::internal::tree::Recognition;
-use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
+use zkcells::internal::tree::{Recognition, TreePin, read_entries};
+use zkcells::{Acl, Conn, Error, ErrorKind, Read, ZkPath};
 use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
 use zkcells_change::rollout::{Edit, Plan, Reversal, Rollback, RolloutEvent, Unsupervised};
 use zkcells_data::inspect::item::Item;
 
-use crate::change::identity::{self, Pins};
+use crate::change::identity::{self, Current, Pins};
 use crate::change::report::{self, View};
 use crate::change::terminal::{self, Executed};
-use crate::change::{ConfirmArgs, PlanArgs, quotas};
+use crate::change::{ConfirmArgs, NewAclArgs, PlanArgs, quotas};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::resolve_local;
@@ -47,8 +47,9 @@ of a move in two changes cannot be undone either; see zk mv --help.
 A node that is as before the change is skipped. A node that is as the change left it is
 reverted, even if another client has made the same write or delete. Any other node stays,
 and the exit code is then 3. Deleted nodes get their data, ACLs and sequence counters back.
-The exit code is also 3 if the undo of a move restores a node whose copy is gone.
-A repeated undo follows the same rule, so it also restores nodes that were consumed since.
+--yes does not confirm an undo that could restore consumed nodes: a repeat after a
+complete rollback, or the undo of a move whose copies are partly gone. The latter exits
+with 3.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in
@@ -86,9 +87,9 @@ pub(crate) struct UndoArgs {
 /// The arguments of `zk apply`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A plan does not start if a cell is down or leads to another tree, or if a node that it
-has read has changed. It keeps --no-undo, its waves and its check command, so apply
-only a file that you trust.
+A plan does not start if a cell is down, has another address or leads to another tree,
+or if a node that it has read has changed. It keeps --no-undo, its waves and its check
+command, so apply only a file that you trust.
 
 Examples:
   zk patch '/zk/*/app/config' pool=20 --save pool.plan
@@ -100,6 +101,11 @@ pub(crate) struct ApplyArgs {
     /// Keep the data of a saved plan out of the journal; it cannot be undone then
     #[arg(long)]
     no_undo: bool,
+    /// Accept a tree or address that differs from the planned one, such as a clone
+    #[arg(long)]
+    other_tree: bool,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     /// A file written by --save
     #[arg(value_name = "PLAN")]
     plan: String,
@@ -272,6 +278,24 @@ fn select(journal: &Journal, id: Option<ChangeId>) -> Result<Listed, Error> {
     Ok(listed)
 }
 
+/// Ties `change` to the `current` tree of `cell`. Fails if that may be another tree or a clone, unless it `is_accepted`.
+fn pin_tree(
+    change: &mut Change,
+    cell: &str,
+    current: Current,
+    is_accepted: bool,
+) -> Result<TreePin, Error> {
+    if (current.recognition != Recognition::Same || current.may_be_copy) && !is_accepted {
+        let advice =
+            "use the same configuration or --server, or accept this tree with --other-tree";
+        return Err(identity::other_tree(change, cell, advice));
+    }
+    change.rollout.set_pin(cell, current.pin.clone());
+    // The journal must record where the change was made.
+    change.trees.insert(cell.into(), current.tree);
+    Ok(current.pin)
+}
+
 /// Ties the rollback of `change` to the trees that `conn` leads to. Fails if one of them may be another tree.
 async fn pin_trees(
     context: &Context,
@@ -281,23 +305,43 @@ async fn pin_trees(
 ) -> Result<Pins, Error> {
     let mut pins = Pins::new();
     for (cell, found) in identity::find_trees(context, conn, change).await {
-        let current = match found {
-            Ok(current) => current,
-            Err(err) => {
-                change.rollout.set_unreachable(&cell, err);
-                continue;
+        match found {
+            Ok(current) => {
+                let pin = pin_tree(change, &cell, current, args.other_tree)?;
+                pins.insert(cell, pin);
             }
-        };
-        if (current.recognition != Recognition::Same || current.may_be_copy) && !args.other_tree {
-            let advice =
-                "use the same configuration or --server, or accept this tree with --other-tree";
-            return Err(identity::other_tree(change, &cell, advice));
+            Err(err) => change.rollout.set_unreachable(&cell, err),
         }
-        change.rollout.set_pin(&cell, current.pin.clone());
-        change.trees.insert(cell.clone(), current.tree);
-        pins.insert(cell, current.pin);
     }
     Ok(pins)
+}
+
+/// Fails if `undo` deletes a copy that is also the original of the move `moved`, because both paths now lead to it.
+async fn check_distinct_sides(conn: &dyn Conn, moved: &Plan, undo: &Plan) -> Result<(), Error> {
+    let mut copies = HashSet::new();
+    for edit in undo.edits() {
+        if let Edit::Delete(node) = edit? {
+            copies.insert((node.stat.czxid, node.stat.ctime));
+        }
+    }
+    let mut originals = Vec::new();
+    for edit in moved.edits() {
+        if let Edit::Delete(node) = edit? {
+            originals.push(Read::Exists(node.path));
+        }
+    }
+    for node in read_entries(conn, originals).await {
+        match node {
+            Ok(node) if copies.contains(&(node.stat.czxid, node.stat.ctime)) => {
+                let why = "both sides of the move now lead to the same node, so the undo would delete its only copy; \
+                           use the configuration of the move";
+                return Err(refusal(why).at(&node.path));
+            }
+            Err(err) if err.is_unavailable() => return Err(err),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Returns the change that applies `plan` to undo `original`, which is the change `id`.
@@ -395,6 +439,23 @@ async fn undo_round(
     }
     if !done.is_move {
         check_later_moves(context, journal, listed, &plan)?;
+    } else if args.other_tree && plan.deletes() > 0 {
+        check_distinct_sides(&*conn, done, &plan).await?;
+    }
+    let is_repeated = listed.ending == Some(Ending::RolledBack) && !rollback.has_written;
+    // After an unconfirmed write, a missing or changed node may be that write's doing.
+    if args.confirm.yes
+        && !args.confirm.dry_run
+        && !plan.is_empty()
+        && !original.rollout.has_unconfirmed_writes()
+    {
+        if is_repeated {
+            return Err(needs_review(
+                "this change was already rolled back, so a repeat would revert later writes, or restore consumed nodes",
+            ));
+        } else if restores_consumed && listed.ending == Some(Ending::Done) {
+            return Err(needs_review(COPY_GONE_NOTE));
+        }
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
@@ -466,6 +527,14 @@ async fn undo_round(
     Ok(ControlFlow::Continue(()))
 }
 
+/// Returns the refusal of an undo whose `danger` the user of `--yes` could not know.
+fn needs_review(danger: &str) -> Stop {
+    let why = format!(
+        "{danger}; nothing was changed; to review this plan, run it on a terminal without --yes"
+    );
+    Error::from(ErrorKind::Cancelled).with_detail(why).into()
+}
+
 fn unfinished(id: ChangeId) -> String {
     format!(
         "the rollback is incomplete; fix the errors above, and run zk undo {id} again, with the same options"
@@ -473,27 +542,14 @@ fn unfinished(id: ChangeId) -> String {
 }
 
 /// Ties `change` to the trees that `conn` leads to. Fails if they are other trees, or if a node that it has read has changed.
-///
-/// A saved plan may be applied to a copy of its tree.
-async fn check_trees(context: &Context, conn: &dyn Conn, change: &mut Change) -> Result<(), Error> {
+async fn check_trees(
+    context: &Context,
+    conn: &dyn Conn,
+    change: &mut Change,
+    args: &ApplyArgs,
+) -> Result<(), Error> {
     for (cell, found) in identity::find_trees(context, conn, change).await {
-        let current = found?;
-        if current.recognition == Recognition::Other {
-            return Err(identity::other_tree(
-                change,
-                &cell,
-                "use the same configuration or --server, or plan again",
-            ));
-        }
-        if current.may_be_copy {
-            let place = if cell.is_empty() { "the tree" } else { &cell };
-            print_message(format!(
-                "{place} has another address than in the plan, so it may be a copy"
-            ));
-        }
-        // The journal must record where the change was made.
-        change.trees.insert(cell.clone(), current.tree);
-        change.rollout.set_pin(&cell, current.pin);
+        pin_tree(change, &cell, found?, args.other_tree)?;
     }
     Fingerprint::check_all(conn, &change.reads).await
 }
@@ -516,9 +572,15 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     introduce("plan", &change.header);
     let conn = identity::connect(context, &change);
     let stale = |err| cancelled(context, err);
-    check_trees(context, &*conn, &mut change).await.map_err(stale)?;
+    check_trees(context, &*conn, &mut change, &args).await.map_err(stale)?;
     change.rollout.compare(&*conn, &Unsupervised).await.map_err(stale)?;
     quotas::check_plan(context, &change).await?;
+    // A parent may have become private since the plan was made.
+    let mut new_acls = context.new_acls(&conn);
+    new_acls.stated = args.new_acl.parse()?;
+    if !change.header.is_for_quotas {
+        new_acls.apply(&*conn, change.rollout.plan_mut()).await?;
+    }
     let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, drops_acls, .. } =
         change.header;
     change.header = Header::new(title, kind);

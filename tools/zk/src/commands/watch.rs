@@ -15,6 +15,7 @@ use zkcells::view::{Change, State, ViewOptions};
 use zkcells::{Error, Node, ZkPath, view};
 use zkcells_data::inspect::item::Item;
 
+use crate::child::cells::give_cells;
 use crate::child::job::{Awaited, Job, between_jobs};
 use crate::child::signals::{Signals, exit_code};
 use crate::child::supervisor::report_spawn_error;
@@ -50,8 +51,9 @@ Each line shows an event and a path:
 With --json, each line is an object that includes the node's data.
 
 With a COMMAND, zk prints no events. It runs the command once all reachable cells have
-been read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change,
-and standard input receives all lines since the previous run. After any error but an
+been read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change.
+That path is escaped as zk prints it, so a name such as * stays text.
+Standard input receives all lines since the previous run. After any error but an
 outage, such as an unreadable node or rejected credentials, zk fails instead of
 running the command on an incomplete list. If the command fails, zk prints its exit
 status, and runs it again only after the next change.
@@ -370,8 +372,8 @@ async fn run_after_changes(
             }
         };
         let mut command = Command::new(resolve(program));
-        command.args(arguments);
-        command.env("ZK_PATH", last.path.as_str()).env("ZK_CHANGE", last.change);
+        give_cells(&mut command).args(arguments);
+        command.env("ZK_PATH", display_name(&last.path)).env("ZK_CHANGE", last.change);
         let spawned = input_file(input.as_bytes())
             .and_then(|input| Job::spawn(command.stdin(input), Awaited::Command, KILL_AFTER));
         let mut job = match spawned {

@@ -15,7 +15,7 @@ use crate::exit::Stop;
 use crate::input::args::PathArgs;
 use crate::input::target;
 use crate::term::describe::{counted, owner_columns, owner_text, printable, short_text, since};
-use crate::term::names::display_name;
+use crate::term::names::{display_name, shell_quoted};
 use crate::term::output::{Output, print_message, table_with_header};
 use crate::term::progress::Progress;
 
@@ -116,7 +116,7 @@ impl Show for Finding {
                 let workers = counted(workers, "worker");
                 out.line(format_args!(
                     "a shard lock with {workers}; see zk shards {}",
-                    display_name(path)
+                    shell_quoted(display_name(path))
                 ))
             }
             Finding::Barrier(barrier) => barrier.show(path, out),

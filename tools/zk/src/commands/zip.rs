@@ -19,15 +19,13 @@ use zkcells_data::sources::{
 
 use super::backup::{Selection, select};
 use crate::change::data::{Put, PutRules, Puts};
-use crate::change::{JsonArgs, PlanArgs, Planner};
+use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::AlwaysRecursive;
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
 use crate::input::{address, target};
-use crate::term::names::display_name;
-use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
 /// The Unix file modes for open and protected nodes.
@@ -42,8 +40,8 @@ const PROTECTED_COMMENT: &str = "zkcells: protected node";
 Example:
   zk zip /zk/nyc/vt vt.zip
 
-Saves the data of all persistent nodes below each PATH. ACLs, sequence counters, null
-data and the data of PATH itself are not saved; zk backup keeps them. Protected nodes
+Saves the data of all persistent nodes below each PATH, and of PATH if it has any. ACLs,
+sequence counters and null data are not saved; zk backup keeps them. Protected nodes
 get file mode 600, and a comment that zk unzip checks.
 
 An existing file is replaced only by a complete archive. If you may not read a subtree,
@@ -69,13 +67,15 @@ Examples:
 Existing data is overwritten, and nothing is deleted. Archives have no ACLs, so an
 archive in which zk zip has marked protected nodes is refused without --no-acl.")]
 pub(crate) struct UnzipArgs {
-    /// Also write protected nodes; new nodes get their cell's default ACL
+    /// Also write protected nodes, without their ACLs
     #[arg(long)]
     no_acl: bool,
     /// A zip archive
     file: PathBuf,
     /// The prefix for the full paths in the archive; / restores the original paths
     path: String,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
 }
@@ -108,14 +108,7 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     while let Some(entry) = entries.next().await {
         match entry {
             Ok(entry) if entry.stat.is_ephemeral() => {}
-            Ok(entry) if roots.contains(&entry.path) => {
-                if !entry.data.is_empty() {
-                    let path = display_name(&entry.path);
-                    print_message(format!(
-                        "warning: the data of {path} itself is not saved; zk backup saves it"
-                    ));
-                }
-            }
+            Ok(entry) if roots.contains(&entry.path) && entry.data.is_empty() => {}
             Ok(entry) => {
                 let options = FullFileOptions::default()
                     .last_modified_time(modified(&entry).unwrap_or_default());
@@ -180,7 +173,8 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     };
     let file = BufReader::new(File::open(&args.file).map_err(failed)?);
     let mut archive = ZipArchive::new(file).map_err(|err| failed(err.into()))?;
-    let planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+    let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
+    planner.stated_acl = args.new_acl.parse()?;
     // Like a backup, an archive has data that was on servers.
     let mut puts = Puts::new(planner, PutRules::new(JsonArgs { allow_invalid_json: true }));
     let mut parents_first: Vec<_> = (0..archive.len()).collect();
@@ -198,7 +192,7 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
         puts.planner.drops_acls |= is_protected;
         if is_protected && !args.no_acl {
             let why = "it is protected, but the archive lacks its ACL; use zk backup and zk restore, \
-                       or allow the default ACL with --no-acl";
+                       or write it without that ACL with --no-acl";
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why).into());
         }
         puts.add(Put::new(path, data.into())).await;

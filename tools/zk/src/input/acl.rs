@@ -1,4 +1,4 @@
-//! Parses the ACL arguments of `zk acl`, `create` and `multi`.
+//! Parses the ACL arguments of `zk acl`, and the option `--acl`.
 
 use std::path::Path;
 
@@ -25,6 +25,16 @@ pub(crate) fn split_entries(entries: &str) -> Vec<String> {
 
 /// Parses ACL entries. Asks for a password for each digest entry without a hash.
 pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<Vec<Acl>, Stop> {
+    parse(entries, password_file, "use --password-file")
+}
+
+/// Like [`parse_acl`], for a subcommand without `--password-file`.
+pub(crate) fn parse_acl_without_file(entries: &str) -> Result<Vec<Acl>, Stop> {
+    parse(entries, None, "use auth::PERMISSIONS for your own user, or digest:USER:HASH:PERMISSIONS")
+}
+
+/// `advice` says what to do if there is no terminal for a password.
+fn parse(entries: &str, password_file: Option<&Path>, advice: &str) -> Result<Vec<Acl>, Stop> {
     if entries.starts_with('/') {
         let why = "expected an ACL, not a path; unlike in zkCli, the ACL comes first";
         return Err(Stop::usage("", why));
@@ -43,9 +53,8 @@ pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<V
                 return Err(failed("--password-file holds the password of only one user".into()));
             }
             Some(file) => Secret::from_file(file).map_err(failed)?,
-            None => prompt::password(&entry.id).map_err(|err| {
-                failed(format!("the password cannot be read: {err}; use --password-file"))
-            })?,
+            None => prompt::password(&entry.id)
+                .map_err(|err| failed(format!("the password cannot be read: {err}; {advice}")))?,
         };
         has_read_file = true;
         // Also accepts `user:password`, the format of the files for --auth.

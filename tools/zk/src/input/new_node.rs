@@ -23,7 +23,7 @@ pub(crate) struct NewNode {
     /// Create a TTL node, which expires if it has no children and is not modified for this long
     #[arg(short, long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
-    /// The ACL, in the format of `zk acl set` [default: the cell's default ACL]
+    /// The ACL, as in `zk acl set` [default: the cell's "acl", or else the ACL of a protected parent]
     #[arg(long, value_name = "ENTRIES")]
     acl: Option<String>,
     /// Read the password for a digest entry from this file instead of the terminal

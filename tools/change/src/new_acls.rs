@@ -1,0 +1,309 @@
+//! `NewAcls`: chooses the ACL of a new node that has none, so that it is no more open than its parent.
+//!
+//! ZooKeeper inherits no ACL. So the first of these applies:
+//!
+//! 1. The ACL that the user has stated.
+//! 2. The `acl` of the cell's configuration.
+//! 3. The ACL of the nearest existing or planned parent, if that denies strangers `READ` or `CREATE`.
+//! 4. The open ACL.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use futures::future::try_join_all;
+use futures::stream::{self, StreamExt as _};
+use zkcells::internal::CellConfig;
+use zkcells::internal::tree::{is_shared, parent_options};
+use zkcells::{
+    Acl, Auth, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Identity,
+    Perms, Result, ZkPath,
+};
+
+use crate::openness::is_for;
+use crate::rollout::{Edit, Edits, Plan, key_of};
+
+/// How many ACLs of parents are read at the same time.
+const MAX_CONCURRENT_READS: usize = 1000;
+
+/// The replies to reads of ACLs, by path.
+pub type ParentAcls = HashMap<ZkPath, Result<Vec<Acl>>>;
+
+/// The rule for the new nodes of one connection.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::{Acl, Cells, ConnExt, CreateOptions, MetaConn, Perms};
+/// use zkcells_change::new_acls::NewAcls;
+/// let cells = Cells::builder().cell("nyc", "memory:").build()?;
+/// let conn = MetaConn::new(cells.clone());
+/// let private = vec![Acl::new(Perms::ALL, "ip", "127.0.0.1")];
+/// conn.create("/zk/nyc/vault", "", CreateOptions::default().with_acl(private.clone())).await?;
+/// assert_eq!(NewAcls::new(cells, 2).below(&conn, &"/zk/nyc/vault".parse()?).await?, private);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NewAcls {
+    /// The ACL that the user has stated. Default: empty, for none.
+    pub stated: Vec<Acl>,
+    /// The credentials of the connection. Default: `None`, for those of each cell.
+    pub credentials: Option<Vec<Auth>>,
+    /// ACLs that were read ahead, to save a round trip.
+    pub known: ParentAcls,
+    cells: Cells,
+    cell_depth: usize,
+}
+
+impl NewAcls {
+    /// Returns the rule for a connection to `cells`. The path of a cell has `cell_depth` names: 2 in `/zk`, and 0 on a
+    /// single ensemble.
+    pub fn new(cells: Cells, cell_depth: usize) -> Self {
+        NewAcls { stated: Vec::new(), credentials: None, known: HashMap::new(), cells, cell_depth }
+    }
+
+    /// Whether a new node at `path` depends on its parent, because no ACL is stated or configured.
+    pub fn may_inherit(&self, path: &ZkPath) -> bool {
+        self.stated.is_empty() && self.cell_of(path).is_none_or(|cell| cell.acl.is_none())
+    }
+
+    /// Returns the ACL for new nodes below `dir`, which may be missing. It is empty for the cell's default.
+    ///
+    /// # Errors
+    ///
+    /// `NoAuth` if this client cannot read the parent's ACL, or may not create there. `InvalidAcl` if that ACL hides
+    /// the hash of another user, or would lock this client out. Also the errors of a cell that is unavailable.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn below(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<Vec<Acl>> {
+        if !self.may_inherit(dir) {
+            return Ok(self.stated.clone());
+        }
+        let ancestors = std::iter::successors(Some(dir.clone()), ZkPath::parent);
+        let ancestors = ancestors.filter(|path| self.is_in_cell(path)).collect();
+        let known = read_parent_acls(conn, ancestors).await;
+        Parents { rule: self, conn, planned: HashMap::new(), known, identities: None }
+            .acl_below(dir, dir)
+            .await
+    }
+
+    /// Gives each create of `plan` that has no ACL the one that applies.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`below`](Self::below), and of [`Edits`]. `InvalidAcl` if a stated ACL lets no client create the
+    /// planned children.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn apply(&self, conn: &dyn Conn, plan: &mut Plan) -> Result<()> {
+        let cells = plan.edits_mut().filter(|edits| edits.has_create_without_acl());
+        let cells: Vec<_> = cells.map(|edits| self.apply_to_cell(conn, edits)).collect();
+        try_join_all(cells).await.map(drop)
+    }
+
+    async fn apply_to_cell(&self, conn: &dyn Conn, edits: &mut Edits) -> Result<()> {
+        let survey = Survey::of(edits)?;
+        if !self.stated.is_empty() {
+            return edits.fill_acls(|path| self.stated_for(path, &survey.parents));
+        }
+        let mut wanted = survey.first_children;
+        wanted.retain(|parent, child| self.is_in_cell(parent) && self.may_inherit(child));
+        let is_unread = |it: &&ZkPath| {
+            !survey.planned.contains_key(&key_of(it)) && !self.known.contains_key(*it)
+        };
+        let unread = wanted.keys().filter(is_unread).cloned().collect();
+        let known = read_parent_acls(conn, unread).await;
+        let mut parents =
+            Parents { rule: self, conn, planned: survey.planned, known, identities: None };
+        let mut inherited = HashMap::new();
+        for (parent, child) in wanted {
+            let acl = parents.acl_below(&parent, &child).await?;
+            inherited.extend((!acl.is_empty()).then_some((parent, acl)));
+        }
+        if inherited.is_empty() {
+            return Ok(());
+        }
+        let acl_of = |path: &ZkPath| inherited.get(&path.parent()?).filter(|_| !is_shared(path));
+        edits.fill_acls(|path| Ok(acl_of(path).cloned().unwrap_or_default()))
+    }
+
+    /// Returns the stated ACL for `path`. The keys of the nodes that get children are in `parents`.
+    fn stated_for(&self, path: &ZkPath, parents: &HashSet<u64>) -> Result<Vec<Acl>> {
+        if !parents.contains(&key_of(path)) {
+            return Ok(self.stated.clone());
+        }
+        let acl =
+            parent_options(path, &CreateOptions::default().with_acl(self.stated.clone()))?.acl;
+        // An open node must not open its parents in a cell whose default ACL is stricter.
+        let has_default = self.cell_of(path).is_some_and(|cell| cell.acl.is_some());
+        Ok(if has_default && acl == Acl::open() { Vec::new() } else { acl })
+    }
+
+    fn is_in_cell(&self, path: &ZkPath) -> bool {
+        path.components().count() >= self.cell_depth
+    }
+
+    fn cell_of(&self, path: &ZkPath) -> Option<CellConfig> {
+        let name =
+            if self.cell_depth == 0 { CellName::local() } else { Cells::cell_of(path).ok()? };
+        self.cells.cell(&name).ok()
+    }
+
+    /// Returns the users and passwords with which this client authenticates at `path`, each with its scheme.
+    fn logins(&self, path: &ZkPath) -> Vec<(Identity, String)> {
+        let credentials = self.credentials.clone().or_else(|| Some(self.cell_of(path)?.auth));
+        let login = |auth: &Auth| {
+            let (user, password) = auth.secret.expose().split_once(':')?;
+            Some((Identity::new(&*auth.scheme, user), password.to_owned()))
+        };
+        credentials.iter().flatten().filter_map(login).collect()
+    }
+}
+
+/// Reads the ACLs of `paths`, for [`NewAcls::known`].
+pub async fn read_parent_acls(conn: &dyn Conn, paths: BTreeSet<ZkPath>) -> ParentAcls {
+    let read = |path: ZkPath| async move {
+        let acl = conn.acl(&path).await.map(|(acl, _)| acl);
+        (path, acl)
+    };
+    let reads: Vec<_> = paths.into_iter().map(read).collect();
+    stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await
+}
+
+/// What the edits of one cell say about parents.
+#[derive(Default)]
+struct Survey {
+    /// The last ACL that the edits give each node, by the key of its path. It is empty if a create has none.
+    planned: HashMap<u64, Arc<[Acl]>>,
+    /// The keys of the nodes that get children.
+    parents: HashSet<u64>,
+    /// The parents of the creates without an ACL, each with the first of these children.
+    first_children: BTreeMap<ZkPath, ZkPath>,
+}
+
+impl Survey {
+    fn of(edits: &Edits) -> Result<Survey> {
+        let mut survey = Survey::default();
+        let mut last_acl: Arc<[Acl]> = Arc::default();
+        for edit in edits.iter() {
+            let edit = edit?;
+            let path = edit.path();
+            let acl = match (&edit, edit.new_acl()) {
+                (Edit::SetAcl { acl, .. }, _) => &acl[..],
+                (_, Some(acl)) => acl,
+                _ => continue,
+            };
+            // Neighbours usually have the same ACL.
+            if *last_acl != *acl {
+                last_acl = acl.into();
+            }
+            survey.planned.insert(key_of(path), last_acl.clone());
+            let Some(parent) = path.parent().filter(|_| edit.new_acl().is_some()) else { continue };
+            survey.parents.insert(key_of(&parent));
+            if acl.is_empty() {
+                survey.first_children.entry(parent).or_insert_with(|| path.clone());
+            }
+        }
+        Ok(survey)
+    }
+}
+
+/// The search for the nearest parents in one cell.
+struct Parents<'a> {
+    rule: &'a NewAcls,
+    conn: &'a dyn Conn,
+    planned: HashMap<u64, Arc<[Acl]>>,
+    known: ParentAcls,
+    /// Who this client is, once that was needed.
+    identities: Option<Vec<Identity>>,
+}
+
+impl Parents<'_> {
+    /// Returns the ACL that `child` inherits from `dir` or its nearest ancestor; empty if strangers may use that.
+    async fn acl_below(&mut self, dir: &ZkPath, child: &ZkPath) -> Result<Vec<Acl>> {
+        let refusal = |kind, why: &str| Error::new("", child, kind).with_detail(why);
+        let mut acl = match self.nearest_acl(dir).await {
+            Err(err) if err.kind() == ErrorKind::NoAuth => {
+                let why = "its parent is private, and its ACL cannot be read to inherit it; \
+                           authenticate (--auth), or state an ACL with --acl";
+                return Err(refusal(ErrorKind::NoAuth, why));
+            }
+            acl => acl?,
+        };
+        if acl.is_empty() || permissions(&acl, &[]).has(Perms::READ | Perms::CREATE) {
+            return Ok(Vec::new());
+        }
+        let logins = self.rule.logins(child);
+        let identities = self.identities(dir, &logins).await?;
+        let is_superuser = identities.iter().any(|it| it.scheme == "super");
+        let own = if is_superuser { Perms::ALL } else { permissions(&acl, identities) };
+        if !own.has(Perms::CREATE) && !self.planned.contains_key(&key_of(dir)) {
+            let why = "the ACL of its parent does not list this client as a creator; \
+                       authenticate (--auth), or state an ACL with --acl if you may create it";
+            return Err(refusal(ErrorKind::NoAuth, why));
+        }
+        if !own.has(Perms::ADMIN) && !own.has(Perms::READ | Perms::WRITE) {
+            let why = "it would inherit the ACL of its parent, which locks you out; state an ACL with --acl";
+            return Err(refusal(ErrorKind::InvalidAcl, why));
+        }
+        for entry in acl.iter_mut().filter(|entry| entry.is_hidden()) {
+            let why = "it would inherit the ACL of its parent, but servers hide the hash of another user in it; \
+                       state an ACL with --acl, or authenticate as an administrator of the parent";
+            let login = logins.iter().find(|(identity, _)| is_for(entry, identity));
+            let (identity, password) = login.ok_or_else(|| refusal(ErrorKind::InvalidAcl, why))?;
+            *entry = Acl::digest(entry.perms, &identity.user, password);
+        }
+        Ok(acl)
+    }
+
+    /// Returns the ACL of the nearest node at or above `dir` that has one; empty if the cell has none.
+    async fn nearest_acl(&mut self, dir: &ZkPath) -> Result<Vec<Acl>> {
+        let ancestors = std::iter::successors(Some(dir.clone()), ZkPath::parent);
+        for path in ancestors.take_while(|path| self.rule.is_in_cell(path)) {
+            let known = self.known.get(&path).or(self.rule.known.get(&path));
+            let read = match (self.planned.get(&key_of(&path)), known) {
+                (Some(acl), _) if acl.is_empty() => continue,
+                (Some(acl), _) => Ok(acl.to_vec()),
+                (None, Some(read)) => read.clone(),
+                (None, None) => self.conn.acl(&path).await.map(|(acl, _)| acl),
+            };
+            self.known.insert(path, read.clone());
+            match read {
+                Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => {}
+                read => return read,
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn identities(
+        &mut self,
+        path: &ZkPath,
+        logins: &[(Identity, String)],
+    ) -> Result<&[Identity]> {
+        if self.identities.is_none() {
+            self.identities = Some(match self.conn.who_am_i(path).await {
+                // Servers before ZooKeeper 3.7 do not report them.
+                Err(err) if err.kind() == ErrorKind::Unsupported => {
+                    logins.iter().map(|(identity, _)| identity.clone()).collect()
+                }
+                identities => identities?,
+            });
+        }
+        Ok(self.identities.as_deref().unwrap_or_default())
+    }
+}
+
+/// Returns what `acl` allows a client with these `identities`.
+fn permissions(acl: &[Acl], identities: &[Identity]) -> Perms {
+    let applies = |entry: &&Acl| match &*entry.scheme {
+        "world" => true,
+        // Only a planned ACL has this entry, which stands for its creator.
+        "auth" => !identities.is_empty(),
+        _ => identities.iter().any(|identity| is_for(entry, identity)),
+    };
+    acl.iter().filter(applies).fold(Perms::NONE, |perms, entry| perms | entry.perms)
+}

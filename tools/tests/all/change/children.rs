@@ -1,0 +1,83 @@
+//! What the commands that `zk` starts for the user get: the cells of their parent, and names as text.
+
+use super::subcommands::Fleet;
+use crate::support::table::Table;
+
+/// Subcommands that run `./child` once in the cell at `TOP`. It writes the file `seen`.
+const PARENTS: [&str; 7] = [
+    "lock TOP/app/lock -- ./child",
+    "elect TOP/app/election -- ./child",
+    "queue work --until-empty TOP/app/queue -- ./child",
+    "dns register TOP/app/service 10.0.0.1 -- ./child",
+    "set TOP/app/name {} --check ./child",
+    "edit TOP/app/name",
+    "watch TOP/app/name -- ./child & for _ in $(seq 600); do test -s seen && break; sleep 0.1; done; kill $!",
+];
+
+fn child(command: &str) -> String {
+    format!(
+        "printf '%s\\n' '#!/bin/sh' '{command} > next; mv next seen' > child; chmod +x child; rm -f seen"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_child_gets_the_cells_of_its_parent() {
+    let fleet = Fleet::start().await;
+    let b = fleet.servers[1].address();
+    fleet.ok(&format!(
+        "zk create /zk/a/cell a; zk create /zk/b/cell b; echo ann:word > ann
+        echo '{{\"a\": {{\"addrs\": \"{b}\", \"root\": \"/\"}}}}' > staging.json"
+    ));
+    let server_a = format!("export ZK_SERVER={}", fleet.servers[0].address());
+    let mut table = Table::default();
+    for (environment, options, top, reads, expected) in [
+        ("true", "", "/zk/a", "/zk/local/cell", "a"),
+        ("true", "--config staging.json --auth digest:ann", "/zk/a", "/zk/a/cell", "b"),
+        ("true", "--local-cell b", "/zk/a", "/zk/local/cell", "b"),
+        ("true", &format!("--server {b}"), "", "/cell", "b"),
+        (&server_a, "--config staging.json", "/zk/a", "/zk/a/cell", "b"),
+        ("true", &format!("--server {b}"), "", "--config cells.json /zk/a/cell", "a"),
+    ] {
+        for parent in PARENTS {
+            let script = format!(
+                "{}; {environment}; export VISUAL=./child; zk {options} queue put {top}/app/queue 1
+                zk {options} {}
+                cat seen",
+                child(&format!("zk cat {reads}")),
+                parent.replace("TOP", top)
+            );
+            let (_, output, errors) = fleet.sh(&script);
+            table.check((options, parent, errors), output.lines().last(), Some(expected));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_stay_text_in_variables_and_advised_commands() {
+    let fleet = Fleet::start().await;
+    let wait = "for _ in $(seq 600); do test -s seen && break; sleep 0.1; done; kill $!";
+    // Each place writes the data of the node that it names to `seen`.
+    let places = [
+        format!("{}; zk watch \"$NODE\" -- ./child > /dev/null & {wait}", child("zk cat \"$ZK_PATH\"")),
+        format!("{}; zk lock \"$NODE\" -- ./child", child("zk cat \"$ZK_LOCK_PATH\"")),
+        format!(
+            "{}; zk queue put \"$NODE\" 1; zk queue work --until-empty \"$NODE\" -- ./child",
+            child("zk cat \"$ZK_QUEUE_PATH\"")
+        ),
+        r#"advice=$(zk create "$NODE/a/b" 2>&1 | sed 's/.*; \(zk touch -p .*\) creates it/\1/'); eval "$advice"
+           zk rm "$NODE/a"; zk cat "$NODE" > seen"#
+            .into(),
+    ];
+    let mut table = Table::default();
+    for name in ["*", "a b", "{x,y}", "it's", "$(touch pwned)", "[a]", r"back\slash", "\u{202e}"] {
+        for (number, place) in places.iter().enumerate() {
+            let dir = format!("/zk/a/app/{number}");
+            let quoted = name.replace('\'', r"'\''");
+            let (_, output, errors) = fleet.sh(&format!(
+                "zk rm -rf {dir}; zk --literal create -p {dir}/'{quoted}' own > /dev/null; NODE={dir}/$(zk ls {dir})
+                zk set -c {dir}/a other; zk set -c {dir}/x other; {place}; test ! -e pwned; cat seen"
+            ));
+            table.check((name, place, errors), output.trim(), "own");
+        }
+    }
+}

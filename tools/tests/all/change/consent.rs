@@ -1,0 +1,158 @@
+//! No write is repeated, misdirected or irreversible without consent, and `--yes` confirms only what its user can know.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use zkcells::{ConnExt as _, Mode, Version, tree};
+use zkcells_testkit::proxy::Direction;
+
+use super::subcommands::{Fleet, while_asking};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_rollout_first_checks_the_cells_that_have_the_change() {
+    let fleet = Fleet::start().await;
+    let server = fleet.servers[0].address();
+    let rollout = "zk patch '/zk/*/app/config' pool=2 --yes --check";
+    fleet.assert_all(&[
+        (&format!("zk patch /zk/b/app/config pool=2; {rollout} false"), 1, "the check after b has failed"),
+        ("zk cat /zk/a/app/config | grep 1", 0, ""),
+        (&format!("{rollout} 'echo $ZK_CELLS >> checked'; paste -s checked | grep -P '^b\\ta$'"), 0, ""),
+        (&format!("{rollout} false"), 1, "the check after a has failed"),
+        ("zk patch /zk/a/app/config pool=2 --check false --save again; zk apply again --yes", 1, "the check"),
+        (&format!("zk --server {server} patch /app/config pool=2 --check false"), 1, "the check"),
+        ("zk rm -f /zk/a/app/none --check false", 1, "the check"),
+        ("zk set -c /zk/a/app/one 1; zk set '/zk/*/app/one' 2 --yes --check 'test $ZK_CELLS = a'", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_needs_consent_for_another_address() {
+    Fleet::start().await.assert_all(&[
+        ("zk --config slow.json apply plan --yes", 1, "--other-tree"),
+        ("zk cat /zk/a/app/config | grep pool", 0, ""),
+        ("zk --config slow.json apply plan --yes --other-tree; zk cat /zk/a/app/config | grep -Fx []", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_undo_needs_a_review() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk rm -r /zk/a/app/dir; zk undo 1 --yes");
+    let restores = while_asking("undo 1", "true") + "; zk cat /zk/a/app/dir/leaf";
+    fleet.assert_all(&[
+        ("zk undo 1 --yes", 0, "nothing to roll back"),
+        ("ZK_JOURNAL=off zk rm /zk/a/app/dir/leaf; zk undo 1 --yes", 1, "without --yes"),
+        ("zk cat /zk/a/app/dir/leaf", 1, "no such node"),
+        (&restores, 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archive_has_the_data_of_its_top_node() {
+    let script = "zk zip /zk/a/app/config top.zip; zk rm /zk/a/app/config; zk unzip top.zip /";
+    assert!(
+        Fleet::start().await.ok(&format!("{script}; zk cat /zk/a/app/config")).contains("pool")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_undo_of_a_move_never_deletes_the_only_copy() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk touch -p /zk/a/app/only/leaf; zk mv /zk/a/app/only /zk/b/app/only --yes
+        python3 -c 'import json; b = json.load(open(\"cells.json\"))[\"b\"]; print(json.dumps(dict(a=b, b=b)))' > same.json");
+    fleet.assert_all(&[
+        ("zk --config same.json undo 2 --yes --other-tree", 1, "the same node"),
+        ("zk stat /zk/b/app/only/leaf", 0, ""),
+        ("zk --config slow.json undo 2 --yes --other-tree; zk stat /zk/a/app/only/leaf", 0, ""),
+    ]);
+}
+
+/// Lets another client write `/app/config` before each of the next `count` deletes that pass the proxy.
+fn write_before_deletes(fleet: &Fleet, count: usize) {
+    const DELETE: [u8; 4] = 2_i32.to_be_bytes();
+    let other = Arc::new(fleet.servers[0].ensemble().connect());
+    let left = Arc::new(AtomicUsize::new(count));
+    fleet.proxy.rewrite(move || {
+        let other = other.clone();
+        let left = left.clone();
+        move |direction, frame: bytes::Bytes| {
+            let take = |left: usize| left.checked_sub(1);
+            if direction == Direction::ToServer
+                && frame.get(4..8) == Some(&DELETE)
+                && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok()
+            {
+                drop(other.set("/app/config", "busy", Version::Any).start());
+            }
+            Some(frame)
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_delete_of_a_busy_node_can_be_undone_unless_the_user_gives_that_up() {
+    let fleet = Fleet::start().await;
+    let script = "export ZK_CLIENT_CONFIG=slow.json; zk rm /zk/a/app/config";
+    for (number, options) in [(1, ""), (3, "--yes")] {
+        write_before_deletes(&fleet, 8);
+        fleet.ok(&format!("{script} {options}; zk undo {number} --yes; zk cat /zk/a/app/config"));
+    }
+    write_before_deletes(&fleet, usize::MAX);
+    let asked =
+        while_asking("--config slow.json rm /zk/a/app/config", "zk stat /zk/a/app/config > seen");
+    fleet.ok(&format!(
+        "{asked}; grep 'cannot be undone' out; test -s seen; zk touch /zk/a/app/config"
+    ));
+    fleet.ok(&format!("{script} --no-undo"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_journal_a_single_write_says_so_first_and_a_delete_fails() {
+    let fleet = Fleet::start().await;
+    let homeless = "export ZK_JOURNAL=/dev/null/journal";
+    fleet.ok("zk create --acl world:anyone:r /zk/a/app/fixed");
+    fleet.assert_all(&[
+        (&format!("{homeless}; zk set /zk/a/app/name 1"), 0, "cannot be undone"),
+        (&format!("{homeless}; zk set /zk/a/app/fixed 1"), 1, "cannot be undone"),
+        (&format!("{homeless}; zk rm /zk/a/app/name"), 1, "nothing was changed"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_delete_of_a_path_with_a_final_slash_always_asks() {
+    let fleet = Fleet::start().await;
+    let asked = while_asking("rm -r --yes /zk/a/app/dir/", "zk stat /zk/a/app/dir > seen");
+    fleet.assert_all(&[
+        ("zk rm -r /zk/a/app/dir/$APP", 1, "ends with a slash"),
+        ("zk rm -rf --yes --no-undo /zk/a/app/name /zk/a/app/dir/", 1, "ends with a slash"),
+        ("zk rm -rn /zk/a/app/dir/; zk rm /zk/a/app/name/; zk ls /zk/a/app/dir/", 0, ""),
+        (&format!("{asked}; test -s seen; zk stat /zk/a/app/dir"), 1, "no such node"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_force_a_node_that_is_already_gone_is_no_failure() {
+    let fleet = Fleet::start().await;
+    let other = fleet.servers[0].ensemble().connect();
+    let fill = async || {
+        let nodes = (0..1500).map(|number| (format!("/app/many/{number:0100}"), ""));
+        tree::create_many(&other, nodes, Mode::Persistent).await.unwrap();
+    };
+    let first = format!("/zk/a/app/many/{:0100}", 0);
+    for (options, meanwhile, is_deleted) in [
+        ("-r", format!("zk rm {first}"), false),
+        ("-rf", format!("zk rm {first}"), true),
+        ("-rf", "zk rm -r --yes /zk/a/app/many".into(), true),
+        ("-rf --no-undo", "zk rm -r --yes /zk/a/app/many".into(), true),
+    ] {
+        fleet.ok("zk rm -rf --yes /zk/a/app/many; rm -f out");
+        fill().await;
+        let asked = while_asking(&format!("rm {options} /zk/a/app/many"), &meanwhile);
+        let output = fleet.ok(&format!("{asked}; cat out"));
+        assert_eq!(output.contains("done: "), is_deleted, "{options}, {meanwhile}");
+        assert_eq!(other.exists("/app/many").await.unwrap().is_none(), is_deleted);
+    }
+    for _ in 0..3 {
+        fill().await;
+        fleet.ok("zk rm -rf --yes /zk/a/app/many & zk rm -rf --yes /zk/a/app/many; wait $!");
+    }
+}

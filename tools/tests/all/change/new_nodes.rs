@@ -1,0 +1,104 @@
+//! A new node is no more open than its parent, whichever subcommand creates it.
+
+use super::subcommands::Fleet;
+use crate::support::table::Table;
+
+const USERS: &str =
+    "echo ann:a > ann; echo bob:b > bob; echo word > secret; export ZK_AUTH=digest:ann";
+
+/// Commands that create `NEW` and nodes below it, with the options `ACL`. `SHOW` prints the ACLs of all those nodes.
+const CREATORS: [&str; 23] = [
+    "zk create ACL NEW word; SHOW",
+    "zk create ACL -p NEW/a/b word; SHOW",
+    "zk create ACL -p -s NEW/item- word; SHOW",
+    "zk create ACL -p -e NEW/a > /dev/null & zk wait --timeout 60s NEW/a > /dev/null; SHOW; kill $!",
+    "zk touch ACL -p NEW/a; SHOW",
+    "zk set ACL -c NEW/a word; SHOW",
+    "zk set ACL -c NEW/a word --save saved; zk apply saved --yes; SHOW",
+    "printf 'create NEW\\ncreate -s NEW/a- word' | zk multi ACL - > /dev/null; SHOW",
+    "zk cp ACL secret NEW/a; SHOW",
+    "zk cp ACL -r files NEW/a; SHOW",
+    "zk cp ACL --no-acl /zk/b/app/config NEW/a; SHOW",
+    "zk cp ACL --no-acl -r /zk/b/app NEW/a; SHOW",
+    "zk touch /zk/a/app/moved; zk mv ACL --no-acl /zk/a/app/moved NEW/a --yes; SHOW",
+    "zk sync ACL dir:files NEW/a --yes; SHOW",
+    "zk restore ACL --no-acl dir.zst NEW/a --yes; SHOW",
+    "zk unzip ACL dir.zip NEW; SHOW",
+    "zk dns set ACL NEW/a 10.0.0.2; SHOW",
+    "zk dns register ACL NEW/a 10.0.0.2 -- SHOW",
+    "zk lock ACL NEW/a -- SHOW",
+    "zk elect ACL NEW/a -- SHOW",
+    "zk elock ACL NEW > /dev/null & zk wait --timeout 60s NEW > /dev/null; SHOW; kill $!",
+    "zk barrier set ACL NEW; SHOW",
+    "zk queue put ACL NEW/a word; SHOW",
+];
+
+/// Runs each creator below `parent`, and checks that all its nodes have only entries of the scheme `expected`.
+fn assert_creators(fleet: &Fleet, parent: &str, options: &str, expected: &str) {
+    let mut table = Table::default();
+    for (number, creator) in CREATORS.iter().enumerate() {
+        let script = creator.replace("SHOW", "zk acl get -R --json NEW").replace("ACL", options);
+        let script = script.replace("NEW", &format!("{parent}/{number}"));
+        let (code, output, errors) = fleet.sh(&format!("{USERS}; {script}"));
+        let schemes = ["world", "digest", "ip"].into_iter();
+        let found: Vec<_> = schemes.filter(|it| output.contains(&format!("\"{it}"))).collect();
+        table.check((creator, errors), (code, found), (Some(0), vec![expected]));
+    }
+}
+
+async fn fleet_with_vault() -> Fleet {
+    let fleet = Fleet::start().await;
+    fleet.ok(&format!("{USERS}; zk create --acl auth::cdrwa /zk/a/vault"));
+    fleet
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_below_a_private_parent_inherit_its_acl() {
+    assert_creators(&fleet_with_vault().await, "/zk/a/vault", "", "digest");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_below_an_open_parent_stay_open() {
+    assert_creators(&fleet_with_vault().await, "/zk/a/app", "", "world");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stated_acl_wins() {
+    assert_creators(&fleet_with_vault().await, "/zk/a/vault", "--acl ip:127.0.0.1:cdrwa", "ip");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
+    let fleet = fleet_with_vault().await;
+    fleet.ok(&format!(
+        "{USERS}; below() {{ zk create --acl \"$2\" /zk/a/$1; }}
+        below own auth::cdrw; below readable auth::cdrwa,world:anyone:r
+        below shared auth::cdrw,digest:bob:2jmj7l5rSw0yVb/vlWAYkK/YBwk=:cdrwa; below box world:anyone:c,auth::r; below blind world:anyone:c
+        sed 's|\"root\"|\"acl\":\"world\",&|g' cells.json > world.json"
+    ));
+    let is_open = "zk acl get /zk/a/vault/$NAME | grep -q world:anyone:cdrwa";
+    let rows = [
+        ("zk create /zk/a/own/a word; zk cat /zk/a/own/a; ZK_AUTH=digest:bob zk cat /zk/a/own/a", 1, "permission denied"),
+        ("zk touch /zk/a/readable/a; ZK_AUTH= zk cat /zk/a/readable/a; ZK_AUTH= zk set /zk/a/readable/a 1", 1, "permission denied"),
+        ("zk create /zk/a/shared/a word", 1, "--acl"),
+        ("zk queue put /zk/a/shared/q word", 1, "--acl"),
+        ("zk create /zk/a/box/a word", 1, "--acl"),
+        ("zk create /zk/a/blind/a word --dry-run", 1, "--acl"),
+        ("zk create --acl auth::cdrwa /zk/a/blind/a word", 0, ""),
+        ("zk create -n /zk/a/vault/a word | grep 'ACL digest:ann:[*]'", 0, ""),
+        ("zk create -n -s /zk/a/vault/a word | grep 'ACL digest:ann:[*]'", 0, ""),
+        (&format!("NAME=w; zk --config world.json touch /zk/a/vault/w; {is_open}"), 0, ""),
+        (&format!("NAME=c; zk cp /zk/b/app/config /zk/a/vault/c; {is_open}"), 0, ""),
+        (&format!("NAME=r/leaf; zk cp -r /zk/b/app/dir /zk/a/vault/r; {is_open}"), 0, ""),
+        ("zk sync --acl auth::cdrwa /zk/b/app/dir /zk/a/vault/s --yes", 2, "--no-acl"),
+        ("zk cp --acl auth::cdrwa /zk/b/app/config /zk/a/vault/s", 2, "--no-acl"),
+        ("zk mv --acl auth::cdrwa /zk/b/app/config /zk/a/vault/s", 2, "--no-acl"),
+        ("printf 'create --acl auth::cdrwa /zk/a/m\\ncreate /zk/a/m/a' | zk multi -; ZK_AUTH= zk cat /zk/a/m/a", 1, "permission denied"),
+        ("zk touch /zk/a/late; zk touch /zk/a/late/a --save late; zk acl set auth::cdrwa /zk/a/late
+          zk apply late --yes; ZK_AUTH= zk cat /zk/a/late/a", 1, "permission denied"),
+    ];
+    let scripts = rows.map(|(script, ..)| format!("{USERS}; {script}"));
+    let rows =
+        rows.iter().zip(&scripts).map(|((_, code, message), script)| (&**script, *code, *message));
+    fleet.assert_all(&Vec::from_iter(rows));
+}

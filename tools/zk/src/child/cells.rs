@@ -1,0 +1,84 @@
+//! Gives each command that `zk` starts for the user the cells of this run, through its environment.
+//!
+//! Credentials and TLS options are not passed on.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::OnceLock;
+
+use zkcells::CellsBuilder;
+
+const SERVER_VARIABLE: &str = "ZK_SERVER";
+
+/// The variable that repeats `$ZK_SERVER` if paths below `/zk` are meant for that server, not for configured cells.
+pub(crate) const OWN_SERVER_VARIABLE: &str = "ZK_OWN_SERVER";
+
+static OF_THIS_RUN: OnceLock<ChildCells> = OnceLock::new();
+
+/// What the command line says about cells.
+#[derive(Debug)]
+pub(crate) struct ChildCells {
+    /// The value of `--server`.
+    pub(crate) server: Option<String>,
+    /// Whether the command line has a path below `/zk`.
+    pub(crate) names_cell: bool,
+    /// The value of `--config`.
+    pub(crate) config: Option<PathBuf>,
+    /// The cells without credentials, for the case that there is no `server`.
+    pub(crate) cells: CellsBuilder,
+    /// Variables of `zk` itself, whose inherited values would override those of `cells`.
+    pub(crate) overrides: Vec<(&'static str, String)>,
+}
+
+impl ChildCells {
+    /// Makes these the cells of all children. Only the first call counts.
+    pub(crate) fn install(self) {
+        OF_THIS_RUN.get_or_init(|| self);
+    }
+
+    /// Returns the variables to set, and with `None`, those to remove.
+    fn variables(&self) -> Vec<(String, Option<OsString>)> {
+        let mut variables = Vec::new();
+        let mut set = |name: &str, value: Option<OsString>| variables.push((name.into(), value));
+        if let Some(server) = &self.server {
+            set(SERVER_VARIABLE, Some(server.into()));
+            // Otherwise a child refuses such a path as ambiguous if cells are configured.
+            let own = server.split('/').next().filter(|_| self.names_cell);
+            set(OWN_SERVER_VARIABLE, own.map(OsString::from));
+        } else {
+            match self.cells.clone().build().and_then(|cells| cells.subprocess()) {
+                Ok(child) => {
+                    let inherited =
+                        child.env.into_iter().filter(|(name, _)| name != SERVER_VARIABLE);
+                    inherited.for_each(|(name, value)| set(&name, Some(value.into())));
+                }
+                // The child then fails on that file, too, instead of using other cells.
+                Err(_) => {
+                    self.config.iter().for_each(|it| set("ZK_CLIENT_CONFIG", Some(it.into())))
+                }
+            }
+            if self.config.is_some() {
+                set(SERVER_VARIABLE, None);
+            }
+        }
+        for (name, value) in &self.overrides {
+            set(name, Some(value.into()));
+        }
+        variables
+    }
+}
+
+/// Gives `command` the cells of this run.
+pub(crate) fn give_cells(command: &mut Command) -> &mut Command {
+    // The configuration is read only when the first child starts.
+    static VARIABLES: OnceLock<Vec<(String, Option<OsString>)>> = OnceLock::new();
+    let variables = || OF_THIS_RUN.get().map(ChildCells::variables).unwrap_or_default();
+    for (name, value) in VARIABLES.get_or_init(variables) {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command
+}
