@@ -14,14 +14,14 @@ use zkcells_wire::rules::has_create2_in_multi;
 use super::observed::{Observed, PortState, Resumption, Survey};
 use super::roster::{Roster, Row};
 use super::unchecked::NO_VIEW_OF_PEERS;
-use super::words::{FLUSHES, PROPERTIES, SETTINGS};
+use super::words::{DIGEST_MISMATCHES, FLUSHES, PROPERTIES, SETTINGS};
 use crate::model::text::{counted, grouped, listed, rough, share};
 use crate::model::{
     Check, CheckOptions, Finding, MemberState, MemberStatus, Report, Role, Severity, Verdict,
 };
 
 /// The checks that a survey can make.
-const SURVEY_CHECKS: [Check; 26] = [
+const SURVEY_CHECKS: [Check; 27] = [
     Check::NoQuorum,
     Check::NotOneEnsemble,
     Check::TwoLeaders,
@@ -40,6 +40,7 @@ const SURVEY_CHECKS: [Check; 26] = [
     Check::PeerPort,
     Check::NextElection,
     Check::FrequentElections,
+    Check::DigestMismatch,
     Check::SettingsDiffer,
     Check::CertificateExpires,
     Check::Reservation,
@@ -480,7 +481,14 @@ impl Judge<'_> {
                 findings = evidence(self);
             }
         }
+        findings.extend(self.own_digest_alarm());
         self.add(findings);
+    }
+
+    fn own_digest_alarm(&self) -> Option<Finding> {
+        let status = &self.roster.leader().filter(|_| self.survey.has_unreliable_digests())?.status;
+        let evidence = format!("{status} has mispredicted the digest of its own tree");
+        Some(Finding::new(Check::DigestMismatch, evidence).of(status.id))
     }
 
     fn different_nodes(&self) -> Vec<Finding> {
@@ -515,10 +523,10 @@ impl Judge<'_> {
     }
 
     fn digest_alarms(&self) -> Vec<Finding> {
-        let mismatches = |server: &Observed| server.growth("digest_mismatches_count");
+        let mismatches = |server: &Observed| server.growth(DIGEST_MISMATCHES);
         let alarmed = self.roster.committing().filter(|(_, it)| mismatches(it) > Some(0));
         let alarmed: Vec<_> = alarmed.map(|(status, _)| status).collect();
-        if alarmed.is_empty() {
+        if alarmed.is_empty() || self.survey.has_unreliable_digests() {
             return Vec::new();
         }
         // The members that differ from the leader may differ from each other, too.

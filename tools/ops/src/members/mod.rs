@@ -29,9 +29,10 @@ const FILES_PER_SURVEY: u64 = 16;
 const MIN_CONCURRENT_SURVEYS: usize = 128;
 
 /// The checks that explain the list of members, although they do not decide the verdict.
-const ALSO_IN_STATUS: [Check; 5] = [
+const ALSO_IN_STATUS: [Check; 6] = [
     Check::StaleConnectString,
     Check::FrequentElections,
+    Check::DigestMismatch,
     Check::CertificateExpires,
     Check::Reservation,
     Check::Configuration,

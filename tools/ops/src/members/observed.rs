@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use zkcells_wire::SrvrReply;
 use zkcells_wire::membership::Membership;
 
-use super::words::{Numbers, WordReply};
+use super::words::{DIGEST_MISMATCHES, Numbers, WordReply};
 use crate::model::Lag;
 use crate::reservation::Reservation;
 
@@ -72,6 +72,8 @@ pub(crate) struct TreeComparison {
     /// Why some nodes or members were not compared.
     #[serde(rename = "gap")]
     pub(crate) why_unchecked: Option<String>,
+    /// A node that this client may not read.
+    pub(crate) unreadable: Option<String>,
 }
 
 /// Why an address was asked.
@@ -193,6 +195,17 @@ impl Survey {
         let is_confirmed = followers.clone().any(|it| it.membership() == reference.membership());
         let is_reliable = is_confirmed || !reference.may_list_old_members();
         Some(if is_reliable { reference } else { followers.next().unwrap_or(reference) })
+    }
+
+    /// Whether a server has just counted a digest mismatch, and the leader has counted some, too.
+    ///
+    /// A leader predicts the digest after each transaction, and every server compares its tree with that prediction.
+    /// After a wrong prediction, all servers count a mismatch, even if their trees are equal. The leader's whole count
+    /// is used, because the servers are not read at the same moment.
+    pub(crate) fn has_unreliable_digests(&self) -> bool {
+        let mut servers = self.servers.iter();
+        servers.clone().any(|it| it.growth(DIGEST_MISMATCHES) > Some(0))
+            && servers.any(|it| it.leads() && it.metric(DIGEST_MISMATCHES) > Some(0))
     }
 
     /// Returns the members of the ensemble; `None` if no server lists any.

@@ -258,6 +258,33 @@ fn no_member_is_blamed_for_its_tree_if_older_members_may_have_skipped_writes() {
     }
 }
 
+/// Returns the names of the findings and the verdict, after the servers at `alarmed` have counted a digest mismatch.
+fn after_digest_alarms(mut survey: Survey, alarmed: &[usize]) -> (Vec<&'static str>, Verdict) {
+    let healthy = recorded("healthy").servers.remove(0).metrics;
+    for index in alarmed {
+        let metrics = &mut survey.servers[*index].metrics;
+        *metrics = metrics.take().or(healthy.clone());
+        metrics.as_mut().unwrap().1.insert("digest_mismatches_count".into(), 1);
+    }
+    let report = survey.judge(&CheckOptions::default());
+    (report.findings.iter().map(|it| it.check.name()).collect(), report.verdict)
+}
+
+#[test]
+fn only_a_follower_whose_leader_has_no_digest_alarm_has_a_different_tree() {
+    let own_alarm = (vec!["digest-mismatch"], Verdict::Healthy);
+    let mut alone = recorded("two-standalone");
+    alone.servers.truncate(1);
+    assert_eq!(after_digest_alarms(alone, &[0]), own_alarm);
+    assert_eq!(after_digest_alarms(with_faults(["ok"; 3]), &[0, 1, 2]), own_alarm);
+    // The leader was read just after the transaction.
+    let mut late = with_faults(["ok"; 3]);
+    late.servers[2].metrics.as_mut().unwrap().0.insert("digest_mismatches_count".into(), 1);
+    assert_eq!(after_digest_alarms(late, &[0, 2]), own_alarm);
+    let different = (vec!["trees-differ"], Verdict::Failing);
+    assert_eq!(after_digest_alarms(with_faults(["ok"; 3]), &[0]), different);
+}
+
 #[test]
 fn hostile_replies_are_not_printed_as_they_are() {
     let mut survey = recorded("healthy");

@@ -3,8 +3,8 @@
 //! A *word* is a four-letter command such as `mntr`, which a server refuses unless it is in its whitelist.
 
 use super::observed::{Observed, PortState, Survey};
-use super::roster::{Row, SurveyEntry};
-use super::words::FLUSHES;
+use super::roster::{Roster, Row, SurveyEntry};
+use super::words::{DIGEST_MISMATCHES, FLUSHES};
 use crate::model::{Check, MemberState};
 
 /// The reason for all checks that a refused word prevents. They share it, so that they share one line.
@@ -59,6 +59,7 @@ impl Survey {
             Check::TreesDiffer => self.why_tree_unchecked(row, server),
             Check::DiskStalled => needs_metric(server.growth(FLUSHES).is_some()),
             Check::FrequentElections => needs_metric(server.metric("looking_count").is_some()),
+            Check::DigestMismatch if server.leads() => needs_word(server.metrics.is_some()),
             Check::SettingsDiffer => needs_word(server.settings.is_some()),
             Check::ConfigsDiffer => needs_word(server.membership().is_some()),
             Check::PeerPort if row.is_voter() => self.why_ports_unchecked(row),
@@ -72,6 +73,14 @@ impl Survey {
             }
             _ => None,
         }
+    }
+
+    /// Returns why the tree of a server that commits is unchecked. Without a comparison, that means that the digests
+    /// prove nothing.
+    pub(crate) fn why_trees_unchecked(&self) -> Option<String> {
+        let roster = Roster::of(self);
+        let mut committing = roster.rows.iter().filter(|row| row.commits());
+        committing.find_map(|row| self.why_unchecked(Check::TreesDiffer, row))
     }
 
     fn why_tree_unchecked(&self, row: &Row<'_>, server: &Observed) -> Option<String> {
@@ -96,8 +105,11 @@ impl Survey {
         if server.digests.as_ref().is_some_and(|list| list.is_empty()) {
             return Some(format!("{} shows no digest yet; use zk doctor --compare", row.status));
         }
+        if self.has_unreliable_digests() {
+            return Some("the leader's digest is unreliable; use zk doctor --compare".into());
+        }
         // A follower compares its digest with the leader's after each transaction, and counts the mismatches.
-        let reports_mismatches = server.growth("digest_mismatches_count").is_some();
+        let reports_mismatches = server.growth(DIGEST_MISMATCHES).is_some();
         // That count also stays at 0 without digests, so it proves nothing alone.
         let is_compared = server.has_digests() == Some(true)
             && (reports_mismatches || self.common_digests().is_some());

@@ -37,7 +37,7 @@ const METRICS: [&str; 13] = [
     "cnt_dbinittime",
     "sum_dbinittime",
     "sum_startup_snap_load_time",
-    "digest_mismatches_count",
+    DIGEST_MISMATCHES,
     "local_sessions",
     "synced_followers",
     "synced_non_voting_followers",
@@ -45,6 +45,8 @@ const METRICS: [&str; 13] = [
 ];
 /// How often the log was written. Unlike `cnt_fsynctime`, it also grows with `forceSync=no`.
 pub(crate) const FLUSHES: &str = "cnt_sync_processor_queue_flush_time_ms";
+/// How often the digest of a server's tree has differed from the leader's prediction.
+pub(crate) const DIGEST_MISMATCHES: &str = "digest_mismatches_count";
 /// How many requests were handed to the thread that writes the log.
 pub(crate) const QUEUED: &str = "sync_processor_request_queued";
 

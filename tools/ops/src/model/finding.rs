@@ -52,7 +52,7 @@ macro_rules! checks {
                 match self { $(Check::$variant => $about,)* }
             }
 
-            fn severity(self) -> Severity {
+            pub(crate) fn severity(self) -> Severity {
                 match self { $(Check::$variant => Severity::$severity,)* }
             }
 
@@ -101,6 +101,8 @@ checks! {
         "check the firewalls between the voters, their quorum certificates, and initLimit";
     FrequentElections, "frequent-elections", Warning, "A member has entered leader election several times, including just now.",
         "if this repeats, look for garbage collection pauses, slow disks and lost packets, and check syncLimit; do not stop any member meanwhile";
+    DigestMismatch, "digest-mismatch", Warning, "A leader or a standalone server has computed another digest of its tree than it expected.",
+        "look for \"Digests are not matching\" in its log; a create below a node whose sequence counter is used up causes it, and so can faulty memory";
     SettingsDiffer, "settings-differ", Warning, "Members have different timeouts or limits.",
         "clients are treated differently after each reconnect; give all members the same settings, and apply them with \"zk member restart\"";
     CertificateExpires, "certificate-expires", Warning, "The certificate of a member, or of this client, expires within 14 days.",
