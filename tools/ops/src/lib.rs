@@ -38,6 +38,6 @@ pub use maintenance::{
 };
 pub use members::{ClientTraffic, Survey, Traffic, TrafficMeter, check_readiness, status};
 pub use model::{
-    Check, CheckOptions, Finding, Lag, MemberState, MemberStatus, Report, Role, Severity, Target,
-    Unchecked, Verdict,
+    Check, CheckOptions, CompareTrees, Finding, Lag, MemberState, MemberStatus, Report, Role,
+    Severity, Target, Unchecked, Verdict,
 };

@@ -29,7 +29,7 @@ def digests_off_on_one_member(ensemble):
     kazoo = client(ensemble.start().address)
     for reply in [kazoo.create_async(f"/{number}") for number in range(300)]:
         reply.get(30)
-    assert "trees-differ" not in unchecked(doctor(ensemble.address, "--compare"))
+    assert "unchecked: trees-differ" in zk(ensemble.address, "status")
     return [ensemble.address]
 
 
@@ -70,7 +70,7 @@ WATCHED = {"member-down", "disk-stalled", "trees-differ"}
 DEPLOYMENTS = [
     (three_port_forwards, ALL_WORDS, set()),
     (prometheus_provider, ALL_WORDS, set()),
-    (digests_off_on_one_member, ALL_WORDS, {"trees-differ"}),
+    (digests_off_on_one_member, ALL_WORDS, set()),
     (only_tls, ALL_WORDS, set()),
     (admin_server_with_https, {}, set()),
     (strimzi, {**RECONFIG, **ALL_WORDS}, set()),
@@ -82,9 +82,9 @@ def check(set_up, settings, gaps):
     address, *options = set_up(ensemble)
     # Servers list a digest after every 128th transaction, and each check commits a few.
     for _ in range(50):
-        report = doctor(address, *options)
-        if "no digest yet" not in str(report["unchecked"]):
+        if "no digest yet" not in zk(address, "status", *options):
             break
+    report = doctor(address, *options)
     assert (report["verdict"], found(report), unchecked(report) & WATCHED) == ("healthy", [], gaps), report
     restart, restarted = restarter(ensemble)
     output = zk(address, "--timeout", "90s", "member", "restart", "--yes", *options, "--", *restart, "{host}")

@@ -32,7 +32,7 @@ def default_settings_are_enough_and_what_they_hide_is_unchecked():
     ensemble = Ensemble(ids=(1, 130, 300), observers=(4,), has_client_ports=False).start()
     report = expect("defaults", ensemble.address, "healthy", [])
     assert [(it["id"], it["state"]) for it in report["members"]] == [(1, "ok"), (4, "ok"), (130, "ok"), (300, "ok")]
-    assert {"disk-stalled", "trees-differ", "logs-only-grow"} <= unchecked(report)
+    assert {"disk-stalled", "logs-only-grow"} <= unchecked(report) and "trees-differ" not in unchecked(report)
     zk(ensemble.address, "doctor")
     zk(ensemble.address, "doctor", "--strict", code=3)
     expect("one-address-without-client-ports", ensemble.servers[0].address, "unknown", [])
@@ -213,10 +213,7 @@ def different_trees():
         ensemble.servers[2].start()
         load = Load(ensemble.until_all_serve().address)
         until("there are digests", lambda: load.confirmed > 20)
-        if not settings:
-            assert "trees-differ" in unchecked(doctor(ensemble.address))
-        arguments = [] if settings else ["--compare"]
-        report = expect("trees-differ" if settings else None, ensemble.address, "failing", [("trees-differ", 1)], *arguments)
+        report = expect("trees-differ" if settings else None, ensemble.address, "failing", [("trees-differ", 1)])
         assert "/app/b has other data" in evidence(report, "trees-differ"), (settings, report)
         if settings:
             assert_prints("trees-differ", ensemble.address, "member", "can-stop", 3, code=5)

@@ -4,12 +4,13 @@ import json
 import os
 import shutil
 import socket
+import threading
 import time
 
 from kazoo.security import make_digest_acl
 from servers import ALL_WORDS, MNTR, RECONFIG, SUPERUSER, Ensemble, free_port, relay_to, until
-from support import Load, assert_prints, assert_row, background, client, command, doctor, evidence, found, hide_names, main, offline
-from support import reconfig, replace_member, restarter, sized, test, tls_options, unchecked, zk
+from support import Load, assert_prints, assert_row, background, cleanups, client, command, doctor, evidence, found, hide_names, main
+from support import offline, reconfig, replace_member, restarter, sized, test, tls_options, unchecked, zk
 
 
 def start_with_last_as_leader(ensemble):
@@ -37,7 +38,66 @@ def no_gate_lets_another_tree_replace_confirmed_writes():
     client(ensemble.address).create("/a-private-node", acl=[make_digest_acl("app", "secret", all=True)])
     zk(ensemble.address, "set", "/owner", "newer")
     assert_prints("permission denied", ensemble.address, "member", "can-stop", 3, "--strict", code=1)
-    assert_prints("unchecked: trees-differ: /a-private-node", ensemble.address, "member", "can-stop", 3)
+
+
+@test
+def the_doctor_compares_members_without_digests():
+    ensemble = Ensemble()
+    for server in ensemble.servers:
+        server.seed({"/owner": {"data": "old" if server.id == 1 else "new"}})
+    address = start_with_last_as_leader(ensemble).address
+    assert_prints("/owner has other data", address, "doctor", code=1)
+    for words in ["status"], ["doctor", "/owner"], ["doctor", "--only", "trees-differ"]:
+        assert_prints("to spare; unchecked: trees-differ", address, *words)
+
+
+@test
+def a_private_node_closes_the_gate_once_digests_are_known_to_be_off():
+    ensemble = Ensemble(settings={**RECONFIG, **ALL_WORDS}, properties=["-Dzookeeper.digest.enabled=false"])
+    for server in ensemble.servers:
+        server.seed({"/private": {"data": "old" if server.id == 1 else "new"}})
+    address = start_with_last_as_leader(ensemble).address
+    kazoo = client(address)
+    kazoo.set_acls("/private", [make_digest_acl("app", "secret", all=True)])
+    assert_prints("caught up, but not all trees were compared", address, "member", "can-stop", 2)
+    zk(address, "member", "release", 2)
+    # Servers list a digest after every 128th transaction, which is 0 if digests are off.
+    for _ in range(128):
+        kazoo.set("/", b"")
+    for words in ["can-stop", 2], ["can-stop", 3], ["wait", 2], ["restart", "--dry-run", "--", "true"]:
+        assert_prints("digest.enabled=false; pass --auth", address, "member", *words, code=1)
+    credentials = ensemble.servers[0].directory / "credentials"
+    credentials.touch(0o600)
+    credentials.write_text(SUPERUSER)
+    assert_prints("/private has other data", address, "--auth", f"digest:{credentials}", "member", "can-stop", 2, code=5)
+    assert_prints("not all trees were compared", address, "member", "can-stop", 2, "--skip", "trees-differ")
+
+
+def create_children(kazoo, parent):
+    """Keeps creating children of `parent` until the test ends."""
+    stop = threading.Event()
+
+    def run():
+        while not stop.is_set():
+            kazoo.delete(kazoo.create(f"{parent}/child"))
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    cleanups.append(lambda: (stop.set(), thread.join(40)))
+
+
+@test
+def the_digest_alarm_of_a_leader_is_not_a_different_tree():
+    for ids in (1,), (1, 2, 3):
+        ensemble = Ensemble(ids=ids, settings=ALL_WORDS)
+        # Below a node whose counter is used up, a create gives another digest than the leader has predicted.
+        for server in ensemble.servers:
+            server.seed({"/full": {"creates": 2**31 - 1}})
+        create_children(client(ensemble.start().address), "/full")
+        until("the leader counts a mismatch", lambda: "zk_digest_mismatches_count\t0" not in ensemble.leader().ask("mntr"))
+        reports = [json.loads(zk(ensemble.address, "--json", "status", code=None))[0] for _ in range(30)]
+        alarms = [(it["verdict"], check) for it in reports for check, _ in found(it)]
+        assert set(alarms) == {("healthy", "digest-mismatch")}, alarms
 
 
 @test
@@ -51,7 +111,7 @@ def mntr_alone_does_not_show_that_busy_trees_are_equal():
     until("the node is written", lambda: load.confirmed)
     for words in ["can-stop", 2, "--strict"], ["can-stop", 3], ["wait", 1, "--timeout", "1s"]:
         assert_prints("trees-differ: the node", ensemble.address, "member", *words, code=5)
-    assert "trees-differ" in unchecked(doctor(ensemble.address))
+    assert_prints("trees-differ: the node", ensemble.address, "doctor", code=1)
     assert_prints("trees-differ: the node", ensemble.address, "member", "can-stop", 1)
 
 

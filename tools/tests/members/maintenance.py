@@ -80,7 +80,7 @@ def the_gate_refuses_a_second_member():
     one, other, third, _ = ensemble.followers()
     one.kill()
     assert_prints(f"member {one.id}", ensemble.address, "member", "can-stop", other.id, code=5)
-    assert_prints("a majority is in sync now", ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
+    assert_prints("a majority is caught up, but not all trees were compared", ensemble.address, "member", "can-stop", other.id, "--allow-degraded")
     other.kill()
     zk(ensemble.address, "member", "release", other.id)
     assert_prints("only 2 would be certain to remain", ensemble.address, "member", "can-stop", third.id, "--allow-degraded", code=5)

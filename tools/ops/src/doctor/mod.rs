@@ -40,7 +40,9 @@ use crate::members::unchecked::{NEEDS_FILES, WORD_REFUSED, WORD_TIMED_OUT};
 use crate::members::words::{Numbers, Prober};
 use crate::members::{Survey, by_servers, in_memory, in_order, max_concurrent_surveys};
 use crate::model::text::{exact, grouped, share};
-use crate::model::{Check, CheckOptions, Finding, MemberState, Report, Role, Severity, Target};
+use crate::model::{
+    Check, CheckOptions, CompareTrees, Finding, MemberState, Report, Role, Severity, Target,
+};
 
 /// The checks that need a server's files.
 const NEED_FILES: [Check; 2] = [Check::LogsOnlyGrow, Check::DiskFull];
@@ -55,7 +57,8 @@ const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
 /// Checks the members, the clients, the settings and the nodes of each of `targets`.
 ///
 /// Returns a report for each target, in their order, with the survey on which it rests. Each node is read once, from a
-/// follower if there is one, and no node is changed. `on_progress` gets the number of nodes since its last call.
+/// follower if there is one, and again from each member for a [comparison](CompareTrees). No node is changed.
+/// `on_progress` gets the number of nodes since its last call.
 ///
 /// # Limits
 ///
@@ -101,6 +104,8 @@ pub async fn doctor(
 
 /// Like [`doctor`] for one target, but lists no watches and reads no nodes. So it can run every minute.
 ///
+/// The summary of a healthy ensemble ends with its [caveat](Report::caveat).
+///
 /// # Cancel safety
 ///
 /// If the future is dropped, its sessions expire.
@@ -109,6 +114,7 @@ pub async fn check_servers(target: &Target, options: &CheckOptions) -> Report {
     exam.judge();
     exam.check_zxid().await;
     exam.check_limits(target);
+    exam.report.summary = exam.report.summary_with_caveat();
     exam.report.about(target)
 }
 
@@ -128,7 +134,10 @@ async fn check_group(
         exam.surveyed.survey.add_peer_ports().await;
     }
     let mut pace = Pace::new(options, on_progress);
-    exam.compare_trees(first, &mut pace).await;
+    if exam.needs_comparison(group.iter().map(|(_, target)| *target)) {
+        let trees = exam.surveyed.compare_trees(first, options, &mut pace).await;
+        exam.surveyed.survey.trees = Some(trees);
+    }
     exam.judge();
     exam.check_zxid().await;
     let common = exam.report.clone();
@@ -287,14 +296,19 @@ impl<'a> Exam<'a> {
         }
     }
 
-    /// Reads the trees of all members, if there is a sign that they differ or if asked to.
-    async fn compare_trees(&mut self, target: &Target, pace: &mut Pace<'_>) {
-        let findings = self.surveyed.survey.judge(self.options).findings;
-        let is_asked = self.options.compares_trees && self.options.wants(Check::TreesDiffer);
-        if is_asked || findings.iter().any(|it| it.check == Check::TreesDiffer) {
-            let trees = self.surveyed.compare_trees(target, self.options, pace).await;
-            self.surveyed.survey.trees = Some(trees);
-        }
+    /// Whether the trees of all members are to be read for `targets`.
+    fn needs_comparison<'t>(&self, mut targets: impl Iterator<Item = &'t Target>) -> bool {
+        let survey = &self.surveyed.survey;
+        let is_due = match self.options.compare_trees {
+            CompareTrees::OnSuspicion => false,
+            CompareTrees::WithoutDigests => {
+                targets.any(Target::is_whole_cell) && survey.why_trees_unchecked().is_some()
+            }
+            CompareTrees::Always => true,
+        };
+        let findings = survey.judge(self.options).findings;
+        self.options.wants(Check::TreesDiffer)
+            && (is_due || findings.iter().any(|it| it.check == Check::TreesDiffer))
     }
 
     /// Checks the root, the nodes and the quotas of `target`. The error explains why it could not.

@@ -96,7 +96,8 @@ impl Permit {
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
 /// - Only `hash` and the admin server show digests, and only after every 128th transaction.
-/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked.
+/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked. If a member is
+///   known to compute no digests, such a node closes the gate.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
 /// - Each other voter must be reachable at an address that leads to it alone, so a load balancer is not enough.
@@ -116,7 +117,8 @@ impl Permit {
 /// # Errors
 ///
 /// `Unsafe` if the member cannot be spared. `Invalid` if there is no such member, if the ensemble is standalone or has
-/// weighted votes, if no member shows its metrics, or if strict options meet something unchecked.
+/// weighted votes, if no member shows its metrics, if digests are off and a node may not be read, or if strict options
+/// meet something unchecked.
 /// `Failed` if the reservation cannot be stored; after `OutcomeUnknown` it may exist.
 ///
 /// # Cancel safety
@@ -315,6 +317,7 @@ pub(super) fn check_spare(
         return Ok(());
     }
     proof.check_others(id)?;
+    proof.require_readable_trees()?;
     if !problems.is_empty() && !options.allows_degraded {
         let problems = problems.join("; ");
         return Err(MemberError::Unsafe(format!(
@@ -362,8 +365,8 @@ fn require_quorum_without(
 ///
 /// # Errors
 ///
-/// `NotReady` if the time is up; the reservation stays. `Invalid` if there is no such member, or if no member shows its
-/// metrics.
+/// `NotReady` if the time is up; the reservation stays. `Invalid` if there is no such member, if no member shows its
+/// metrics, or if digests are off and a node may not be read.
 ///
 /// # Cancel safety
 ///
@@ -482,6 +485,7 @@ async fn readmit(
     let mut proof = proof.with_trees(target, options).await?;
     proof.confirm(&[id], target, options).await?;
     check_healthy(&proof, id)?;
+    proof.require_readable_trees()?;
     let mut permit = Permit::new(name, &proof, options)?;
     let others = proof.reservations().iter().filter(|it| it.is_granted && it.claim.member != id);
     permit.notes.extend(others.map(|it| format!("{it}; that reservation stays")));
@@ -582,7 +586,7 @@ pub async fn release(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::observed::{PeerPorts, PortState};
+    use crate::members::observed::{PeerPorts, PortState, TreeComparison};
     use crate::members::survey::Surveyed;
     use crate::members::tests::{recorded, with_faults};
     use crate::model::{MemberState, Role};
@@ -650,6 +654,23 @@ mod tests {
             [in_report, Permit::new("2", &proof, &options).is_err()]
         });
         assert_eq!(unchecked, [[true; 2], [true; 2], [true; 2], [false; 2]]);
+    }
+
+    #[test]
+    fn an_unreadable_node_closes_the_gate_only_if_digests_are_known_to_be_off() {
+        let off = Some(vec![(128, 0)]);
+        let rows = [(None, true), (Some(vec![]), true), (off.clone(), true), (off, false)];
+        let approved = rows.map(|(digests, has_unreadable)| {
+            let mut survey = with_faults(["ok"; 3]);
+            survey.servers[0].digests = digests.map(BTreeMap::from_iter);
+            survey.trees = Some(TreeComparison {
+                groups: vec![vec![1, 2, 3]],
+                unreadable: has_unreadable.then(|| "/private".into()),
+                ..TreeComparison::default()
+            });
+            spare_in(survey).len()
+        });
+        assert_eq!(approved, [3, 3, 0, 3]);
     }
 
     #[test]

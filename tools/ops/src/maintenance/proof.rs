@@ -237,7 +237,7 @@ impl Proof {
     ) -> Result<Proof, MemberError> {
         if !options.checks.wants(Check::TreesDiffer)
             || self.indexes.len() < 2
-            || self.why_tree_unchecked().is_none()
+            || self.surveyed.survey.why_trees_unchecked().is_none()
         {
             return Ok(self);
         }
@@ -272,38 +272,49 @@ impl Proof {
             return Ok(());
         }
         if let Some(it) = self.membership.voters().find(|it| self.is_unchecked_voter(it.id)) {
-            return Err(self.uncompared(&format!(
+            return Err(MemberError::Unsafe(self.uncompared(&format!(
                 "member {} is unreachable; list its address, or repair its port forward; if its machine is off, recover the other voters, so that the leader can confirm that it is down",
                 it.id
-            )));
+            ))));
         }
         let Some(trees) = &self.surveyed.survey.trees else { return Ok(()) };
         let compared = trees.groups.concat();
-        // Only a member that was left out causes a refusal. Unreadable or busy nodes do not, because operators would
-        // then skip the whole comparison.
+        // Only a member that was left out causes a refusal here, and not an unreadable or busy node.
         let lacks_member = self.indexes.keys().any(|id| !compared.contains(id));
-        match self.why_tree_unchecked().filter(|_| lacks_member) {
-            Some(why) => Err(self.uncompared(&format!("{why}, or allow hash"))),
+        match self.surveyed.survey.why_trees_unchecked().filter(|_| lacks_member) {
+            Some(why) => {
+                Err(MemberError::Unsafe(self.uncompared(&format!("{why}, or allow hash"))))
+            }
             None => Ok(()),
         }
     }
 
     /// Returns the refusal for trees that cannot be compared. It names a known difference, which `--skip` would hide.
-    fn uncompared(&self, why: &str) -> MemberError {
+    fn uncompared(&self, why: &str) -> String {
         let known = self.report.findings.iter().find(|it| it.check == Check::TreesDiffer);
         let known = known.map(|it| format!("{}: {}; ", it.check, it.evidence)).unwrap_or_default();
-        MemberError::Unsafe(format!(
+        format!(
             "{known}a member with another tree could erase confirmed writes, and the trees cannot be compared: {why}; \
              --skip trees-differ accepts that risk, and also ignores any difference that is known"
-        ))
+        )
     }
 
-    /// Returns why the tree of a member that commits is unchecked.
-    fn why_tree_unchecked(&self) -> Option<String> {
+    /// Fails if [`with_trees`](Self::with_trees) could not read a node, and a member is known to compute no digests.
+    ///
+    /// Nothing else would ever show that such a node differs. While digests may be on, it only stays unchecked, because
+    /// operators would otherwise skip the whole comparison.
+    pub(super) fn require_readable_trees(&self) -> Result<(), MemberError> {
         let survey = &self.surveyed.survey;
-        let roster = Roster::of(survey);
-        let mut committing = roster.rows.iter().filter(|row| row.commits());
-        committing.find_map(|row| survey.why_unchecked(Check::TreesDiffer, row))
+        let unreadable = survey.trees.as_ref().and_then(|trees| trees.unreadable.as_ref());
+        let lacks_digests =
+            |id: &&u64| self.observed(**id).is_some_and(|it| it.has_digests() == Some(false));
+        let Some((path, id)) = unreadable.zip(self.indexes.keys().find(lacks_digests)) else {
+            return Ok(());
+        };
+        Err(MemberError::Invalid(self.uncompared(&format!(
+            "{path}: permission denied, and member {id} has digest.enabled=false; \
+             pass --auth credentials that may read every node"
+        ))))
     }
 
     /// Returns the member that `name` stands for: an id, an address or a host.

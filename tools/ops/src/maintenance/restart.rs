@@ -74,6 +74,7 @@ impl<'a> RollingRestart<'a> {
             proof = proof.with_trees(target, options).await?;
             proof.require_all_trees(options)?;
             proof.check_findings(&[Check::TreesDiffer], last)?;
+            proof.require_readable_trees()?;
             // A restart is the cure for a closed port or an old certificate, so those may be gone by the leader's turn.
             let mut early = options.clone();
             early.checks.skipped.extend([

@@ -69,6 +69,8 @@ pub(crate) enum Comparison {
     Equal,
     /// No node differs, but some were not compared, for this reason.
     Partial(String),
+    /// No node differs, but this client may not read this one, and possibly others.
+    Unreadable(String),
     /// The first node that differs, and how it differs on the second member.
     Differs(ZkPath, &'static str),
 }
@@ -107,6 +109,12 @@ impl Surveyed {
                     Ok(Comparison::Partial(why)) => {
                         group.ids.push(id);
                         result.why_unchecked.get_or_insert(why);
+                    }
+                    Ok(Comparison::Unreadable(path)) => {
+                        group.ids.push(id);
+                        let why = format!("{path}: permission denied; add credentials with --auth");
+                        result.why_unchecked.get_or_insert(why);
+                        result.unreadable = Some(path);
                     }
                     Err(err) => {
                         result.why_unchecked =
@@ -158,8 +166,7 @@ pub(crate) async fn compare(
         let pair = match pair {
             Ok(pair) => pair,
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                let why = format!("{}: permission denied; add credentials with --auth", err.path());
-                result = Comparison::Partial(why);
+                result = Comparison::Unreadable(err.path().into());
                 continue;
             }
             Err(err) => return Err(err),
@@ -167,9 +174,10 @@ pub(crate) async fn compare(
         let of = |entry: Option<Entry>| entry.map(|it| Content::new(it.data, &it.stat));
         if of(pair.source) != of(pair.target) {
             match compare_node(one, other, &pair.path).await? {
-                Comparison::Equal => {}
-                partial @ Comparison::Partial(_) => result = partial,
                 differs @ Comparison::Differs(..) => return Ok(differs),
+                // Unreadable nodes can close a gate, so a later result must not hide them.
+                other if result == Comparison::Equal => result = other,
+                _ => {}
             }
         }
     }

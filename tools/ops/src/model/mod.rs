@@ -10,4 +10,4 @@ pub(crate) use checklist::Checklist;
 pub use checklist::Unchecked;
 pub use finding::{Check, Finding, Severity};
 pub use report::{Lag, MemberState, MemberStatus, Report, Role, Verdict};
-pub use target::{CheckOptions, Target};
+pub use target::{CheckOptions, CompareTrees, Target};

@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::checklist::{Checklist, Unchecked};
 use super::finding::{Check, Finding, Severity};
 use super::target::{CheckOptions, Target};
+use super::text::listed;
 
 /// Implements `Display` with the name that JSON has, too.
 macro_rules! display_as_in_json {
@@ -253,6 +254,22 @@ impl Report {
     /// Returns the checks that could not be run in full. One of them may have a finding, too.
     pub fn unchecked(&self) -> Vec<Unchecked> {
         self.checks.unchecked()
+    }
+
+    /// Returns the unchecked checks that could have changed the verdict or found a failure, as in
+    /// `unchecked: trees-differ`. Returns `None` if there are none.
+    pub fn caveat(&self) -> Option<String> {
+        let mut checks: Vec<_> = self.unchecked().into_iter().map(|it| it.check).collect();
+        checks.retain(|check| check.decides_verdict() || check.severity() == Severity::Failure);
+        (!checks.is_empty()).then(|| format!("unchecked: {}", listed(checks)))
+    }
+
+    /// Returns the summary, followed by the [caveat](Self::caveat) if the verdict is `Healthy`.
+    pub fn summary_with_caveat(&self) -> String {
+        match self.caveat().filter(|_| self.verdict == Verdict::Healthy) {
+            Some(caveat) => format!("{}; {caveat}", self.summary),
+            None => self.summary.clone(),
+        }
     }
 
     pub(crate) fn about(self, target: &Target) -> Self {

@@ -50,6 +50,10 @@ impl Target {
         self
     }
 
+    pub(crate) fn is_whole_cell(&self) -> bool {
+        self.subtrees.contains(&self.top)
+    }
+
     /// Returns the servers; `None` for a cell in memory.
     pub(crate) fn hosts(&self) -> Option<&Hosts> {
         match &self.config.address {
@@ -83,6 +87,17 @@ impl Target {
     }
 }
 
+/// When the trees of the members are compared, which reads every node from each member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompareTrees {
+    /// Only if there is a sign that they differ.
+    OnSuspicion,
+    /// Also if no digests show that they are equal, unless the check is limited to [subtrees](Target::with_subtrees).
+    WithoutDigests,
+    /// Always.
+    Always,
+}
+
 /// The deadlines, limits and thresholds of checks.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -103,8 +118,8 @@ pub struct CheckOptions {
     pub nodes_per_second: Option<u32>,
     /// How many findings of one check are kept for a cell. Default: 20.
     pub max_findings: usize,
-    /// Whether the trees of all members are compared even without a sign that they differ. Default: no.
-    pub compares_trees: bool,
+    /// When [`doctor`](crate::doctor) compares the trees of all members. Default: if digests are missing.
+    pub compare_trees: CompareTrees,
     /// The checks that are left out. Default: none.
     pub skipped: Vec<Check>,
 }
@@ -120,7 +135,7 @@ impl Default for CheckOptions {
             max_snapshots: 50,
             nodes_per_second: None,
             max_findings: 20,
-            compares_trees: false,
+            compare_trees: CompareTrees::WithoutDigests,
             skipped: Vec::new(),
         }
     }

@@ -552,7 +552,7 @@ async fn the_members_of_an_aged_ensemble_are_named_and_a_dead_one_closes_the_gat
     let until_status = async |summary: &str| {
         until(summary, || async { cells.run(&["status"]).1.starts_with(summary) }).await;
     };
-    until_status("nyc: healthy: 3 of 3 voters ok, 1 to spare\n").await;
+    until_status("nyc: healthy: 3 of 3 voters ok, 1 to spare").await;
     assert!(cells.run(&["status"]).1.contains("\n  129  127.0.0.1:"));
     ensemble.kill(1);
     until_status("nyc: degraded: 2 of 3 voters ok, none to spare\n").await;

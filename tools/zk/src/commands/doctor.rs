@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use zkcells::internal::MAX_REQUEST;
 use zkcells::{CellName, Cells, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_ops::{
-    Check, CheckOptions, Finding, Report, SavedFiles, ServerConfig, Severity, Survey, Target,
-    Verdict, check_files, doctor,
+    Check, CheckOptions, CompareTrees, Finding, Report, SavedFiles, ServerConfig, Severity, Survey,
+    Target, Verdict, check_files, doctor,
 };
 #[cfg(feature = "servers")]
 use zkcells_server::Gateway;
@@ -19,7 +19,7 @@ use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of, un
 use crate::input::target;
 use crate::term::describe::{counted, printable};
 use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
-use crate::term::names::{cell_depth, display_name};
+use crate::term::names::{cell_depth, display_name, shell_quoted};
 use crate::term::output::{print_message, with_causes};
 use crate::term::progress::Progress;
 
@@ -30,6 +30,9 @@ Checks the members, their settings and clients, and every node. It changes no no
 Each finding has a severity, the name of its check, the evidence, and what to do.
 What could not be checked is listed as unchecked. With -0, only the paths of findings
 are printed. etc/docs/operating.md describes each check.
+
+If the members show no digests, their trees are compared, unless you name a subtree or
+pass --only. That reads every node from each member; --skip trees-differ avoids it.
 
 Exit codes:
   0  no finding, or only notices
@@ -54,7 +57,7 @@ pub(crate) struct DoctorArgs {
     /// Skip these checks
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = check_names(), hide_possible_values = true)]
     skip: Vec<Check>,
-    /// Compare the trees of all members, even without a sign that they differ. This reads every node from each
+    /// Compare the trees of all members, even if their digests are equal. This reads every node from each
     #[arg(long)]
     compare: bool,
     /// Also check that a gateway on this machine can serve the cells safely. This reads every ACL
@@ -110,7 +113,11 @@ impl DoctorArgs {
         options.skipped = Check::ALL.iter().copied().filter(is_skipped).collect();
         // These two are never skipped, because the other checks would seem to pass for a cell that cannot be used.
         options.skipped.retain(|check| ![Check::NoQuorum, Check::Configuration].contains(check));
-        options.compares_trees = self.compare;
+        if self.compare {
+            options.compare_trees = CompareTrees::Always;
+        } else if !self.only.is_empty() {
+            options.compare_trees = CompareTrees::OnSuspicion;
+        }
         options.warn_at = self.warn_at;
         options.max_snapshots = self.max_snapshots;
         options.nodes_per_second = self.rate;
@@ -188,11 +195,13 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
             print_verdict(out, report)?;
             print_findings(out, report)?;
         } else {
+            let caveat = report.caveat().filter(|_| report.findings.is_empty());
             out.line(format!(
-                "{}: {}; {}",
+                "{}: {}; {}{}",
                 printable(&report.cell),
                 report.summary,
-                counted(report.findings.len(), "finding")
+                counted(report.findings.len(), "finding"),
+                caveat.map(|caveat| format!("; {caveat}")).unwrap_or_default()
             ))?;
             print_findings(out, report)?;
         }
@@ -213,7 +222,8 @@ async fn places(
     if let Some(directory) =
         texts.iter().find(|text| std::path::Path::new(text).join("version-2").is_dir())
     {
-        let why = format!("this is a data directory; use zk doctor --offline {directory}");
+        let quoted = shell_quoted(directory);
+        let why = format!("this is a data directory; use zk doctor --offline {quoted}");
         return Err(Stop::usage(directory.as_str(), why));
     }
     let (paths, names): (Vec<&String>, Vec<&String>) = texts.iter().partition(is_subtree);

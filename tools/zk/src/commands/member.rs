@@ -36,8 +36,9 @@ The reservation then makes every further request fail, until \"zk member wait\" 
 \"zk member release\" clears it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
 
 This needs mntr in 4lw.commands.whitelist, or --admin-port; so do wait and restart.
-Unless the members show digests, their trees are compared. What could not be checked is
-printed; before the leader stops, that always includes next-election and disk-full.
+Unless the members show digests, their trees are compared. If digests are known to be off,
+that needs credentials that may read every node. What could not be checked is printed; before
+the leader stops, that always includes next-election and disk-full.
 
 Example:
   zk member can-stop --cell nyc 2 &&
@@ -206,8 +207,13 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
             let (target, options) = gate.open(context.named("member can-stop"))?;
             let permit = reserve_stop(&target, &member, wait.unwrap_or_default(), &options).await?;
             print_new_notes(&permit, &mut Vec::new());
-            let synced = if permit.is_degraded { "a majority is" } else { "the others are" };
-            let text = format!("is reserved; {synced} in sync now");
+            let others = if permit.is_degraded { "a majority is" } else { "the others are" };
+            let state = if has_compared_trees(&permit, &options) {
+                "in sync now"
+            } else {
+                "caught up, but not all trees were compared"
+            };
+            let text = format!("is reserved; {others} {state}");
             Ok(print_step(context, "reserved", &permit, &text)?)
         }
         MemberCommand::Wait { member, gate } => {
@@ -234,6 +240,11 @@ async fn dispatch(context: &mut Context, command: MemberCommand) -> Result<(), H
             restart(context.named("member restart"), &args, wait.unwrap_or(DEFAULT_WAIT)).await
         }
     }
+}
+
+fn has_compared_trees(permit: &Permit, options: &GateOptions) -> bool {
+    !options.checks.skipped.contains(&Check::TreesDiffer)
+        && permit.unchecked.iter().all(|it| it.check != Check::TreesDiffer)
 }
 
 fn print_step(context: &mut Context, event: &str, permit: &Permit, text: &str) -> Result<(), Stop> {

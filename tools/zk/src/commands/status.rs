@@ -29,7 +29,7 @@ Verdicts, and their exit codes:
 
 Members are found through /zookeeper/config. Each gets one session and one transaction, which
 changes no node. Without mntr or --admin-port, a stalled disk and different trees can go
-unnoticed; the last lines list what could not be checked.
+unnoticed. A healthy verdict then names those checks as unchecked, and the last lines say why.
 
 With --member-of, only the one server at the address is checked. The exit code is 0 if it
 commits a transaction, is in its own configuration, and lists most of the expected members

@@ -22,7 +22,8 @@ pub(crate) fn print_verdict(out: &mut Output, report: &Report) -> Result<(), Sto
         Verdict::Failing | Verdict::Down => (Colour::Red, verdict),
     };
     let verdict = out.paint(colour, verdict);
-    out.line(format!("{}: {verdict}: {}", printable(&report.cell), printable(&report.summary)))
+    let summary = printable(&report.summary_with_caveat());
+    out.line(format!("{}: {verdict}: {summary}", printable(&report.cell)))
 }
 
 /// Prints each finding. Consecutive findings share their advice.
@@ -46,7 +47,7 @@ pub(crate) fn print_findings(out: &mut Output, report: &Report) -> Result<(), St
             ))?;
         }
         if let Some(first) = group.first() {
-            out.line(format!("           what to do: {}", first.advice))?;
+            out.line(format!("           what to do: {}", printable(&first.advice)))?;
         }
     }
     for (check, count) in &report.omitted {

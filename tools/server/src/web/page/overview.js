@@ -95,7 +95,8 @@ const cellRow = (cell) => {
   const nodes = members.map((one) => one.nodes).filter((one) => typeof one === "number");
   const checks = [...new Set(findingsOf(cell).map(({ check }) => check))];
   const unknown = report?.verdict === "unknown" && report.summary;
-  const notes = [cell.error ?? unknown, ...checks].filter(Boolean).join("; ");
+  const caveat = report?.verdict === "healthy" && report.summary.match(/unchecked: .*/)?.[0];
+  const notes = [cell.error ?? unknown, ...checks, caveat].filter(Boolean).join("; ");
   return {
     cells: [
       link(address(TOP, { cell: cell.name }), cell.name),

@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::new_file::file_error;
 use crate::input::target;
+use crate::term::names::{display_name, shell_quoted};
 use crate::term::output::print_message;
 
 /// The arguments of `zk cells add`.
@@ -84,9 +85,10 @@ pub(super) async fn run(
         tree::ensure_path(&*conn, &root).await?;
     } else if !exists(&*conn, &root).await? {
         let missing = hosts.on_servers(&root);
-        let servers = hosts.without_chroot();
+        let servers = shell_quoted(hosts.without_chroot().to_string());
+        let quoted = shell_quoted(display_name(&missing));
         let why = format!(
-            "its servers have no {missing}; check the path, or create it with `zk --server {servers} touch -p {missing}`"
+            "its servers have no {missing}; check the path, or create it with `zk --server {servers} touch -p {quoted}`"
         );
         return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why).into());
     }

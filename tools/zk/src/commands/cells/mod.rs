@@ -43,13 +43,19 @@ impl Probe {
         let report = self.report.as_ref().filter(|_| !self.session.is_read_only())?;
         (report.verdict >= Verdict::Degraded || report.is_slow()).then_some(report.summary.as_str())
     }
+
+    /// Returns what the state `healthy` does not cover.
+    fn caveat(&self) -> Option<String> {
+        self.report.as_ref().filter(|report| report.verdict == Verdict::Healthy)?.caveat()
+    }
 }
 
 /// The arguments of `zk cells`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Columns: name, state, `sync` latency, session, session timeout, server version,
-address. If a cell has a problem, the reason follows.
+address. If a cell has a problem, the reason follows. If it is healthy, the checks
+that could not be made follow.
 
 The state is the verdict of zk status: healthy, degraded or failing. It is
 connected if the members cannot all be queried, as behind a gateway; slow if they
@@ -252,6 +258,7 @@ fn item(
         Some(Ok(probe)) => item
             .with("state", probe.state())
             .with("why", probe.problem())
+            .with("unchecked", probe.report.as_ref().map(Report::unchecked))
             .with("latency_ms", (probe.latency.as_secs_f64() * 1e6).round() / 1e3)
             .with("session", format!("{:#x}", probe.session.id()))
             .with("granted_timeout_ms", probe.session.timeout().as_millis())
@@ -270,9 +277,9 @@ fn row(cell: &CellConfig, is_local: bool, state: Option<Result<Probe, Error>>) -
         last.push_str("  local");
     }
     if let Some(Ok(probe)) = &state
-        && let Some(problem) = probe.problem()
+        && let Some(remark) = probe.problem().map(String::from).or_else(|| probe.caveat())
     {
-        last.push_str(&format!("  {problem}"));
+        last.push_str(&format!("  {remark}"));
     }
     let mut row = vec![cell.name.to_string()];
     match state {
